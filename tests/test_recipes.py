@@ -190,7 +190,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "unknown field of the model": (
         {"model": {"config": {"hiden_size": 8}}},
-        "model.config.hiden_size: unknown field of moe_fragment",
+        "model.config.hiden_size: unknown field of moe_fragment model configurations",
     ),
     "impossible model": ({"model": {"config": {"num_experts": 2, "num_experts_per_tok": 3}}}, "model.config: "),
     "a vocabulary too small": (

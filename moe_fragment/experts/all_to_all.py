@@ -4,9 +4,10 @@ Each transfer is two autograd nodes joined by an empty "ticket" tensor: one star
 it, so computation between them overlaps with communication. In backward the roles swap. Autograd runs nodes in
 reverse order of creation, so the local experts' backward overlaps with the transfer of token gradients.
 
-Dispatch opens a fabric route and sends hidden vectors, expert ids and routing weights. Combine and both backward
-transfers reuse the route, so row counts are exchanged only once. Activation recomputation reuses the rows that the
-first forward received, or resends along the same route, so shapes match even after a failed exchange.
+Dispatch opens a route, a record of how many rows (token vectors) go to and come from each cluster, and sends hidden
+vectors, expert ids and routing weights. Combine and both backward transfers reuse the route, so row counts are
+exchanged only once. Activation recomputation reuses the rows that the first forward received, or resends along the same
+route, so shapes match even after a failed exchange.
 
 Hidden vectors may be quantized on the wire. Gradients pass straight through the quantization.
 """
@@ -34,8 +35,8 @@ class Exchange:
     Args:
         formats: Quantization of hidden vectors. Ids, routing weights and their gradients are never quantized.
         where: Names the layer and micro-batch in error messages.
-        repeats: The original exchange, if this forward is a recomputation. Its route and expert ids are reused even
-            if the transfer fails. None opens a new route.
+        repeats: The original exchange, if this forward is a recomputation. Its token counts and expert ids are reused
+            even if the transfer fails. With None, the clusters exchange new token counts.
         after_last_rows: Called once backward has started its last transfer.
     """
 
@@ -98,7 +99,10 @@ class Exchange:
         return _DispatchStart.apply(rows_ND, weights_NK, ids_NK, sent_C, self)
 
     def dispatched_rows(self, ticket: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-        """Wait for the dispatch and return vectors [M, D], expert ids [M, K] (on the host) and weights [M, K]."""
+        """Wait for the M tokens that other clusters dispatched to this rank.
+
+        Returns their hidden vectors [M, D], expert ids [M, K] (on the host) and routing weights [M, K].
+        """
         rows_MD, weights_MK = _DispatchWait.apply(ticket, self)
         assert self.ids_MK is not None
         return rows_MD, self.ids_MK, weights_MK

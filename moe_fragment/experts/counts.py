@@ -28,7 +28,7 @@ class RoutingCache:
         self._reset_token: Token[RoutingCache | None] | None = None
 
     def enter(self, *, replays: bool) -> None:
-        """Activate this cache, to replay recorded values if `replays` is set and to record them otherwise."""
+        """Activate this cache to record a layer's routing decisions and token counts, or with `replays` reuse them."""
         self._next_counts, self._next_choice = 0 if replays else None, 0
         self._reset_token = _active_cache.set(self)
 
@@ -55,7 +55,7 @@ class RoutingCache:
 
 
 def cache_exchange(exchange: Any) -> bool:
-    """Cache a layer's exchange for recomputation, and return whether the layer has an active cache."""
+    """Keep a layer's token transfer (`Exchange`) for activation recomputation. Return False if no cache is active."""
     cache = _active_cache.get()
     if cache is not None:
         cache.exchange = exchange
@@ -63,19 +63,25 @@ def cache_exchange(exchange: Any) -> bool:
 
 
 def cached_exchange() -> Any:
-    """Return the exchange of the forward that is being recomputed, or None if it was not cached."""
+    """During activation recomputation, return the first forward's token transfer (`Exchange`), or None if uncached."""
     cache = _active_cache.get()
     return None if cache is None else cache.exchange
 
 
 def replay_choice(choice: torch.Tensor) -> torch.Tensor:
-    """Return `choice`, or during recomputation the first forward's choice, which may differ through rounding."""
+    """Return the routing decision `choice`, or during activation recomputation the one from the first forward.
+
+    A recomputed decision could differ because of rounding.
+    """
     cache = _active_cache.get()
     return choice if cache is None else cache.choice(choice)
 
 
 def counts_to_host(**parts: torch.Tensor) -> dict[str, list[int]]:
-    """Return int64 count tensors as Python lists, with one device-to-host copy, or none during recomputation."""
+    """Return int64 count tensors as Python lists, using a single device-to-host copy.
+
+    Activation recomputation skips the copy and gets the lists of the first forward.
+    """
     cache = _active_cache.get()
     return _read(parts) if cache is None else cache.counts(parts)
 

@@ -1,7 +1,7 @@
 """The token dispatcher of an MoE layer, in named stages. Only the `token_*` stages start transfers.
 
-A slot is an expert's index among the experts of this cluster. The slot after the last marks a non-local expert.
-The slots after that sentinel are the cluster's frozen replicas.
+A slot is a cluster-local expert index. If this cluster owns n experts, they have slots 0 to n - 1. Slot n stands for
+any expert that is not computed here, and higher slots are this cluster's frozen replicas of remote experts.
 
 Legend: T tokens of this rank, K experts per token, D model width, E experts, C clusters, N rows sent (one per token
 and remote cluster), M rows received.
@@ -33,7 +33,7 @@ from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats
 
 @dataclass(frozen=True)
 class LayerPlacement:
-    """Lookup tables from a layer's expert ids to the cluster that computes each expert and to its local slot."""
+    """Lookup tables from a layer's expert ids to the cluster that computes each, and to its index on this cluster."""
 
     owner_E: torch.Tensor
     """The cluster that computes each expert, or this cluster if no present cluster holds the expert."""
@@ -68,7 +68,8 @@ class LayerPlacement:
     def with_replicas(self, servers: Mapping[int, int], local: Sequence[int]) -> LayerPlacement:
         """Return tables that route absent experts to their frozen replicas.
 
-        `servers` maps expert ids to the clusters that have the replicas, and `local` lists those on this cluster.
+        `servers` maps expert ids to the clusters that have the replicas, and `local` lists the ids of the experts whose
+        replicas are on this cluster.
         """
         if self.absent_E is None or not servers:
             return self
@@ -85,7 +86,10 @@ class LayerPlacement:
         )
 
     def split_slots(self, slots_TK: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Split slots into indices of owned experts and indices of replicas, each with its own sentinel."""
+        """Split cluster-local expert indices into two tensors: indices into owned experts and into frozen replicas.
+
+        In each, an entry that refers to any other expert is set to one past the last valid index.
+        """
         replica_TK = torch.where(slots_TK > self.local, slots_TK - self.local - 1, self.replicas)
         return slots_TK.clamp_max(self.local), replica_TK
 
@@ -180,7 +184,7 @@ class ExpertPath:
     def keep_local(
         self, ids_TK: torch.Tensor, weights_TK: torch.Tensor, *, training: bool
     ) -> tuple[torch.Tensor, torch.Tensor, list[int]]:
-        """Drop remote experts. Return local expert indices [T, K], rescaled weights [T, K] and the counts of `work`.
+        """Drop remote experts. Return local expert indices, rescaled weights and token counts from `self.work()`.
 
         Each token's weights keep their original sum. A transformers router is unaware of clusters and may select no
         local expert for a token, which then skips the routed experts.
@@ -203,7 +207,10 @@ class ExpertPath:
     def drop_low_value(
         self, ids_TK: torch.Tensor, weights_TK: torch.Tensor, *, training: bool
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """Apply token dropping, and return the rescaled routing weights and the dropped mask [T, K] or None."""
+        """In training, drop a token's experts on the remote clusters that get little of its routing weight.
+
+        Returns the rescaled routing weights, and a mask [T, K] of the dropped experts or None if dropping is off.
+        """
         if self.token_dropper is None or not training:
             return weights_TK, None
         owner_TK = self._tables(ids_TK.device).owner_E[ids_TK]
@@ -235,7 +242,8 @@ class ExpertPath:
     def work(self, slots_TK: torch.Tensor) -> torch.Tensor:
         """Count the token-expert pairs that this cluster computes, given local expert indices `slots_TK`.
 
-        With expert parallelism, return the tokens for each rank, followed by the pairs for each rank.
+        With expert parallelism, return the number of tokens for each rank, followed by the number of pairs for each
+        rank. The counts for frozen replicas, if any, are appended in the same form.
         """
         if self.replicas is None or not self.placement.replicas:
             return self._owned_work(slots_TK)
@@ -252,8 +260,8 @@ class ExpertPath:
     ) -> tuple[torch.Tensor, list[int], int]:
         """Prepare a forward that fetches remote experts' weights, copying all its counts to the host at once.
 
-        Returns the local expert indices [T, K], the counts from `work`, and `fetched` (the number of token-expert pairs
-        that use a fetched expert) as an int.
+        Returns the local expert indices [T, K], the local token counts from `self.work()`, and `fetched` (the number of
+        token-expert pairs that use a fetched expert) as an int.
         """
         tables = self._tables(ids_TK.device)
         slots_TK = tables.slot_E[ids_TK]
@@ -269,7 +277,10 @@ class ExpertPath:
     def dispatch_preprocess(
         self, ids_TK: torch.Tensor, *, training: bool, out_TK: torch.Tensor | None = None
     ) -> Dispatch:
-        """Plan the dispatch: one row per token and remote cluster, without the dropped pairs in `out_TK`."""
+        """Determine which tokens to send where. A token goes once to each remote cluster whose experts it uses.
+
+        `ids_TK` holds each token's selected experts, and `out_TK` is True for those that were dropped.
+        """
         tables = self._tables(ids_TK.device)
         owner_TK, slots_TK = tables.owner_E[ids_TK], tables.slot_E[ids_TK]
         if out_TK is not None:  # Dropped pairs are assigned to this cluster, where they have no slot.
@@ -344,7 +355,11 @@ class ExpertPath:
     def dispatch_postprocess(
         self, exchange: Exchange, ticket: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, list[int]]:
-        """Wait for remote tokens and return their vectors [M, D], local slots, weights [M, K] and `work()` counts."""
+        """Wait for the M tokens that other clusters dispatched to this rank.
+
+        Returns their hidden vectors [M, D], cluster-local expert indices [M, K], routing weights [M, K], and the token
+        counts from `self.work()`.
+        """
         rows_MD, ids_MK, weights_MK = exchange.dispatched_rows(ticket)
         slots_MK = torch.where(ids_MK < 0, self.placement.local, self.placement.slot_E[ids_MK.clamp_min(0)])
         work: list[int] = self.work(slots_MK).tolist()

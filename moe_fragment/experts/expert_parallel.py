@@ -3,8 +3,8 @@
 A local or received token is sent once to every rank that holds any of its experts, and one weighted sum comes back.
 Unlike the cross-cluster dispatcher, this does not overlap communication, because the local network is fast.
 
-Legend: T tokens, K experts per token, D model width, S slots (the cluster's experts and one sentinel), R ranks, N
-rows sent (one per token and rank), M rows received.
+Legend: T tokens, K experts per token, D model width, S slots (one index per expert of the cluster, plus one for all
+experts held elsewhere), R ranks, N rows sent (one per token and rank), M rows received.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class ExpertParallel:
 
 
 class ParallelPath:
-    """Dispatches one layer's tokens among the ranks of a cluster. `clock` records its waits as intra-cluster."""
+    """Dispatches one layer's tokens among the ranks of a cluster. Time spent waiting for them is added to `clock`."""
 
     def __init__(self, parallel: ExpertParallel, experts: int, clock: WaitClock) -> None:
         self._parallel = parallel
@@ -81,7 +81,7 @@ class ParallelPath:
         return self._tables[device]
 
     def counts(self, slots_TK: torch.Tensor) -> torch.Tensor:
-        """Count the rows sent to each rank, followed by the token-expert pairs for each rank: int64 [2R]."""
+        """Count the tokens sent to each rank, followed by the token-expert pairs for each rank: int64 [2 * ranks]."""
         rank_TK = self._tables_on(slots_TK.device)[0][slots_TK]
         rows_R = wanted_rows(rank_TK, self.ranks + 1, skip=self.ranks).sum(1)[: self.ranks]
         return torch.cat([rows_R, occurrences(rank_TK, self.ranks + 1)[: self.ranks]])
@@ -137,11 +137,11 @@ class _Splits:
         """Number of received token-expert pairs whose expert is on this rank."""
 
     def dispatch(self, *parts: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """Send tensors [N, ...] to the experts' ranks in one all-to-all, and return the received [M, ...]."""
+        """Send per-token tensors to the experts' ranks in one all-to-all, and return the tensors received."""
         return self._all_to_all(parts, self.sent_R, self.received_R)
 
     def combine(self, *parts: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """Send tensors [M, ...] back to the tokens' ranks in one all-to-all, and return the received [N, ...]."""
+        """Send per-token results back to the tokens' ranks in one all-to-all, and return the tensors received."""
         return self._all_to_all(parts, self.received_R, self.sent_R)
 
     def _all_to_all(

@@ -2,7 +2,8 @@
 
 Both passes send the same number of bytes, but backward computes twice as long. Without overlap, forward waits for the
 link and backward leaves it partly idle; with overlap, the link stays busy. Forward reuses the activation memory that
-backward frees. With interleaving, a forward also starts during the previous forward's last transfer.
+backward frees. If micro-batches are also split into interleaved parts, a forward starts early, during the previous
+forward's last transfer.
 
 Forwards run in their own threads because torch's autograd state is thread-local. Only one thread computes at a
 time, and all ranks switch at the same points, so exchanges have the same order everywhere and cannot deadlock.
@@ -39,8 +40,9 @@ class ForwardBackwardOverlap(Generic[T]):
     A yield point is where a forward would wait for a transfer. A segment is the computation up to the next yield point.
 
     Args:
-        lead: Number of segments that a forward runs while the previous one is paused at its last yield point. That
-            pause lasts until no backward is running. With 0, a forward starts after the previous one has finished.
+        lead: Each forward's head start: how many segments it runs while the previous forward is paused at its last
+            yield point. The previous forward resumes only when no backward is running.
+            With 0, a forward starts after the previous one has finished.
         pauses: Number of yield points in one forward.
     """
 

@@ -51,12 +51,12 @@ class QuantizedWeight:
 
 
 def factor_names(projection: str) -> tuple[str, str]:
-    """Return the names of the LoRA factors A [E, R, I] and B [E, O, R] of a fused projection."""
+    """Return the parameter names of a projection's LoRA factors, A [experts, r, in] and B [experts, out, r]."""
     return f"{projection}_lora_A", f"{projection}_lora_B"
 
 
 def has_frozen_weights(module: Any) -> bool:
-    """Return whether an experts module needs `frozen_experts_forward`."""
+    """Return whether an experts module has a frozen projection or LoRA adapters."""
     up = module.gate_up_proj if module.has_gate else module.up_proj
     return hasattr(module, "lora_scaling") or not (up.requires_grad and module.down_proj.requires_grad)
 

@@ -86,7 +86,10 @@ def with_fetched_experts(
 def cluster_experts(
     module: Any, hidden_TD: torch.Tensor, slots_TK: torch.Tensor, weights_TK: torch.Tensor, work: list[int]
 ) -> torch.Tensor:
-    """Run this cluster's experts, given the `ExpertPath.work` counts. Collective under expert parallelism."""
+    """Return each token's weighted sum over this cluster's experts. Collective under expert parallelism.
+
+    `slots_TK` holds cluster-local expert indices, and `work` the token counts that `ExpertPath.work` gives for them.
+    """
     path: ExpertPath = getattr(module, ATTRIBUTE)
 
     def run(
@@ -113,10 +116,12 @@ def experts(
     weights_TK: torch.Tensor,
     pairs: int | None = None,
 ) -> torch.Tensor:
-    """Run this rank's experts with a grouped matmul. The sentinel slot `num_experts` contributes nothing.
+    """Run this rank's experts with a grouped matmul. Return each token's weighted sum of their outputs.
 
-    Only token-expert pairs with a local slot are computed; transformers would carry the rest as zero rows. Passing
-    their number as `pairs` avoids a device synchronization. The result does not depend on the order of atomics.
+    `slots_TK` holds indices into this rank's experts, or `module.num_experts` for an expert held elsewhere. Only
+    token-expert pairs with a local expert are computed; transformers would carry the rest as zero rows. Passing the
+    number of local pairs as `pairs` avoids a device synchronization. The result does not depend on the order of
+    atomics.
     """
     from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
 

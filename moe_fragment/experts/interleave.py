@@ -50,10 +50,11 @@ def yield_control() -> None:
 
 
 def run_interleaved(parts: Sequence[Callable[[], T]], on_switch: Callable[[int], None]) -> list[T]:
-    """Run the parts round-robin, switching at each `yield_control`, and return their results.
+    """Run the callables in `parts` round-robin, switching whenever one calls `yield_control`. Return their results.
 
-    `on_switch` receives the index of the part that runs next. Thread-local contexts that are active at a yield
-    point, such as `torch.no_grad`, must be the same for all parts. Activation checkpointing is handled here.
+    `on_switch` receives the index of the part that runs next. Thread-local contexts that are active at a yield point,
+    such as `torch.no_grad`, must be the same for all parts. Activation checkpointing is exempt, because its state is
+    saved and restored at each switch.
     """
     if len(parts) == 1:
         on_switch(0)

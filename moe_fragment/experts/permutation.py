@@ -23,7 +23,10 @@ def wanted_rows(destination_TK: torch.Tensor, destinations: int, skip: int) -> t
 def group_rows(
     wanted_PT: torch.Tensor, destination_TK: torch.Tensor, rows: int
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """Return each row's token index [N], and a mask [N, K] of the token's experts at the row's destination."""
+    """List the N = `rows` (destination, token) pairs that are True in `wanted_PT`, sorted by destination.
+
+    Returns each pair's token index [N], and a mask [N, K] of which of the token's K experts are at that destination.
+    """
     destination_N, token_N = true_at(wanted_PT, rows).unbind(1)
     return token_N, destination_TK[token_N] == destination_N[:, None]
 

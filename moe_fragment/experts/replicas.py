@@ -35,7 +35,10 @@ class ReplicaSpec:
     def of(
         attribute: str, shape: torch.Size, dtype: torch.dtype, quantization: ReplicaQuantization
     ) -> ReplicaSpec:
-        """Choose the formats of a parameter. Biases and LoRA factors, being small, are stored unquantized."""
+        """Choose how the replicas of the expert parameter `attribute` are quantized for sending and for storage.
+
+        Biases and LoRA factors are small, so they are stored unquantized.
+        """
         layout = BLOCK_FORMATS.get(quantization)
         if attribute in PROJECTIONS:
             return ReplicaSpec(shape, dtype, layout, layout)
@@ -109,7 +112,10 @@ class LayerReplicas:
         return self._stacks[attribute][self.held.index(expert)].to("cpu", copy=True)
 
     def work(self, slots_TK: torch.Tensor) -> torch.Tensor:
-        """Return the counts that size the computation, as `ExpertPath.work` does, given indices into `experts`."""
+        """Count the token-expert pairs that these replicas compute, given indices `slots_TK` into `self.experts`.
+
+        If the replicas are sharded, return the number of tokens for each rank, then the number of pairs for each rank.
+        """
         if self.local_path is not None:
             return self.local_path.counts(slots_TK)
         return (slots_TK < len(self.experts)).sum().view(1)

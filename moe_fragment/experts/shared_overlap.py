@@ -25,7 +25,7 @@ _work: ContextVar[Work | None] = ContextVar("overlapped_work", default=None)
 
 @contextmanager
 def overlap_with_exchange(work: Work) -> Iterator[Work]:
-    """Register `work` to run during the expert exchange. Yields a function that returns its cached result."""
+    """Register `work` to run while tokens are in transit. Yields a function that returns its cached result."""
     once = cache(work)
     token = _work.set(once)
     try:
@@ -41,7 +41,10 @@ def run_overlapped_work() -> None:
 
 
 def overlap_shared_experts(block: Any) -> None:
-    """Patch an MoE block of a model type in `SHARED_LAST` to compute its shared experts during the exchange."""
+    """Patch an MoE block to compute its shared experts while its tokens are in transit to other clusters.
+
+    The block's model type must be in `SHARED_LAST`.
+    """
     block_forward, shared = block.forward, block.shared_experts.forward
 
     def forward(hidden_states: torch.Tensor) -> Any:

@@ -30,12 +30,12 @@ class ExpertStatistics:
         slots: The indices along S (sampled tokens) of `chosen_LSK` that this rank fills.
 
     Attributes:
-        traffic_LC: Rows sent to each cluster. This cluster's column counts tokens that use a local expert.
+        traffic_LC: Tokens sent, by layer and cluster. This cluster's column counts tokens that use a local expert.
         load_LE: Number of this rank's tokens that selected each expert.
         chosen_LSK: Expert ids plus 1 of tokens sampled from a step's first micro-batch; 0 in unfilled entries.
         local_pairs, remote_pairs: Token-expert pairs computed in this cluster and in other clusters.
         dropped_pairs: Pairs skipped through local routing, token dropping or the absence of a cluster.
-        remote_rows: Rows sent, one per token and remote cluster.
+        remote_rows: Tokens sent, each counted once per destination cluster.
     """
 
     def __init__(
@@ -57,7 +57,7 @@ class ExpertStatistics:
 
     @property
     def counts(self) -> bool:
-        """Whether the current training forward should be counted."""
+        """Whether the current training forward adds to the routing statistics. False if paused or recomputing."""
         return not self.paused and not in_recompute()
 
     def parts(
@@ -68,10 +68,10 @@ class ExpertStatistics:
         *,
         only_here: bool = False,
     ) -> dict[str, torch.Tensor]:
-        """Compute one forward's counts on the device. The caller copies them to the host and passes them to `add`.
+        """Compute one forward's routing counts, such as tokens per expert, on the device.
 
-        `here_TK` masks the selected experts that this cluster computes, and `absent_TK` the dropped ones. With
-        `only_here`, all remote experts count as dropped.
+        The caller copies them to the host and passes them to `add`. `here_TK` marks the selected experts that this
+        cluster computes, and `absent_TK` the dropped ones. With `only_here`, all remote experts count as dropped.
         """
         experts = self.load_LE.shape[1]
         if only_here:
@@ -99,7 +99,8 @@ class ExpertStatistics:
     def add(self, layer: int, found: Mapping[str, list[int]], *, cluster: int) -> None:
         """Add one forward's routing counts to the totals of the `layer`-th MoE layer.
 
-        `found` is the result of `parts`, with an optional entry "sent" for the tokens sent to each cluster.
+        `found` holds the counts from `self.parts()` as lists, and optionally under "sent" the number of tokens sent to
+        each cluster.
         """
         local, dropped, tokens = found["pairs"]
         self.local_pairs += local

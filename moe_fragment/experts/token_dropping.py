@@ -31,7 +31,10 @@ Bins are finer near 0, because most remote experts have a local alternative that
 
 
 class TokenDropper:
-    """Skips a rank's dispatches that add little routing weight or score, in all layers. Never drops local experts."""
+    """Keeps a token from being sent to a cluster whose experts add little of its routing weight or score.
+
+    One instance serves all layers of a rank. Local experts are never dropped.
+    """
 
     def __init__(self, clusters: int, local_cluster: int) -> None:
         self._clusters, self._local_cluster = clusters, local_cluster
@@ -49,14 +52,21 @@ class TokenDropper:
         self._histogram = None
 
     def histogram(self) -> torch.Tensor:
-        """Count sent and skipped tokens by destination and by the weight or score it adds: int64 [clusters, bins]."""
+        """Return token counts by destination cluster and by that cluster's importance: int64 [clusters, bins].
+
+        Importance is the fraction of the token's routing weight or score that the cluster's experts contribute. Both
+        sent and skipped tokens are counted.
+        """
         if self._histogram is None:
             return torch.zeros(self._clusters, BINS, dtype=torch.int64)
         return self._histogram[: self._clusters * BINS].view(self._clusters, BINS)
 
     @torch.no_grad()
     def drop_mask(self, owner_TK: torch.Tensor, weights_TK: torch.Tensor, *, counts: bool) -> torch.Tensor:
-        """Return a mask [T, K] of the selected experts to drop. If `counts` is true, also update the histogram."""
+        """Return a mask [T, K] of the remote experts to drop because their cluster gets too little routing weight.
+
+        With `counts`, each remote cluster's share of each token's weight is also recorded in `self.histogram()`.
+        """
         threshold_C = self._thresholds_on(owner_TK.device)
         part_TC = torch.zeros(len(owner_TK), self._clusters, device=owner_TK.device)
         part_TC.scatter_add_(1, owner_TK, weights_TK.detach().float())
@@ -85,14 +95,16 @@ class TokenDropper:
         *,
         counts: bool,
     ) -> torch.Tensor:
-        """Select K experts per token, [T, K], rerouting tokens whose dispatch is worth less than the threshold.
+        """Select K experts per token, [T, K], avoiding remote clusters whose experts add little router score.
+
+        A token skips a cluster if the fraction of its top-K score that this loses is below the cluster's threshold.
 
         Args:
             select: The router's top-K selection, which takes scores like `choice_TE`.
             choice_TE: Selection scores, -inf for excluded experts. At least K local experts must be eligible.
-            scores_TE: Non-negative unbiased scores, which determine the value of a dispatch.
+            scores_TE: Non-negative unbiased scores, from which the lost fraction is computed.
             owner_E: The cluster that computes each expert.
-            counts: Whether to update the histogram.
+            counts: Whether to record the fractions in `self.histogram()`.
         """
         threshold_C = self._thresholds_on(owner_E.device)
         ids_TK = select(choice_TE)
@@ -148,7 +160,11 @@ class TokenDropper:
         return self._threshold_C
 
     def _bins(self, cluster_T: torch.Tensor, value_T: torch.Tensor, sent_T: torch.Tensor) -> torch.Tensor:
-        """Return the flat histogram index of each dispatch, or an overflow index for tokens that are not sent."""
+        """Return each token's index into the flattened [clusters, bins] histogram of dispatch values.
+
+        `value_T` is the fraction of the token's routing weight or score that destination `cluster_T` contributes.
+        Tokens that are False in `sent_T` get the index one past the end.
+        """
         bin_T = cluster_T * BINS + (value_T.sqrt() * BINS).long().clamp_(0, BINS - 1)
         return torch.where(sent_T, bin_T, self._clusters * BINS)
 

@@ -38,7 +38,7 @@ Groups = tuple[dist.ProcessGroup, dist.ProcessGroup]
 
 @dataclass(frozen=True)
 class _TransferPlan:
-    """The weight rows that a rank sends and receives for a given set of present clusters."""
+    """Which slices of expert weights a rank sends and which experts it fetches, for one set of connected clusters."""
 
     row_N: torch.Tensor
     """Indices of the rows of this rank's expert weights to send, grouped by destination cluster."""
@@ -89,7 +89,8 @@ class WeightGather:
     def _rows_for(self, cluster: int) -> list[int]:
         """Return the indices of the weight rows that this rank sends to `cluster`.
 
-        A replicated expert is sent by the lowest-numbered present cluster that holds it.
+        Expert weights are reshaped into rows of equal width for the transfer. A replicated expert is sent by the
+        lowest-numbered present cluster that holds it.
         """
         path, rows = self._path, list[int]()
         for slot, expert in enumerate(self._held if cluster in path.present else ()):
@@ -100,13 +101,19 @@ class WeightGather:
         return rows if holds_alone else rows[self._group.rank() :: self._group.size()]
 
     def slots(self, ids_TK: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Map expert ids [T, K] to indices among the fetched experts, and count the pairs that use one."""
+        """Map expert ids [T, K] to indices among the experts whose weights are fetched from other clusters.
+
+        Also returns the number of token-expert pairs that use a fetched expert.
+        """
         plan = self._plan(ids_TK.device)
         slots_TK = plan.slot_E[ids_TK]
         return slots_TK, (slots_TK < plan.fetched).sum().view(1)
 
     def send(self, module: Any, like: torch.Tensor) -> tuple[Exchange, torch.Tensor]:
-        """Start sending this rank's expert weights in `like.dtype`. Return the exchange and a handle for `receive`."""
+        """Start sending this rank's expert weights, cast to `like.dtype`, to the clusters that lack them.
+
+        Returns the `Exchange` that tracks the transfer and a handle. Pass both to `receive`.
+        """
         plan = self._plan(like.device)
         parts = [
             getattr(module, name).reshape(-1, width).index_select(0, plan.row_N)
@@ -140,7 +147,10 @@ class WeightGather:
     def _gather(
         self, rows_MW: torch.Tensor, index_M: torch.Tensor, padding_index: int
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """All-gather the received rows and their target indices, padded to the same length on every rank."""
+        """All-gather, within the cluster, the received slices of expert weights and their target indices.
+
+        Both are padded to the same length on every rank.
+        """
         longest = torch.tensor([max(1, len(index_M))])
         dist.all_reduce(longest, dist.ReduceOp.MAX, group=self._host_group)
         missing = int(longest) - len(index_M)

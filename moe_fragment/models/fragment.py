@@ -65,7 +65,7 @@ def fragment(
         parallel: Also shards the cluster's experts over its ranks. Expert parameters then become unregistered
             attributes, which `build_engine` handles but `to`, `state_dict` and `parameters` do not see.
         part: Whether the model is a pipeline stage that lacks some of the placement's layers.
-        rows: Dispatch quantization in training mode, which must be the same on all clusters. See
+        rows: How token vectors sent between clusters are quantized in training. Must match on all clusters. See
             `moe_fragment.settings.dispatch_quantization` for the levels.
 
     Returns:
@@ -136,21 +136,24 @@ def _check_placement(
 ) -> None:
     if tuple(placement.clusters) != tuple(fabric.names):
         raise ValueError(
-            f"the placement is for clusters {placement.clusters}, but the fabric has {fabric.names}"
+            f"the expert placement is for clusters {placement.clusters}, but the fleet has {fabric.names}; "
+            f"use the same names in the same order"
         )
     for layer in layers:
         if layer.index not in placement.layers:
             raise ValueError(
-                f"the placement has no entry for MoE layer {layer.index}; include every MoE layer"
+                f"the expert placement has no entry for MoE layer {layer.index}; include every MoE layer"
             )
         if placement.num_experts != layer.module.num_experts:
             raise ValueError(
-                f"the placement has {placement.num_experts} experts, but {layer.name} has {layer.module.num_experts}"
+                f"the expert placement has {placement.num_experts} experts per layer, but "
+                f"{layer.name} has {layer.module.num_experts}"
             )
     unknown = set(placement.layers) - {layer.index for layer in layers}
     if unknown and not part:
         raise ValueError(
-            f"the placement includes layers {sorted(unknown)}, which have no experts; remove them"
+            f"the expert placement includes layers {sorted(unknown)}, which have no experts in this model; "
+            f"remove them from the placement"
         )
 
 
@@ -159,7 +162,7 @@ def _check_not_wrapped(model: nn.Module) -> None:
     # ZeRO attaches its own functions to every parameter that it manages.
     attached = (value for parameter in model.parameters() for value in vars(parameter).values())
     if any(str(getattr(value, "__module__", "")).startswith("deepspeed.") for value in attached):
-        raise ValueError("DeepSpeed already wraps this model; fragment it before deepspeed.initialize")
+        raise ValueError("DeepSpeed already wraps this model; call fragment() before deepspeed.initialize")
 
 
 def _use_cross_cluster(model: Any, layers: tuple[ExpertLayer, ...]) -> None:

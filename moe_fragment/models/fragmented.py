@@ -104,10 +104,10 @@ class Fragmented:
             router.is_counting = counts
 
     def enable_token_dropping(self, dropper: TokenDropper) -> None:
-        """Skip the cross-cluster dispatches that fall below the thresholds of `dropper` during training.
+        """In training, stop sending tokens to clusters whose experts add little of their routing weight or score.
 
-        FragmentMoe's routers reroute the token if this cluster has enough experts. Otherwise the experts are
-        dropped.
+        `dropper` holds the thresholds. FragmentMoe's routers reroute the token if this cluster has enough experts.
+        Otherwise the experts are dropped.
         """
         for position, layer in enumerate(self.layers):
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)

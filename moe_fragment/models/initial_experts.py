@@ -35,13 +35,16 @@ class InitialExperts:
 
     @staticmethod
     def of_loaded(model: Any, *, keep: bool) -> InitialExperts:
-        """Describe a model that a script has loaded. Its pretrained files, if any, are reopened on demand."""
+        """Create the reader of initial expert weights for a model that a training script has already loaded.
+
+        The model's pretrained files, if any, are reopened on demand. With `keep`, its experts also stay in memory.
+        """
         weights = _ReopenedWeights(model) if model.config.name_or_path else None
         return InitialExperts(model, weights, is_pretrained=weights is not None, keep=keep)
 
     @property
     def is_available(self) -> bool:
-        """Whether there is a source to read from."""
+        """Whether the initial expert weights are in memory or can be loaded."""
         return self._weights is not None or bool(self._tensors)
 
     def read(self, name: str, experts: Sequence[int]) -> torch.Tensor:
@@ -78,7 +81,8 @@ class _ReopenedWeights:
         values, sample = self._files.read(name, rows), self._samples.get(name)
         if values is None or sample is None or not torch.equal(_sample(values), sample[list(rows or ())]):
             raise ConfigError(
-                f"{name} in the files of {self._name} differs from the model that the script trains"
+                f"cannot reload the initial values of {name} from the files of {self._name}: "
+                f"they do not match the model that the training script loaded"
             )
         return values
 

@@ -93,7 +93,7 @@ class RouterBalance:
     def merge(self, step: int) -> bool:
         """Average each expert's bias over the ranks that hold the expert. Collective over the fleet.
 
-        Returns whether the commit vote passed. If it failed, no bias has changed.
+        Returns whether all clusters confirmed that the averaging succeeded. If not, no bias has changed.
         """
         fabric, fragmented = self._fabric, self._fragmented
         if self._is_fragment_moe:
@@ -141,5 +141,5 @@ def check_balance(model: Any, config: ModelConfig) -> None:
     if rate is not None and not has_selection_bias:
         raise ConfigError(
             f"model.router_bias_update_rate: {type(model).__name__} has no selection bias that this setting updates"
-            + ("; set FragmentMoe's rate in model.config instead" if native_routers else "; remove it")
+            + ("; set model.config.router_bias_update_rate instead" if native_routers else "; remove it")
         )

@@ -67,10 +67,10 @@ class Adapters:
     """Maps the parameter name of each LoRA factor to its unsharded shape."""
 
     def initial_factor(self, name: str, seed: int, experts: Sequence[int] | None = None) -> torch.Tensor:
-        """Initialize a factor as peft does: A is Kaiming-uniform and B is zero.
+        """Return the initial value of the LoRA factor `name`. As in peft, A is Kaiming-uniform and B is zero.
 
         The values depend only on `name` and `seed`, so all clusters start from the same factors under any placement.
-        `experts` selects rows of a stacked factor.
+        If the factor is stacked by expert, `experts` selects the experts to return.
         """
         values = torch.zeros(self.shapes[name])
         if "lora_A" in name:
@@ -141,7 +141,7 @@ def add_adapters(model: Any, config: LoraConfig) -> Adapters:
             a, b = (f"{path}.lora_{factor}.{_ADAPTER}.weight" for factor in "AB")
             by_weight[weight] = Adapter(a, b, scaling, path)
         else:
-            raise ConfigError(f"model.lora: {weight} cannot be adapted; {_choices(linears, stacks)}")
+            raise ConfigError(f"model.lora: {weight} cannot have a LoRA adapter; {_choices(linears, stacks)}")
     for layer in layers:
         model.set_submodule(layer.name, layer.module)
     shapes = {name: factor.shape for name, factor in model.named_parameters() if factor.requires_grad}

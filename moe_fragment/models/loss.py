@@ -74,9 +74,10 @@ def batch_options(model: Any, batch: Batch, *, head: bool = True) -> dict[str, A
 
 
 def enable_interleaving(model: Any) -> None:
-    """Patch a fragmented model so that `model(interleave=batches)` interleaves them and returns each output.
+    """Patch a sharded model so that `model(interleave=batches)` runs all batches and returns their outputs.
 
-    This happens inside the model's forward, so the thread-local contexts of a wrapping engine cover all parts.
+    One batch computes while another waits for remote experts. This happens inside the model's forward, so the
+    thread-local contexts of a wrapping engine cover all batches.
     """
     original_forward = model.forward
 
@@ -103,7 +104,10 @@ def token_losses(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
 
 
 def router_options(model: Any) -> dict[str, bool]:
-    """Return the forward arguments that make a model output its router logits if needed (transformers#44242)."""
+    """Return the forward arguments that request router logits, if the auxiliary loss needs them.
+
+    See transformers#44242.
+    """
     return {"output_router_logits": True} if transformers_auxiliary_weight(model) > 0 else {}
 
 

@@ -74,7 +74,10 @@ class _Operation:
         self.op(tensor, *self.arguments, **options)
 
     def run_parts(self, parts: Sequence[tuple[int, torch.Tensor]], elements: int) -> None:
-        """Replay the operation on `(offset, flat tensor)` slices of the storage, generating each chunk only once."""
+        """Replay the operation on slices of a storage, each given as (element offset, 1-D tensor to update).
+
+        Random numbers are generated in chunks. A chunk is generated only once, even if several slices overlap it.
+        """
         if not self.in_chunks:
             for _, part in parts:
                 self.run(part)
@@ -122,7 +125,10 @@ class _History:
         self.operations.append(operation)
 
     def fill(self, parts: Sequence[tuple[int, torch.Tensor]]) -> None:
-        """Fill `(offset, flat tensor)` slices with the storage's values by replaying its operations."""
+        """Compute slices of the meta storage by replaying its recorded operations.
+
+        Each of `parts` is an element offset into the storage and a 1-D tensor that receives the values from there on.
+        """
         if all(operation.is_sliceable for operation in self.operations):
             for operation in self.operations:
                 operation.run_parts(parts, self.elements)
@@ -212,9 +218,10 @@ class DeferredInit(TorchDispatchMode):
                 op(layout.view(torch.empty(history.elements, dtype=tensor.dtype)), *arguments, **options)
 
     def _advance_generator(self, op: Any, elements: int) -> tuple[torch.Tensor, ...]:
-        """Advance the generator as `op` would for this many elements, and return its state before each chunk.
+        """Advance the random number generator as if `op` had filled a tensor with this many elements.
 
-        Uniform sampling consumes the same random numbers as normal sampling in less than half the time.
+        Numbers are drawn in chunks, and the generator's state before each chunk is returned. Uniform sampling is always
+        used, because it consumes the same random numbers as normal sampling in less than half the time.
         """
         states = []
         for low, high in _chunks(elements):

@@ -36,7 +36,7 @@ class ExpertLayer:
                 yield attribute, parameter
 
     def others(self) -> list[str]:
-        """Return the names of the module's other parameters and buffers, such as a per-expert norm."""
+        """Return the names of the parameters and buffers that `stacked` does not yield, such as a per-expert norm."""
         stacked = {attribute for attribute, _ in self.stacked()}
         return [
             name
@@ -63,12 +63,14 @@ def expert_layers(model: nn.Module, *, may_have_none: bool = False) -> tuple[Exp
         ]
         if wrong or not list(layer.stacked()):
             raise ValueError(
-                f"{name}: expected {module.num_experts} experts in the first dimension, got {wrong}"
+                f"{name}: expected parameters that stack {module.num_experts} experts in the first dimension, "
+                f"got these parameters and shapes: {wrong}"
             )
         layers.append(layer)
     if not layers and not may_have_none:
         raise ValueError(
-            f"{type(model).__name__} has no experts module that dispatches through transformers' experts interface"
+            f"{type(model).__name__} has no experts module that dispatches through transformers' experts interface: "
+            f"it is a dense model, or its MoE implementation is not supported"
         )
     return tuple(layers)
 
@@ -85,7 +87,7 @@ def placeable_layers(model: nn.Module, *, part: bool = False) -> tuple[ExpertLay
         if others := layer.others():
             raise ValueError(
                 f"the experts of {type(model).__name__} cannot be sharded over clusters: besides their projections "
-                f"they have {', '.join(others)}. Use another model family."
+                f"they have {', '.join(others)}, and only projections can be sharded. Use another model family."
             )
     return layers
 

@@ -31,6 +31,7 @@ def _check(optimizer: Optimizer, _args: Any, _options: Any) -> None:
         for parameter in group["params"]:
             if name := getattr(parameter, _NAME, None):
                 raise ValueError(
-                    f"{type(optimizer).__name__} was built before fragmenting and holds {name}; fragment the model "
+                    f"{type(optimizer).__name__} was built before fragmenting and holds {name}, a parameter that "
+                    f"fragment() has since replaced; call fragment() "
                     f"first, then build the optimizer"
                 )

@@ -54,7 +54,7 @@ PACKABLE = frozenset(
 
 
 def isolates_examples(configuration: Any) -> bool:
-    """Return whether `position_ids` separate the examples of a row under this transformers configuration."""
+    """Return whether, in this model, `position_ids` keep examples packed into one sequence from seeing each other."""
     return configuration.get_text_config(decoder=True).model_type in PACKABLE
 
 
@@ -62,6 +62,7 @@ def check_packing(configuration: Any) -> None:
     """Raise a `ConfigError` if packed examples would influence each other."""
     if not isolates_examples(configuration):
         raise ConfigError(
-            f"data.packing: position_ids are not known to isolate the examples of a sequence in "
+            f"data.packing: examples packed into one sequence might influence each other, because position_ids "
+            f"are not known to isolate them in "
             f"{configuration.model_type} models; set data.packing: false"
         )

@@ -119,7 +119,10 @@ class FragmentMoeRouter(ExactBuffers):
         return logits_TE, weights_TK, index_TK
 
     def choose(self, choice_TE: Tensor) -> Tensor:
-        """Select the top K experts within the best groups, [T, K], from scores that are -inf for excluded experts."""
+        """Return each token's top K expert ids, [T, K], from scores that are -inf for excluded experts.
+
+        With group-limited routing, only experts in the token's `topk_group` best expert groups are eligible.
+        """
         if self._limits_groups:
             choice_TE = choice_TE.masked_fill(~self._best_groups(choice_TE), -torch.inf)
         # The order of the K experts decides the rounding of their sum. Transformers' sigmoid models do not sort,
@@ -137,18 +140,21 @@ class FragmentMoeRouter(ExactBuffers):
     def restrict(self, held: tuple[int, ...] | None) -> None:
         """Route only to the experts in `held`, which must list at least `top_k` ids. None lifts the restriction.
 
-        If `held` splits a group, group-limited routing is disabled, because the best groups might have too few
-        experts.
+        If `held` has only part of one of the `n_group` expert groups, group-limited routing is disabled, because the
+        best groups might have too few experts.
         """
         if held is not None and len(held) < self.top_k:
-            raise ValueError(f"cannot choose {self.top_k} experts per token from only {len(held)} available")
+            raise ValueError(
+                f"cannot choose {self.top_k} experts per token from only {len(held)} available; "
+                f"routing must be restricted to no fewer than num_experts_per_tok experts"
+            )
         self.held = held
         self._limits_groups = self.n_group > 1 and not splits_groups(
             held or (), self.num_experts, self.n_group
         )
 
     def held_on(self, device: torch.device) -> Tensor:
-        """Return the sorted ids of the selectable experts on `device`, without a device synchronization."""
+        """Return the sorted ids of the selectable experts as a tensor on `device`, without a device synchronization."""
         assert self.held is not None
         return (~self._excluded(device)).nonzero_static(size=len(self.held))[:, 0]
 
@@ -258,7 +264,9 @@ def update_router_bias(model: nn.Module, load_LE: Tensor, present_LE: Tensor | N
         raise ValueError("update_router_bias: the model has no router bias; build it with router_bias=True")
     expected = (len(all_routers), all_routers[0].num_experts)
     if tuple(load_LE.shape) != expected:
-        raise ValueError(f"update_router_bias: load has shape {tuple(load_LE.shape)}, expected {expected}")
+        raise ValueError(
+            f"update_router_bias: load_LE has shape {tuple(load_LE.shape)}, expected {expected} (MoE layers, experts)"
+        )
     present = [None] * len(all_routers) if present_LE is None else present_LE
     for router, load_E, present_E in zip(all_routers, load_LE, present, strict=True):
         bias_E = router.e_score_correction_bias

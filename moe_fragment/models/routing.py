@@ -37,6 +37,7 @@ def route_text(model: Any, tokenizer: Any, text: str) -> RoutedText:
         raise RoutingError("there is no text to route; enter some text")
     if hasattr(model, "fragmented"):
         raise RoutingError(
+            f"showing the routing needs all experts in one process, but "
             f"the model's experts are spread over clusters {', '.join(model.fragmented.placement.clusters)}; "
             f"export the run and open the export"
         )

@@ -28,7 +28,7 @@ class SelectionBias:
 
     @property
     def values(self) -> torch.Tensor:
-        """The bias buffer, with one value per expert in the shape that the model family uses."""
+        """The bias added to router scores for top-k selection: one value per expert, in the model family's shape."""
         return self.owner.get_buffer(self.name)
 
     @torch.no_grad()

@@ -28,7 +28,7 @@ _LIMITED_CONTEXT = re.compile("sliding|chunked|linear|mamba|conv|recurrent")
 
 
 def shape_of(configuration: Any, settings: ModelConfig | None = None) -> ModelShape:
-    """Return the shape of a causal LM, with the LoRA adapters and frozen parameters of `settings` if given.
+    """Return a causal LM's dimensions and parameter counts, applying any LoRA or freezing in `settings`.
 
     Dense layers are treated as if they came first, and layers of one kind are represented by their mean size.
 
@@ -43,7 +43,10 @@ def shape_of(configuration: Any, settings: ModelConfig | None = None) -> ModelSh
             model: Any = AutoModelForCausalLM.from_config(configuration)
     except Exception as error:  # Model code can raise any exception type.
         reason = str(error).strip().partition("\n")[0]
-        raise ConfigError(f"{configuration.model_type}: transformers cannot build it: {reason}") from None
+        raise ConfigError(
+            f"{configuration.model_type}: transformers cannot build a causal language model from this "
+            f"configuration: {reason}"
+        ) from None
     try:
         experts = expert_layers(model, may_have_none=not has_experts(text.to_dict()))
     except ValueError as error:
@@ -85,7 +88,10 @@ def shape_of(configuration: Any, settings: ModelConfig | None = None) -> ModelSh
     if experts:
         fields["top_k"] = top_k_of(configuration)
         if fields["top_k"] is None:
-            raise ConfigError(f"{TOP_K[0]}: required, but not given in the model configuration")
+            raise ConfigError(
+                f"{TOP_K[0]}: required, but not given in the model configuration; "
+                f"set it to the number of experts per token"
+            )
         fields["moe_intermediate_size"] = experts[0].module.down_proj.numel() // (num_experts * hidden)
     if dense and not isinstance(getattr(text, "intermediate_size", None), int):
         # This estimate includes the attention parameters, which are comparatively few.

@@ -50,7 +50,8 @@ def _freeze(model: Any, patterns: Sequence[str]) -> None:
         if not matched:
             parts = sorted({part for name in parameters for part in name.split(".") if not part.isdigit()})
             raise ConfigError(
-                f"model.freeze: {pattern!r} matches no parameter; names in this model consist of layer numbers and "
+                f"model.freeze: {pattern!r} matches no parameter; this model's dotted parameter names "
+                f"consist of layer numbers and these components: "
                 f"{', '.join(parts)}"
             )
         for name in matched:

@@ -151,7 +151,9 @@ def _common(config: FragmentMoeConfig) -> dict[str, Any]:
 
 def _refuse(unsupported: list[str]) -> None:
     if unsupported:
-        raise ValueError(f"no built-in transformers class computes {'; or '.join(unsupported)}")
+        raise ValueError(
+            f"no built-in transformers class supports these model settings: {'; '.join(unsupported)}"
+        )
 
 
 def _to_qwen2_moe(config: FragmentMoeConfig, state: StateDict) -> StateDict:

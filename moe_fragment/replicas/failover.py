@@ -1,8 +1,8 @@
 """Serves the experts of lost clusters from frozen replicas, so that the survivors keep training the complete model.
 
-After a membership change, each survivor reports in a commit vote how recent its source for each lost cluster is and how
-many replicas fit in its memory. All derive the same assignment from that vote, load their part, and confirm it in a
-second vote. Tokens are then dispatched to the serving clusters as they were to the owners.
+After a membership change, each survivor reports in a fleet-wide vote how recent its stored copy of each lost cluster's
+experts is and how many replicas fit in its memory. All derive the same assignment from that vote, load their part, and
+confirm it in a second vote. Tokens are then dispatched to the serving clusters as they were to the owners.
 
 This cannot deadlock, because every decision depends only on the membership and on vote results, which are equal on all
 clusters. A failed vote restarts the procedure after a rendezvous.
@@ -63,16 +63,17 @@ def assign_servers(
             if not offers[expert]:
                 raise NoReplicaError(
                     f"no remaining cluster has a backup or checkpoint of cluster {placement.clusters[owners[0]]} "
-                    "(fabric.backup_bandwidth_fraction enables backups)"
+                    "from which to load its experts (fabric.backup_bandwidth_fraction enables backups)"
                 )
         servers[layer], counts = {}, dict.fromkeys(steps, 0)
         for expert, offer in sorted(offers.items(), key=lambda item: len(item[1])):
             fitting = [cluster for cluster in offer if counts[cluster] < capacities[cluster]]
             if not fitting:
                 raise NoReplicaError(
-                    f"frozen replicas of {len(experts)} experts per layer do not fit in the free device memory of "
+                    f"frozen replicas of {len(experts)} lost experts per layer do not fit in the free device "
+                    f"memory of cluster "
                     f"{' and '.join(placement.clusters[cluster] for cluster in offer)} "
-                    "(experts.replica_quantization: int4 takes the least)"
+                    "(experts.replica_quantization: int4 takes the least memory)"
                 )
             *_, server = min((-offer[cluster], counts[cluster], cluster) for cluster in fitting)
             servers[layer][expert] = server
@@ -126,8 +127,9 @@ class ReplicaFailover(ReplicaPolicy):
                 self._present, failures = (), failures + 1
                 if failures > self._config.fabric.max_retries:
                     raise FleetError(
-                        f"the remaining clusters failed {failures} times to agree on frozen replicas "
-                        f"(fabric.max_retries): {fabric.failure_reason()}"
+                        f"the remaining clusters failed {failures} times to agree on which of them run frozen "
+                        f"replicas of the lost experts "
+                        f"(retry limit: fabric.max_retries): {fabric.failure_reason()}"
                     ) from None
             fabric.update_membership(progress.step)
 
@@ -142,7 +144,9 @@ class ReplicaFailover(ReplicaPolicy):
                     REPLICAS, "all experts are back with their owners, and the frozen replicas are dropped"
                 )
         elif self._config.experts.on_cluster_loss == "wait":
-            raise NoReplicaError("experts.on_cluster_loss is wait")
+            raise NoReplicaError(
+                "the setting 'experts.on_cluster_loss: wait' rules out replacing lost experts with frozen replicas"
+            )
         elif self._config.experts.on_cluster_loss == "replicas":
             with self._fabric.busy(self._config.fabric.load_timeout_s, loading=True):
                 for cluster in lost:
@@ -195,7 +199,10 @@ class ReplicaFailover(ReplicaPolicy):
         self._store.measure()
 
     def _all_gather(self, step: int, values: Sequence[int]) -> dict[int, list[int]]:
-        """Exchange integers in a commit vote, and return them by cluster index."""
+        """All-gather integers over the clusters, and return them by cluster index.
+
+        They are attached to a fleet-wide vote. Raises `_VoteFailedError` if the vote fails or the membership changes.
+        """
         with self._fabric.commit_scope(step) as scope:
             vote = scope.vote(OK, values)
         if vote.outcome == FAILED or vote.present != self._present:

@@ -20,13 +20,22 @@ class ReplicaPolicy:
     """Why training cannot continue with the current clusters, or an empty string. Empty on all clusters or on none."""
 
     def start(self, progress: Progress, newcomers: Sequence[int]) -> None:
-        """Prepare the first step. If this cluster rejoins a running fleet, `newcomers` lists all that do so now."""
+        """Prepare the frozen replicas before this cluster's first step.
+
+        If this cluster is rejoining a running fleet, `newcomers` lists all clusters that rejoin at this step.
+        """
 
     def admit(self, step: int, newcomers: Sequence[int]) -> None:
-        """Run the counterpart of `start` on a running cluster. `newcomers` is empty if the rejoin failed."""
+        """Send rejoining clusters the expert weights that they need for their replicas.
+
+        Running clusters call this while the `newcomers` call `start`. `newcomers` is empty if the rejoin failed.
+        """
 
     def update(self, progress: Progress) -> None:
-        """Adapt to the current membership before an attempt at a step or an evaluation, and set `problem`."""
+        """Adapt the replicas to the clusters now in the fleet. Call before each attempt at a step or an evaluation.
+
+        If training cannot continue with these clusters, `self.problem` is set to the reason.
+        """
 
     def after_step(self, step: int) -> None:
         """Send and install the replica updates that are due after `step`, counted from 1."""

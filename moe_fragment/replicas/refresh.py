@@ -36,7 +36,10 @@ _INSTALL_BYTES = 256 * 2**20
 
 
 class ReplicaRefresh(ReplicaPolicy):
-    """Publishes this cluster's experts and installs those of its peers. Construction is collective over the cluster."""
+    """Sends this cluster's expert weights to its peers, and updates its frozen replicas with the weights they send.
+
+    Construction is collective over the cluster.
+    """
 
     def __init__(
         self,
@@ -101,12 +104,12 @@ class ReplicaRefresh(ReplicaPolicy):
         peers = [peer for peer in fabric.present if peer != fabric.cluster and fabric.is_gateway]
         if missing := self._channel.wait_for_initial_transfer(peers, self._config.fabric.join_timeout_s):
             raise FleetError(
-                f"the transfer of expert replicas from cluster {fabric.names[missing[0]]} was interrupted; start "
-                "this cluster again"
+                f"the transfer of expert replicas from cluster {fabric.names[missing[0]]} was interrupted; restart "
+                f"the receiving cluster, {fabric.names[fabric.cluster]}"
             )
 
     def _load_remaining(self, progress: Progress) -> None:
-        """Load what no peer has sent from disk: frozen parameters, and the experts of absent clusters."""
+        """Fill from disk the replicas that no peer has sent: frozen parameters, and the experts of absent clusters."""
         fabric, store, found = self._fabric, self._store, {}
         unsent = [
             name
@@ -166,7 +169,10 @@ class ReplicaRefresh(ReplicaPolicy):
         return min(holders, key=self._fabric.catching_up.__contains__, default=None)
 
     def _snapshot(self, shards: Iterable[Shard], step: int) -> list[Snapshot]:
-        """Assemble and encode the master weights of which this rank has `shards`. Collective over the cluster."""
+        """Assemble and encode the master weights of the experts to send to peers. Collective over the cluster.
+
+        `shards` are this rank's pieces of those weights. Each parameter is assembled on one rank, which returns it.
+        """
         masters = self._shards.masters()
         local = (
             Snapshot(

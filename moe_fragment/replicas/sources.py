@@ -35,7 +35,10 @@ class ReplicaSources:
         self.trains_experts = any(self._fabric.cluster_gather(bool(store.trainable)))
 
     def find(self, cluster: int, progress: Progress) -> Source | None:
-        """Return the newest usable source of an absent cluster's experts, if any. Collective over this cluster."""
+        """Find the newest usable backup, checkpoint or initial weights of an absent cluster's experts.
+
+        Returns None if there are none. Collective over this cluster.
+        """
         name = self._fabric.names[cluster]
         return self._fabric.cluster_broadcast(
             self._find(name, progress) if self._fabric.local_rank == 0 else None
@@ -51,7 +54,7 @@ class ReplicaSources:
         return Source() if self.is_pretrained or not self.trains_experts or not has_saved else None
 
     def describe(self, step: int) -> str:
-        """Name the weights of a `Source` with this step in a message."""
+        """Return a phrase for log messages, such as "the weights of step 5". Step 0 means those before training."""
         if step:
             return f"the weights of step {step}"
         return "the pretrained weights" if self.is_pretrained else "the initial weights"
@@ -82,7 +85,8 @@ class ReplicaSources:
                     initial.append(expert)
                 else:
                     raise ConfigError(
-                        f"no backup or checkpoint of cluster {self._fabric.names[owners[0]]} has {name}"
+                        f"no backup or checkpoint of cluster {self._fabric.names[owners[0]]} has the expert parameter "
+                        f"{name}, so its frozen replica cannot be loaded"
                     )
             if initial:
                 self._load_initial(stack, initial)

@@ -60,9 +60,10 @@ class ReplicaStore:
         self._oldest_step, self._cluster_bytes = _NEVER, 0
 
     def allocate(self, servers: Servers, *, complete: bool = False) -> None:
-        """Replace all replicas by empty ones for `servers`, and route tokens to them. Collective over the cluster.
+        """Replace all replicas with empty ones, and route tokens to them. Collective over the cluster.
 
-        Set `complete` if they cover all remote experts and are also used while the owners are present.
+        `servers` gives the cluster that computes each replicated expert, by layer index and expert id. Set `complete`
+        if the replicas cover all remote experts and are also used while the owners are present.
         """
         self._layers, self.steps = {}, {}
         self._fragmented.set_replicas({}, {})  # frees the previous replicas first
@@ -103,7 +104,7 @@ class ReplicaStore:
         return () if layer is None else layer.held
 
     def names(self) -> list[str]:
-        """Return the canonical names of all replicated parameters on this rank."""
+        """Return the names of all replicated parameters on this rank, each as `<parameter name>#<expert id>`."""
         return [expert_name(stack, expert) for stack in self.specs for expert in self.held(stack)]
 
     def write(self, name: str, data: torch.Tensor, step: int) -> None:
@@ -142,7 +143,7 @@ class ReplicaStore:
         return sum(spec.stored_bytes * len(self.held(stack)) for stack, spec in self.specs.items())
 
     def measure(self) -> None:
-        """Update `scalars` after replicas were allocated or written. Collective over the cluster."""
+        """Recompute the size and age metrics after replicas were allocated or written. Collective over the cluster."""
         trained = (step for name, step in self.steps.items() if name.partition("#")[0] in self.trainable)
         steps, sizes = zip(
             *self.fabric.cluster_gather((min(trained, default=_NEVER), self._rank_bytes)), strict=True
@@ -150,7 +151,7 @@ class ReplicaStore:
         self._oldest_step, self._cluster_bytes = min(steps), sum(sizes)
 
     def scalars(self, step: int) -> dict[str, float]:
-        """Return the size of the cluster's replicas and their maximum age at `step`, or nothing if it has none."""
+        """Return metrics of the cluster's replicas, if it has any: their total bytes and maximum age in steps."""
         if not self._cluster_bytes:
             return {}
         return {REPLICA_BYTES: self._cluster_bytes, REPLICA_AGE: max(0, step - self._oldest_step)}

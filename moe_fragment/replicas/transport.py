@@ -81,10 +81,10 @@ def redistribute(
 
 
 class ReplicaChannel:
-    """A gateway's queues of snapshots to and from each peer, with one sending and one receiving thread per peer.
+    """A gateway's queues of expert weight snapshots, with one sending and one receiving thread per peer cluster.
 
     With `newest_only`, a queued snapshot is replaced by a newer one of the same parameter. This bounds the queues if
-    training never waits for them. On other ranks than gateways, the channel has no peers.
+    training never waits for them. On a rank that is not a gateway, the channel has no peers.
     """
 
     def __init__(self, *, newest_only: bool) -> None:
@@ -103,7 +103,10 @@ class ReplicaChannel:
         self._heard_at_s = 0.0
 
     def connect(self, mailbox: Mailbox | None) -> None:
-        """Switch to the links of a new quorum. Snapshots that are still queued for its members are sent there."""
+        """Switch to the connections in `mailbox` after the clusters have reconnected. None disconnects.
+
+        Snapshots that are still queued for the remaining peers are sent over the new connections.
+        """
         peers = () if mailbox is None else mailbox.peers
         with self._changed:
             previous, self._mailbox = self._mailbox, mailbox
@@ -225,7 +228,7 @@ class ReplicaChannel:
 
 
 def _first_bytes(snapshots: Iterable[Snapshot], limit_bytes: float) -> list[Snapshot]:
-    """Take snapshots until their size reaches the limit."""
+    """Return the first snapshots, up to and including the one that brings their total size to `limit_bytes`."""
     taken = []
     for item in snapshots:
         taken.append(item)

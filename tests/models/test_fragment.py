@@ -163,11 +163,11 @@ def test_experts_that_are_more_than_their_projections_are_refused(fabric: Fabric
     [
         (
             placed(clusters=("ada", "cyd")),
-            r"for clusters \('ada', 'cyd'\), but the fabric has \('ada', 'bob'\)",
+            r"for clusters \('ada', 'cyd'\), but the fleet has \('ada', 'bob'\)",
         ),
         (
             placed(num_experts=9, layers={layer: [[8, 6, 1, 3], HELD[1]] for layer in range(LAYERS)}),
-            "has 9 experts, .* has 8",
+            "has 9 experts per layer, .* has 8",
         ),
         (placed(layers={0: HELD}), "has no entry for MoE layer 1"),
         (placed(layers=dict.fromkeys(range(LAYERS + 1), HELD)), r"layers \[2\], which have no experts"),

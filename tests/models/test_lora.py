@@ -139,7 +139,7 @@ def test_freeze_patterns_match_whole_name_components():
         ({"lora": {"target_modules": ["q_proj", "vproj"]}}, "'vproj' matches nothing.*self_attn.v_proj"),
         ({"lora": {"target_modules": ["query"]}}, "query.*self_attn.q_proj"),
         ({"lora": {"target_modules": ["lm_head"]}}, "'lm_head' matches nothing"),
-        ({"lora": {"target_modules": ["q_proj", "gate"]}}, "gate.weight cannot be adapted"),
+        ({"lora": {"target_modules": ["q_proj", "gate"]}}, "gate.weight cannot have a LoRA adapter"),
         ({"lora": {"target_parameters": ["w2"]}}, "'w2' matches nothing.*mlp.experts.down_proj"),
     ],
 )

@@ -131,7 +131,7 @@ REFUSED = [
     ({"scoring": "sigmoid", "qk_norm": False, "attention_bias": True}, "attention_bias with scoring sigmoid"),
     ({"scoring": "sigmoid", "num_experts": 1, "num_experts_per_tok": 1}, "num_experts below 2"),
     ({"n_group": 2}, "n_group above 1 with scoring softmax"),
-    ({"router_bias": True, "num_shared_experts": 1}, "router_bias .*; or num_shared_experts"),
+    ({"router_bias": True, "num_shared_experts": 1}, "router_bias .*; num_shared_experts"),
 ]
 
 
@@ -139,7 +139,7 @@ REFUSED = [
 def test_options_without_equivalent_are_refused_by_name(
     config: Any, options: dict[str, Any], message: str
 ) -> None:
-    with pytest.raises(ValueError, match=f"no built-in transformers class computes .*{message}"):
+    with pytest.raises(ValueError, match=f"no built-in transformers class supports .*{message}"):
         transformers_equivalent(config(**options))
 
 

@@ -27,7 +27,7 @@ def test_lost_experts_go_to_the_newest_source_with_room(steps, room, servers, ol
     ("step", "reason"),
     [
         (-1, "no remaining cluster has a backup or checkpoint of cluster cyd"),
-        (5, "4 experts per layer do not fit .* ada"),
+        (5, "4 lost experts per layer do not fit .* ada"),
     ],
 )
 def test_refusal_names_the_cause(step, reason):

@@ -75,7 +75,7 @@ def test_cutting_shortens_per_layer_lists(tmp_path: Path) -> None:
             r"overriding num_experts changes .* from \[8, 48, 32\] to \[4, 48, 32\]",
         ),
         ({"config": {"attention_bias": True}}, r"q_proj.bias from absent to \[32\]"),
-        ({"config": {"num_hidden_layers": 3}}, "expected 1 to the pretrained model's 2, got 3"),
+        ({"config": {"num_hidden_layers": 3}}, r"from 1 to 2 \(the pretrained model's layer count\), got 3"),
         ({"config": {"tie_word_embeddings": True}}, "tie_word_embeddings: cannot be changed"),
         ({"config": {"rope_teta": 1.0}}, "rope_teta: unknown field of qwen3_moe"),
         ({"config": {"router_aux_loss_coef": "high"}}, "model.config: .*router_aux_loss_coef"),

@@ -45,11 +45,16 @@ def check_fields(family: Any, fields: Iterable[str]) -> None:
         known |= {"rope_theta", "rope_scaling"}
     for field in fields:
         if field not in known and not _is_converted(family, field):
-            raise ConfigError(f"model.config.{field}: unknown field of {family.model_type}")
+            raise ConfigError(
+                f"model.config.{field}: unknown field of {family.model_type} model configurations"
+            )
 
 
 def _is_converted(family: Any, field: str) -> bool:
-    """Return whether a configuration class accepts an undeclared field, such as a transformers 4 name."""
+    """Return whether the configuration class `family` reads `field` from its `**kwargs`.
+
+    Classes do this to accept names that are not in their signature, such as those of transformers 4.
+    """
     try:
         source = inspect.getsource(family)
     except (OSError, TypeError):
@@ -101,7 +106,8 @@ def _override_rope(section: Json, original: Json, overrides: Mapping[str, Any]) 
 def _cut_layers(section: Json, layers: int, kept: Any) -> None:
     if not isinstance(kept, int) or not 1 <= kept <= layers:
         raise ConfigError(
-            f"model.config.num_hidden_layers: expected 1 to the pretrained model's {layers}, got {kept!r}"
+            f"model.config.num_hidden_layers: expected an integer from 1 to {layers} (the pretrained model's layer "
+            f"count), got {kept!r}"
         )
     for key, value in section.items():
         if isinstance(value, list) and len(value) == layers and not _NOT_PER_LAYER.fullmatch(key):

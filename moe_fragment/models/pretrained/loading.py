@@ -123,7 +123,9 @@ class Pretrained:
                 raise
         weights.model.config.name_or_path = self.name
         for name, actual, expected in sorted(weights.loading_info["mismatched_keys"]):
-            raise self._error(f"has {name} of shape {list(actual)}, expected {list(expected)}")
+            raise self._error(
+                f"has {name} of shape {list(actual)}, expected {list(expected)} from the model configuration"
+            )
         if missing := sorted(weights.loading_info["missing_keys"]):
             more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
             kind = type(weights.model).__name__
@@ -146,7 +148,7 @@ class Pretrained:
         for name in before | after:
             if before.get(name) != after.get(name) and not self.is_cut(name):
                 raise ConfigError(
-                    f"model.config: overriding {', '.join(self.overrides)} changes {name} from "
+                    f"model.config: overriding {', '.join(self.overrides)} changes the shape of {name} from "
                     f"{before.get(name, 'absent')} to {after.get(name, 'absent')}; with model.pretrained, remove "
                     "the fields that change tensor shapes"
                 )
@@ -167,7 +169,8 @@ class Pretrained:
                     raise self._error(f"lacks {key}, which its other experts have")
                 if by_expert[expert] != usual:
                     raise self._error(
-                        f"has {key} of shape {by_expert[expert]}, its other experts of shape {usual}"
+                        f"has {key} of shape {by_expert[expert]}, but in the layer's other experts "
+                        f"this tensor has shape {usual}"
                     )
 
     def _error(self, problem: str) -> ConfigError:

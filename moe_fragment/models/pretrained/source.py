@@ -40,7 +40,7 @@ class Source:
         config = cached_file(name, CONFIG_NAME, revision=revision)
         if config is None:
             raise FileNotFoundError(
-                f"{CONFIG_NAME} is missing; an adapter must first be merged into its base"
+                f"{CONFIG_NAME} is missing; if this is a peft adapter, merge it into its base model first"
             )
         if path.is_dir():
             return Source(str(path.resolve()), None, path.resolve())
@@ -71,7 +71,9 @@ class Source:
                 cached_files(self.name, shards, revision=self.revision)
             return [self.directory / shard for shard in shards]
         if download:
-            raise FileNotFoundError(f"found neither {SAFE_WEIGHTS_NAME} nor {WEIGHTS_NAME}")
+            raise FileNotFoundError(
+                f"the model has no weight file: found neither {SAFE_WEIGHTS_NAME} nor {WEIGHTS_NAME}"
+            )
         return []
 
     @property

@@ -110,7 +110,7 @@ def _open_safetensors(path: Path) -> dict[str, FileTensor]:
     tensors = {}
     for key, entry in header.items():
         if entry["dtype"] not in _DTYPES:
-            raise ValueError(f"{key} has the unsupported dtype {entry['dtype']}")
+            raise ValueError(f"tensor {key} in {path.name} has the unsupported dtype {entry['dtype']}")
         read = partial(_read_file, path, data_offset + entry["data_offsets"][0])
         tensors[key] = FileTensor(tuple(entry["shape"]), _DTYPES[entry["dtype"]], read)
     return tensors

@@ -159,7 +159,10 @@ class StoredWeights:
         return values if list(held) == list(rows) else values[[held.index(row) for row in rows]]
 
     def to_stored(self, group: TensorGroup, values: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-        """Convert a group's parameters to the keys and layout of the weight files. This is the inverse of `read`."""
+        """Convert model parameters to the keys and layout of the weight files. This is the inverse of `read`.
+
+        `group` identifies the tensors that are converted together, and `values` holds its parameters by name.
+        """
         if group.is_verbatim:
             stored = {group.keys[0]: values[group.target]}
         else:
