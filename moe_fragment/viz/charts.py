@@ -115,7 +115,7 @@ class Heatmap:
 
     @property
     def scaled(self) -> Floats:
-        """[rows, columns] the values mapped to colours: their log10 if `log` is set, otherwise unchanged."""
+        """The matrix that determines the cell colours: log10 of `values` if `log` is set, otherwise `values`."""
         return np.log10(np.where(self.values > 0, self.values, np.nan)) if self.log else self.values
 
     @property
@@ -152,7 +152,7 @@ class Bars:
 
 @dataclass(frozen=True, kw_only=True)
 class Edge:
-    """One direction of a link on a map."""
+    """An arrow in a diagram of the fleet (`Map`), showing one direction of the link between two clusters."""
 
     source: int
     target: int
@@ -196,7 +196,7 @@ class Flow:
 
     @property
     def node_totals(self) -> Floats:
-        """[nodes] the total flow out of or into each node."""
+        """The total flow of each node: outgoing for nodes on the left, and incoming for nodes on the right."""
         ends = [self.source, self.target]
         return np.array(
             [np.sum(self.amounts[np.asarray(ends[side]) == node]) for node, side in enumerate(self.sides)]
@@ -205,7 +205,7 @@ class Flow:
 
 @dataclass(frozen=True, kw_only=True)
 class Interval:
-    """A time interval in one lane of a timeline."""
+    """One bar of a Gantt chart (`Timeline`). `lane` is the index of its row."""
 
     lane: int
     start_s: float

@@ -71,7 +71,7 @@ class Run:
         try:
             return to_internal(load_yaml(path))
         except (ConfigError, FieldError) as error:
-            raise RunLogError(f"{error} (damaged or half-written)") from None
+            raise RunLogError(f"{error} (the run's saved recipe is damaged or half-written)") from None
 
     @cached_property
     def layer_names(self) -> tuple[str, ...]:
@@ -93,7 +93,7 @@ class Run:
 
     @cached_property
     def capacity(self) -> Floats:
-        """The [source, target] bandwidth of each link in bytes per second; NaN if unknown."""
+        """Link bandwidths in bytes per second, as a [source cluster, target cluster] matrix; NaN where unknown."""
         count = len(self.clusters)
         capacity_CC = np.full((count, count), np.nan)
         if self.topology is None:

@@ -27,7 +27,9 @@ def test_the_recorded_run() -> None:
     for finding, odd in ((1, "cyd"), (2, "bob, rank 0"), (3, "ada to bob")):
         view.set(finding=finding)
         assert max(view.panels["evidence"].lines, key=lambda line: line.y.max()).label == odd
-    with pytest.raises(ViewError, match=r"expected 0 \(overview\) to 3, got 4"):
+    with pytest.raises(
+        ViewError, match=r"expected 0 \(overview\) to 3 \(the number of problems found\), got 4"
+    ):
         DiagnosisView(RECORDED, finding=4)
 
 

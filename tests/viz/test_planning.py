@@ -146,7 +146,7 @@ def test_model_that_does_not_fit_shows_an_error(view: PlanView) -> None:
         ({"topology": "missing.yaml"}, "missing.yaml: no such file"),
         ({"topology": TOPOLOGIES / "two-local.yaml"}, "set matmul_tflops or step_s_per_token"),
         ({"batch": 1}, "batch: expected at least one sequence per cluster"),
-        ({"clusters": 9}, "clusters: expected 2 to 8, got 9"),
+        ({"clusters": 9}, "clusters: expected a number of clusters from 2 to 8, got 9"),
         ({"every": 0}, "every: expected at least 1 step"),
     ],
 )

@@ -158,7 +158,7 @@ def test_placement_comes_from_a_run_and_must_fit(tmp_path: Path) -> None:
         SentenceView(route, place_experts(CLUSTERS, num_experts=8, layers=2), "abc")
     for path in tmp_path.glob("run/*/placement.json"):
         path.unlink()
-    with pytest.raises(ViewError, match="has no placement of its experts"):
+    with pytest.raises(ViewError, match=r"has no placement\.json, which records"):
         SentenceView(route, tmp_path / "run", "abc")
     with pytest.raises(ViewError, match="nowhere"):
         SentenceView(route, tmp_path / "nowhere", "abc")

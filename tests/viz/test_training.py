@@ -174,7 +174,7 @@ def test_invalid_recipe_shows_an_error(tmp_path: Path) -> None:
     assert "color:" not in shown.replace("-color:", ""), "letters are those of the theme"
     for words, part in (
         ((tmp_path / "none.yaml",), "none.yaml: no such file"),
-        ((recipe, "name="), "name: required, but not given"),
+        ((recipe, "name="), "the recipe needs a `name` field"),
         ((recipe, "nonsense"), "override 'nonsense': expected section.field=value"),
         ((recipe, "topology=none.yaml"), "none.yaml: no such file"),
     ):

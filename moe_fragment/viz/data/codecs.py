@@ -30,7 +30,7 @@ class Encoding:
 
     @property
     def density_label(self) -> str:
-        """The density formatted for display."""
+        """The percentage of values that the codec sends, formatted for display."""
         return "depends on the data" if math.isnan(self.density) else f"{round(100 * self.density, 1):g} %"
 
     @property

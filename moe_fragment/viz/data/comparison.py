@@ -42,7 +42,7 @@ class RunSnapshot:
         )
 
     def at(self, axis: str) -> Floats:
-        """Return the cumulative value of `axis` (one of `AXES`) at the end of each bin of steps."""
+        """Return the running total of `axis` (`step`, `tokens`, `wan_bytes` or `seconds`) after each bin of steps."""
         if axis == "step":
             return self.progress.steps.astype(np.float64)
         spent = {
@@ -53,13 +53,19 @@ class RunSnapshot:
         return np.cumsum(spent[axis])
 
     def loss(self, axis: str, smooth: int) -> tuple[Floats, Floats]:
-        """Return (x, training loss) along `axis`, with the fleet's loss averaged over `smooth` steps."""
+        """Return the x and y values of the fleet's training loss curve, with a moving average over `smooth` steps.
+
+        `axis` selects what x measures: `step`, `tokens`, `wan_bytes` or `seconds`.
+        """
         width = max(1.0, float(self.progress.count.max(initial=1.0)))
         means = self.progress.trailing(max(1, int(smooth / width)))
         return self.at(axis), ratio(means.metric("losses").sum(axis=1), means.metric("learned").sum(axis=1))
 
     def held_out(self, axis: str) -> tuple[Floats, Floats]:
-        """Return (x, evaluation loss) along `axis`."""
+        """Return the x and y values of the evaluation loss curve.
+
+        `axis` selects what x measures: `step`, `tokens`, `wan_bytes` or `seconds`.
+        """
         steps, loss = self.evaluations
         if not len(self.progress) or not len(steps):
             return np.zeros(0), np.zeros(0)

@@ -31,7 +31,7 @@ _NUMERIC_COLUMNS = ("seed", "eval_loss", "bytes_per_token")
 class Saving:
     """One run's dispatch traffic and its loss increase over the sweep's baseline run, compared seed by seed.
 
-    `means` names the method by which the run reduces traffic.
+    The `means` attribute names the technique that the run uses to reduce traffic, such as "group-limited routing".
     """
 
     name: str
@@ -54,7 +54,8 @@ def savings(path: str | Path) -> Savings:
     """Read dispatch traffic and losses from a sweep directory or its `table.csv`.
 
     Raises:
-        ViewError: if the table is missing or malformed, or no run shares two seeds with the baseline.
+        ViewError: if the table is missing or malformed, or no run shares at least two completed random seeds with
+            the baseline (the sweep's first run).
     """
     file = Path(path, "table.csv") if Path(path).is_dir() else Path(path)
     table = read_table(file, ("run", "status", *_NUMERIC_COLUMNS)).dropna(how="all").astype({"run": str})

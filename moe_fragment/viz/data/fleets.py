@@ -18,7 +18,8 @@ def even_fleet(*, clusters: int, size: int, accelerator: str) -> Topology:
     """Build a topology of identical clusters with `size` accelerators each. Host names are placeholders."""
     if size < 1 or size % min(size, PER_NODE):
         raise FieldError(
-            "size", f"expected 1 to {PER_NODE} accelerators or a multiple of {PER_NODE}, got {size}"
+            "size",
+            f"expected 1 to {PER_NODE} accelerators per cluster or a multiple of {PER_NODE}, got {size}",
         )
     slots = min(size, PER_NODE)
     names = [f"lab-{number}" for number in range(1, clusters + 1)]
@@ -53,7 +54,7 @@ def longest_rtt_s(topology: Topology) -> float:
 
 
 def scale_links(topology: Topology, *, bytes_per_s: float, rtt_s: float) -> Topology:
-    """Scale all links proportionally to the given minimum bandwidth and maximum round-trip time.
+    """Scale all links proportionally, so that the slowest has `bytes_per_s` and the longest round trip is `rtt_s`.
 
     Stored link measurements are dropped if anything changes.
     """

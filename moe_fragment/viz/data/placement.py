@@ -10,6 +10,10 @@ from moe_fragment.viz.run import Run
 def proposal_for(run: Run, *, budget_bytes: float = 0.0, cost: CopyCost | None = None) -> Proposal:
     """Propose an expert placement that reduces cross-cluster traffic, based on the routing that the run recorded.
 
+    Args:
+        budget_bytes: memory per rank that expert replicas may use.
+        cost: the memory and sync traffic that one expert replica needs. None disables replication.
+
     Raises:
         RunLogError: if a log or metadata file is missing, or the run has no cross-cluster dispatch.
         PlacementError: if the planner cannot produce a placement.
@@ -22,10 +26,14 @@ def proposal_for(run: Run, *, budget_bytes: float = 0.0, cost: CopyCost | None =
         )
     if missing := [name for name in run.clusters if name not in run.log.present]:
         raise RunLogError(
-            f"{where}: the log of {', '.join(missing)} is missing; copy all cluster directories into the run"
+            f"{where}: the log of {', '.join(missing)} is missing; copy every cluster's output directory "
+            "into one run directory"
         )
     if run.placement is None or run.topology is None:
-        raise RunLogError(f"{where}: expected placement.json and topology.yaml in the directory of a cluster")
+        raise RunLogError(
+            f"{where}: placement.json or topology.yaml is missing from the run's cluster directories; both are "
+            "needed to propose an expert placement"
+        )
     if (exchange := run.recipe.get("experts", {}).get("exchange", "tokens")) != "tokens":
         raise RunLogError(
             f"{where}: the run dispatches no tokens between clusters (experts.exchange: {exchange}), so there is "

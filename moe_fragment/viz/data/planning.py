@@ -1,6 +1,6 @@
-"""Planner predictions prepared for figures: sync methods at one sync interval H, and the ranked plans.
+"""Planner predictions for figures: the ranked plans, and a comparison of sync methods at one sync interval H.
 
-Most methods take milliseconds to predict. The plan search takes seconds, so views request it separately.
+Most sync methods take milliseconds to predict. The plan search takes seconds, so views request it separately.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class SearchRequest:
 
 @dataclass(frozen=True)
 class UtilisationCurve:
-    """A method's compute utilisation (`used`, 0 to 1) against the slowest link's bandwidth (`rates`, bytes/s)."""
+    """A sync method's compute utilisation (`used`, 0 to 1) against the slowest link's bandwidth (`rates`, bytes/s)."""
 
     rates: Floats
     used: Floats
@@ -78,7 +78,10 @@ class UtilisationCurve:
 
 @dataclass(frozen=True, kw_only=True)
 class Methods:
-    """Predictions for each sync method that fits the job at one sync interval, keyed by method name."""
+    """The planner's predictions for each sync method that can run the job, keyed by method name.
+
+    The methods are compared at one given number of steps between syncs.
+    """
 
     rows: dict[str, PlanRow]
     curves: dict[str, UtilisationCurve]
@@ -92,7 +95,10 @@ class Methods:
 
     @property
     def needed(self) -> Floats:
-        """[methods, targets] bytes per second needed to reach each utilisation in `TARGETS`; inf if unreachable."""
+        """The bandwidth in bytes per second that each sync method needs to reach each compute utilisation target.
+
+        The shape is [methods, len(TARGETS)]. An unreachable target gives inf.
+        """
         result = [
             [required_bandwidth(curve.rates, curve.used, target) for target in TARGETS]
             for curve in self.curves.values()
@@ -140,7 +146,7 @@ class Comparison:
         return self._cached(key, lambda: make_row(job, fleet, candidate, predict(job, fleet, candidate)))
 
     def _curve(self, row: PlanRow, check: Callable[[], None] | None) -> UtilisationCurve:
-        """Return the utilisation curve of a plan, cached independently of the fleet's current bandwidth."""
+        """Return a plan's compute utilisation against bandwidth. The cache key ignores the current bandwidth."""
         rates = RATES[::_COARSE_STRIDE] if _is_expensive(row.candidate) else RATES
 
         def curve() -> UtilisationCurve:
@@ -189,6 +195,7 @@ def _key(fleet: Fleet) -> object:
 def ranked(result: Plan | None, extra: Sequence[PlanRow], objective: PlanObjective) -> tuple[PlanRow, ...]:
     """Rank the best plan of each category in the search `result`, together with the `extra` plans.
 
+    Plans are in one category if they use the same sync method and handle experts across clusters in the same way.
     An extra plan is dropped if one of those best plans has the same category and sync interval.
     """
     kinds: dict[object, PlanRow] = {}

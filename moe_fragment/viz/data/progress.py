@@ -3,7 +3,7 @@
 Memory stays bounded: a tracker keeps a few thousand bins, whose width doubles as needed, plus the most recent steps
 individually. The cost of a refresh is proportional to the new data.
 
-Shapes: n bins, C clusters, K channels.
+Shapes: n bins, C clusters, K channels (types of traffic, such as token dispatch or trunk sync).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _MAX_LAG = 10 * MAX_POINTS
 
 @dataclass(frozen=True, kw_only=True)
 class Progress:
-    """Training metrics summed over n consecutive bins of steps."""
+    """Training metrics summed within bins of consecutive steps. In array shapes, n is the number of bins."""
 
     steps: Steps
     """[n] the last step of each bin."""
@@ -60,7 +60,7 @@ class Progress:
     """[bins, clusters] number of steps that each cluster logged in each bin. Unlike `sums`, this is never smoothed."""
 
     def metric(self, name: str) -> Floats:
-        """Return the [bins, clusters] sums of one metric, with 0 where it was not measured."""
+        """Return one metric summed over each bin of steps, with shape [bins, clusters]; 0 where not measured."""
         return self.sums[..., _NAMES.index(name)]
 
     def __len__(self) -> int:
@@ -75,15 +75,15 @@ class Progress:
         )
 
     def since(self, step: int) -> Progress:
-        """Return the bins that end at or after `step`."""
+        """Return the metrics of the bins (groups of consecutive steps) that end at or after `step`."""
         return self[int(np.searchsorted(self.steps, step)) :]
 
     def until(self, step: int) -> Progress:
-        """Return the bins that end before `step`."""
+        """Return the metrics of the bins (groups of consecutive steps) that end before `step`."""
         return self[: int(np.searchsorted(self.steps, step))]
 
     def trailing(self, bins: int) -> Progress:
-        """Return rolling sums over the last `bins` bins, for smoothing."""
+        """Smooth the metrics by replacing each bin of steps with the sum of itself and the `bins - 1` before it."""
         if bins <= 1:
             return self
         sums = {
@@ -185,7 +185,7 @@ def has_log(path: str | Path | Sequence[str | Path]) -> bool:
 
 
 class RunTracker:
-    """Incrementally reads and bins the metrics of a run. The run directory does not have to exist yet."""
+    """Reads a run's metrics incrementally and sums them over bins of steps. The run does not have to exist yet."""
 
     def __init__(self, path: str | Path | Sequence[str | Path]) -> None:
         self.path = path
@@ -236,7 +236,7 @@ class RunTracker:
         self._compact(log)
 
     def _compact(self, log: RunLog) -> None:
-        """Widen the bins if there are too many, and release per-step data that is no longer needed."""
+        """Merge adjacent bins of steps until at most `MAX_POINTS` remain, and free per-step data no longer needed."""
         while len(self.all) > MAX_POINTS:
             self.width *= 2
             self.all = self.all.rebin(self.width)

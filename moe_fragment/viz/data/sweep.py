@@ -51,7 +51,10 @@ class Settings:
 
     @classmethod
     def of(cls, sync: Mapping[str, Any], others: str = "") -> Settings:
-        """Extract the settings from the resolved `sync` section of a recipe."""
+        """Extract the settings from the resolved `sync` section of a recipe.
+
+        `others` is text for the legend that describes any other settings that distinguish the run.
+        """
         decay = sync.get("error_feedback")
         return cls(
             strategy=str(sync.get("strategy", ALL_REDUCE)),
@@ -88,8 +91,8 @@ class SeededRun:
     """The results of one run configuration over all of its seeds.
 
     Attributes:
-        curve: the output of `observe.curves.loss_curve`, with an added `seed` column.
-        merges: the output of `observe.curves.outer_steps`, with an added `seed` column.
+        curve: loss, bytes sent and time at each evaluation (`observe.curves.loss_curve`), plus a `seed` column.
+        merges: sync metrics at each outer step (`observe.curves.outer_steps`), plus a `seed` column.
         new: whether the run was started from this notebook.
     """
 
@@ -120,7 +123,7 @@ class SeededRun:
         return _spread(self.curve, axis).mean if axis != "step" else _steps(self.curve)
 
     def outer_step_metric(self, metric: str) -> tuple[Floats, SeedSpread]:
-        """Return the steps at which an outer-step metric was measured, and its spread over seeds."""
+        """Return the steps at which an outer-step metric was measured, and its mean, min and max over seeds."""
         measured = self.merges[self.merges[metric].notna()]
         return _steps(measured), _spread(measured, metric)
 
@@ -212,8 +215,9 @@ def _sync(row: pd.Series) -> dict[str, Any]:
 
 
 def _others(rows: pd.DataFrame) -> dict[str, str]:
-    """Describe the settings in which each run differs from the sweep's majority, ignoring `_LABELLED_FIELDS`.
+    """Describe, for each run's legend label, the settings in which it differs from most runs of the sweep.
 
+    Settings that the label already shows (`_LABELLED_FIELDS`) are left out.
     A `sync.*` setting is compared only among runs with the same strategy.
     """
     settings = list(rows.columns[: list(rows.columns).index("status")])

@@ -29,7 +29,10 @@ class TokenRoutes:
 
     @property
     def transfers_LTC(self) -> npt.NDArray[np.bool_]:
-        """Mask of WAN transfers. A token is sent to a remote cluster once, however many experts it uses there."""
+        """A [layers, tokens, clusters] mask that is True where a token is sent to a remote cluster.
+
+        A token is sent to a cluster once per layer, however many experts it uses there.
+        """
         remote = np.ones(self.visited_LTC.shape[-1], dtype=bool)
         remote[self.home] = False
         return self.visited_LTC & remote

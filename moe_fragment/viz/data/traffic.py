@@ -31,9 +31,10 @@ def window(log: RunLog, step: int, width: int) -> Steps:
 
 
 def traffic(log: RunLog, steps: Steps, layer: int | None) -> Floats:
-    """Return [C source, C target] mean tokens dispatched per step in `layer`, or summed over all layers if None.
+    """Return the mean tokens dispatched per step, as a [source cluster, target cluster] matrix.
 
-    A token counts once per layer and destination. Entries of a cluster that missed all of `steps` are NaN.
+    If `layer` is None, all MoE layers are summed. A token counts once per layer and target cluster. The row and
+    column of a cluster that was absent during all of `steps` are NaN.
     """
     count = len(log.clusters)
     if not len(steps):
@@ -56,7 +57,10 @@ def loads(log: RunLog, steps: Steps) -> Floats:
 
 
 def flows(log: RunLog, steps: Steps, layer: int | None) -> Floats:
-    """Return tokens per step from each cluster to each expert: [C, E] for one layer, [C, L, E] if `layer` is None."""
+    """Return the mean tokens per step that each cluster routes to each expert.
+
+    The shape is [clusters, experts] for one MoE layer, or [clusters, layers, experts] if `layer` is None.
+    """
     if not len(steps):
         layers = (log.layers,) if layer is None else ()
         return np.zeros((len(log.clusters), *layers, log.experts))
@@ -72,7 +76,7 @@ def elapsed(log: RunLog, steps: Steps | None = None) -> pd.Series:
 
 
 def sent(log: RunLog, steps: Steps) -> Floats:
-    """Return the [C source, C target] mean payload bytes per step on each link."""
+    """Return the mean payload bytes sent per step, as a [source cluster, target cluster] matrix."""
     count = len(log.clusters)
     if not len(steps):
         return np.full((count, count), np.nan)
@@ -113,7 +117,7 @@ def bins(steps: Steps, width: int) -> tuple[npt.NDArray[np.int64], npt.NDArray[n
 
 
 class TrafficAccumulator:
-    """Accumulates a run's cross-cluster traffic in at most `max_bins` bins, doubling their width as needed."""
+    """Sums a run's cross-cluster traffic in at most `max_bins` bins of steps, doubling the steps per bin as needed."""
 
     def __init__(self, log: RunLog, max_bins: int = MAX_POINTS) -> None:
         self._max_bins, self._width = max_bins, 1
@@ -179,7 +183,7 @@ class TrafficAccumulator:
 
 
 def tokens(log: RunLog, steps: Steps) -> Floats:
-    """Return each cluster's mean tokens per step over the consecutive `steps`, counting only tokens in the loss."""
+    """Return each cluster's mean tokens per step over the consecutive `steps`, excluding those masked from the loss."""
     if not len(steps):
         return np.zeros(len(log.clusters))
     rows = _rows(log, steps)

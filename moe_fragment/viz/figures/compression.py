@@ -106,7 +106,10 @@ def cost(runs: Sequence[SeededRun], colours: Mapping[str, str], matching: Sequen
 
 
 def _cost_caption(runs: Sequence[SeededRun]) -> str:
-    """Return a caption that names the run with the least traffic among those within seed noise of the best loss."""
+    """Return a caption that names the run with the least traffic among those that nearly reach the lowest loss.
+
+    The tolerance is `_SEED_NOISE`, which allows for variation between random seeds.
+    """
     if len(runs) < 2:
         return ""
     best = min(runs, key=lambda run: run.final_loss)
@@ -126,7 +129,11 @@ def _hover_text(run: SeededRun) -> str:
 
 
 def outer_step_metric(runs: Mapping[str, SeededRun], colours: Mapping[str, str], metric: str) -> Lines:
-    """Plot `codec_error`, `error_feedback_norm` or `trunk_distance` at each outer step of each run."""
+    """Plot a sync metric at each outer step of each run.
+
+    `metric` is `codec_error` (relative L2 compression error), `error_feedback_norm` (size of the error feedback
+    residual) or `trunk_distance` (relative distance between the clusters' trunk replicas).
+    """
     title, caption, unit, empty = _SYNC_METRICS[metric]
     lines = []
     for name, run in runs.items():

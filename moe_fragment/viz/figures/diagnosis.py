@@ -47,20 +47,20 @@ _CAUSE_METRICS = {
 
 
 def scalar(evidence: Evidence, name: str, findings: Sequence[Finding], caption: str = "") -> Lines:
-    """Plot a metric per cluster, shading the steps that the findings cover."""
+    """Plot the metric `name` for each cluster, shading the steps affected by the diagnosed problems in `findings`."""
     title, label = _SCALARS[name]
     return _lines(title, label, evidence.table(name), findings, caption, _cluster_colour(evidence))
 
 
 def anomaly_chart(evidence: Evidence, finding: Finding) -> Lines:
-    """Plot the metric in which the finding's first anomaly appears."""
+    """Plot the metric that shows the first anomaly of `finding`, a problem diagnosed in the run."""
     first = finding.anomalies[0] if finding.anomalies else None
     caption = _sentence(f"{format_steps(first.first_step, first.last_step)}: {first.text}") if first else ""
     return scalar(evidence, _ANOMALY_METRICS.get(first.kind, "loss") if first else "loss", [finding], caption)
 
 
 def evidence_chart(evidence: Evidence, finding: Finding) -> Lines:
-    """Plot the metric that identifies the finding's cause."""
+    """Plot the metric that points to the cause of `finding`, a problem diagnosed in the run."""
     caption = _sentence(finding.evidence[0]) if finding.evidence else ""
     if finding.cause == "slow_link":
         return _lines(*_links(evidence), [finding], caption, lambda position, _: palette.link(position))
@@ -74,7 +74,7 @@ def evidence_chart(evidence: Evidence, finding: Finding) -> Lines:
 
 
 def details_table(finding: Finding, number: int) -> TableChart:
-    """Tabulate the anomalies, evidence and remedy of one finding."""
+    """Tabulate the anomalies, evidence and remedy of one diagnosed problem, under the title "Finding `number`"."""
     headings = ("likely cause", headline(finding))
     return TableChart(
         title=f"Finding {number}", headings=headings, rows=(*detail_rows(finding),), widths=(1, 8)
@@ -82,7 +82,7 @@ def details_table(finding: Finding, number: int) -> TableChart:
 
 
 def overview(findings: Sequence[Finding], unseen: Sequence[str]) -> TableChart:
-    """Tabulate the findings, one per row. The caption lists `unseen`, what the diagnosis could not check."""
+    """Tabulate the problems diagnosed in a run. `unseen` lists what could not be checked, and becomes the caption."""
     return TableChart(
         title="Findings",
         caption=" ".join(unseen),

@@ -11,7 +11,10 @@ MAX_LOSS_PERCENT = 0.5
 
 
 def trade_off(sweep: Savings, chosen: Saving | None = None) -> Lines:
-    """Plot loss increase against bytes per token, with confidence intervals, coloured by traffic-saving method."""
+    """Plot each run's loss increase over the baseline run against its cross-cluster bytes per token.
+
+    Points have confidence intervals, and are coloured by the technique that the run uses to reduce traffic.
+    """
     lines = []
     for method, colour in _colours(sweep).items():
         runs = [run for run in sweep.runs if run.means == method]

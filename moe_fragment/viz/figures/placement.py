@@ -13,10 +13,11 @@ from moe_fragment.viz.render import palette
 def dispatch_matrix(
     clusters: Sequence[str], visits_CC: Floats, *, top: float, proposed: bool, tokens: bool = True
 ) -> Heatmap:
-    """Plot the [C source, C target] tokens dispatched per step under the current or proposed placement.
+    """Plot a heatmap of the tokens dispatched per step from each cluster (row) to each cluster (column).
 
     Args:
-        top: upper limit of the colour scale, shared by both placements.
+        top: upper limit of the colour scale, shared by the charts of the current and proposed expert placements.
+        proposed: whether the title says "proposed" rather than "current" placement.
         tokens: whether a token counts once per destination cluster rather than once per expert.
     """
     total, stay = float(visits_CC.sum()), float(np.trace(visits_CC))

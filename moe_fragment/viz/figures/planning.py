@@ -36,7 +36,10 @@ def kind(row: PlanRow) -> str:
 
 
 def ranked_plans(rows: Sequence[PlanRow], title_suffix: str) -> Bars:
-    """Plot the useful tokens per second of each plan, best first, coloured by how it distributes the model."""
+    """Plot the useful tokens per second of each plan, best first, coloured by how it distributes the model.
+
+    "Useful" means that throughput is discounted for the extra tokens that the plan needs to reach the same loss.
+    """
     throughputs = np.array([row.useful_tokens_per_s / 1e3 for row in rows])
     kinds = list(dict.fromkeys(map(kind, rows)))
     return Bars(
@@ -99,7 +102,10 @@ def _cells(rank: int, row: PlanRow) -> tuple[str, ...]:
 
 
 def utilisation_curves(methods: Methods, every: int) -> Lines:
-    """Plot each method's compute utilisation against cross-cluster bandwidth, marking the current bandwidth."""
+    """Plot each sync method's compute utilisation against cross-cluster bandwidth, marking the current bandwidth.
+
+    `every` is the number of steps between syncs, shown in the title.
+    """
     now = methods.rate
     return Lines(
         title=f"Compute utilisation by bandwidth, H = {every}",
@@ -131,7 +137,10 @@ def _colour(method: str) -> str:
 
 
 def needed_bandwidth(methods: Methods, every: int) -> Heatmap:
-    """Plot the bandwidth that each method needs to reach each compute utilisation target."""
+    """Plot the bandwidth that each sync method needs to reach each compute utilisation target.
+
+    `every` is the number of steps between syncs, shown in the title.
+    """
     top = float(RATES[-1])
     needed = methods.needed
     return Heatmap(

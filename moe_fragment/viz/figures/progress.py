@@ -193,7 +193,10 @@ def _traffic_caption(progress: Progress, channels: Sequence[str]) -> str:
 
 
 def notable(events: pd.DataFrame) -> pd.DataFrame:
-    """Return non-routine events, deduplicated across clusters, as `step`, `kind`, `message` and `clusters`."""
+    """Return a table of events without routine ones, such as checkpoints and evaluations.
+
+    The columns are `step`, `kind`, `message` and `clusters`. An event that several clusters logged appears once.
+    """
     kept = events[~events["kind"].isin(_ROUTINE)]
     return (
         kept.groupby(["step", "kind", "message"], sort=False)["cluster"]

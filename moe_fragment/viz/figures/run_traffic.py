@@ -17,11 +17,12 @@ def traffic_charts(
     history: traffic_data.History,
     marked_step: int | None = None,
 ) -> dict[str, Chart]:
-    """Build all routing traffic charts of a run, keyed by panel name.
+    """Build all routing traffic charts of a run, keyed by chart name.
 
     Args:
-        steps: the steps to average over. The two time series use `history` instead.
+        steps: the steps to average over. The charts that plot traffic over time use `history` instead.
         layer: the MoE layer of the `matrix`, `experts` and `flow` charts; None for all layers.
+        marked_step: the step to mark with a vertical line in the charts over time.
     """
     log, clusters, names = run.log, run.clusters, run.layer_names
     sent = traffic_data.sent(log, steps)

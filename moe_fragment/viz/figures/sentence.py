@@ -61,7 +61,10 @@ def chosen_experts(
 def cluster_usage(
     routed: RoutedText, routes: TokenRoutes, clusters: Sequence[str], layer: int | None, first: int = 0
 ) -> Tiles:
-    """Plot the clusters that each token uses and its WAN transfers, in one layer or summed over all if None."""
+    """Plot which clusters process each token, and how often the token is sent to a remote cluster.
+
+    If `layer` is None, counts are summed over all MoE layers. `first` is the index of the first token shown.
+    """
     shown = slice(first, first + WIDTH)
     layers = slice(None) if layer is None else slice(layer, layer + 1)
     count = len(routed.layers) if layer is None else 1
@@ -108,7 +111,7 @@ def _kinds(clusters: Sequence[str]) -> tuple[tuple[str, str], ...]:
 
 
 def _ids(ids_K: Sequence[int]) -> str:
-    """Format all expert ids if they fit into a tile, otherwise only the first."""
+    """Format the ids of a token's selected experts for a heatmap cell: all if they fit, otherwise only the first."""
     every = " ".join(map(str, ids_K))
     return every if len(every) <= _MAX_TILE_CHARS else str(ids_K[0])
 

@@ -36,7 +36,7 @@ def fleet_map(
     """Plot clusters sized by tokens per step, and links styled by utilisation.
 
     Args:
-        sent_CC: [C source, C target] payload bytes per step.
+        sent_CC: payload bytes per step, indexed by [source cluster, target cluster] like the other two matrices.
         use_CC: link utilisation from 0 to 1; NaN if unknown.
         capacity_CC: link bandwidth in bytes per second; NaN if unknown.
     """
@@ -89,7 +89,10 @@ def _link(source: str, target: str, sent: float, use: float, capacity: float) ->
 
 
 def token_matrix(clusters: Sequence[str], traffic_CC: Floats, layer: str | None) -> Heatmap:
-    """Plot the [C source, C target] tokens dispatched per step in the named layer, or in all layers if None."""
+    """Plot a heatmap of the tokens dispatched per step from each cluster (row) to each cluster (column).
+
+    `layer` names the MoE layer in the title. None means that `traffic_CC` is summed over all layers.
+    """
     where = "summed over all MoE layers" if layer is None else f"layer {layer}"
     total = float(np.nansum(traffic_CC))
     local = float(np.nansum(np.diag(traffic_CC))) / total if total else math.nan
@@ -199,8 +202,8 @@ def _by_owner(owners: Owners, clusters: Sequence[str], experts: int) -> list[tup
 def token_flow(flows_CE: Floats, owners: Owners, clusters: Sequence[str], layer: str | None) -> Flow:
     """Plot the flow of tokens from their source cluster to the clusters that hold their experts.
 
-    A replicated expert counts as local if the source has a replica, and under "several clusters" otherwise. If `layer`
-    is None, the E axis holds the experts of all layers in sequence.
+    A replicated expert counts as local if the source has a replica, and under "several clusters" otherwise. `flows_CE`
+    holds tokens per step by [source cluster, expert]. If `layer` is None, the experts of all layers are concatenated.
     """
     count = len(clusters)
     groups = [*clusters, "several clusters"]
@@ -233,7 +236,7 @@ def token_flow(flows_CE: Floats, owners: Owners, clusters: Sequence[str], layer:
 
 @lru_cache(maxsize=64)
 def _computed_by(owners: tuple[tuple[int, ...], ...], clusters: int) -> npt.NDArray[np.int64]:
-    """Return the index of the cluster that computes each expert, as [C source, E].
+    """Return a [source cluster, expert] array: the index of the cluster that runs the expert for that source.
 
     The out-of-range index `clusters` marks a replicated expert that the source does not hold.
     """
@@ -249,7 +252,7 @@ def _computed_by(owners: tuple[tuple[int, ...], ...], clusters: int) -> npt.NDAr
 
 
 def remote_fraction(history: History, step: int | None) -> Lines:
-    """Plot the fraction of (token, expert) pairs computed on a remote cluster over time."""
+    """Plot the fraction of (token, expert) pairs computed on a remote cluster over time, marking `step` if given."""
     known = math.isfinite(history.overall_remote)
     return Lines(
         title="Remote expert computation",
@@ -262,7 +265,7 @@ def remote_fraction(history: History, step: int | None) -> Lines:
 
 
 def link_bytes(history: History, clusters: Sequence[str], step: int | None) -> Lines:
-    """Plot the payload of the busiest links over time, and the mean of the remaining links.
+    """Plot the bytes per step of the busiest links over time and the mean of the others, marking `step` if given.
 
     Each dispatched token returns an output, so traffic is often symmetric. One curve then represents both directions.
     """

@@ -62,7 +62,7 @@ def curve(x: Floats, y: Floats, source: int, target: int) -> Curve:
 
 
 def width(use: float) -> float:
-    """Return the line width of a link's arrow for a utilisation from 0 to 1, or NaN if unknown."""
+    """Return the line width of a link's arrow. `use` is the link's utilisation from 0 to 1, or NaN if it is unknown."""
     return 1.0 if math.isnan(use) else 1.0 + 4.0 * min(use, 1.0)
 
 

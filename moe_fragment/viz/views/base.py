@@ -224,7 +224,10 @@ def remove_tag(shown: widgets.TagsInput, name: str) -> None:
 
 
 def assign_colours(slots: dict[str, int], shown: Collection[str]) -> dict[str, str]:
-    """Return a colour per shown run, updating `slots` so that runs keep their colours as others come and go."""
+    """Return a colour for each run in `shown`. Runs keep their colours as others are added or removed.
+
+    `slots` maps run names to palette indices between calls, and is updated in place.
+    """
     for name in slots.keys() - set(shown):
         del slots[name]
     for name in shown:

@@ -36,10 +36,11 @@ _FACETS: dict[str, tuple[str, Callable[[Settings], Any]]] = {
 
 
 class CompressionView(View):
-    """Shows the loss, traffic, compression error and replica distance of the runs in a sweep.
+    """Shows the loss, traffic, compression error and distance between trunk replicas for the runs in a sweep.
 
-    Controls: the filters `strategy`, `every` (H), `codec`, `density` and `bits` (an empty filter accepts all runs; the
-    first matching runs are plotted), `runs` (names of the plotted runs) and `x` (`wan_bytes`, `step` or `seconds`).
+    Controls: the filters `strategy`, `every` (steps between syncs), `codec`, `density` (fraction of values sent) and
+    `bits` (per value); `runs` (names of the plotted runs); and `x` (the x axis: `wan_bytes`, `step` or `seconds`).
+    An empty filter accepts all runs, and the first matching runs are plotted.
     Clicking a point in the `cost` figure toggles that run's curve.
 
     Args:
@@ -225,7 +226,10 @@ class CompressionView(View):
         ]
 
     def _apply_filters(self, _: Any) -> None:
-        """Show up to `MAX_CURVES` runs that pass the filters. With no filter set, show the initial and live runs."""
+        """Show up to `MAX_CURVES` runs that pass the filters.
+
+        With no filter set, show the runs that the view opened with and those added from outside the sweep.
+        """
         chosen = any(control.value for control in self._facets.values())
         names = self._matching() if chosen else [*self._initial, *self._live]
         names = list(dict.fromkeys(sorted(names, key=lambda name: name not in self._live)))

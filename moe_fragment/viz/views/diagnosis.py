@@ -20,7 +20,9 @@ ALL = 0
 
 
 class DiagnosisView(View):
-    """Shows an overview of a run's findings, or one finding with its evidence. `diagnosis` holds the raw result.
+    """Shows the problems (findings) that `moe-fragment diagnose` detects in a run.
+
+    The view shows an overview, or one finding with its evidence. The `diagnosis` attribute holds the raw result.
 
     Control: `finding` (1 for the most severe, 2 for the next, and so on; 0 for the overview).
 
@@ -35,7 +37,9 @@ class DiagnosisView(View):
             self.diagnosis = diagnose(log)
         findings = self.diagnosis.findings
         if finding not in range(len(findings) + 1):
-            raise ViewError(f"finding: expected 0 (overview) to {len(findings)}, got {finding!r}")
+            raise ViewError(
+                f"finding: expected 0 (overview) to {len(findings)} (the number of problems found), got {finding!r}"
+            )
         options = [(f"{number}. {headline(item)}", number) for number, item in enumerate(findings, 1)]
         self._finding = dropdown("finding", [("all", ALL), *options], 550, value=finding)
         super().__init__({"finding": self._finding})

@@ -15,7 +15,8 @@ from moe_fragment.viz.views.base import View
 class DispatchView(View):
     """Compares the dispatch traffic and loss of a sweep's runs with its first run. `runs` holds the data.
 
-    Control: `budget` (a run name; the slider orders runs by bytes per token).
+    Control: `budget`, a slider that selects the run to show in detail. It orders the runs by their cross-cluster
+    bytes per token, and its value is a run name.
 
     Args:
         sweep: a sweep directory or its `table.csv`.
@@ -37,7 +38,7 @@ class DispatchView(View):
         super().__init__({"budget": self._budget})
 
     def charts(self) -> dict[str, Chart]:
-        """Build the trade-off chart of all runs and the per-seed chart of the selected run."""
+        """Plot loss increase against dispatch traffic for all runs, and the selected run's increase for each seed."""
         chosen = self.runs[self._budget.value]
         return {
             "trade": figures.trade_off(self._savings, chosen),

@@ -47,7 +47,7 @@ class NewRun(widgets.VBox):
             file = find(path, "sweep")
             config = load_yaml(file)
         if "recipe" not in config:
-            raise ViewError(f"{path}: recipe: required in a sweep file, but not given")
+            raise ViewError(f"{path}: a sweep file needs a `recipe` field that names the recipe to train")
         with user_errors():
             self._recipe = find(str(config["recipe"]), "recipe", file.parent)
         self._common: dict[str, Any] = dict(config.get("set") or {})
@@ -111,9 +111,10 @@ class NewRun(widgets.VBox):
 
 
 class _ObservedTraining(Training):
-    """A `Training` widget that calls `on_start` on starting. Once replaced, it starts the newer widget instead.
+    """A `Training` widget that calls `on_start` when its run starts.
 
-    Forwarding is needed because a lagging browser may still show the old button after the settings have changed.
+    Changing the run's settings creates a new widget, but a lagging browser may still show the old start button.
+    Calling `start` on an outdated widget therefore starts the newest widget instead.
     """
 
     def __init__(

@@ -16,9 +16,9 @@ from moe_fragment.viz.views.controls import ALL_LAYERS, layer_dropdown
 
 
 class PlaceView(View):
-    """Shows the traffic that the placement proposed by `moe-fragment place` would save. `proposal` holds the result.
+    """Shows how much cross-cluster traffic a run would save by moving experts as `moe-fragment place` proposes.
 
-    Control: `layer` (-1 for all).
+    Control: `layer` (-1 for all). The `proposal` attribute holds the proposed placement and its traffic.
 
     Raises:
         ViewError: if the run cannot be read or has no cross-cluster dispatch.

@@ -45,14 +45,19 @@ _WIDE = {"description_width": "80px"}
 class PlanView(View):
     """Shows ranked plans, compute utilisation, required bandwidth, sync timelines, cost and memory for a fleet.
 
-    Controls, initialized by the arguments of the same name: `model`; `clusters` (with a topology, its first N);
-    `accelerator` and `size` per cluster (only without a topology); `bandwidth` of the slowest link and `rtt` of the
-    longest, which scale all links; `every`, the sync interval H of the compared methods (the search picks its own);
-    `objective`; and `plan`, the index of the plan to explain and save, which can also be selected by clicking its bar.
+    The arguments from `model` to `objective` initialize controls of the same name. One more control, `plan`, is the
+    index of the plan to explain and save. Clicking a plan's bar also selects it.
 
     Args:
         topology: a topology or its file; None for a homogeneous fleet.
         model: a model name from the planner's catalogue.
+        clusters: the number of clusters. With a topology, they are taken from the start of its list.
+        accelerator: the accelerator type of every cluster. Used only without a topology.
+        size: the number of accelerators per cluster. Used only without a topology.
+        bandwidth: the bandwidth of the slowest link. The other links are scaled in proportion.
+        rtt: the longest round-trip time between clusters. The other links are scaled in proportion.
+        every: steps between syncs (H) in the charts that compare sync methods. The plan search chooses its own H.
+        objective: whether to rank the `fastest` or the `cheapest` plan first.
         batch: the global batch size in sequences.
         tokens: total training tokens, for estimating duration and cost.
 
@@ -152,7 +157,9 @@ class PlanView(View):
     def chosen(self) -> PlanRow:
         """The plan selected in the `plan` control. Raises ViewError if no plan fits."""
         if not self.rows:
-            raise ViewError(str(self._answer[1]) or "there is no plan")
+            raise ViewError(
+                str(self._answer[1]) or "no training plan has been found for the selected model and fleet"
+            )
         return self.rows[self.state["plan"]]
 
     def charts(self) -> dict[str, Chart]:
@@ -199,7 +206,7 @@ class PlanView(View):
         return png([*charts, figures.advice_table(self.advice)], self._columns)
 
     def _update_plan_options(self) -> None:
-        """Fill the `plan` control with the ranking, keeping the user's selection even if its rank has changed."""
+        """List the plans in the `plan` dropdown, best first. The selected plan stays selected even if it moves."""
         pick = self._controls["plan"]
         if pick.value != self._selected_index:
             self._selected = self._listed[pick.value] if pick.value else None
@@ -235,7 +242,10 @@ class PlanView(View):
                 self._search.submit((question, self.state["every"]))
 
     def _work(self, request: tuple[SearchRequest, int], check: Callable[[], None]) -> Plan | str:
-        """Run the plan search and the slow sync method predictions. Return the search result or an error message."""
+        """Run the plan search and return its result or an error message.
+
+        Also cache the predictions for the sync methods, including those that take seconds to compute.
+        """
         question, every = request
         answer = self._answer[1]
         try:
@@ -289,7 +299,7 @@ class PlanView(View):
             raise ViewError(f"topology: expected at least 2 clusters, got {limit}")
         initial = given if given is not None else 2 if self._topology is None else limit
         if not 2 <= initial <= limit:
-            raise ViewError(f"clusters: expected 2 to {limit}, got {initial}")
+            raise ViewError(f"clusters: expected a number of clusters from 2 to {limit}, got {initial}")
         return _slider("clusters", tuple(range(2, limit + 1)), initial, key=float)
 
     def _rate(self, given: str | None) -> Any:
@@ -306,7 +316,10 @@ class PlanView(View):
 
 
 def _find_plan(selected: PlanRow | None, rows: Sequence[PlanRow]) -> int:
-    """Return the index of plan `selected` in `rows`; if absent, of a plan with its method, or else of the best plan."""
+    """Return the index of the plan `selected` in `rows`.
+
+    If it is absent, use the first plan with the same sync method and expert placement, or else the best plan (index 0).
+    """
     for key in (attrgetter("name", "placement"), attrgetter("method", "placement")):
         for index, row in enumerate(rows):
             if selected is not None and key(row) == key(selected):

@@ -99,5 +99,7 @@ def _load_placement(given: Placement | Run | str | Path) -> tuple[Placement, Top
         return given, None
     run = given if isinstance(given, Run) else Run(given)
     if run.placement is None:
-        raise ViewError(f"run {run.name} has no placement of its experts (placement.json)")
+        raise ViewError(
+            f"run {run.name} has no placement.json, which records the clusters that hold each expert"
+        )
     return run.placement, run.topology

@@ -23,7 +23,10 @@ _DEBOUNCE_S, _MAX_DELAY_S = 3.0, 60.0
 
 
 class StaticFallback:
-    """Displays a widget followed by its static fallback, which `draw` returns as an IPython display object."""
+    """Displays a widget, along with static output that takes its place when the notebook has no running kernel.
+
+    `draw` returns the static output as an IPython display object.
+    """
 
     def __init__(self, widget: Any, draw: Callable[[], Any]) -> None:
         self._draw = draw
@@ -35,7 +38,7 @@ class StaticFallback:
         self._shown = display(draw(), display_id=True)
 
     def invalidate(self) -> None:
-        """Schedule a debounced update of the fallback after the widget has changed."""
+        """Schedule a debounced update of the static output that a saved notebook shows in place of the widget."""
         now = time.monotonic()
         self._since = self._since or now
         self.end()
@@ -44,12 +47,12 @@ class StaticFallback:
         self._timer.start()
 
     def renew(self) -> None:
-        """Re-render the fallback immediately."""
+        """Immediately re-render the static output that a saved notebook shows in place of the widget."""
         self.end()
         self._since = None
         self._shown.update(self._draw())
 
     def end(self) -> None:
-        """Cancel any scheduled update, keeping the current fallback."""
+        """Cancel any scheduled update of the static output that a saved notebook shows in place of the widget."""
         if self._timer is not None:
             self._timer.cancel()

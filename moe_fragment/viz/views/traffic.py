@@ -26,7 +26,8 @@ class TrafficView(View):
     """Shows a run's link utilisation, dispatch matrix, expert load, token flow and traffic over time.
 
     Controls: `step` (the last step shown), `window` (steps to average), `layer` (-1 for all), `follow` (track the
-    latest step) and `play`. While following a long run, `step` reaches back 10,000 steps; a new view has all steps.
+    latest step) and `play` (animate over the steps). While `follow` is on, only the last 10,000 steps stay
+    selectable. Create a new view to see earlier ones.
 
     Raises:
         ViewError: if the run cannot be read.

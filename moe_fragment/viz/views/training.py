@@ -50,8 +50,8 @@ class Training(widgets.VBox):
     run stops within seconds after this process exits or is killed.
 
     Args:
-        recipe: a recipe file, or the name of a bundled recipe such as `demo`. Paths that are not relative to the recipe
-            are resolved against the working directory.
+        recipe: a recipe file, or the name of a bundled recipe such as `demo`. Script and configuration files that the
+            recipe names are relative to its directory. Other paths, such as `out`, use the working directory.
         overrides: recipe overrides of the form `section.field=value`.
         keep: whether training continues after this process exits.
 
@@ -262,7 +262,7 @@ def _read(path: Path, overrides: Sequence[str]) -> _RecipeSummary:
         override_field(data, override)
         inline_files(data, file, base=Path())
     if not data.get("name"):
-        raise ConfigError(f"{path}: name: required, but not given")
+        raise ConfigError(f"{path}: the recipe needs a `name` field that names the run")
     train, fleet = data.get("train"), data.get("topology")
     steps = train.get("steps") if isinstance(train, dict) else None
     return _RecipeSummary(

@@ -17,7 +17,9 @@ def test_even_fleet_has_placeholder_hosts() -> None:
     assert fleet.names == ("lab-1", "lab-2", "lab-3")
     assert [host.host for host in fleet.clusters[1].hosts] == [f"lab-2-node-{node}" for node in (1, 2, 3)]
     assert even_fleet(clusters=2, size=2, accelerator="h100").sizes == (2, 2)
-    with pytest.raises(FieldError, match="size: expected 1 to 8 accelerators or a multiple of 8, got 12"):
+    with pytest.raises(
+        FieldError, match="size: expected 1 to 8 accelerators per cluster or a multiple of 8, got 12"
+    ):
         even_fleet(clusters=2, size=12, accelerator="h100")
 
 
