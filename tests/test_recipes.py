@@ -302,11 +302,13 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "partition with wrong layer count": (
         piped(partition=[1, 2]),
-        "deepspeed: pipeline.partition: expected 5 layers in all (embedding, 2 decoder layers, norm, head), got 3",
+        "deepspeed: pipeline.partition: expected 5 layers in all (embedding, 2 decoder layers, norm, head), "
+        "but the stages add up to 3",
     ),
     "no such layers": (
         piped(partition="type:Convolution"),
-        "deepspeed: pipeline.partition: type:Convolution: matches none of Embedding, FragmentMoeDecoderLayer, ",
+        "deepspeed: pipeline.partition: type:Convolution: matches none of the model's layer classes: "
+        "Embedding, FragmentMoeDecoderLayer, ",
     ),
     "more stages than layers": (
         {
@@ -398,10 +400,12 @@ def test_bad_recipe_is_refused_within_seconds(tmp_path: Path) -> None:
     }
     pretrain = [sys.executable, str(ROOT / "recipes" / "pretrain.py"), "--recipe"]
     cases = {
-        f"{cut}: deepspeed: pipeline.partition: type:Convolution: matches none of Embedding, FragmentMoeDecoderLayer, "
+        f"{cut}: deepspeed: pipeline.partition: type:Convolution: matches none of the model's layer classes: "
+        "Embedding, FragmentMoeDecoderLayer, "
         "FragmentMoeRMSNorm, Linear": ["moe-fragment", "launch", str(cut)],
         f"{tmp_path}/nowhere.yaml: no such file": [*pretrain, f"{tmp_path}/nowhere.yaml"],
-        "one launcher was started with 4 ranks, the topology has 3 (2 + 1); to run a single cluster, pass --cluster "
+        "one launcher was started with 4 ranks, but the topology's clusters add up to 3 (2 + 1); "
+        "to run a single cluster, pass --cluster "
         "NAME": [*pretrain, str(path)],
     }  # fmt: skip
     beside = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"

@@ -36,7 +36,7 @@ class Backend(ABC):
 
     Attributes:
         wrapped: the module to call for a forward pass, such as a DeepSpeed engine or a DDP wrapper.
-        module: the fragmented transformers model inside `wrapped`, or this rank's pipeline stage of it.
+        module: the transformers model inside `wrapped`, without remote experts, or this rank's pipeline stage of it.
         accumulation: number of micro-batches per optimizer step.
         width: number of data-parallel ranks over which gradients are averaged.
     """
@@ -69,7 +69,8 @@ class Backend(ABC):
     def sharded_state(self, gather: Gather, *, equal_copies: bool = False) -> ShardedState:
         """Build the view of this rank's weights and optimizer state. Call it once; collective over the cluster.
 
-        Set `equal_copies` if clusters sync only gradients, so that their optimizer steps must be bit-identical.
+        `gather` all-gathers a Python object over the cluster. Set `equal_copies` if clusters sync only gradients, so
+        that their optimizer steps must be bit-identical.
         """
 
     def run(self, batches: Sequence[Batch], expected_tokens: float) -> tuple[float, float]:
@@ -117,7 +118,7 @@ class Backend(ABC):
         return tokens, cross_entropy
 
     def parameter_shapes(self) -> dict[str, list[int]]:
-        """Return the unsharded shape of every parameter of `module`, frozen or not, by canonical name."""
+        """Return the unsharded shape of every parameter of `module`, frozen or not, by its name in checkpoints."""
         fragmented = self.fragmented
         shapes = {
             name: list(self._full_shape(parameter))

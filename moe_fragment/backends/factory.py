@@ -12,10 +12,10 @@ from moe_fragment.backends.pytorch import PyTorchBackend
 
 
 def wrap(model: nn.Module, optimizer: Any = None, *, accumulation: int | None = None) -> Backend:
-    """Build the back end that trains an already fragmented model. Collective over the default process group.
+    """Build the back end that trains a result of `FleetManager.fragment`. Collective over the default process group.
 
     Args:
-        model: the fragmented model on its device, or a peft model, DDP wrapper or DeepSpeed engine around it.
+        model: that model on its device, or a peft model, DDP wrapper or DeepSpeed engine around it.
         optimizer: the torch optimizer of the model's trainable parameters. A DeepSpeed engine has its own.
         accumulation: micro-batches per step. Defaults to a DeepSpeed engine's setting, and otherwise to 1.
 
@@ -23,7 +23,7 @@ def wrap(model: nn.Module, optimizer: Any = None, *, accumulation: int | None = 
         ValueError: the model, the optimizer or the engine cannot be trained across clusters.
     """
     if accumulation is not None and accumulation < 1:
-        raise ValueError(f"accumulation must be at least 1, got {accumulation}.")
+        raise ValueError(f"accumulation must be at least 1 micro-batch per step, got {accumulation}.")
     if _is_from(model, "deepspeed.runtime.pipe"):
         raise ValueError(
             "DeepSpeed's PipelineEngine is not supported in a custom training loop. "
@@ -48,7 +48,7 @@ def _is_from(model: nn.Module, package: str) -> bool:
 
 
 def _find_fragmented(model: nn.Module) -> Any:
-    """Return the fragmented model inside its wrappers, after checking that it holds all trainable parameters."""
+    """Unwrap `model` to the result of `FleetManager.fragment`, and check that this holds all trainable parameters."""
     module: Any = next((inner for inner in model.modules() if "fragmented" in vars(inner)), None)
     if module is None:
         raise ValueError(f"{type(model).__name__} is not fragmented. Call fleet.fragment(model) first.")
@@ -70,9 +70,12 @@ def _find_fragmented(model: nn.Module) -> Any:
     for name, parameter in model.named_parameters():
         if parameter.requires_grad and parameter not in trainable:
             raise ValueError(
-                f"{name} is trainable but outside the fragmented {type(module).__name__}, so it would not be "
+                f"{name} is trainable but outside the {type(module).__name__} passed to fleet.fragment(), "
+                "so it would not be "
                 f"synchronized. Register it in that model, or freeze it."
             )
     if not trainable:
-        raise ValueError(f"{type(module).__name__} has no trainable parameter on this cluster. Unfreeze one.")
+        raise ValueError(
+            f"{type(module).__name__} has no trainable parameter on this cluster. Unfreeze at least one parameter."
+        )
     return module

@@ -30,7 +30,10 @@ BUCKET_BYTES = 25 * 2**20
 
 
 class PyTorchBackend(Backend):
-    """Trains the fragmented `module` inside `model` with data parallelism over the default process group."""
+    """Trains a model with data parallelism over the default process group, without DeepSpeed.
+
+    `module` is the result of `FleetManager.fragment`, and `model` is that module or a wrapper around it.
+    """
 
     def __init__(
         self, model: nn.Module, module: Any, optimizer: torch.optim.Optimizer, accumulation: int
@@ -213,7 +216,7 @@ def _trainable_parameters(module: nn.Module, optimizer: torch.optim.Optimizer) -
     for name, parameter in trainable.items():
         if parameter not in optimized:
             raise ValueError(
-                f"{name} is trainable but not in the optimizer. Build the optimizer after fragmenting the model, "
+                f"{name} is trainable but not in the optimizer. Build the optimizer after fleet.fragment(model), "
                 f"and freeze the parameters that it should not update."
             )
         if parameter.dtype not in (torch.float32, torch.bfloat16):
@@ -221,7 +224,7 @@ def _trainable_parameters(module: nn.Module, optimizer: torch.optim.Optimizer) -
     if extra := [parameter for parameter in optimized - {*trainable.values()} if parameter.requires_grad]:
         raise ValueError(
             f"The optimizer holds {len(extra)} parameter(s) outside the model, which would not be synchronized. "
-            f"Register them in the fragmented model."
+            f"Register them in the model that you pass to fleet.fragment()."
         )
     if len(devices := sorted({str(parameter.device) for parameter in trainable.values()})) > 1:
         raise ValueError(f"The model is spread over {', '.join(devices)}. Use one device per process.")

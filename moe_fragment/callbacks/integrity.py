@@ -76,7 +76,10 @@ def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
 
 
 def flipped_bit(before: int, after: int, bits: int) -> int | None:
-    """Return the index of the single flipped bit (0 is the lowest) that explains two checksums, or None."""
+    """Return the index of the single flipped bit (0 is the lowest) that explains two checksums, or None.
+
+    `before` and `after` are wrapping integer sums of a tensor whose elements are `bits` bits wide.
+    """
     least = min((after - before) % 2**bits, (before - after) % 2**bits)
     return least.bit_length() - 1 if least.bit_count() == 1 else None
 
@@ -106,7 +109,11 @@ class IntegrityMonitor:
         return read
 
     def observe(self) -> torch.Tensor:
-        """Return an fp64 [ranks, 5] tensor with this rank's integrity measurements of the step; other rows are zero."""
+        """Return an fp64 [ranks, 5] tensor with this rank's integrity measurements of the step; other rows are zero.
+
+        The columns are the data read time in seconds, the two results of `BigramModel.surprise`, the applied learning
+        rate, and the number of weight checksum mismatches.
+        """
         self._verify_checksums()  # a skipped step has not verified them yet
         local = [self._read_s, *self._bigrams.surprise(self._batches), self._rate, len(self._changes)]
         self._read_s, self._batches, self._rate = 0.0, (), math.nan
@@ -118,7 +125,10 @@ class IntegrityMonitor:
 
     @staticmethod
     def scalars(observations: torch.Tensor, scheduled: float) -> dict[str, float]:
-        """Reduce all ranks' observations to run log scalars. `scheduled` is the step's intended learning rate."""
+        """Summarize the ranks' data read times, data anomaly scores and applied learning rates for the run log.
+
+        `observations` is the result of `observe`, summed over ranks. `scheduled` is the step's intended learning rate.
+        """
         read_s, surprises, orders, rates, _ = (
             [value for value in column if not math.isnan(value)] for column in observations.T.tolist()
         )
@@ -131,7 +141,11 @@ class IntegrityMonitor:
         return scalars
 
     def changes(self, observations: torch.Tensor) -> list[dict[str, Any]]:
-        """Return the `rank`, `weights` name and `bit` of each checksum mismatch; collective over the cluster."""
+        """Return the weight corruptions that checksums revealed on any rank; collective over the cluster.
+
+        Each has the `rank`, the tensor's name (`weights`) and the flipped `bit`. `observations` is the result of
+        `observe`, summed over ranks.
+        """
         if not observations[:, -1].any():
             return []
         local, self._changes = self._changes, []

@@ -43,7 +43,11 @@ class LogWriter:
         """The last `exchange_every` steps, over which the progress line averages."""
 
     def check(self, files: Sequence[str], *, layers: int, experts: int) -> None:
-        """Raise the `ConfigError` that `open` would raise for these file names and this model, but write nothing."""
+        """Raise `ConfigError` if an existing log is not writable or belongs to another run. Writes nothing.
+
+        `files` names further files that `open` will write. `layers` and `experts` are the model's counts, which an
+        existing log must match.
+        """
         names = [*files, METRICS_FILE, EVALUATIONS_FILE, EVENTS_FILE]
         try:
             if (self._directory / SCHEMA_FILE).exists():
@@ -77,7 +81,7 @@ class LogWriter:
             resumed: the step that the run resumes from; None for a new run.
             files: text files to write beside the log, by name.
             trackers: creates the trackers, given a function that logs their failures.
-            shape: the run's `layers`, `experts`, `top_k` and `emulated`.
+            shape: the model's `layers`, `experts` and `top_k` counts, and whether the links are `emulated`.
         """
         if resumed is None and (self._directory / SCHEMA_FILE).exists():
             resumed = 0  # an earlier attempt ended before its first checkpoint
@@ -93,13 +97,16 @@ class LogWriter:
             self._trackers = trackers(lambda reason: self.event("not_tracked", reason, self._step))
 
     def show_progress(self, steps: int, name: str, *, emulated: bool) -> None:
-        """Start displaying a progress line for a run of `steps` steps."""
+        """Start displaying a progress line for a run of `steps` steps.
+
+        If `emulated`, also print a note that the links between clusters are emulated.
+        """
         self._progress = ProgressLine(steps, name)
         if emulated:
             self._progress.note(f"{name}: links between clusters are emulated")
 
     def event(self, kind: str, message: str, step: int, **fields: Any) -> None:
-        """Append an entry to the event log, and print it above the progress line unless it is a checkpoint."""
+        """Append an entry to the event log, and print it above the progress line unless `kind` is `checkpoint`."""
         if self._writer is not None:
             self._writer.event(kind, message, step=step, **fields)
         if self._progress is not None and kind != "checkpoint":

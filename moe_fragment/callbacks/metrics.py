@@ -61,8 +61,8 @@ def measure(
 ) -> Measurements:
     """Aggregate the metrics of a step and its outer steps in one all-reduce; collective over the cluster.
 
-    `names` lists all clusters, and `codec_loss` is this rank's `SyncStrategy.codec_loss`. `observations` is an extra
-    tensor to sum in the same all-reduce.
+    `names` lists all clusters, and `codec_loss` holds the squared norms that measure this rank's gradient compression
+    error (`SyncStrategy.codec_loss`). `observations` is an extra tensor to sum in the same all-reduce.
     """
     waits = [report.step_s, report.wan_wait_s, report.wan_hidden_s, report.local_wait_s, report.sync_s]
     pairs = [

@@ -1,7 +1,8 @@
 """Straggler-aware batch balancing (`train.shares: auto`), so that heterogeneous clusters finish a step together.
 
-Each commit vote carries every cluster's compute time per sequence, so all clusters derive the same split in the same
-step. The split changes only if that clearly shortens the step. Clusters then discard their timings and measure again.
+The vote on whether to apply each step also carries every cluster's compute time per sequence, so all clusters derive
+the same split in the same step. The split changes only if that clearly shortens the step. Clusters then discard their
+timings and measure again.
 """
 
 from __future__ import annotations

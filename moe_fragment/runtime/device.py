@@ -32,7 +32,9 @@ def check_device(cluster: Cluster, accelerator: Any, device_index: int) -> None:
             f"{requirement}, but torch finds no usable device on this host: {_unavailable_reason()}; {advice}"
         )
     if device_index >= (count := accelerator.device_count()):
-        raise DeviceError(f"{requirement} with one device per rank, but this host has only {count}; {advice}")
+        raise DeviceError(
+            f"{requirement} with one device per rank, but this host has only {count} device(s); {advice}"
+        )
 
 
 def _unavailable_reason() -> str:

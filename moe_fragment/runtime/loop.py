@@ -266,7 +266,8 @@ class TrainLoop:
             self.fleet.log_event(STEP_SKIPPED, f"step {self.progress.step} was skipped: {report.reason}")
         if self._skipped_in_a_row >= self._config.train.max_skipped_steps:
             raise FleetError(
-                f"{self._skipped_in_a_row} steps in a row were skipped (train.max_skipped_steps), last: {report.reason}"
+                f"{self._skipped_in_a_row} steps in a row were skipped (train.max_skipped_steps), "
+                f"the last one because: {report.reason}"
             )
 
     def _evaluate(self) -> None:
@@ -315,7 +316,10 @@ class TrainLoop:
             self.restart(reason)
 
     def stop_if_requested(self) -> None:
-        """Save and raise `TrainingStopped` on an interrupt, a preemption or the failover of a lost cluster."""
+        """Save a checkpoint and raise `TrainingStopped` if training must stop.
+
+        The causes are an interrupt, a preemption, or a restart in which the survivors take over a lost cluster's work.
+        """
         step = self.progress.step
         if self.fleet.stop_requested():
             if self._config.sync.is_gradient:
@@ -346,7 +350,7 @@ class TrainLoop:
         return urgency == NOW or self.progress.merged_by == self.progress.consumed_by
 
     def restart(self, reason: str) -> NoReturn:
-        """Save, ask the launcher to start all clusters again, and raise `TrainingStopped`."""
+        """Save a checkpoint, ask the launcher to start all clusters again, and raise `TrainingStopped`."""
         self.save_once(scheduled=self.executor.lockstep)
         if self._rank.is_first:
             request_restart(self.fleet.directory, reason)
@@ -389,6 +393,6 @@ class TrainLoop:
             self.checkpointer.save(self.progress, scheduled=scheduled)
 
     def back_up(self) -> None:
-        """Start copying the pinned experts of the current checkpoint to a peer, if backups are enabled."""
+        """If backups are enabled, start copying the checkpointed experts that only this cluster holds to a peer."""
         if self._backup is not None:
             self._backup.saved(checkpoint_path(self.fleet.directory, self.progress.step))

@@ -155,7 +155,7 @@ class FleetManager:
         experts = self.config.experts
         if experts.home_bias and not routers(model):
             raise ConfigError(
-                f"experts.locality_bias needs a FragmentMoe model, got {type(model).__name__}; remove it"
+                f"experts.locality_bias needs a FragmentMoe model, got {type(model).__name__}; remove that setting"
             )
         placement = place_model(model, self.config, self.topology)
         self._initial_experts = InitialExperts.of_loaded(model, keep=experts.exchange == "replicas")
@@ -183,7 +183,7 @@ class FleetManager:
         """Take over the optimizer step, then start a new run, resume from the latest checkpoint, or rejoin.
 
         Args:
-            model: the fragmented model: a plain module, a `DistributedDataParallel` module or a DeepSpeed engine.
+            model: the result of `fragment`, as it is or wrapped in `DistributedDataParallel` or a DeepSpeed engine.
             optimizer: the model's optimizer. Omit it for a DeepSpeed engine.
             steps: number of optimizer steps in the whole run.
             data: the source of `Step.batches`. The `batch_size` of a `DataLoader` is the micro-batch size of one rank.
@@ -250,7 +250,7 @@ class FleetManager:
         if 0 in shares:
             raise ConfigError(
                 f"cluster {self.topology.names[shares.index(0)]} would read 0 samples per step from the DataLoader; "
-                "raise its batch share or global_batch_size"
+                "raise global_batch_size, or this cluster's part of it in train.shares"
             )
         seed = self.config.train.seed if seed is None else seed
         source = SeekableLoader(
@@ -292,7 +292,10 @@ class FleetManager:
         return self._loop.steps()
 
     def single_step(self) -> Iterator[Step]:
-        """Yield only the next step, and again for each retry. No rejoin, evaluation or checkpoint takes place."""
+        """Yield only the next step, and yield it again for each retry.
+
+        Unlike `steps`, this does not admit rejoining clusters, evaluate or save checkpoints.
+        """
         return self._loop.attempts()
 
     def save_checkpoint(self) -> None:
@@ -340,7 +343,10 @@ class FleetManager:
         self._loop.replicas.update(self.progress)
 
     def check_arithmetic(self, batch: Batch) -> None:
-        """Compute the same batch on all ranks during an evaluation, so that `diagnose` can detect faulty hardware."""
+        """Compute the loss of the same `batch` on all ranks. Call this method during an evaluation.
+
+        `moe-fragment diagnose` compares the losses to detect faulty hardware.
+        """
         self._loop.logger.integrity.recompute(batch)
 
     def log_evaluation(self, loss: float, tokens: int) -> None:

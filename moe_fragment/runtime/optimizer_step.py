@@ -1,4 +1,4 @@
-"""One distributed optimizer step, from the micro-batches to the commit vote.
+"""One distributed optimizer step, from the micro-batches to the clusters' vote on applying it (the commit vote).
 
 Every rank of every cluster follows the same order:
 
@@ -98,7 +98,8 @@ class StepExecutor:
         clip_norm: threshold for gradient clipping; 0 disables it.
         exchange_tokens: whether tokens use the experts of other clusters.
         exchange_every: remote experts are used once in this many steps.
-        defer: number of layers with delayed weight gradients. Needs ZeRO-1 or ZeRO-2 without a pipeline.
+        defer: number of layers by which experts' weight gradients may be delayed, to compute them during communication
+            waits. Needs ZeRO-1 or ZeRO-2 without a pipeline.
     """
 
     def __init__(
@@ -167,7 +168,10 @@ class StepExecutor:
     def step(self, number: int, batches: Sequence[Batch], *, learning_rate: float) -> StepReport:
         """Run one attempt at step `number` with the built-in loss; collective over the fleet."""
         if len(batches) != self.engine.accumulation:
-            raise ValueError(f"expected {self.engine.accumulation} micro-batches, got {len(batches)}")
+            raise ValueError(
+                f"expected {self.engine.accumulation} micro-batches, got {len(batches)}; "
+                "pass one per gradient accumulation step"
+            )
         self.shards.set_learning_rate(learning_rate)
         with self.open_step(number) as totals:
             totals.tokens, totals.loss = self.engine.run(batches, self.expected_tokens)
@@ -273,7 +277,7 @@ class StepExecutor:
         self._norm_shards = [shard for shard in self.shards.shards if shard.name in first]
 
     def _summed_gradient(self, flat: int) -> torch.Tensor:
-        """Return the gradients of one flat buffer as a sum, not a mean, over the cluster's ranks."""
+        """Return this rank's 1-D gradient buffer number `flat` as a sum, not a mean, over the cluster's ranks."""
         gradient, width = self.shards.gradient(flat), self.engine.width
         is_mean = flat < self.shards.num_zero_flats and width > 1
         return gradient.mul_(width) if is_mean else gradient

@@ -50,7 +50,7 @@ class OuterSteps:
         return report.plus(time.monotonic() - started_s, self._fabric.clock.reset()), syncs
 
     def final_sync(self, tokens: float) -> list[SyncReport]:
-        """Synchronize all fragments after the last step, with retries."""
+        """Run a final outer step on all synced parameters, with retries. `tokens` is the last step's token count."""
         syncs: list[SyncReport] = []
         attempts = self._config.fabric.max_retries + 1
         for _ in range(attempts):
@@ -69,7 +69,10 @@ class OuterSteps:
             callback.post_sync(reports)
 
     def wait_for_peers(self, *, last: bool = False) -> None:
-        """Wait until all asynchronous clusters have reached this step, and admit clusters that rejoin meanwhile."""
+        """Wait until all asynchronous clusters have reached this step, and admit clusters that rejoin meanwhile.
+
+        Set `last` for the wait before the run's final outer step.
+        """
         while not self._executor.sync.barrier(self._fleet.progress.step, last=last):
             if self._fabric.should_stop(alone=True):
                 raise FleetError(

@@ -68,7 +68,7 @@ class World:
     watchdog: Watchdog = field(init=False, repr=False, compare=False)
 
     def leave(self) -> None:
-        """Report that this rank is done. The rank that serves the store and coordinator waits for all other ranks."""
+        """Report that this rank is done. The rank that serves the `TCPStore` and coordinator waits for all others."""
         if self.store is None:
             return
         self.store.add("left", 1)
@@ -146,7 +146,8 @@ def find_world(
     ]
     if missing:
         raise WorldError(
-            f"{', '.join(missing)} not set; start this script with the deepspeed launcher or use `moe-fragment launch`"
+            f"environment variable(s) {', '.join(missing)} not set; start this script with the deepspeed launcher "
+            "or use `moe-fragment launch`"
         )
     rank, size = int(environment["RANK"]), int(environment["WORLD_SIZE"])
     address = coordinator or topology.coordinator
@@ -167,7 +168,7 @@ def find_world(
         return World(cluster, rank, size, address, address=address_in(hardware, "outer_network"))
     if size != topology.world_size:
         raise WorldError(
-            f"one launcher was started with {size} ranks, the topology has {topology.world_size} "
+            f"one launcher was started with {size} ranks, but the topology's clusters add up to {topology.world_size} "
             f"({' + '.join(map(str, topology.sizes))}); to run a single cluster, pass --cluster NAME"
         )
     return _split_world(topology, rank, address, heartbeat_timeout_s, environment)

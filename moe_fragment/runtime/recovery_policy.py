@@ -47,7 +47,7 @@ class RecoveryPolicy(ABC):
         """Admit the clusters that wait to rejoin. Return the reason if the fleet must restart, else an empty string."""
 
     def run(self, steps: Callable[[], Iterator[Step]]) -> Iterator[Step]:
-        """Yield from `steps()`, and call it again after each rollback."""
+        """Yield from `steps()`, and call it again after each rollback to a checkpoint."""
         return steps()
 
     def cluster_report(self, report: StepReport) -> StepReport:
@@ -55,7 +55,7 @@ class RecoveryPolicy(ABC):
         return report
 
     def wait_for_experts(self) -> None:
-        """Block until every expert that the next step needs has an owner or a frozen replica."""
+        """Block until every expert that the next step needs is available, from its own cluster or as a frozen copy."""
         return
 
     def report(self, kind: str, message: str) -> None:
@@ -175,8 +175,8 @@ class ContinuePolicy(RecoveryPolicy):
 class RollbackPolicy(RecoveryPolicy):
     """Waits for a lost stage of a cross-cluster pipeline, then rolls all stages back to their latest common checkpoint.
 
-    The surviving processes keep running. The fleet restarts only to repartition the layers: on failover, or when a
-    cluster joins a pipeline that started without it.
+    The surviving processes keep running. The fleet restarts only to repartition the layers: when the survivors take
+    over a lost cluster's layers, or when a cluster joins a pipeline that started without it.
     """
 
     has_valid_state = False
@@ -211,11 +211,16 @@ class RollbackPolicy(RecoveryPolicy):
                 )
             return f"cluster {' and '.join(new)} has joined and needs layers"
         if joining and self.has_valid_state:
-            raise BrokenChainError("a pipeline stage restarted before its loss was detected")
+            raise BrokenChainError(
+                "a pipeline stage restarted before the other clusters noticed that it had stopped"
+            )
         return ""
 
     def cluster_report(self, report: StepReport) -> StepReport:
-        """Return the report with the pipeline's loss (computed by its last stage) and an equal share of its tokens."""
+        """Return the report to log on this cluster, with the loss that the pipeline's last stage computed.
+
+        All clusters process the same tokens, so each logs an equal share of the token count.
+        """
         parts = split_batch(report.tokens, [1] * len(report.contributors))
         return replace(
             report,

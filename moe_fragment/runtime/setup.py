@@ -52,7 +52,8 @@ def check_arguments(
     for name, value in state.items():
         if value is scheduler:
             raise ConfigError(
-                f"FleetManager.prepare: the manager restores lr_scheduler itself; remove {name!r} from state"
+                f"FleetManager.prepare: the manager restores lr_scheduler itself; "
+                f"remove {name!r} from the `state` argument"
             )
     is_source = isinstance(data, DataLoader) or (hasattr(data, "read") and hasattr(data, "fingerprint"))
     is_schedule = callable(scheduler) or hasattr(scheduler, "step")
@@ -103,7 +104,7 @@ def agree_on_schedule(
 
 
 def describe_model(model: Any) -> ModelInfo:
-    """Derive the `ModelInfo` of a fragmented model that has all its layers."""
+    """Derive the `ModelInfo` of a result of `FleetManager.fragment` that is not split into pipeline stages."""
     return ModelInfo(
         config=model.config.to_dict(),
         frozen_experts=not has_trainable_experts(model),
@@ -143,7 +144,11 @@ def build_executor(
 
 
 def build_replica_policy(fleet: FleetManager, state: TrainState, report: Report) -> ReplicaPolicy:
-    """Choose how frozen replicas are used, and warn if pretrained experts are masked; collective over the cluster."""
+    """Choose when this cluster uses frozen copies of other clusters' experts: always, if a cluster is lost, or never.
+
+    Warns if the settings keep the router from selecting other clusters' pretrained experts. Collective over the
+    cluster.
+    """
     config, experts = fleet.config, fleet.config.experts
     if config.chain is not None or state.placement.is_fully_replicated:
         return ReplicaPolicy()

@@ -37,8 +37,9 @@ class BatchSource(Protocol):
 class Step:
     """One attempt at an optimizer step, yielded by `FleetManager.steps`.
 
-    Run all micro-batches inside `with step:`. Leaving the block synchronizes the gradients, holds the commit vote and
-    clips. It then calls the optimizer, or discards the gradients on all clusters.
+    Run all micro-batches inside `with step:`. Leaving the block synchronizes the gradients, and the clusters vote on
+    whether to apply the step. All clusters then either clip the gradients and call the optimizer, or discard the
+    gradients.
 
     Attributes:
         index: number of steps completed before this one.

@@ -1,8 +1,9 @@
 """Keeps dispatch traffic within `experts.traffic_budget` or `experts.traffic_budget_fraction` by token dropping.
 
-Each pair of clusters has a threshold; `TokenDropper` skips dispatches that score below it. Each commit vote carries the
-bytes sent and a histogram of all scores, so all ranks derive the same thresholds: those that would have met the budget
-in the last step. Excess traffic, as in the first step, is a debt that lowers the budget of later steps.
+Each pair of clusters has a threshold; a token is not sent to a cluster whose experts contribute a smaller fraction of
+its routing weight or score. After each step, clusters share the bytes sent and a histogram of these fractions, so all
+ranks derive the same thresholds: those that would have met the budget in the last step. Excess traffic, as in the first
+step, is a debt that lowers the budget of later steps.
 """
 
 from __future__ import annotations
@@ -57,14 +58,18 @@ class TrafficBudget:
         self._reported: tuple[str, ...] = ()
 
     def threshold(self, cluster: int) -> float:
-        """Return the score below which this cluster drops a token's dispatch to the experts of `cluster`."""
+        """Return the token dropping threshold for `cluster`.
+
+        A token is not sent there if that cluster's experts contribute less than this fraction of the token's routing
+        weight or score.
+        """
         return self._progress.prices.get(self._pair(self._fabric.cluster, cluster), 0.0)
 
     def _pair(self, one: int, other: int) -> str:
         return " ".join(self._topology.names[index] for index in sorted((one, other)))
 
     def begin(self) -> None:
-        """Apply the current thresholds, and start counting the traffic of a step attempt."""
+        """Apply the current token dropping thresholds, and start counting the traffic of a step attempt."""
         self._began_s.append(time.monotonic())
         self._sent_before = self._fabric.meter.sent(_CHANNELS)
         local = self._fabric.cluster
@@ -73,7 +78,11 @@ class TrafficBudget:
         )
 
     def vote_values(self) -> list[float]:
-        """Return this rank's values for the commit vote: step time, bytes sent per cluster and score histograms."""
+        """Return the measurements that this rank attaches to the clusters' vote on applying the step.
+
+        They are the mean step time divided by the cluster's rank count, the bytes sent to each cluster, and for each
+        cluster a histogram of the fraction of a token's routing weight or score that its experts contribute.
+        """
         sent = self._fabric.meter.sent(_CHANNELS)
         bytes_C = [
             sent.get(peer, 0) - self._sent_before.get(peer, 0) for peer in range(self._fabric.clusters)
@@ -83,7 +92,10 @@ class TrafficBudget:
         return [mean_s / self._fabric.local_ranks, *bytes_C, *scores]
 
     def update(self, vote: VoteResult, first: int) -> None:
-        """Update the thresholds after a committed step. `first` is the offset of `vote_values` in each vote."""
+        """Update the token dropping thresholds after an applied step, from the traffic that clusters report in `vote`.
+
+        `first` is the index at which the result of `vote_values` starts in each cluster's list of values.
+        """
         clusters = self._fabric.clusters
         reports = {cluster: vote.values_CV[cluster][first:] for cluster in vote.present}
         last_s = max(values[0] for values in reports.values())
@@ -113,7 +125,10 @@ class TrafficBudget:
         self._over_budget = tuple(over_budget)
 
     def _allowed(self, source: int, target: int, last_s: float) -> float:
-        """Return the byte budget from `source` to `target` for a step that dispatches tokens."""
+        """Return the byte budget from cluster `source` to cluster `target` for a step that dispatches tokens.
+
+        `last_s` is the recent step time in seconds, used if the budget is a fraction of the link's bandwidth.
+        """
         if self._config.link_bytes is not None:
             per_step: float = self._config.link_bytes
         else:
@@ -143,10 +158,11 @@ def next_debt(debt: float, usage: float) -> float:
 
 
 def next_threshold(scores_B: npt.NDArray, threshold: float, usage: float, debt: float = 0.0) -> float:
-    """Return the dropping threshold for the next step, moved towards the one that would have met the budget.
+    """Return the token dropping threshold for the next step, moved towards the one that would have met the budget.
 
-    `scores_B` is the last step's histogram of dispatch scores, `usage` its traffic divided by its budget, and `debt`
-    the result of `next_debt`.
+    `scores_B` is the last step's histogram of the fraction of a token's routing weight or score that the remote cluster
+    contributes. `usage` is that step's traffic and `debt` the accumulated excess traffic, both divided by the per-step
+    budget.
     """
     usage /= 1 - debt / _PAYBACK_STEPS
     total = float(scores_B.sum())

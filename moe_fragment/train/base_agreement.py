@@ -57,7 +57,10 @@ def _describe(base: Pretrained, fabric: Fabric) -> dict[str, Any]:
 
 
 def _reopen(base: Pretrained, reports: Sequence[_Report]) -> Pretrained:
-    """Open the model with the revision and the `legacy_layout` setting that other clusters report."""
+    """Reopen the pretrained model with the hub revision and the `legacy_layout` that other clusters report.
+
+    `legacy_layout` builds the model's parameters as release 0.1 did, so that runs of that release can resume.
+    """
     if not reports:
         return base
     revisions = (report["revision"] for report in reports if report["name"] == base.source.name)

@@ -46,7 +46,10 @@ def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
 
 
 def has_checkpoint(recipe: Recipe) -> bool:
-    """Return whether the run has a checkpoint on this host, which fixes the base's revision and `legacy_layout`."""
+    """Return whether the run has a checkpoint on this host.
+
+    If so, that checkpoint determines the pretrained model's revision and how its parameters are built.
+    """
     return any(_latest_manifests(recipe))
 
 
@@ -93,7 +96,7 @@ def _settings(lora: dict[str, Any] | None, freeze: list[str]) -> dict[str, Any]:
 
 
 def _latest_manifests(recipe: Recipe) -> Iterator[tuple[Path, Manifest]]:
-    """Yield the latest readable manifest of each cluster whose run directory is on this host."""
+    """Yield the latest readable checkpoint manifest of each cluster whose run directory is on this host."""
     for cluster in recipe.fleet().names:
         directory = recipe.run_directory / cluster
         for step in reversed(saved_steps(directory)):

@@ -1,7 +1,7 @@
 """Opens a cluster's data, checks it against the other clusters' copies, and derives the number of steps.
 
-Clusters exchange a hash and a sequence count per domain, never its contents. The coordinator keeps these values, so a
-cluster that joins later derives the same number of steps.
+Clusters exchange a hash and a sequence count per dataset in `data.domains`, never its contents. The coordinator keeps
+these values, so a cluster that joins later derives the same number of steps.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from moe_fragment.train.model_builder import configuration_of
 
 
 def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterData:
-    """Open the domains that a cluster reads. A run that began without BOS tokens continues without them."""
+    """Open the datasets that a cluster reads. A run that began without BOS tokens continues without them."""
     layout: Layout = "padded"
     if isolates_examples(configuration_of(recipe)):
         # FlashAttention separates examples only in a batch of one row, and skips the masked blocks.
@@ -53,7 +53,7 @@ def agree_on_data(recipe: Recipe, data: ClusterData, fabric: Fabric) -> tuple[Re
     """Compare data with the other clusters and derive `train.steps`; collective over the fleet.
 
     Raises:
-        ConfigError: two copies of a domain differ, or `train.epochs` needs the size of an absent cluster's data.
+        ConfigError: two copies of a dataset differ, or `train.epochs` needs the size of an absent cluster's data.
     """
     if data.is_site_local or bos_prefix(data.tokenizer):
         earlier = DataRecord.read(recipe.run_directory / data.cluster).domains
@@ -129,12 +129,12 @@ def _compare_copies(reports: Sequence[Mapping[str, Any]]) -> None:
                 continue
             if cluster == report["cluster"]:
                 raise ConfigError(
-                    f"data.domains.{name}: changed on cluster {cluster} since the fleet started; restore the files, "
-                    "or restart all clusters"
+                    f"data.domains.{name}: this dataset changed on cluster {cluster} since the fleet started; "
+                    "restore the files, or restart all clusters"
                 )
             raise ConfigError(
                 f"data.domains.{name}: differs between clusters {cluster} and {report['cluster']}; copy the same "
-                "files to both, or give each a domain of its own in data.mixture"
+                "files to both, or list them as separate datasets in data.domains and assign those in data.mixture"
             )
 
 

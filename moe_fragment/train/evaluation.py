@@ -20,7 +20,7 @@ _PROBE_TOKENS = 64
 
 
 class HeldOutEvaluator(Callback):
-    """Evaluates the held-out sequences of a recipe's domains."""
+    """Computes the loss on the held-out sequences of a recipe's datasets (`data.domains`)."""
 
     def __init__(self, recipe: Recipe, data: ClusterData) -> None:
         self._recipe, self._data = recipe, data
@@ -87,10 +87,12 @@ def evaluate(
         step: the number of completed steps.
         replicas: data-parallel size of each cluster.
         replica: data-parallel index of this rank in its cluster.
-        filler, layout: the padding token and batch layout for `Batch.of`.
+        filler: the id of the padding token.
+        layout: whether a batch pads its sequences or concatenates them; see `Batch.of`.
         retries: maximum number of retries after a failed exchange.
         wait_for_peers: called before each attempt, for clusters that may be at different steps.
-        shares: (start, end) of each of this rank's batches, if every cluster runs all sequences.
+        shares: the (start, end) sequence indices of each of this rank's batches. Only for a cross-cluster pipeline,
+            where every cluster runs all sequences.
         recompute: the integrity check; called on every rank with the same sequence, while tokens can be dispatched.
         batch_size: sequences per forward, the same on all ranks.
 
@@ -136,8 +138,8 @@ def _assign(
 ) -> tuple[torch.Tensor, int]:
     """Return the held-out sequences that this rank evaluates, and an upper bound on their number on any rank.
 
-    Each group is dealt round-robin to the ranks of the clusters that hold it. Every rank thus evaluates every domain of
-    its cluster, which matters when the trunk's weights differ between clusters.
+    Each group is dealt round-robin to the ranks of the clusters that hold it. Every rank thus evaluates every dataset
+    of its cluster, which matters when the trunk's weights differ between clusters.
     """
     local, counts = [groups[0].sequences[:0]], [0] * len(replicas)
     for group, size in zip(groups, sizes, strict=True):

@@ -14,7 +14,9 @@ from moe_fragment.schema import ConfigError
 
 
 def generation_config(base: Pretrained, data: ClusterData) -> bytes | None:
-    """Return the base's `generation_config.json`. For chat training, the end-of-turn token becomes a stop token.
+    """Return the pretrained model's `generation_config.json`.
+
+    For chat training, the end-of-turn token is added as a stop token.
 
     Raises:
         ConfigError: the file is not valid JSON.

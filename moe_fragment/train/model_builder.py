@@ -151,7 +151,7 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
         check_packing(configuration)
     if recipe.experts.home_bias and not routers(model):
         raise ConfigError(
-            f"experts.locality_bias needs a FragmentMoe model, got {type(model).__name__}; remove it"
+            f"experts.locality_bias needs a FragmentMoe model, got {type(model).__name__}; remove that setting"
         )
     select_trainable(model, recipe.model)
     if base is not None and not base.source.needs_download:

@@ -1,8 +1,9 @@
 """Chooses the layers of each cluster in a cross-cluster pipeline.
 
 Each cluster times every pipeline layer on its first rank and shares the results, so all clusters choose the same
-partition: the fastest that fits in memory, with as many warm-up micro-batches to hide link latency as fit. While
-membership is unchanged, the latest checkpoint's partition is kept, because timings vary and moving layers is slow.
+partition: the fastest that fits in memory. Extra warm-up micro-batches hide link latency, as far as memory allows.
+While the same clusters take part, the latest checkpoint's partition is kept, because timings vary and moving layers is
+slow.
 
 Shape suffixes: C clusters in the pipeline, N pipeline layers.
 """
@@ -71,7 +72,9 @@ def agree_on_partition(
         if report is not None
     ]
     if all(profile.cluster != fabric.cluster for profile in profiles):
-        raise NoLayersError(f"the pipeline started without cluster {fabric.names[fabric.cluster]}")
+        raise NoLayersError(
+            f"the pipeline started without cluster {fabric.names[fabric.cluster]}, so no layers are left for it"
+        )
     text = model.config.get_text_config(decoder=True)
     return choose_partition(
         profiles, recipe, layers=len(model.base_model.layers), hidden_size=text.hidden_size
@@ -167,7 +170,10 @@ class _Search:
         return max(self._seconds(at, low, high) for at, (low, high) in enumerate(pairwise(bounds)))
 
     def fitting(self, warmups: Sequence[int]) -> list[int] | None:
-        """Return the fastest partition that fits in memory, or None."""
+        """Return the fastest partition that fits in memory, or None.
+
+        `warmups` holds the number of extra warm-up micro-batches for each link between consecutive clusters.
+        """
         seconds, bounds = self._best(
             lambda at, low, high: (
                 self._seconds(at, low, high) if self.utilization(at, low, high, warmups) <= 1 else math.inf
@@ -176,16 +182,23 @@ class _Search:
         return bounds if seconds < math.inf else None
 
     def least_memory(self, warmups: Sequence[int]) -> list[int]:
-        """Return the partition with the lowest peak memory utilization."""
+        """Return the partition with the lowest peak memory utilization.
+
+        `warmups` holds the number of extra warm-up micro-batches for each link between consecutive clusters.
+        """
         return self._best(lambda at, low, high: self.utilization(at, low, high, warmups))[1]
 
     def by_ranks(self) -> list[int]:
-        """Return a partition in proportion to the clusters' rank counts, for use without measurements."""
+        """Split the layers in proportion to the clusters' rank counts, for use when no layer timings are available."""
         sizes = [self._topology.sizes[profile.cluster] for profile in self._profiles]
         return self._best(lambda at, low, high: (high - low) / sizes[at])[1]
 
     def utilization(self, at: int, low: int, high: int, warmups: Sequence[int]) -> float:
-        """Return the memory utilization of a rank in the first stage of a cluster that holds layers `low` to `high`."""
+        """Return the fraction of its usable memory that a first-stage rank needs if its cluster holds the given layers.
+
+        `at` is the cluster's position in the pipeline, [`low`, `high`) its decoder layers, and `warmups` the number of
+        extra warm-up micro-batches for each link between consecutive clusters.
+        """
         memory_bytes, stages = self._profiles[at].memory_bytes, self._stages_C[at]
         if memory_bytes is None:
             return 0.0
@@ -213,7 +226,10 @@ class _Search:
 
 
 def _warmup_for_link(recipe: Recipe, pair: tuple[str, str], period_s: float, hidden_size: int) -> int:
-    """Return the number of extra warm-up micro-batches that hide the transfer time between two adjacent clusters."""
+    """Return the number of extra warm-up micro-batches that hide the transfer time between two adjacent clusters.
+
+    `period_s` is the time per micro-batch on the slowest pipeline stage, in seconds.
+    """
     assert recipe.chain is not None
     topology = recipe.fleet()
     outbound, inbound = topology.link(*pair), topology.link(*reversed(pair))

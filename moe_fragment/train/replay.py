@@ -23,7 +23,10 @@ from moe_fragment.run_directory import (
 
 
 def replay(fleet: FleetManager, run_step: Callable[[], object]) -> None:
-    """Train through the step to replay and one more. With `stop_before`, save and stop just before that step."""
+    """Train through step `train.replay.step` and one more, to reproduce that step of an earlier run.
+
+    With `train.replay.stop_before`, save a checkpoint and stop just before that step instead.
+    """
     train = fleet.config.train
     assert train.replay is not None
     last = train.replay.step - 1 if train.replay.stop_before else min(train.replay.step + 1, train.steps)
@@ -36,7 +39,7 @@ def replay(fleet: FleetManager, run_step: Callable[[], object]) -> None:
 
 
 def link_checkpoints(recipe: Recipe, world: World) -> None:
-    """If the recipe is a replay, link the original run's earlier checkpoints into this cluster's directory."""
+    """If `train.replay` repeats another run's step, link that run's earlier checkpoints into the new run."""
     if (settings := recipe.train.replay) is None:
         return
     source = recipe.run_directory.with_name(settings.of) / world.cluster

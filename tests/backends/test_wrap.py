@@ -333,7 +333,7 @@ def wrap_unsupported_models(rank: Rank) -> None:
     refuse("not fragmented", build("qwen3"))
     refuse("not in the optimizer", model, model.lm_head.parameters())
     refuse("outside the model", model, [*model.parameters(), nn.Parameter(torch.ones(1))])
-    refuse("outside the fragmented", nn.Sequential(model, nn.Linear(1, 1)))
+    refuse("outside the .* passed to fleet.fragment", nn.Sequential(model, nn.Linear(1, 1)))
     refuse("no trainable parameter", fresh().requires_grad_(False))
     refuse("unsupported dtype", fresh().half())
     backend = wrap(model, torch.optim.AdamW(model.parameters()))

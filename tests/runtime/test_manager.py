@@ -36,7 +36,7 @@ def test_joining_compares_settings_in_the_standard_spelling():
         (([1], None, [], {}), "data must be a DataLoader or a BatchSource, got list"),
         ((None, 0.1, [], {}), "lr_scheduler must be a scheduler or a function, got float"),
         ((None, None, [Callback], {}), "callbacks must be Callback instances, got type"),
-        ((None, float, [], {"schedule": float}), "remove 'schedule' from state"),
+        ((None, float, [], {"schedule": float}), "remove 'schedule' from the `state` argument"),
     ],
 )
 def test_invalid_arguments(arguments, message):

@@ -40,14 +40,20 @@ def environment(rank: int, size: int, port: int = 1) -> dict[str, str]:
         (
             {},
             {},
-            "RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT not set; start this script with the deepspeed launcher",
+            r"environment variable\(s\) RANK, WORLD_SIZE, MASTER_ADDR, MASTER_PORT not set; "
+            "start this script with the deepspeed launcher",
         ),
         (
             environment(0, 2),
             {},
-            r"one launcher was started with 2 ranks, the topology has 3 \(2 \+ 1\); to run a single",
+            r"one launcher was started with 2 ranks, but the topology's clusters add up to 3 \(2 \+ 1\); "
+            "to run a single",
         ),
-        (environment(0, 8), {}, "one launcher was started with 8 ranks, the topology has 3"),
+        (
+            environment(0, 8),
+            {},
+            "one launcher was started with 8 ranks, but the topology's clusters add up to 3",
+        ),
         (
             environment(0, 1),
             {"cluster": "ada"},

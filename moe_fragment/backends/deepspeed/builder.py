@@ -1,4 +1,4 @@
-"""Build a recipe's back end: fragment the model, split it into pipeline stages if configured, and start DeepSpeed."""
+"""Build a recipe's back end: remove other clusters' experts, split into pipeline stages if set, and start DeepSpeed."""
 
 from __future__ import annotations
 
@@ -89,7 +89,9 @@ def build_engine(
     eps: float,
     weight_decay: float,
 ) -> ClusterEngine:
-    """Fragment a model and wrap it in a DeepSpeed engine that does not clip gradients. Collective over the cluster.
+    """Keep only this cluster's experts in a model, and wrap it in a DeepSpeed engine that does not clip gradients.
+
+    Collective over the cluster.
 
     Args:
         model: a complete transformers model, identical on all ranks of the fleet. It is modified in place.
@@ -98,7 +100,7 @@ def build_engine(
         shares: each rank's relative share of its stage's experts; None disables expert parallelism.
         sample: (sequences, tokens per sequence) of a micro-batch, used to measure a pipeline partition.
         rows: quantization of dispatched tokens, or of activations in a cross-cluster pipeline.
-        turns: number of interleaved chunks per micro-batch.
+        turns: number of chunks per micro-batch; one computes while another waits for remote experts.
         ahead: whether to run the next forward while a backward waits for other clusters. Not for pipelines.
         fetches: whether to gather remote experts' weights instead of dispatching tokens.
         chain: the layers of each cluster in a cross-cluster pipeline; None if every cluster has all layers.
@@ -107,7 +109,7 @@ def build_engine(
 
     Raises:
         ConfigError: the model cannot be split into the configured pipeline stages.
-        ValueError: the model cannot be fragmented with this placement.
+        ValueError: the model's experts cannot be split across clusters as `placement` specifies.
     """
     import deepspeed
 
@@ -227,7 +229,7 @@ def _find_shared(model: Any, pipeline: ClusterPartition) -> Shared:
 
 
 def _register_optimizers() -> None:
-    """Add our elementwise optimizers to the list of optimizers that ZeRO accepts."""
+    """Add moe_fragment's elementwise optimizers to the list of optimizers that ZeRO accepts."""
     from deepspeed.runtime.zero.utils import ZERO_SUPPORTED_OPTIMIZERS
 
     ZERO_SUPPORTED_OPTIMIZERS.extend({AdamW, MuonAdamW}.difference(ZERO_SUPPORTED_OPTIMIZERS))

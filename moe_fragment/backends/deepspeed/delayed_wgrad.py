@@ -63,7 +63,10 @@ class DelayedWgradReducer:
         return self._sums[name]
 
     def add_to(self, flats: Sequence[torch.Tensor]) -> None:
-        """Finish the delayed gradients, sum them over the cluster and add them to `flats`. Collective."""
+        """Finish the experts' delayed weight gradients, sum them over the cluster and add them to `flats`.
+
+        `flats` are this rank's 1-D gradient buffers. Collective over the cluster.
+        """
         self._deferred.run_all()
         if self._engine.local_experts is not None:
             return

@@ -21,12 +21,12 @@ from moe_fragment.sync.sharded_state import Gather, ShardedState
 
 
 class ClusterEngine(Backend):
-    """Trains a fragmented model, or one pipeline stage of it, with the result of `deepspeed.initialize`.
+    """Trains this cluster's part of a model, or one pipeline stage of it, with the result of `deepspeed.initialize`.
 
     Args:
         local_experts: this rank's experts under expert parallelism, which DeepSpeed does not manage.
-        matrices: the layout of each parameter that Muon updates, by name; None for other optimizers.
-        interleave: number of interleaved chunks per micro-batch (`experts.interleave`).
+        matrices: how to view each parameter that Muon updates as matrices, by name; None for other optimizers.
+        interleave: number of chunks per micro-batch; one computes while another waits for remote experts.
         overlap_forward: whether to run the next forward while a backward waits for other clusters.
     """
 

@@ -1,7 +1,8 @@
 """Master weights, gradients and optimizer for expert parallelism inside a cluster, managed outside DeepSpeed.
 
 Each expert lives on one rank and receives all its tokens there, so its gradient needs no reduction and its state no
-partitioning. DeepSpeed would do both and broadcast rank 0's experts to all ranks; its own MoE layers refuse ZeRO-3.
+partitioning. DeepSpeed would reduce and partition them anyway, and broadcast rank 0's experts to all ranks; its own MoE
+layers refuse ZeRO-3.
 """
 
 from __future__ import annotations
@@ -20,7 +21,8 @@ from moe_fragment.optim.muon import parameter_group
 class LocalExperts:
     """Keeps this rank's trainable experts in flat fp32 buffers and updates them with a separate optimizer.
 
-    `dtype` is the compute precision. The stacked parameters in `muon_names` get their own buffer and parameter group.
+    `dtype` is the compute precision. `muon_names` lists the expert parameters that Muon updates, which get their own
+    buffer and parameter group.
     """
 
     def __init__(
@@ -61,7 +63,7 @@ class LocalExperts:
         return buffers[buffer].detach()[part]
 
     def gradient(self, name: str) -> torch.Tensor:
-        """Return the flat accumulated gradient of a stacked expert parameter."""
+        """Return the accumulated gradient of the parameter `name` for all of this rank's experts, as a 1-D tensor."""
         return self._part(self.gradients, name)
 
     def _collector(self, name: str) -> object:
@@ -76,7 +78,10 @@ class LocalExperts:
         return (stack for stack in self.fragmented.stacked() if stack[0] in self._parts)
 
     def layout(self) -> Iterator[tuple[str, tuple[int, ...], int, int, int]]:
-        """Yield (name, global expert ids, elements per expert, buffer index, start) for each stacked parameter."""
+        """Yield the location in the fp32 buffers of each trainable parameter, which stacks experts along dimension 0.
+
+        Each item is (name, global expert ids, elements per expert, buffer index, offset in that buffer).
+        """
         for name, layer, parameter in self._trained():
             buffer, part = self._parts[name]
             yield name, self.fragmented.held(layer), parameter.shape[1:].numel(), buffer, part.start

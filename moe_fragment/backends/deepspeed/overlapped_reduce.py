@@ -1,9 +1,10 @@
 """Overlap the trunk's cross-cluster gradient all-reduce with the last backward pass (`sync.overlap_grad_reduce`).
 
 ZeRO exposes gradients only after the backward, so each rank also accumulates its own unsharded fp32 gradients for the
-layers that follow the first MoE layer. A completed bucket is summed over the cluster and sent, but only after the
-step's last gradients of dispatched tokens, because the backward waits for those. All ranks of a cluster run the same
-backward and therefore reach each collective at the same point. The sum over the fleet replaces ZeRO's gradient.
+layers that follow the first MoE layer. A completed bucket is summed over the cluster and sent. Buckets are held back
+until the step has sent all gradients of tokens dispatched to remote experts, because the backward waits for those. All
+ranks of a cluster run the same backward and therefore reach each collective at the same point. The sum over the fleet
+replaces ZeRO's gradient.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ from moe_fragment.sync import RailVector
 class OverlappedReducer:
     """Accumulates trunk gradients in buckets and sends each bucket as soon as it is complete.
 
-    Requires ZeRO stage 1 or 2 and no pipeline. `parts` has one vector per bucket, and `send(index, values, step)`
-    starts the cross-cluster all-reduce of `values`, this gateway's slice of the flat gradient of bucket `index`.
+    Requires ZeRO stage 1 or 2 and no pipeline. Each entry of `parts` locates one bucket's parameters in its flattened
+    gradient. `send(index, values, step)` starts the cross-cluster all-reduce of `values`, this gateway's slice of the
+    flattened gradient of bucket `index`.
     """
 
     def __init__(

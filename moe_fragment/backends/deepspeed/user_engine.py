@@ -32,7 +32,10 @@ class _Stage0Backend(PyTorchBackend):
 
 
 def wrap_engine(engine: Any, module: Any, optimizer: Any, accumulation: int | None) -> Backend:
-    """Build the back end for a DeepSpeed engine around the fragmented `module`, or raise ValueError if unsupported."""
+    """Build the back end for a user's DeepSpeed engine, or raise ValueError if its settings are unsupported.
+
+    `module` is the model inside the engine, as returned by `FleetManager.fragment`.
+    """
     _check_engine(engine, optimizer, accumulation)
     backend: Backend
     if engine.zero_optimization_stage() == 0:
@@ -67,7 +70,8 @@ def _check_engine(engine: Any, optimizer: Any, accumulation: int | None) -> None
         )
     if engine.dp_world_size != engine.world_size or engine.has_moe_layers:
         raise ValueError(
-            "DeepSpeed's model parallelism (mpu) and MoE layers are not supported. Use ZeRO alone."
+            "The DeepSpeed engine uses model parallelism (mpu) or deepspeed.moe layers, which are not supported. "
+            "Use ZeRO alone."
         )
     if engine.zero_optimization_stage() == 0 and engine.bfloat16_enabled():
         raise ValueError("bf16 is not supported with ZeRO stage 0. Set zero_optimization.stage to 1, 2 or 3.")

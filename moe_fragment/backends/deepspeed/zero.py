@@ -174,7 +174,8 @@ class ZeroShards(ShardedState):
         )
         if gradient.numel() != master.numel():
             raise RuntimeError(
-                f"gradient buffer {flat} has {gradient.numel()} elements, expected {master.numel()}"
+                f"ZeRO's gradient buffer {flat} has {gradient.numel()} elements, "
+                f"but the matching buffer of master weights has {master.numel()}"
             )
         return gradient
 
@@ -290,7 +291,9 @@ def _kind_of(engine: Any) -> str:
     if stage == 3:
         return "zero3"
     if stage not in (1, 2):
-        raise ValueError(f"ZeRO stage {stage} has no sharded state. Use stage 1, 2 or 3.")
+        raise ValueError(
+            f"ZeRO stage {stage} has no sharded state, which this back end requires. Use stage 1, 2 or 3."
+        )
     return "bf16" if hasattr(engine.optimizer, "fp32_groups_gradient_flat_partition") else "flat"
 
 

@@ -32,7 +32,7 @@ def tag(name: str) -> str:
 
 
 def sent_bytes(wan_bytes: WanBytes) -> dict[str, int]:
-    """Return the payload bytes sent to all peers, keyed by each channel's TensorBoard tag."""
+    """Return the payload bytes sent to all other clusters per type of traffic, keyed by TensorBoard tag."""
     sent: dict[str, int] = {}
     for channels in wan_bytes.values():
         for channel, counts in channels.items():
@@ -51,7 +51,7 @@ class TensorBoardTracker:
         self._writer = SummaryWriter(str(directory), purge_step=purge_step, flush_secs=_FLUSH_S)
 
     def step(self, step: int, scalars: Mapping[str, float], wan_bytes: WanBytes) -> None:
-        """Log a step's scalars and its sent bytes per channel."""
+        """Log a step's scalars and the bytes sent to other clusters, by type of traffic."""
         for name, value in scalars.items():
             self._add(tag(name), value, step)
         for name, count in sent_bytes(wan_bytes).items():

@@ -27,7 +27,7 @@ class Tracker(Protocol):
     """A destination for the metrics of one cluster."""
 
     def step(self, step: int, scalars: Mapping[str, float], wan_bytes: WanBytes) -> None:
-        """Log a step's finite scalars, and the bytes sent to and received from each peer by channel."""
+        """Log a step's finite scalars, and the bytes sent to and received from each cluster, by type of traffic."""
 
     def evaluation(self, step: int, loss: float) -> None:
         """Log the held-out loss after `step`."""

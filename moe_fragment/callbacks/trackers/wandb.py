@@ -35,7 +35,7 @@ class WandbTracker:
         self._run.define_metric("*", step_metric=_STEP)
 
     def step(self, step: int, scalars: Mapping[str, float], wan_bytes: WanBytes) -> None:
-        """Log a step's scalars and its sent bytes per channel."""
+        """Log a step's scalars and the bytes sent to other clusters, by type of traffic."""
         self._run.log(
             {_STEP: step, **{tag(name): value for name, value in scalars.items()}, **sent_bytes(wan_bytes)}
         )

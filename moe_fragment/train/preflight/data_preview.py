@@ -35,7 +35,8 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
         clusters: the clusters whose data must be on this host; default: the clusters that `launch` starts here.
 
     Returns:
-        `steps` (None if it depends on data elsewhere) and `domains`. Each domain has `name`, `clusters` and `summary`.
+        `steps` (None if it depends on data elsewhere) and `domains`, with one entry per dataset in `data.domains`.
+        Each domain has `name`, `clusters` and `summary`.
         Supervised domains also have `ExampleDomain.statistics` and an `example`: a list of spans, each with its `text`,
         its number of `tokens`, and whether it counts towards the `loss`.
 
@@ -134,7 +135,7 @@ def _describe(recipe: Recipe, name: str, cluster: str, tokenizer: PreTrainedToke
 
 
 def _reason_to_skip(recipe: Recipe, name: str, cluster: str) -> str | None:
-    """Return why the preview does not tokenize this domain, or None for supervised data, which it does tokenize."""
+    """Return why the preview does not tokenize dataset `name`, or None for supervised data, which it does tokenize."""
     config, plain = recipe.data, "plain text, with a loss on every token"
     domain, paths = config.domains[name], config.paths(name, cluster)
     if domain.source == "builtin":

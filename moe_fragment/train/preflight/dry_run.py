@@ -114,7 +114,7 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
 
 
 def candidate_of(recipe: Recipe, job: Job) -> Candidate:
-    """Convert a recipe's placement, sync and parallelism settings to a planner candidate."""
+    """Convert a recipe's placement, sync and parallelism settings to a configuration that the planner can evaluate."""
     if recipe.chain is not None:
         return _pipeline_candidate(recipe, job, recipe.chain.cover)
     topology, model, sync = recipe.fleet(), job.model, recipe.sync
@@ -156,7 +156,11 @@ def _engines(recipe: Recipe) -> tuple[Engine, ...]:
 
 
 def _pipeline_candidate(recipe: Recipe, job: Job, cover: int | None) -> Candidate:
-    """Build a cross-cluster pipeline candidate. The planner chooses any partition and warm-up that are not set."""
+    """Describe a recipe's cross-cluster pipeline as a training configuration that the planner can evaluate.
+
+    `cover` sets the extra warm-up micro-batches that hide link latency. The planner chooses it if it is None, and
+    chooses each cluster's layers unless the recipe does.
+    """
     topology, given = recipe.fleet(), recipe.given_layers
     layout = Candidate(
         strategy="pipeline",
@@ -176,7 +180,10 @@ def _pipeline_candidate(recipe: Recipe, job: Job, cover: int | None) -> Candidat
 
 
 def _planner_fleet(recipe: Recipe, job: Job) -> Fleet:
-    """Return the planner's fleet for a recipe, assuming equally fast ranks if any cluster's speed is unknown."""
+    """Describe a recipe's clusters and links for the planner's cost model.
+
+    If any cluster's compute speed is unknown, all ranks are assumed to be equally fast.
+    """
     topology = recipe.fleet()
     fleet = partial(fleet_of, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate)
     with contextlib.suppress(ConfigError, FieldError):

@@ -26,10 +26,12 @@ def with_pretrained(recipe: Recipe, pretrained: str) -> Recipe:
 
 
 def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
-    """Build the planner's job for a recipe. `topology` replaces the recipe's when resolving `bf16.enabled: auto`.
+    """Describe a recipe's training workload (model, batch size, precision) for the planner.
+
+    `topology`, if given, is used instead of the recipe's topology to resolve `bf16.enabled: auto`.
 
     Raises:
-        ConfigError: the model configuration is invalid, or the planner cannot describe its layers.
+        ConfigError: the model configuration is invalid, or the planner has no cost model for its layers.
     """
     from moe_fragment.models.shape import shape_of
     from moe_fragment.train.model_builder import configuration_of

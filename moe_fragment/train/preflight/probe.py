@@ -23,7 +23,7 @@ _TRAINER_MODULES = ("moe_fragment.train.main", "moe_fragment.train.trainer")
 
 
 def main(argv: Sequence[str]) -> None:
-    """Run all probes and print their results as JSON lines."""
+    """Check the installed training libraries and the recipe in `argv`, if any; print each result as a JSON line."""
     _report("torch", **_probe_torch())
     if argv:
         clusters, path, *overrides = argv

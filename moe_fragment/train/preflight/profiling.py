@@ -116,8 +116,9 @@ def _links(fabric: Fabric) -> dict[str, dict[str, Any]]:
 def _measure_link(rail: Rail, cluster: int, clusters: int, source: int, target: int) -> list[float]:
     """Measure the link from cluster `source` to cluster `target`.
 
-    On `source`, return the round-trip time, then the transfer time for each of `_SIZES`, then the number of connections
-    used for each size. Other clusters return an empty list.
+    `cluster` is the caller's cluster index, and `clusters` the number of clusters. On `source`, return the round-trip
+    time, then the transfer time for each of `_SIZES`, then the number of connections used for each size. Other clusters
+    return an empty list.
     """
     empty = torch.empty(0, dtype=torch.uint8)
     times = []

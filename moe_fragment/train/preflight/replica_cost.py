@@ -1,4 +1,4 @@
-"""Estimate the cost of replicating an expert, using the planner's cost model."""
+"""Estimate the memory and sync traffic of training an expert on one more cluster, using the planner's cost model."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ def estimate_replica_cost(recipe: Recipe) -> CopyCost:
     """Estimate the memory and sync traffic of each additional expert replica.
 
     Raises:
-        ConfigError: the planner cannot describe the model, or the sync strategy cannot keep replicas equal.
+        ConfigError: the planner does not support the model, or the sync strategy cannot keep replicas equal.
     """
     if recipe.sync.is_pairwise:
         raise ConfigError(
-            f"{recipe.name}: sync.rounds: one round per sync does not work with expert replicas; "
+            f"{recipe.name}: sync.rounds: one round per sync (gossip averaging) does not work with expert replicas; "
             "set `sync.rounds: all`, or leave out --copies"
         )
     job, topology = job_from_recipe(recipe), recipe.fleet()

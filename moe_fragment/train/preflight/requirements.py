@@ -16,7 +16,10 @@ from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 
 
 def _checkpoint_bytes(parameters: float, *, muon_share: float = 0.0) -> float:
-    """Return the checkpoint bytes of the fp32 master weights and optimizer moments of this many parameters."""
+    """Return the checkpoint bytes of the fp32 master weights and optimizer moments of this many parameters.
+
+    `muon_share` is the fraction of the parameters that Muon updates instead of AdamW.
+    """
     return (MASTER_BYTES + moments_bytes(muon_share)) * parameters
 
 
@@ -28,7 +31,7 @@ def estimate_requirements(recipe: Recipe, clusters: Sequence[str]) -> dict[str, 
     the cluster's checkpoint, which excludes frozen weights.
 
     Raises:
-        ValueError: the planner cannot describe the model.
+        ValueError: the planner has no cost model for this architecture.
     """
     job, topology = job_from_recipe(recipe), recipe.fleet()
     candidate, tied = candidate_of(recipe, job), not count(job.model).head

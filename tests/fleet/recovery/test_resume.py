@@ -331,7 +331,7 @@ def test_nan_gradients_are_skipped_and_then_stop_the_run(fleets: Fleets, tmp_pat
     poisoned = (1, 4, 5, 6)
     error_text = (
         "FleetError: 3 steps in a row were skipped (train.max_skipped_steps), "
-        "last: non-finite loss or gradient"
+        "the last one because: non-finite loss or gradient"
     )
     assert fleet.run(train_poisoned, recipe, poisoned) == [[error_text, error_text], [error_text]]
     losses = losses_of(tmp_path, recipe)

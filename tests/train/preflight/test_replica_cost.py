@@ -36,6 +36,7 @@ def test_traffic_of_equal_copies() -> None:
     assert estimate_replica_cost(apart).sync_bytes(2) == pytest.approx(2 * 4 * EXPERT / 10)
     mixes = Recipe.load("demo", ["sync={strategy: butterfly, every: 4, rounds: one}"])
     with pytest.raises(
-        ConfigError, match="sync.rounds: one round per sync does not work with expert replicas"
+        ConfigError,
+        match=r"sync.rounds: one round per sync \(gossip averaging\) does not work with expert replicas",
     ):
         estimate_replica_cost(mixes)

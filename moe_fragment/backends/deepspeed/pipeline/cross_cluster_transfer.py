@@ -44,7 +44,8 @@ class _RemoteLoss(torch.autograd.Function):
 class ClusterBoundary:
     """One rank's transfers to and from the previous and the next cluster of a cross-cluster pipeline.
 
-    `rows` sets the quantization during training. `width`, `dtype` and `device` describe the hidden states.
+    `rows` holds the quantization formats in which activations and their gradients are sent during training. `width`,
+    `dtype` and `device` describe the hidden states.
     """
 
     def __init__(
@@ -109,7 +110,10 @@ class ClusterBoundary:
                 flows.popitem()[1].finish()
 
     def receive_activations(self, index: int) -> torch.Tensor:
-        """Wait for a micro-batch's activations [B, S, D]. During training, a hook sends their gradient back."""
+        """Wait for the activations [batch, seq, hidden] of micro-batch `index` from the previous cluster.
+
+        During training, a hook sends their gradient back.
+        """
         hidden_BSD = self._receive(self._previous, self._layouts[0], index)
         if len(self._layouts) > 1:
             hidden_BSD.requires_grad_().register_hook(

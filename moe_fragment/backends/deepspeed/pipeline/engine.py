@@ -1,7 +1,7 @@
 """Pipeline parallelism inside a cluster, on DeepSpeed's pipeline engine.
 
 DeepSpeed's 1F1B schedule runs up to the reduced gradients. Its optimizer step is removed from the schedule and runs
-only after the commit vote.
+only after the clusters have voted to apply the step.
 
 With cross-cluster dispatch, all clusters need the same stages and number of micro-batches, so that their layers
 exchange tokens in the same order. Any other order would deadlock, because 1F1B blocks in both directions.
@@ -50,7 +50,7 @@ class _TiedEmbeddingSpec(TiedLayerSpec):
 
 
 class PipelinedModel(PipelineModule):
-    """Presents one stage of a fragmented model as a `PipelineModule`, with placeholders for other stages' layers.
+    """Presents one pipeline stage of a model as a `PipelineModule`, with placeholders for other stages' layers.
 
     Args:
         modules: this stage's layers.
@@ -183,5 +183,8 @@ class PrunedStage:
         prune_to_stage(model, self.stage)
 
     def pipelined(self, stage_forward: StageForward) -> PipelinedModel:
-        """Build the module for `deepspeed.initialize`, once the model is fragmented. Collective over the cluster."""
+        """Build this stage's `PipelineModule` for `deepspeed.initialize`. Collective over the cluster.
+
+        Call it after the model's experts have been split across clusters.
+        """
         return PipelinedModel(self._model, self._modules, stage_forward, self._bounds, tied=self._tied)

@@ -99,7 +99,10 @@ def _count_parameters(model: Any, placement: Placement, cluster: int, *, trainab
 
 
 def _profile(model: Any, stage: StageRange, sample: tuple[int, int]) -> tuple[float, float]:
-    """Return the median time of a forward and backward pass in seconds, and the saved activations in bytes."""
+    """Return the median time of a forward and backward pass in seconds, and the saved activations in bytes.
+
+    `sample` is the (sequences, tokens per sequence) of the micro-batch to time.
+    """
     device, vocabulary = next(model.base_model.buffers()).device, model.config.vocab_size
     dtype = next((p.dtype for p in model.parameters()), torch.float32)
     tokens = torch.randint(0, vocabulary, (sample[0], sample[1] + 1))

@@ -28,8 +28,8 @@ from moe_fragment.settings.deepspeed import BY_TYPE, MEASURED, partition_method,
 def partition(model: Any, config: Mapping[str, Any], local_layers: range | None = None) -> list[int]:
     """Return the stage boundaries for a complete model: stage s runs the layers [bounds[s], bounds[s + 1]).
 
-    All experts count towards a layer's size, so that every cluster gets the same result. The method `measured` acts
-    like `uniform` here. In a cross-cluster pipeline, `local_layers` selects this cluster's layers.
+    All experts count towards a layer's size, so that every cluster gets the same result. `pipeline.partition: measured`
+    acts like `uniform` here. In a cross-cluster pipeline, `local_layers` selects this cluster's layers.
 
     Raises:
         ConfigError: the model cannot be partitioned as configured.
@@ -63,7 +63,7 @@ def partition_by_measurement(
 ) -> list[int]:
     """Return stage boundaries that balance the layer costs measured by rank 0 of every cluster.
 
-    Collective over the fleet. `model` is not fragmented yet; `sample` is a micro-batch's (sequences, length).
+    Collective over the fleet. `model` must still have all its experts; `sample` is a micro-batch's (sequences, length).
 
     Raises:
         ConfigError: the model has fewer layers than there are stages.
@@ -89,7 +89,7 @@ def _check_bounds(bounds: Sequence[int], layers: Sequence[PipelineLayer]) -> lis
     if bounds[-1] != len(layers):
         raise ConfigError(
             f"deepspeed: pipeline.partition: expected {len(layers)} layers in all "
-            f"({_describe_layers(layers)}), got {bounds[-1]}"
+            f"({_describe_layers(layers)}), but the stages add up to {bounds[-1]}"
         )
     empty = [stage for stage in range(len(bounds) - 1) if bounds[stage] >= bounds[stage + 1]]
     if empty:
@@ -130,5 +130,7 @@ def _match_type(layers: Sequence[PipelineLayer], pattern: str) -> list[int]:
     matches = [int(bool(re.search(pattern, type(layer.module).__name__, re.IGNORECASE))) for layer in layers]
     if not any(matches):
         names = ", ".join(dict.fromkeys(type(layer.module).__name__ for layer in layers))
-        raise ConfigError(f"deepspeed: pipeline.partition: {BY_TYPE}{pattern}: matches none of {names}")
+        raise ConfigError(
+            f"deepspeed: pipeline.partition: {BY_TYPE}{pattern}: matches none of the model's layer classes: {names}"
+        )
     return matches

@@ -48,7 +48,8 @@ class MicroBatches:
 class StageForward:
     """The forward function of a pipeline stage. Each call processes the next micro-batch in `self.work`.
 
-    `interleave` is the number of interleaved chunks per micro-batch. `boundary` is set in a cross-cluster pipeline.
+    `interleave` is the number of chunks per micro-batch; one computes while another waits for remote experts. In a
+    cross-cluster pipeline, `boundary` exchanges activations and gradients with the neighbouring clusters.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class StageForward:
         self.work: MicroBatches | None = None
 
     def __call__(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Return hidden states [B, S, D] or, on the cluster's last stage, the loss to backpropagate."""
+        """Return hidden states [batch, seq, hidden] or, on the cluster's last stage, the loss to backpropagate."""
         model, work, boundary = self._model, self.work, self.boundary
         assert work is not None, "no micro-batches to run"
         index = work.num_started
@@ -96,7 +97,7 @@ class StageForward:
     def _run(
         self, batch: Batch, inputs: torch.Tensor, placeholder: torch.Tensor
     ) -> tuple[torch.Tensor | None, torch.Tensor | None]:
-        """Run one chunk of a micro-batch, and return its hidden states [B, S, D] and its loss; either may be None.
+        """Run one chunk of a micro-batch; return its hidden states [batch, seq, hidden] and loss. Either may be None.
 
         An empty chunk runs on `placeholder`, so that this rank still takes part in every token exchange.
         """

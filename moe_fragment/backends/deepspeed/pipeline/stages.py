@@ -128,9 +128,9 @@ def copy_layer(model: Any, index: int) -> tuple[Any, StageRange]:
 
 
 def run(model: Any, stage: StageRange, inputs: Any, **options: Any) -> tuple[Any, Any]:
-    """Run a model pruned to `stage` on token ids [B, S] (first stage) or hidden states [B, S, D].
+    """Run a model pruned to `stage` on token ids [batch, seq] (first stage) or hidden states [batch, seq, hidden].
 
-    Returns the hidden states, or the logits [B, S, V] on the last stage, and the model's full output object.
+    Returns the hidden states, or the logits [batch, seq, vocab] on the last stage, and the model's full output object.
     """
     source = {"input_ids": inputs} if stage.is_first else {"inputs_embeds": inputs}
     if not stage.is_last:
