@@ -42,7 +42,7 @@ class Batch:
         attention_mask: int64 [B, S] with 0 at padding. Not needed for padding on the right.
         filler: whether the batch is a placeholder that counts in no statistics.
         position_ids: int64 [B, S], restarting at 0 with each example. None if each row is one example.
-        lengths: tokens of each sequence. None for plain text, where each sequence fills its row.
+        lengths: the token count of each sequence. None for plain text, where each sequence fills its row.
     """
 
     input_ids: torch.Tensor
@@ -59,12 +59,12 @@ class Batch:
 
     @property
     def input_tokens(self) -> int:
-        """Number of positions without the padding on the right."""
+        """Number of input tokens, not counting right padding."""
         return self.input_ids.numel() if self.lengths is None else sum(self.lengths)
 
     @property
     def is_flat(self) -> bool:
-        """Whether several sequences share one row."""
+        """Whether several sequences are concatenated in one row of `input_ids`."""
         return self.lengths is not None and len(self.lengths) > len(self.input_ids)
 
     def token_mask(self) -> torch.Tensor | None:
@@ -134,9 +134,11 @@ class Batch:
         """Collate encoded sequences.
 
         Args:
-            sequences: int64 [n, S + 1]. With n = 0 the batch is one token without loss, so that every rank runs.
+            sequences: int64 [n, sequence_length + 1]. With n = 0 the batch is one token without loss, so that every
+                rank runs.
             filler: token id of that placeholder and of padding.
-            layout: how sequences of examples are arranged.
+            layout: `padded` gives each sequence its own row, `flat` concatenates all in one row, and `auto` picks the
+                cheaper of the two. Ignored for unpacked plain text.
         """
         if len(sequences) and int(sequences.max()) <= TOKEN_BITS:
             return Batch(sequences[:, :-1].contiguous(), sequences[:, 1:].contiguous())

@@ -46,7 +46,7 @@ _Span = tuple[int, int]
 
 
 def default_template(tokenizer: PreTrainedTokenizerBase) -> str:
-    """Return the template for a tokenizer that has none."""
+    """Return the default chat template for a tokenizer that has none."""
     return ("{{ bos_token }}" if bos_prefix(tokenizer) else "") + DEFAULT_TEMPLATE
 
 
@@ -69,7 +69,9 @@ class ExampleEncoder:
         self._special = tuple(sorted({*added, *tokenizer.all_special_tokens}, key=len, reverse=True))
 
     def encode(self, row: Conversation | Completion | Example) -> list[Example]:
-        """Return the examples of a row: one, unless the template rewrites earlier turns.
+        """Tokenize a dataset row into training examples.
+
+        A row gives one example, or several if the chat template renders a turn differently once another follows.
 
         Raises:
             RowError: the template rejects the conversation, or a token id is outside the vocabulary.
@@ -78,8 +80,8 @@ class ExampleEncoder:
             for token in row.input_ids:
                 if not 0 <= token < self._vocabulary:
                     raise RowError(
-                        f"input_ids: {token} is outside the vocabulary of {self._vocabulary} tokens; "
-                        "tokenize the data with data.tokenizer"
+                        f"input_ids: {token} is outside the vocabulary of {self._vocabulary} tokens; tokenize the data "
+                        "with the tokenizer set in data.tokenizer"
                     )
             return [row]
         if isinstance(row, Completion):
@@ -93,7 +95,10 @@ class ExampleEncoder:
         if not self._is_checked:
             probe = [{"role": "user", "content": "?"}, {"role": "assistant", "content": _PROBE}]
             if _PROBE not in self._render(row, probe):
-                raise RowError("the chat template drops the text of messages; set data.chat_template")
+                raise RowError(
+                    "the chat template drops the text of messages; set data.chat_template to a template that renders "
+                    "each message's content"
+                )
             self._is_checked = True
         return self._encode_conversation(self._adapt_tool_calls(row))
 
@@ -214,7 +219,8 @@ class ExampleEncoder:
         name = "tool_use" if "tools" in chat.variables and "tool_use" in self._templates else "default"
         if name not in self._templates:
             raise RowError(
-                f"none of the chat templates {list(self._templates)} is the default; set data.chat_template"
+                f"none of the tokenizer's chat templates {list(self._templates)} is named 'default'; set "
+                "data.chat_template"
             )
         if "strftime_now(" in self._templates[name]:
             raise RowError(

@@ -52,7 +52,10 @@ def code_documents() -> Dataset:
             continue
         used += len(source)
     if not documents:
-        raise ConfigError("data.source: this Python has no readable standard library for the domain 'code'")
+        raise ConfigError(
+            "data.source: the built-in dataset 'code' consists of the .py files of Python's standard library, but "
+            "none can be read; use another dataset"
+        )
     return Dataset.from_dict({TEXT: documents})
 
 

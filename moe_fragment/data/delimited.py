@@ -1,4 +1,4 @@
-"""CSV and TSV files: the header below any title lines, the separator, and the rows with their line numbers."""
+"""Read CSV and TSV files: skip title lines, detect the header and separator, and yield rows with line numbers."""
 
 from __future__ import annotations
 

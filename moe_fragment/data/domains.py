@@ -27,7 +27,8 @@ Sequences = npt.NDArray[np.int64]
 class TextDomain:
     """Concatenated documents, split into sequences of equal length.
 
-    `tokens` holds the training tokens and optionally separate evaluation tokens. Token `end` follows each document.
+    `tokens` holds an array of training tokens, optionally followed by an array of evaluation tokens. The token id `end`
+    follows each document.
     """
 
     def __init__(
@@ -113,7 +114,7 @@ class ExampleDomain:
         return np.stack([_padded([self._evaluated[index]], self._width) for index in chosen])
 
     def summary(self) -> str:
-        """Describe `statistics` in one line."""
+        """Return a one-line summary of how many examples are trained on, held out, truncated and dropped."""
         return (
             "{rows:,} rows ({format}) give {examples:,} training examples in {sequences:,} sequences, and "
             "{held_out:,} held out ({evaluated:,} evaluated); {truncated:,} truncated by data.sequence_length, "
@@ -130,7 +131,7 @@ def open_domain(
     *,
     add_bos: bool = True,
 ) -> TextDomain | ExampleDomain:
-    """Read and tokenize the domain `name` from the paths of `cluster`, or memory-map it from the cache.
+    """Read and tokenize the dataset `name` from the paths of `cluster`, or memory-map it from the cache.
 
     Args:
         users: Number of clusters that divide the training sequences.
@@ -170,8 +171,8 @@ def open_domain(
         raise ConfigError(f"data.cache_dir: {cache} cannot be used ({error})") from None
     if domain.train < users:
         raise ConfigError(
-            f"{where}: {domain.shortage}; with {domain.held_out} held out, too few remain for {users} clusters. "
-            "Add data."
+            f"{where}: {domain.shortage}; with {domain.held_out} held out for evaluation, too few remain for {users} "
+            "clusters. Add data."
         )
     if not domain.held_out:
         raise ConfigError(f"{where}.eval_files: the files contain no text")
@@ -179,7 +180,10 @@ def open_domain(
 
 
 def read_datasets(config: DataConfig, name: str, cluster: str, cache: Path) -> list[Dataset]:
-    """Return a domain's dataset, then its evaluation dataset if any. Only plain-text datasets have a `TEXT` column."""
+    """Load the recipe's `data.domains.<name>`: its training dataset, followed by its evaluation dataset if any.
+
+    Only plain-text datasets have a `TEXT` column.
+    """
     domain, where = config.domains[name], f"data.domains.{name}"
     if domain.source == "builtin":
         return [BUILTIN[name]()]

@@ -83,7 +83,8 @@ class Examples:
         if not len(self.usable):
             advice = "raise data.sequence_length" if self.truncated else "check the rows"
             raise ConfigError(
-                f"{where}: none of the {len(table)} examples has a loss in its first {width} tokens; {advice}"
+                f"{where}: none of the {len(table)} examples has a token to train on in its first {width} tokens; "
+                f"{advice}"
             )
 
     def __getitem__(self, index: int) -> npt.NDArray[np.uint32]:

@@ -1,4 +1,4 @@
-"""File readers for the text column of a table, its supervised rows, or a whole file as one document.
+"""Read a data file as a column of texts, as rows of supervised examples, or as a single document.
 
 Column types are never inferred: that would turn `2020-01-01` into a date and fail on rows with extra fields. Files
 are read in bounded batches, except a `.json` file that is one array. A row's text field may be null, but not absent.
@@ -44,11 +44,14 @@ def read_texts(file: TextFile, column: str) -> Iterator[pa.Array]:
         empty = empty and not pc.any(pc.greater(pc.binary_length(batch), 0)).as_py()
         yield batch
     if rows and empty:
-        raise NotText(f"has no text under {column!r}: it is empty in all {rows} rows")
+        raise NotText(f"has no text in the column {column!r}, which is empty in all {rows} rows")
 
 
 def read_rows(file: TextFile) -> Iterator[pa.Array]:
-    """Yield a table's supervised rows in batches, each as JSON `[location, row]`. Raises `NotText` on failure."""
+    """Yield the rows of a supervised dataset file in batches. Raises `NotText` on failure.
+
+    Each row is the JSON string of `[location, row]`, where the location is, for example, "chat.jsonl line 3".
+    """
     return _grouped(
         json.dumps([f"{file.name} {location}", row], ensure_ascii=False, default=str)
         for location, row in _rows(file)
@@ -83,11 +86,16 @@ def _rows(file: TextFile) -> Iterator[tuple[str, Any]]:
             for unit, number, row in _json_rows(stream, "text", file.ending == ".json"):
                 yield f"{unit} {number}", row
     elif file.ending not in _SEPARATED:
-        raise NotText("is not a table of examples; select the JSON, CSV, Parquet or Arrow files with a glob")
+        raise NotText(
+            "is not in a format that can hold supervised examples; select only the JSON, CSV, Parquet or Arrow files "
+            "with a glob"
+        )
     elif header := find_header(file, lambda names: bool(detect_format(names))):
         names = list(map(column_name, header.names))
         if repeated := [name for name in names if name in COLUMNS and names.count(name) > 1]:
-            raise NotText(f"has {names.count(repeated[0])} columns called {repeated[0]!r}")
+            raise NotText(
+                f"has {names.count(repeated[0])} columns called {repeated[0]!r}; give them distinct names"
+            )
         for line, cells in read_cells(file, header, skip_spaces=header.is_spaced):
             if "".join(cells).strip() and cells != header.names:
                 yield f"line {line}", dict(zip(names, cells, strict=False))
@@ -135,7 +143,9 @@ def _arrow(file: TextFile, column: str) -> Iterator[pa.Array]:
     def select(schema: pa.Schema) -> list[str]:
         kinds = arrow_kinds(schema)
         if schema.names.count(column) > 1:
-            raise NotText(f"has {schema.names.count(column)} columns called {column!r}")
+            raise NotText(
+                f"has {schema.names.count(column)} columns called {column!r}; give them distinct names"
+            )
         if kinds.get(column) not in ("text", "null"):
             raise NotText(f"has {missing_text_message(column, kinds)}")
         return [column]
@@ -171,7 +181,7 @@ def _record_batches(file: TextFile, select: Callable[[pa.Schema], list[str]]) ->
                     [index for index, name in enumerate(batch.schema.names) if name in columns]
                 )
         except pa.ArrowException as error:
-            raise NotText(f"is not readable {file.ending[1:]} ({_first_line(error)})") from None
+            raise NotText(f"cannot be read as {file.ending[1:]} ({_first_line(error)})") from None
 
 
 def _plain(file: TextFile, column: str) -> Iterator[str | None]:
@@ -195,7 +205,9 @@ def _text_of(row: Any, column: str, where: str) -> str | None:
         )
     if isinstance(row, str):
         return row
-    raise NotText(f"{where}: no text under {column!r}, because it is {_json_kind(row)}")
+    raise NotText(
+        f"{where}: expected a string or an object with the key {column!r}, but the row is {_json_kind(row)}"
+    )
 
 
 def _json_kind(value: Any) -> str:

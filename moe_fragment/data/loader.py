@@ -52,7 +52,8 @@ class SeekableLoader:
     ) -> None:
         if not 0 <= cluster < len(shares) or min(shares) < 0:
             raise ValueError(
-                f"`shares` must be non-negative and have an entry for cluster {cluster}, got {shares}"
+                "`shares` (each cluster's samples per step) must be non-negative and have an entry for cluster "
+                f"{cluster}, got {shares}"
             )
         batch_sampler = _default_batch_sampler(loader)
         self._loader, self._seed = loader, seed
@@ -83,11 +84,16 @@ class SeekableLoader:
         """
         spans = tuple((first, end) for first, end in ranges if first != end)
         if start < 0 or not all(0 <= first < end <= count for first, end in spans):
-            raise ValueError(f"expected start >= 0 and ranges within 0..{count}, got {start} and {ranges}")
+            raise ValueError(
+                f"expected start >= 0 and ranges within 0..{count}, got start={start} and ranges={ranges}"
+            )
         if not spans:
             return []
         if not self._share:
-            raise ValueError(f"cannot read {count} samples for a cluster whose share of the data is 0")
+            raise ValueError(
+                f"cannot read {count} samples for a cluster whose share of the data is 0; give the cluster a positive "
+                "entry in `shares`"
+            )
         if self._last_request == (start, count, spans):
             return copy.deepcopy(self._last_batches)
         # If loading raises, the iterator is left in the middle of a step and the next call must seek.
@@ -134,8 +140,8 @@ class _SamplerOrder:
     def __init__(self, sampler: Any, dataset: Any, seed: int) -> None:
         if not isinstance(sampler, Sized):
             raise ConfigError(
-                f"the DataLoader's sampler ({type(sampler).__name__}) has no length, so a position "
-                "cannot be mapped to an epoch. Use a sampler that defines __len__."
+                f"the DataLoader's sampler ({type(sampler).__name__}) has no length, which is needed to find the epoch "
+                "of a sample when resuming. Use a sampler that defines __len__."
             )
         self._sampler, self._dataset, self._seed = sampler, dataset, seed
         size = len(dataset) if isinstance(dataset, Sized) else None

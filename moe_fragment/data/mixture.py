@@ -47,7 +47,7 @@ class ClusterData:
     Args:
         clusters: names of all clusters, in topology order.
         tokenizer: the run's tokenizer, if it is already loaded.
-        readers: the clusters that open each domain; default `config.readers`.
+        readers: the clusters that open each domain (a named dataset in `config.domains`); default `config.readers`.
         rates: sequences per step by domain and cluster. Each domain is divided in proportion, so that all clusters
             finish an epoch together. Default: equal parts, which do not depend on the sizes of the clusters.
         add_bos: whether documents start with BOS if the tokenizer prepends it at inference.
@@ -134,7 +134,7 @@ class ClusterData:
             self._schedule, self._drawn = mixture_schedule(list(self._mixtures[cluster].values()))
 
     def _share(self, name: str) -> range | npt.NDArray[np.int64]:
-        """Return the indices of this cluster's training sequences in a domain."""
+        """Return the indices of this cluster's training sequences in the dataset `name`."""
         users, size = self._users[name], self.opened[name].train
         if name in self._unequal_rates:
             owners, _ = mixture_schedule(self._unequal_rates[name])
@@ -143,7 +143,7 @@ class ClusterData:
         return range(users.index(self.cluster), size, len(users))
 
     def of(self, cluster: str) -> ClusterData:
-        """Return the data of another cluster. This instance must already have opened that cluster's domains."""
+        """Return the data of another cluster. This instance must already have opened that cluster's datasets."""
         other = copy.copy(self)
         other._select_cluster(cluster)
         return other
@@ -153,12 +153,12 @@ class ClusterData:
         return Batch.of(sequences, self.tokenizer.eos_token_id, self.layout)
 
     def sequences(self, start: int, count: int) -> torch.Tensor:
-        """Return samples `start` to `start + count - 1` of this cluster, int64 [count, S + 1].
+        """Return samples `start` to `start + count - 1` of this cluster, int64 [count, sequence_length + 1].
 
-        `start` is the number of samples consumed so far, over all ranks and earlier attempts of the cluster.
+        `start` is the number of samples that all ranks of the cluster have consumed, including before any restart.
         """
         if start < 0 or count < 0:
-            raise ValueError(f"start and count: expected at least 0, got {start} and {count}")
+            raise ValueError(f"start and count: expected at least 0, got start={start} and count={count}")
         rows = np.empty((count, self.config.sequence_length + 1), dtype=np.int64)
         for row, sample in enumerate(range(start, start + count)):
             name, index = self.locate(sample)
@@ -166,7 +166,7 @@ class ClusterData:
         return torch.from_numpy(rows)
 
     def locate(self, sample: int) -> tuple[str, int]:
-        """Return the domain, and the sequence index within it, of this cluster's sample number `sample`."""
+        """Return (dataset name, sequence index in that dataset) of this cluster's sample number `sample`."""
         cycle, phase = divmod(sample, len(self._schedule))
         domain = int(self._schedule[phase])
         name = self.domains[domain]
@@ -178,9 +178,14 @@ class ClusterData:
         return name, int(share[int(order[position])])
 
     def evaluation(self, domain: str | None = None) -> torch.Tensor:
-        """Return the held-out sequences of one domain, or of all that this cluster has: int64 [n, S + 1]."""
+        """Return the held-out sequences of the dataset named `domain`, or by default of all this cluster's datasets.
+
+        The result is int64 with shape [sequences, sequence_length + 1].
+        """
         if domain is not None and domain not in self.opened:
-            raise ValueError(f"domain: {domain!r} is not one of {', '.join(self.opened)}")
+            raise ValueError(
+                f"domain: {domain!r} is not one of this cluster's datasets: {', '.join(self.opened)}"
+            )
         return self._evaluation(self.domains if domain is None else (domain,))
 
     def held_out(self) -> list[HeldOut]:
@@ -201,16 +206,17 @@ class ClusterData:
 def mixture_schedule(
     weights: Sequence[float | Fraction],
 ) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-    """Build a periodic order of D domains in which every prefix matches `weights` to within one sample.
+    """Build a repeating order for sampling D datasets, in which every prefix matches `weights` to within one sample.
 
-    Tijdeman's algorithm ("The chairman assignment problem", 1980), which bounds the deviation of every domain
+    Tijdeman's algorithm ("The chairman assignment problem", 1980), which bounds the deviation of every dataset
     after every n samples by 1 - 1/(2D - 2). Weights that need a period above 10,000 are rounded.
 
     Args:
-        weights: [D] not negative, not all zero.
+        weights: one non-negative weight per dataset, not all zero.
 
     Returns:
-        The domain at each position of a period, [P], and each domain's sample count before each position, [P + 1, D].
+        For a period of P samples: the index of the dataset at each position, shape [P], and each dataset's sample count
+        before each position, shape [P + 1, D].
     """
     exact = [Fraction(str(weight)) for weight in weights]
     total = sum(exact)

@@ -179,7 +179,7 @@ def _encoding(head: bytes) -> str:
             return encoding
     if len(head.translate(None, _CONTROLS)) < 0.9 * len(head):
         raise NotText(
-            "has many control characters: it is binary data, or UTF-16 without a byte-order mark, which "
-            "'iconv -f UTF-16LE -t UTF-8' converts"
+            "has many control characters: it is binary data, or UTF-16 without a byte-order mark; if it is UTF-16, "
+            "convert it with 'iconv -f UTF-16LE -t UTF-8'"
         )
     return "utf-8"

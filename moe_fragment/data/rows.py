@@ -90,7 +90,10 @@ def detect_format(columns: Collection[str]) -> str | None:
 
 
 def is_supervised(columns: Collection[str], text_column: str, row_format: str, where: str) -> bool:
-    """Return whether a dataset is read as examples. With the format `auto`, a text column takes precedence."""
+    """Return whether a dataset with these columns is read as supervised examples instead of plain text.
+
+    With `row_format="auto"`, a dataset that has `text_column` is always read as plain text.
+    """
     if row_format != "auto":
         return row_format != "text"
     detected = detect_format(columns)
@@ -119,7 +122,9 @@ def parse_row(row: Any, row_format: str = "auto") -> tuple[str, Conversation | C
     if name is None or not row.keys() >= set(REQUIRED_COLUMNS[name]):
         options = [REQUIRED_COLUMNS[name]] if name else REQUIRED_COLUMNS.values()
         wanted = ", or ".join(" and ".join(map(repr, columns)) for columns in options)
-        raise RowError(f"expected values for {wanted}; the row has {reprlib.repr(list(row))}")
+        raise RowError(
+            f"expected values for {wanted}; the row has values in the columns {reprlib.repr(list(row))}"
+        )
     if name == "input_ids":
         return name, _pretokenized(row)
     if name == "alpaca":
@@ -210,7 +215,7 @@ def _alpaca_messages(row: Mapping[str, Any]) -> list[Message]:
     texts = []
     for index, pair in enumerate(_nested(row.get("history") or [], list, "history")):
         if not isinstance(pair, list) or len(pair) != 2:
-            raise _expected(f"history[{index}]", "an instruction and its response", pair)
+            raise _expected(f"history[{index}]", "a two-item list [instruction, response]", pair)
         texts += [_text(text, f"history[{index}]") for text in pair]
     prompt = [_text(row.get(key, ""), key) for key in ("instruction", "input")]
     texts += ["\n\n".join(filter(None, prompt)), _text(row["output"], "output")]

@@ -58,8 +58,8 @@ def file_documents(
             saved = load_from_disk(str(path))
             if isinstance(saved, DatasetDict):
                 raise ConfigError(
-                    f"{where}: {pattern} has the splits {', '.join(saved)}: choose one with 'source: hub', "
-                    "'path' and 'split'"
+                    f"{where}: {pattern} has the splits {', '.join(saved)}: to choose one, set 'source: hub', set "
+                    "'path' to this directory and 'split' to the split's name"
                 )
             return _select_columns(saved, text_column, f"{where}: {pattern}", row_format)
     except OSError as error:
@@ -76,7 +76,7 @@ def has_supervised_rows(pattern: str, text_column: str, row_format: str, where: 
 
 
 def _are_supervised(paths: Sequence[Path], column: str, row_format: str, where: str) -> bool:
-    """Return whether the files hold supervised rows, judging by the first table among them."""
+    """Return whether the files hold supervised examples, judging by the first file that has columns."""
     for path in paths[:_DETECTION_FILES] if row_format == "auto" else ():
         name = str(path)
         try:
@@ -131,7 +131,8 @@ def hub_documents(
         if _is_saved(folder):
             if name is not None:
                 raise ConfigError(
-                    f"{where}.name: {path!r} is one saved data set, without configurations; remove `name`"
+                    f"{where}.name: {path!r} was written by save_to_disk, so it has no named configurations; remove "
+                    "`name`"
                 )
             saved = load_from_disk(str(folder))
             parts = saved if isinstance(saved, DatasetDict) else {_split_names(split)[0]: saved}

@@ -45,7 +45,7 @@ def stored_fingerprint(documents: Dataset, cache: Path) -> str:
     def read(path: Path) -> str:
         if match := re.fullmatch("[0-9a-f]{32}", path.read_text()):
             return match[0]
-        raise ValueError("the cache file does not contain a fingerprint")
+        raise ValueError("the cache file does not contain a valid dataset hash")
 
     return get_or_create(path, make, read)
 
@@ -58,7 +58,7 @@ def stored_tokens(
     kind: str,
     bos: Sequence[int] = (),
 ) -> npt.NDArray[Any]:
-    """Return the tokens of the domain `name`, memory-mapped from `path`, tokenizing the documents if needed.
+    """Return the tokens of the dataset `name`, memory-mapped from `path`, tokenizing the documents if needed.
 
     Each document starts with `bos` and ends with EOS. `kind` is `data.tokenizer`; `bytes` takes a fast path.
     """
@@ -127,7 +127,10 @@ def token_arrays(
 
 
 def _groups(texts: Iterable[str]) -> Iterator[list[tuple[str, bool]]]:
-    """Yield size-limited groups of (piece of a document, whether it is the document's last piece)."""
+    """Split long documents into pieces, and yield the pieces in size-limited batches for the tokenizer.
+
+    Each entry of a batch is (text of the piece, whether it ends its document).
+    """
     group: list[tuple[str, bool]] = []
     characters = 0
     for text in texts:

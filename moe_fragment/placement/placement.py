@@ -39,17 +39,23 @@ class Placement:
     def __post_init__(self) -> None:
         if self.version != VERSION or isinstance(self.version, bool):
             raise PlacementError(
-                f"version: expected {VERSION}, the only one this moe_fragment reads, got {self.version!r}"
+                f"version: expected {VERSION}, the only placement format version that this moe_fragment reads, got "
+                f"{self.version!r}"
             )
         check_clusters(self.clusters)
         object.__setattr__(self, "clusters", tuple(self.clusters))
         check_num_experts(self.num_experts)
         if not isinstance(self.layers, Mapping) or not self.layers:
-            raise PlacementError("layers: expected at least one layer, each with expert ids per cluster")
+            raise PlacementError(
+                "layers: expected at least one layer, as a mapping from MoE layer index to one list of expert ids per "
+                "cluster"
+            )
         checked = {}
         for layer, held in self.layers.items():
             if not _is_count(layer):
-                raise PlacementError(f"layers: expected layer indices from 0, got {layer!r}")
+                raise PlacementError(
+                    f"layers: expected layer indices that are non-negative integers, got {layer!r}"
+                )
             checked[layer] = check_layer(held, self.clusters, self.num_experts, f"layers[{layer}]")
         object.__setattr__(self, "layers", dict(sorted(checked.items())))
 
@@ -135,15 +141,20 @@ class Placement:
     def from_dict(cls, data: Mapping[str, Any]) -> Placement:
         """Load a placement from the output of `to_dict`. Raise PlacementError if a field is invalid."""
         if not isinstance(data, Mapping):
-            raise PlacementError(f"expected a mapping with clusters, num_experts and layers, got {data!r}")
+            raise PlacementError(
+                "expected a mapping with the expert placement's version, clusters, num_experts and layers, got "
+                f"{data!r}"
+            )
         fields = ("version", "clusters", "num_experts", "layers")
         for field in fields:
             if field not in data:
-                raise PlacementError(f"{field}: required, but not given")
+                raise PlacementError(f"{field}: required, but missing from the expert placement")
         if data["version"] == VERSION:  # for a newer format, report the version rather than its new fields
             for field in data:
                 if field not in fields:
-                    raise PlacementError(f"{field}: unknown field, expected one of {', '.join(fields)}")
+                    raise PlacementError(
+                        f"{field}: unknown field in the expert placement, expected one of {', '.join(fields)}"
+                    )
         layers = data["layers"]
         if isinstance(layers, Mapping):
             layers = {_layer_index(key): held for key, held in layers.items()}
@@ -154,7 +165,7 @@ class Placement:
     def _layer(self, layer: int) -> tuple[tuple[int, ...], ...]:
         if layer not in self.layers:
             raise PlacementError(
-                f"layer {layer} is not in the placement, which has {', '.join(map(str, self.layers))}"
+                f"layer {layer} is not in the placement, whose MoE layers are {', '.join(map(str, self.layers))}"
             )
         return self.layers[layer]
 
@@ -174,14 +185,14 @@ def _layer_index(key: object) -> object:
 def check_clusters(names: object) -> None:
     """Raise PlacementError unless `names` is a non-empty list of unique cluster names."""
     if not isinstance(names, (list, tuple)):
-        raise PlacementError(f"clusters: expected a list of names, got {names!r}")
+        raise PlacementError(f"clusters: expected a list of cluster names, got {names!r}")
     if not names:
-        raise PlacementError("clusters: expected at least one name, got none")
+        raise PlacementError("clusters: expected at least one cluster name, got none")
     for index, name in enumerate(names):
         if not isinstance(name, str) or not name:
-            raise PlacementError(f"clusters[{index}]: expected a name, got {name!r}")
+            raise PlacementError(f"clusters[{index}]: expected a cluster name, got {name!r}")
         if name in names[:index]:
-            raise PlacementError(f"clusters[{index}]: '{name}' is used twice")
+            raise PlacementError(f"clusters[{index}]: '{name}' is used twice; cluster names must be unique")
 
 
 def check_num_experts(number: object) -> None:
@@ -195,7 +206,7 @@ def check_layer(
 ) -> tuple[tuple[int, ...], ...]:
     """Validate one layer's expert ids per cluster, and return them as tuples. Errors name the field `where`.
 
-    Every expert needs a holder, and no cluster may list an expert twice.
+    Every expert must be on at least one cluster, and no cluster may list an expert twice.
     """
     if not isinstance(held, (list, tuple)) or len(held) != len(clusters):
         raise PlacementError(
@@ -210,7 +221,7 @@ def check_layer(
         for expert in experts:
             if not _is_count(expert) or expert >= num_experts:
                 raise PlacementError(
-                    f"{where}.{name}: expected ids from 0 to {num_experts - 1}, got {expert!r}"
+                    f"{where}.{name}: expected expert ids from 0 to {num_experts - 1}, got {expert!r}"
                 )
             if expert in seen:
                 raise PlacementError(f"{where}.{name}: expert {expert} is listed twice")

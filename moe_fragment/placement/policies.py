@@ -57,10 +57,14 @@ def place_experts(
         raise PlacementError(f"policy: expected one of {', '.join(get_args(PolicyName))}, got {policy!r}")
     if capacities is not None and policy != "capacity":
         raise PlacementError(
-            f"capacities: expected only with policy 'capacity', but the policy is '{policy}'"
+            f"capacities: expected only with policy 'capacity', but the policy is '{policy}'; remove `capacities` or "
+            "change the policy"
         )
     if table is not None and policy != "manual":
-        raise PlacementError(f"table: expected only with policy 'manual', but the policy is '{policy}'")
+        raise PlacementError(
+            f"table: expected only with policy 'manual', but the policy is '{policy}'; remove `table` or change the "
+            "policy"
+        )
 
     if policy == "replicated":
         everything = tuple(range(num_experts))
@@ -134,7 +138,8 @@ def _read_capacities(
     if capacities is None:
         if sizes is None:
             raise PlacementError(
-                "capacities: required when `clusters` is a list of names instead of a topology"
+                "capacities: required when `clusters` is a list of names instead of a topology; give each cluster a "
+                "weight for its share of the experts"
             )
         capacities = sizes
     if isinstance(capacities, Mapping):
@@ -144,16 +149,22 @@ def _read_capacities(
                     f"capacities: unknown cluster '{name}', expected one of {', '.join(names)}"
                 )
             if name not in capacities:
-                raise PlacementError(f"capacities.{name}: required, but not given")
+                raise PlacementError(
+                    f"capacities.{name}: required, but not given (every cluster needs a weight for its share of the "
+                    "experts)"
+                )
         capacities = [capacities[name] for name in names]
     if len(capacities) != len(names):
         raise PlacementError(
-            f"capacities: expected one for each of {len(names)} clusters, got {len(capacities)}"
+            f"capacities: expected one number for each of {len(names)} clusters, got {len(capacities)}"
         )
     for name, capacity in zip(names, capacities, strict=True):
         number = isinstance(capacity, (int, float)) and not isinstance(capacity, bool)
         if not number or not 0 < capacity < math.inf:
-            raise PlacementError(f"capacities.{name}: expected a number above zero, got {capacity!r}")
+            raise PlacementError(
+                f"capacities.{name}: expected a number above zero (the cluster's relative share of the experts), got "
+                f"{capacity!r}"
+            )
     return [Fraction(capacity) for capacity in capacities]
 
 
@@ -163,7 +174,10 @@ def _read_table(
     if table is None:
         raise PlacementError("table: required with policy 'manual', but not given")
     if not isinstance(table, Mapping) or not table:
-        raise PlacementError("table: expected expert ids by cluster, or by layer and then cluster")
+        raise PlacementError(
+            "table: expected a non-empty mapping, either {cluster name: expert ids} or "
+            "{layer index: {cluster name: expert ids}}"
+        )
     if not any(isinstance(entry, Mapping) for entry in table.values()):
         return dict.fromkeys(layers, _read_row(table, names, num_experts, "table"))
     rows = {}
@@ -173,17 +187,20 @@ def _read_table(
             known = ", ".join(map(str, layers))
             raise PlacementError(f"table: {key!r} is not one of the model's MoE layers, which are {known}")
         if layer in rows:
-            raise PlacementError(f"table: layer {layer} is given twice")
+            raise PlacementError(f"table: layer {layer} is given twice; list each layer's experts once")
         rows[layer] = _read_row(row, names, num_experts, f"table[{layer}]")
     for layer in layers:
         if layer not in rows:
-            raise PlacementError(f"table[{layer}]: required, but not given (every MoE layer needs its row)")
+            raise PlacementError(
+                f"table[{layer}]: required, but not given (every MoE layer needs an entry with each cluster's expert "
+                "ids)"
+            )
     return rows
 
 
 def _read_row(row: Any, names: Sequence[str], num_experts: int, where: str) -> tuple[tuple[int, ...], ...]:
     if not isinstance(row, Mapping):
-        raise PlacementError(f"{where}: expected expert ids by cluster, got {row!r}")
+        raise PlacementError(f"{where}: expected a mapping from cluster name to expert ids, got {row!r}")
     for name in row:
         if name not in names:
             raise PlacementError(f"{where}: unknown cluster {name!r}, expected one of {', '.join(names)}")

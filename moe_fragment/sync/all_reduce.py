@@ -36,7 +36,8 @@ class GradientSync:
         butterfly: compute exact sums by recursive doubling instead of reduce-scatter and all-gather.
         codec: compresses gradients; None or a lossless codec gives exact sums.
         error_feedback: decay factor of the error-feedback residual; None disables error feedback.
-        divide_by: whether sparse gradients are normalized by all clusters or by each element's contributors.
+        divide_by: with a sparse codec, normalize each element by all `clusters` or only by those that sent it
+            (`contributors`).
         among: indices of the clusters that hold a replica; None means all.
     """
 

@@ -76,7 +76,7 @@ class AsyncFragment:
         Args:
             local: this gateway's slice of the local fp32 weights.
             pushed: this fragment's unanswered push, if any.
-            counts: each cluster's data position at its latest push included in the new global weights.
+            counts: how many sequences per cluster the new global weights were trained on.
         """
         if pushed is None:
             return local - self.base

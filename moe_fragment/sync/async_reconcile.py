@@ -18,7 +18,7 @@ class ReconciledState:
     Attributes:
         host: the cluster that runs the parameter server: the previous host if present, else the most up-to-date one.
         copies: this gateway's slice of each fragment's global weights, fp32.
-        counts_FC: each cluster's data position at its latest push included in each fragment's weights.
+        counts_FC: entry [f, c] is the number of cluster c's sequences that fragment f's weights were trained on.
         steps: the current step of each cluster, by index.
     """
 
@@ -33,8 +33,9 @@ def reconcile(
 ) -> ReconciledState:
     """Find and broadcast the newest global weights of each fragment. Collective over the fleet.
 
-    The result is undefined if an exchange fails, which the next commit vote detects. `held` lists this gateway's
-    weights and data positions per fragment, and `serves` says whether it ran the parameter server.
+    The result is undefined if an exchange fails, which the clusters detect when they next vote. `held` lists this
+    gateway's global weights for each fragment, with the number of sequences per cluster that they were trained on, and
+    `serves` says whether it ran the parameter server.
     """
     table = torch.zeros(fabric.clusters, 2 + len(held) * fabric.clusters, dtype=torch.int64)
     table[fabric.cluster] = torch.cat([torch.tensor([step, serves]), *(counts for _, counts in held)])

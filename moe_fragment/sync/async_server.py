@@ -29,7 +29,7 @@ class SyncerAnswer:
     Attributes:
         version: the number of outer steps that this server has applied to the fragment.
         fastest_step_s: the step time of the fastest cluster.
-        counts: each cluster's data position at its latest push included in the weights, int64 [C].
+        counts: how many sequences per cluster the weights were trained on, int64 [clusters].
         weights: this rail's slice of the weights, fp32.
     """
 
@@ -65,7 +65,8 @@ class SyncerHost:
 
     One thread serves each peer cluster, and another applies the outer steps.
 
-    The host has exclusive use of `syncer`. `mailbox` connects it to the same rail's gateways in the clusters `peers`.
+    This object has exclusive use of `syncer`. `mailbox` connects it to the same rail's gateways in the clusters
+    `peers`.
     """
 
     def __init__(self, syncer: Syncer, mailbox: Mailbox, codec: Codec, peers: list[int]) -> None:
@@ -86,7 +87,7 @@ class SyncerHost:
             thread.start()
 
     def offer(self, push: Push) -> Future[SyncerAnswer]:
-        """Submit a push and return a future for the fragment's next global weights."""
+        """Submit a fragment's pseudo-gradient to the server, and return a future for its next global weights."""
         future: Future[SyncerAnswer] = Future()
         with self._changed:
             if self._ended:
@@ -104,12 +105,15 @@ class SyncerHost:
             self._changed.notify_all()
 
     def snapshot(self) -> ServerState:
-        """Return the server's current global weights, momentum and data positions."""
+        """Return the server's global weights and momentum, and how many sequences per cluster they were trained on."""
         with self._changed:
             return self._syncer.served()
 
     def end(self) -> ServerState:
-        """Stop the server, fail all pending replies and return its final state. Disconnect the mailbox first."""
+        """Stop the server, fail all pending replies and return its final state.
+
+        Close the connections to the other clusters first, because this waits for the threads that read them.
+        """
         with self._changed:
             self._ended = True
             for future in self._waiting.values():

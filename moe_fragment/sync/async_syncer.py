@@ -1,8 +1,9 @@
 """The parameter server ("syncer") of the asynchronous strategies. One runs per rail, on one cluster's gateway.
 
 As in Decoupled DiLoCo (arXiv 2604.21428), a fragment takes an outer step once a quorum of K clusters has pushed it and
-a grace period has passed. Late pushes go into the next outer step. A push is weighted by tokens times tokens per step,
-discounted by its staleness. A classic parameter server is the case K = 1 with no grace period and bounded staleness.
+a grace period has passed. Late pushes go into the next outer step. A push that covers T tokens in n steps has weight T
+* T / n, discounted by its staleness. A classic parameter server is the case K = 1 with no grace period and bounded
+staleness.
 
 Unlike in the paper, a cluster that misses an outer step counts as a zero update. Pushes from all C clusters thus move
 the global weights equally far whether they are applied one by one or together, instead of C times as far with K = 1.
@@ -41,7 +42,8 @@ class Policy:
     Attributes:
         outer: the outer optimizer.
         quorum: the number of clusters that must push a fragment before its outer step.
-        grace: the fraction of the remaining overlap time to wait for more pushes after reaching the quorum.
+        grace: how long to wait for more pushes after reaching the quorum, as a fraction of the time left until
+            `overlap` steps have passed since the first push.
         overlap: the number of training steps that a push may take.
         merge: `average`, or `rda` for radial-directional averaging of each tensor except embeddings and the head.
         staleness: how many pushes a cluster may lead the slowest by before its replies are delayed; None for no limit.
@@ -84,7 +86,7 @@ class ServerState:
     Attributes:
         weights, velocities: global weights and outer momentum, fp32. Outer steps replace these tensors and never modify
             them. A velocity is None before the first outer step or without momentum.
-        counts: each cluster's data position at its latest push included in the weights, int64 [C].
+        counts: how many sequences per cluster each fragment's weights were trained on, int64 [clusters].
     """
 
     weights: list[torch.Tensor]
@@ -104,7 +106,7 @@ class ServerState:
         holds: Callable[[str, str], bool],
         counts: Callable[[], torch.Tensor],
     ) -> ServerState | None:
-        """Load the server's state from a checkpoint, or return None if that cluster did not host the server."""
+        """Load the parameter server's state from a cluster's checkpoint, or return None if it contains none."""
 
         def stored(kind: str, vector: RailVector) -> torch.Tensor | None:
             held = any(holds(kind, name) for name in vector.vector.starts)
@@ -130,7 +132,7 @@ class Syncer:
 
     Args:
         served: the initial state.
-        pieces: the location of each parameter, per fragment.
+        pieces: for each fragment, the (name, offset, size) of every parameter within this rail's slice.
         pushed: each cluster's initial push count for the staleness bound, derived from its current step.
     """
 
@@ -162,7 +164,7 @@ class Syncer:
         """The averaging weight of each cluster's latest push, before the staleness discount."""
 
     def served(self) -> ServerState:
-        """Return a snapshot of the global weights, momentum and data positions."""
+        """Return the global weights and momentum, and how many sequences per cluster they were trained on."""
         return ServerState(list(self.weights), list(self.velocities), list(self.counts))
 
     def offer(self, push: Push, now_s: float) -> None:
@@ -197,7 +199,7 @@ class Syncer:
 
     @property
     def next_deadline_s(self) -> float | None:
-        """The time of the next outer step if no more pushes arrive, or None if no fragment has a quorum."""
+        """When the next outer step is due if no more updates arrive, or None if too few clusters have sent one."""
         deadlines = [
             pending.deadline_s for pending in self._pending.values() if pending.deadline_s is not None
         ]

@@ -119,8 +119,8 @@ class AsynchronousSync:
                     break
         else:
             raise FleetError(
-                f"the asynchronous clusters could not reconcile their weights: {fabric.failure}; "
-                "check the links with `moe-fragment doctor` and restart the run"
+                "the clusters could not exchange the newest global weights to continue asynchronous training: "
+                f"{fabric.failure}; check the links with `moe-fragment doctor` and restart the run"
             )
         if not last:
             self._start_messaging(newest.steps)
@@ -135,7 +135,10 @@ class AsynchronousSync:
         self._thread.submit(int).result()
 
     def _start_messaging(self, steps: Mapping[int, int]) -> None:
-        """Open the mailbox and, on the hosting cluster, start the server. `steps` holds each cluster's step."""
+        """Open the channel between gateways and the parameter server, and start the server if it runs here.
+
+        `steps` maps each cluster's index to its current step.
+        """
         fabric = self._fabric
         self._left = False
         if fabric.is_gateway:
@@ -149,7 +152,10 @@ class AsynchronousSync:
             self._host, self._served = SyncerHost(syncer, self._mailbox, self._codec, peers), None
 
     def _latest_global_weights(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
-        """Return the newest global weights that this gateway has of each fragment, with their data positions."""
+        """Return (weights, counts) for each fragment, using the newest global weights that this gateway has.
+
+        `counts[c]` is the number of cluster c's sequences that those weights were trained on.
+        """
         if self._served is not None:
             return list(zip(self._served.weights, self._served.counts, strict=True))
         held = [(fragment.base, fragment.counts) for fragment in self._fragments]
@@ -183,7 +189,7 @@ class AsynchronousSync:
         """Wait until all clusters reach `step`. With `last`, also tell the server to expect no more pushes.
 
         Returns:
-            False if the membership changed. All clusters must then call `begin` and try again.
+            False if the set of participating clusters changed. All clusters must then call `begin` and try again.
         """
         if self._fabric.needs_rendezvous:
             return False
@@ -203,7 +209,7 @@ class AsynchronousSync:
         return True
 
     def merged_positions(self) -> list[int]:
-        """Return how many of each cluster's sequences the global weights include. Collective over the cluster."""
+        """Return how many sequences per cluster the global weights were trained on. Collective over the cluster."""
         counts_FC = torch.stack([fragment.counts for fragment in self._fragments])
         return self._fabric.cluster_broadcast([int(read) for read in counts_FC.amax(0)])
 
@@ -220,12 +226,12 @@ class AsynchronousSync:
     def after_step(
         self, step: int, tokens: float, *, read: int | None = None, last: bool = False
     ) -> list[SyncReport]:
-        """Apply a reply that has arrived and push the next fragment that is due.
+        """Apply the parameter server's reply if it has arrived, and push the update of the next fragment that is due.
 
         Args:
             step: the local step that just finished, counted from 1.
             tokens: the cluster's number of loss tokens in that step, equal on all its ranks.
-            read: the cluster's data position in sequences; defaults to `step`.
+            read: the number of sequences that the cluster has read so far; defaults to `step`.
             last: all clusters have finished training, so compute the final average.
 
         Raises:
@@ -385,8 +391,8 @@ class AsynchronousSync:
         """Return the JSON-serializable state, equal on all ranks. Collective over the cluster.
 
         The `counts` key has one entry per local rank, None unless that rank is a gateway. An entry says how many
-        sequences, by [fragment, cluster], are included in the gateway's copy of the global weights (`own`) and in the
-        parameter server's (`served`). Early releases stored numbers of pushes instead of sequences.
+        sequences, by [fragment, cluster], have contributed to the gateway's copy of the global weights (`own`) and to
+        the parameter server's (`served`). Early releases stored numbers of pushes instead of sequences.
         """
         counts: dict[str, Any] | None = None
         if self._fabric.is_gateway:
@@ -425,7 +431,10 @@ class AsynchronousSync:
             )
 
     def _saved_counts(self, ranks: Sequence[Mapping[str, Any] | None], key: str) -> torch.Tensor:
-        """Return the data positions that this rank saved under `key`, with shape [fragments, clusters].
+        """Return how many sequences the saved global weights were trained on, with shape [fragments, clusters].
+
+        `ranks` holds each rank's checkpoint entry. `key` selects the gateway's copy of the weights (`own`) or the
+        parameter server's (`served`).
 
         If the rank count has changed or this rank saved none, return the elementwise minimum over all saved gateways.
         """

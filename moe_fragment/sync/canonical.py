@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class FlatRun:
-    """A contiguous range of the canonical vector held in one flat buffer of this rank."""
+    """A contiguous range that this rank holds of the vector formed by concatenating all parameters in name order."""
 
     start: int
     """Offset of the range in the canonical vector."""
@@ -36,7 +36,7 @@ class CanonicalVector:
 
 
 def merge(runs: Iterable[FlatRun]) -> list[FlatRun]:
-    """Sort ranges and coalesce those that are adjacent in both the vector and the flat buffer."""
+    """Sort element ranges, and join those adjacent both in the concatenated parameters and in this rank's buffer."""
     merged: list[FlatRun] = []
     for run in sorted(runs, key=lambda run: run.start):
         last = merged[-1] if merged else None
@@ -53,7 +53,7 @@ def merge(runs: Iterable[FlatRun]) -> list[FlatRun]:
 
 
 def clip(runs: Iterable[FlatRun], start: int, size: int) -> list[FlatRun]:
-    """Intersect ranges with the window [start, start + size) and make their offsets relative to the window."""
+    """Clip the element ranges `runs` to [start, start + size), and make their offsets relative to `start`."""
     clipped = []
     for run in runs:
         first, end = max(run.start, start), min(run.start + run.size, start + size)

@@ -5,11 +5,11 @@ pseudo-gradients (global minus local fp32 weights), the outer optimizer updates 
 weights are interpolated towards them (arXiv 2501.18512, algorithm 2). The variants differ only in their outer-step
 settings (`Rounds`) and their number of fragments.
 
-An outer step has two votes. The first confirms who is present and exchanges token counts, health and norms. The second
-confirms that the transfer arrived everywhere, so that all clusters apply it or none does. With overlap, training steps
-lie between the votes and the transfer uses a separate rail. A failed outer step changes no weights, momentum or
-residual and is retried after the next step. The schedule depends only on the fleet's step; a fragment that falls due
-while another is in flight is queued.
+An outer step has two votes. The first confirms who is present and exchanges token counts, norms and whether each update
+is finite. The second confirms that the transfer arrived everywhere, so that all clusters apply it or none does. With
+overlap, training steps lie between the votes and the transfer uses a separate rail. A failed outer step changes no
+weights, momentum or residual and is retried after the next step. The schedule depends only on the fleet's step; a
+fragment that falls due while another is in flight is queued.
 """
 
 from __future__ import annotations
@@ -38,10 +38,11 @@ log = logging.getLogger(__name__)
 
 
 class ParameterSync:
-    """Runs the outer steps of one replica group. All methods are collective over the fleet.
+    """Runs DiLoCo's outer steps for a group of replicated parameters. All methods are collective over the fleet.
 
     Args:
-        vectors: the group's fragments. They are empty on clusters outside the group, which still vote.
+        vectors: the group's fragments. They are empty on clusters without a replica, which still vote on whether to
+            apply each outer step.
         masters: returns this rank's flat fp32 master weights.
         publish: copies updated master weights into the model.
         codec: compresses pseudo-gradients; None gives exact means.
@@ -67,7 +68,8 @@ class ParameterSync:
         if rounds.overlap and rounds.overlap * len(vectors) >= rounds.every:
             raise ValueError(
                 f"expected an overlap below sync.every / sync.fragments = {rounds.every / len(vectors):g} steps, got "
-                f"{rounds.overlap}; only one fragment can be in flight, so lower sync.overlap or raise sync.every"
+                f"{rounds.overlap}; each fragment's transfer must end before the next one starts, so lower "
+                "sync.overlap or raise sync.every"
             )
         self._fabric: Fabric = vectors[0].fabric
         self._rounds = rounds
@@ -224,7 +226,7 @@ class ParameterSync:
         return fragment.feedback.encode(codec, delta, seed=seed, gradient=gradient)
 
     def _finish(self, step: int) -> SyncReport:
-        """Wait for the overlapped transfer and complete its outer step."""
+        """Wait for the background transfer of pseudo-gradients and complete its outer step."""
         pending = self._pending
         assert pending is not None
         self.before_meeting()
@@ -269,7 +271,11 @@ class ParameterSync:
         outer: torch.Tensor,
         velocity: torch.Tensor | None,
     ) -> SyncReport:
-        """Apply a committed outer step, unless the divergence guard rejects it."""
+        """Apply an outer step that all clusters agreed on, unless their weights have diverged too far.
+
+        `outer` and `velocity` are the new global weights and momentum. `rows[c]` holds the squared norms and the
+        checksum that cluster c reported.
+        """
         fragment.ended = pending.last
         squares = pending.squares if self._codec is None else [row[3] for row in rows]
         present = self._fabric.filter_present(self.among)

@@ -37,7 +37,8 @@ class Rounds:
         mix: alpha, the share of the local weights kept in an outer step; 0 adopts the global weights.
         butterfly: compute exact means by recursive doubling.
         weights: each cluster's weight in the mean: its token count since the last sync (`tokens`), or `equal`.
-        divide_by: whether sparse updates are averaged over all clusters or over each element's contributors.
+        divide_by: with a sparse codec, average each element over all `clusters` or only over those that sent it
+            (`contributors`).
         check_every: compare all clusters' global weights at every n-th outer step of a fragment; 0 disables it.
     """
 

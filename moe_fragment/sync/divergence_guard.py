@@ -28,7 +28,7 @@ class Divergence:
     def of(
         weights: Mapping[int, float], squares: Sequence[float], mean_square: float, outer_square: float
     ) -> Divergence:
-        """Compute the divergence from squared norms alone.
+        """Compute how far the clusters' weights have diverged, from squared norms alone.
 
         Args:
             weights: each cluster's averaging weight; clusters with weight 0 are ignored.

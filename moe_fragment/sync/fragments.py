@@ -31,8 +31,8 @@ def split(sizes: Mapping[str, int], count: int) -> list[dict[str, int]]:
             outside.append(name)
     if max_fragments(sizes) < count:
         raise ValueError(
-            f"expected at most {max_fragments(sizes)} fragments (one per layer or parameter outside the layers), "
-            f"got {count}; lower sync.fragments"
+            f"expected at most {max_fragments(sizes)} fragments (one per layer, plus one per parameter outside the "
+            f"layers), got {count}; lower sync.fragments"
         )
     fragments: list[dict[str, int]] = [{} for _ in range(count)]
     for position, layer in enumerate(sorted(layers)):

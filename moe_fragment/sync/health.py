@@ -23,7 +23,7 @@ class OuterStepFailures:
         self._counts: Counter[tuple[bool, int]] = Counter()
 
     def reset(self) -> None:
-        """Restart the counts after a membership change, so that all clusters reach the limit at the same step."""
+        """Reset the failure counts when a cluster joins or leaves, so that all reach the retry limit together."""
         self._counts.clear()
 
     def check(self, reports: Sequence[SyncReport]) -> None:
@@ -41,9 +41,9 @@ class OuterStepFailures:
             self._counts[key] += 1
             if self._counts[key] > self._max_retries:
                 raise FleetError(
-                    f"an outer step failed {self._counts[key]} times in a row (fabric.max_retries), last at step "
-                    f"{report.step}: {report.reason}. Check the links with `moe-fragment doctor`, then start the run "
-                    f"again to resume"
+                    f"an outer step failed {self._counts[key]} times in a row (more than fabric.max_retries), most "
+                    f"recently at step {report.step}: {report.reason}. Check the links with `moe-fragment doctor`, "
+                    "then start the run again to resume"
                 )
 
 
@@ -52,7 +52,8 @@ def slow_sync_warning(
 ) -> str | None:
     """Return a warning if the topology's bandwidths make synchronization very slow.
 
-    `replicas` lists the cluster indices and the number of trainable parameters of each replica group.
+    `replicas` has one entry per set of replicated parameters: (indices of the clusters that hold them, number of
+    trainable parameters).
     """
     bits = sync.build_codec().bits
     sent_bytes: dict[tuple[str, ...], float] = defaultdict(float)

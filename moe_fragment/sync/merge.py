@@ -25,8 +25,9 @@ def decoded_mean(
     """Decode each cluster's payload and return the weighted mean, fp32 [size].
 
     For sparse payloads, `divide_by="clusters"` treats unsent elements as zero (SparseLoCo, arXiv 2508.15706, eq. 3).
-    `"contributors"` averages each element over the clusters that sent it, making it up to C times larger (as in the
-    code of DeMo and templar). Only the ratios of `weights` matter. Elements that no cluster sent are zero.
+    `"contributors"` averages each element over the clusters that sent it, making it up to C times larger with C
+    clusters (as in the code of DeMo and templar). Only the ratios of `weights` matter. Elements that no cluster sent
+    are zero.
     """
     total = torch.zeros(size, dtype=torch.float32)
     counts = torch.zeros(size, dtype=torch.float32) if codec.sparse and divide_by == "contributors" else None

@@ -20,9 +20,9 @@ ReportHook = Callable[[Sequence[SyncReport]], None]
 class SyncStrategy(Protocol):
     """Keeps the trunk and the replicated experts in sync across clusters.
 
-    Each attempt at a step calls `reduce` before the commit vote and `finish_step` after it. `after_step` follows unless
-    the step is retried. Subclasses inherit defaults that send nothing between clusters. Methods are collective over the
-    fleet unless noted.
+    Each attempt at a step calls `reduce` first. The clusters then vote on whether to apply the step, and `finish_step`
+    receives the result. `after_step` follows unless the step is retried. Subclasses inherit defaults that send nothing
+    between clusters. Methods are collective over the fleet unless noted.
     """
 
     layout: ReplicaLayout
@@ -42,11 +42,11 @@ class SyncStrategy(Protocol):
         return True
 
     def start(self, step: int) -> None:
-        """Prepare to train from `step`, after loading a checkpoint or after a membership change."""
+        """Prepare to train from `step`, after loading a checkpoint or after a cluster joins or leaves."""
         return
 
     def barrier(self, step: int, *, last: bool) -> bool:
-        """Wait until all clusters reach `step`, or return False if the membership changed first."""
+        """Wait until all clusters reach `step`, or return False if the set of participating clusters changed first."""
         return True
 
     def send_bucket(self, index: int, interval: torch.Tensor, step: int) -> None:
@@ -54,7 +54,10 @@ class SyncStrategy(Protocol):
         return
 
     def reduce(self, flats: Sequence[torch.Tensor], *, step: int, overlap: Callable[[], None]) -> float:
-        """Synchronize this rank's flat gradients in place. `overlap` is called to complete the expert gradients.
+        """Synchronize this rank's flattened gradient buffers, `flats`, across clusters in place.
+
+        `overlap` is a callback that finishes computing the expert gradients. It may run while the trunk gradients are
+        being transferred.
 
         Returns:
             The squared norm of this gateway's slice of the summed trunk gradient, or 0 if it summed nothing.
@@ -80,7 +83,7 @@ class SyncStrategy(Protocol):
 
         Args:
             tokens: the cluster's number of loss tokens in this step.
-            consumed: the cluster's data position.
+            consumed: the number of sequences that the cluster has read so far.
             last: training has ended, so synchronize all remaining updates.
             on_reports: receives the reports of the completed outer steps, even if a later one raises.
         """
@@ -104,7 +107,7 @@ class SyncStrategy(Protocol):
         return (0.0, 0.0, 0.0, 0.0)
 
     def merged_positions(self) -> list[int] | None:
-        """Return how many of each cluster's sequences the global weights include, if the strategy tracks that.
+        """Return how many sequences per cluster the global weights were trained on, or None if that is not tracked.
 
         Collective over the cluster.
         """

@@ -23,7 +23,11 @@ from moe_fragment.sync.canonical import CanonicalVector, FlatRun, interval, merg
 
 @dataclass(frozen=True)
 class _Slice:
-    """A range that lies at `position` in flat buffer `flat` and at `offset` in a gateway's slice of the vector."""
+    """Locates `size` consecutive elements both on the rank that holds them and on the gateway that sends them.
+
+    They start at `position` in the rank's buffer number `flat`, and at `offset` in the gateway's slice of the flattened
+    parameters.
+    """
 
     flat: int
     position: int
@@ -33,7 +37,7 @@ class _Slice:
 
 @dataclass(frozen=True)
 class _ExchangePlan:
-    """The ranges that this rank exchanges with each rank of its cluster, indexed by local rank."""
+    """The ranges of flattened parameters that this rank exchanges with each rank of its cluster, by local rank."""
 
     local: list[list[_Slice]]
     """Ranges of this rank's buffers that belong to each gateway's slice of the vector."""
@@ -51,7 +55,9 @@ def _slices(runs: Sequence[FlatRun], low: int, high: int) -> list[_Slice]:
 
 
 class RailVector:
-    """Moves a vector between rank shards and per-gateway slices. All methods are collective over the cluster.
+    """Gathers flattened parameters or gradients from a cluster's ranks onto its gateways, and scatters them back.
+
+    Each gateway gets one contiguous slice of the vector. All methods are collective over the cluster.
 
     Args:
         runs: the ranges that this rank owns. The cluster's ranks must cover the vector exactly once.
@@ -85,7 +91,10 @@ class RailVector:
         self._held = self._plan([[*owned, *copied] for owned, copied in layouts])
 
     def _plan(self, layouts: Sequence[Sequence[FlatRun]]) -> _ExchangePlan:
-        """Plan the exchange between the gateways and the ranks, given each rank's ranges."""
+        """Compute which elements this rank exchanges with each rank of its cluster to gather or scatter the vector.
+
+        `layouts[i]` lists the ranges of the flattened parameters that local rank i holds.
+        """
         rails = {gateway: rail for rail, gateway in enumerate(self.fabric.gateways)}
         local_runs = layouts[self.fabric.local_rank]
         local = [
@@ -96,11 +105,14 @@ class RailVector:
 
     @property
     def size(self) -> int:
-        """Number of elements in this gateway's slice of the vector; 0 on other ranks."""
+        """Number of elements in this gateway's slice of the flattened parameters; 0 on other ranks."""
         return self.high - self.low
 
     def pieces(self) -> Iterator[tuple[str, int, int, int]]:
-        """Yield (name, offset in parameter, size, offset in slice) for each parameter in this gateway's slice."""
+        """Yield the parts of parameters that lie in this gateway's slice of the flattened parameters.
+
+        Each is (parameter name, offset in the parameter, number of elements, offset in the slice).
+        """
         for name, start in self.vector.starts.items():
             first, last = max(start, self.low), min(start + self.vector.sizes[name], self.high)
             if first < last:
@@ -122,7 +134,10 @@ class RailVector:
 
     @torch.no_grad()
     def distribute(self, interval: torch.Tensor, flats: Sequence[torch.Tensor]) -> None:
-        """Scatter each gateway's slice, `interval`, into the ranks' flat buffers, including duplicated ranges."""
+        """Scatter `interval`, each gateway's slice of the flattened parameters, into the ranks' buffers, `flats`.
+
+        Ranks that hold a duplicate of a parameter, such as a tied embedding, receive it too.
+        """
         device = next((flat.device for flat in flats), interval.device)
 
         def empty(slices: list[_Slice]) -> torch.Tensor:
@@ -175,11 +190,11 @@ def _check_cover(runs: list[FlatRun], total: int) -> None:
     for run in sorted(runs, key=lambda run: run.start):
         if run.start != end:
             raise ValueError(
-                f"the ranks' shards overlap or leave a gap at element {min(run.start, end)}; "
-                "exactly one rank must hold each element"
+                f"the ranks' shards overlap or leave a gap at element {min(run.start, end)} of the flattened "
+                "parameters; exactly one rank must hold each element"
             )
         end += run.size
     if end != total:
         raise ValueError(
-            f"the ranks' shards hold {end} of {total} elements; they must cover the whole vector"
+            f"the ranks' shards hold {end} of {total} elements; they must cover all of the flattened parameters"
         )

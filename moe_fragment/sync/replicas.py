@@ -25,7 +25,10 @@ class ReplicaGroup:
 
 @dataclass
 class ReplicaLayout:
-    """The fleet's replica groups as seen from one rank. All methods are collective over the cluster."""
+    """Groups parameters by the clusters that replicate them, and maps each group to this rank's shards.
+
+    All methods are collective over the cluster.
+    """
 
     fabric: Fabric
     shards: ShardedState
@@ -36,13 +39,16 @@ class ReplicaLayout:
     """
 
     def vector(self, sizes: Mapping[str, int]) -> RailVector:
-        """Return the `RailVector` that gathers the given parameters from the cluster's ranks."""
+        """Return the `RailVector` that gathers the given parameters from the cluster's ranks onto its gateways."""
         vector = CanonicalVector(sizes)
         owned, mirrors = _runs(vector, self.shards.shards), _runs(vector, self.shards.mirrors)
         return RailVector(self.fabric, vector, owned, mirrors=mirrors)
 
     def window(self, group: int, start: int, size: int) -> RailVector:
-        """Return the `RailVector` for elements [start, start + size) of a replica group's flattened parameters."""
+        """Return a `RailVector` that moves a range of elements between the cluster's ranks and its gateways.
+
+        The range is [start, start + size) of the flattened parameters of `self.groups[group]`.
+        """
         vector = CanonicalVector(self.groups[group].sizes)
         owned = clip(_runs(vector, self.shards.shards), start, size)
         mirrors = clip(_runs(vector, self.shards.mirrors), start, size)
@@ -60,7 +66,7 @@ class ReplicaLayout:
 
 
 def replica_groups(fabric: Fabric, shards: ShardedState) -> list[ReplicaGroup]:
-    """Return the trunk's replica group, followed by one group per set of clusters that share experts."""
+    """Group the parameters by the set of clusters that replicate them: the trunk first, then replicated experts."""
     trunk = ReplicaGroup(fabric.all_clusters, shards.sizes(experts=False))
     if (shared := shards.engine.shared) is not None:
         tied = {name: size for name, size in trunk.sizes.items() if name in shared.names}

@@ -28,7 +28,10 @@ Gather = Callable[[Any], list[Any]]
 
 @dataclass(frozen=True)
 class Shard:
-    """Locates a shard: elements [offset, offset + size) of parameter `name` start at `position` in buffer `flat`."""
+    """Locates a shard of a parameter in this rank's flattened buffers.
+
+    Elements [offset, offset + size) of parameter `name` start at `position` in buffer number `flat`.
+    """
 
     name: str
     offset: int
@@ -56,12 +59,12 @@ class ModelHost(Protocol):
 
 
 def expert_name(parameter: str, expert: int) -> str:
-    """Return the canonical name of one expert's slice of a stacked parameter."""
+    """Return the fleet-wide name, `<parameter>#<expert>`, of one expert's slice of a stacked parameter."""
     return f"{parameter}#{expert}"
 
 
 def is_expert(name: str) -> bool:
-    """Return whether a canonical parameter name refers to a routed expert rather than to the trunk."""
+    """Return whether `name` refers to a routed expert (`<parameter>#<expert id>`) rather than to the trunk."""
     return "#" in name
 
 
@@ -121,11 +124,14 @@ class ShardedState(ABC):
 
     @abstractmethod
     def moment_kinds(self, flat: int) -> tuple[str, ...]:
-        """Return the keys of `MOMENTS` that the optimizer keeps for one buffer."""
+        """Return which of `exp_avg` and `exp_avg_sq` the optimizer keeps for parameter buffer number `flat`."""
 
     @abstractmethod
     def moments(self, flat: int) -> Mapping[str, torch.Tensor]:
-        """Return one buffer's `step` count and writable flat moments, or an empty mapping before the first step."""
+        """Return the optimizer state of parameter buffer number `flat`, or an empty mapping before the first step.
+
+        It holds the `step` count and the moments, which are 1-D tensors that may be modified in place.
+        """
 
     @abstractmethod
     def set_moments(self, flat: int, moments: Mapping[str, torch.Tensor]) -> None:
@@ -136,7 +142,10 @@ class ShardedState(ABC):
         return False
 
     def sizes(self, *, experts: bool) -> dict[str, int]:
-        """Return the element counts of the cluster's expert or trunk parameters, by canonical name."""
+        """Return the element counts of the cluster's expert or trunk parameters, by name.
+
+        Each expert of a stacked parameter has its own entry, named `<parameter>#<global expert id>`.
+        """
         return {name: size for name, size in self.canonical_sizes.items() if is_expert(name) == experts}
 
     def gradients(self) -> list[torch.Tensor]:
@@ -156,7 +165,7 @@ class ShardedState(ABC):
         return masters | dict(self.engine.module.named_parameters())
 
     def _register(self, part: Shard, numel: int) -> list[Shard]:
-        """Record the size of a model parameter, and split this rank's `part` of it into one shard per expert."""
+        """Record a parameter's size, `numel`, and return `part`, this rank's shard, split at expert boundaries."""
         experts = self.engine.fragmented.expert_ids(part.name)
         names = [part.name] if experts is None else [expert_name(part.name, expert) for expert in experts]
         shards = []
@@ -172,7 +181,8 @@ class ShardedState(ABC):
 def early_parts(engine: ModelHost, trunk: Mapping[str, int]) -> list[dict[str, int]]:
     """Group the trunk parameters after the first MoE layer into buckets for the overlapped all-reduce.
 
-    Buckets are in backward order. Like `trunk`, each maps parameter names to element counts.
+    Backward produces their gradients first, so they can be sent while it continues. Buckets are in backward order. Like
+    `trunk`, each maps parameter names to element counts.
     """
     first = engine.fragmented.layers[0]
     number = f".{first.index}."

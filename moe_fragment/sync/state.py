@@ -27,13 +27,19 @@ Reader = Callable[[str, str, int, int], torch.Tensor]
 
 
 def split_interval(vector: RailVector, kind: str, interval: torch.Tensor) -> Iterator[StoredPiece]:
-    """Split a gateway's slice of the flat vector into one checkpoint tensor per parameter."""
+    """Split `interval`, this gateway's slice of the flattened parameters, into one checkpoint tensor per parameter.
+
+    `kind` labels the state that the tensors hold, such as global weights or outer momentum.
+    """
     for name, offset, size, start in vector.pieces():
         yield kind, name, offset, interval[start : start + size]
 
 
 def read_interval(vector: RailVector, kind: str, read: Reader) -> torch.Tensor:
-    """Assemble this gateway's slice of the flat vector from a checkpoint's tensors of the given kind."""
+    """Assemble this gateway's slice of the flattened parameters from a checkpoint's per-parameter tensors.
+
+    `kind` selects the state to read, such as global weights or outer momentum.
+    """
     interval = torch.empty(vector.size, dtype=torch.float32)
     for name, offset, size, start in vector.pieces():
         interval[start : start + size] = read(kind, name, offset, size)

@@ -1,4 +1,4 @@
-"""The four implementations of `SyncStrategy`. Each applies its algorithm to all replica groups of the model."""
+"""The four implementations of `SyncStrategy`: gradient all-reduce, gossip averaging, DiLoCo and asynchronous sync."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ class GossipStrategy(SyncStrategy):
     def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
         if len(layout.groups) > 1:
             raise ConfigError(
-                "sync.rounds: one round per sync (gossip averaging) does not work with replicated experts; "
+                "sync.rounds: gossip averaging (one partner cluster per sync) does not work with replicated experts; "
                 "set sync.rounds to all"
             )
         self.layout, shards, trunk = layout, layout.shards, layout.vector(layout.groups[0].sizes)
@@ -274,7 +274,7 @@ def without_local_progress(state: Mapping[str, Any]) -> dict[str, Any]:
 def _check_kind(state: Mapping[str, Any], *, rounds: int = 0, again: int = 0, pushed: bool = False) -> None:
     if (len(state["rounds"]), len(state["again"]), state["pushed"] is not None) != (rounds, again, pushed):
         raise ValueError(
-            "sync.strategy: the checkpoint was written under another kind of strategy; restore the previous sync "
+            "sync.strategy: the checkpoint was written with an incompatible sync strategy; restore the previous sync "
             "settings, or start a run with a new name"
         )
 
@@ -290,7 +290,10 @@ def _outer_optimizer(config: SyncConfig) -> OuterSGD:
 
 
 def _fragments(config: SyncConfig, layout: ReplicaLayout, group: ReplicaGroup) -> list[RailVector]:
-    """Split a replica group into fragments, padded with empty ones so that all clusters have the same number."""
+    """Split the parameters of `group` into Streaming DiLoCo fragments.
+
+    Empty fragments are appended so that all clusters have the same number.
+    """
     layers = len(layout.shards.engine.fragmented.placement.layers)
     wanted = config.fragments or (min(layers, _MAX_DEFAULT_FRAGMENTS) if config.traits.uses_fragments else 1)
     filled = min(wanted, max_fragments(group.sizes)) if group.experts or not config.fragments else wanted

@@ -78,5 +78,7 @@ def test_invalid_inputs_give_one_line_errors(
     assert "experts cannot move in a cross-cluster pipeline" in refused(run, "--copies", "1GB")
     damaged = tmp_path / "damaged.json"
     damaged.write_text('{"version": 1}')
-    with pytest.raises(ValueError, match=f"{damaged}: clusters: required, but not given"):
+    with pytest.raises(
+        ValueError, match=f"{damaged}: clusters: required, but missing from the expert placement"
+    ):
         Recipe.load(shipped("recipe")["demo"], [f"placement={damaged}"])

@@ -146,8 +146,16 @@ CHAT = b'{"id": 1, "messages": [{"role": "user", "content": "hi"}], "summary": "
         ("a.jsonl", b'{"text": "a" "b"}\n{}', r"line 1: not JSON \(Expecting ',' delimiter\)"),
         ("a.jsonl", b'{"text": 3}', r"line 1: no text under 'text', only 'text' \(a number\)"),
         ("a.jsonl", CHAT * 2, r"line 1: .* 'messages' \(a list\), .*; .* 'format: messages'"),
-        ("a.jsonl", b"1\n2\n", "line 1: no text under 'text', because it is a number"),
-        ("a.jsonl", b'{"text": ""}\n{"text": null}', "no text under 'text': it is empty in all 2 rows"),
+        (
+            "a.jsonl",
+            b"1\n2\n",
+            "line 1: expected a string or an object with the key 'text', but the row is a number",
+        ),
+        (
+            "a.jsonl",
+            b'{"text": ""}\n{"text": null}',
+            "no text in the column 'text', which is empty in all 2 rows",
+        ),
         ("a.json", b'[\n{"text": "a"},\n{"text": ["b"]}]', r"entry 2: no text .* 'text' \(a list\)"),
         ("a.json", b'[\n{"text": "a"},\n{"text" "b"}]', r"line 3: not JSON"),
         ("a.csv", b"id,Text\n1,a\n", "no text under 'text', .*; is it 'text_column: Text'"),
@@ -163,7 +171,7 @@ CHAT = b'{"id": 1, "messages": [{"role": "user", "content": "hi"}], "summary": "
         ("a.csv", b"Tickets\n\nid,text\n1,a,b\n", "line 4: 3 cells"),
         ("a.csv", b"text,text\na,b\n", "has 2 columns called 'text'"),
         ("a.parquet", parquet([{"content": "a", "n": 1}]), "only 'content' .*; is it 'text_column: content'"),
-        ("a.parquet", b"no such thing", "is not readable parquet"),
+        ("a.parquet", b"no such thing", "cannot be read as parquet"),
         ("a.arrow", arrow(pa.ipc.new_file)([{"text": 1}]), r"only 'text' \(a number\)"),
     ],
 )

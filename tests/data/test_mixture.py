@@ -129,7 +129,7 @@ def test_evaluation_is_the_same_everywhere(corpus: Path) -> None:
     assert all(torch.equal(sets[0], other) for other in sets)
     assert sets[0].shape == (10, LENGTH + 1)
     assert torch.equal(fleet[1].evaluation("up"), sets[0][:5])
-    with pytest.raises(ValueError, match="'left' is not one of up, down"):
+    with pytest.raises(ValueError, match="'left' is not one of this cluster's datasets: up, down"):
         fleet[0].evaluation("left")
 
 
@@ -228,7 +228,7 @@ def test_no_text_at_all(tmp_path: Path) -> None:
 
 def test_bounds(corpus: Path) -> None:
     data = ClusterData(make_config(corpus), CLUSTERS, 0)
-    with pytest.raises(ValueError, match="expected at least 0, got -1 and 2"):
+    with pytest.raises(ValueError, match="expected at least 0, got start=-1 and count=2"):
         data.sequences(-1, 2)
     assert data.sequences(10**12, 1).shape == (1, LENGTH + 1)
 

@@ -116,7 +116,7 @@ def test_saved_data_sets(tmp_path: Path, cache: Path, column: str) -> None:
     assert read_hub(tmp_path / "two", cache, "train[:2]", column) == ["a", None]
     assert list(file_documents(str(tmp_path / "one"), column, MINE, cache)[TEXT]) == ["a", None, "c"]
     with pytest.raises(
-        ValueError, match=r"mine\.files: .* splits train, test: choose one with 'source: hub'"
+        ValueError, match=r"mine\.files: .* splits train, test: to choose one, set 'source: hub'"
     ):
         file_documents(str(tmp_path / "two"), column, MINE, cache)
     with pytest.raises(ValueError, match=rf"text_column: .* no text under 'body', .*'{column}' \(text\)"):

@@ -64,7 +64,7 @@ def test_order_and_names_are_part_of_equality() -> None:
 
 
 def test_out_of_range_lookups_are_rejected() -> None:
-    with pytest.raises(PlacementError, match="layer 0 is not in the placement, which has 1, 3"):
+    with pytest.raises(PlacementError, match="layer 0 is not in the placement, whose MoE layers are 1, 3"):
         SCATTERED.holders(0, 0)
     with pytest.raises(PlacementError, match="expected an expert id from 0 to 4, got 5"):
         SCATTERED.holders(1, 5)
@@ -75,21 +75,33 @@ def test_out_of_range_lookups_are_rejected() -> None:
 @pytest.mark.parametrize(
     ("change", "message"),
     [
-        ({"version": 2}, "version: expected 1, the only one this moe_fragment reads, got 2"),
+        (
+            {"version": 2},
+            "version: expected 1, the only placement format version that this moe_fragment reads, got 2",
+        ),
         ({"version": 2, "later": 1}, "version: expected 1"),
         ({"version": "1"}, "version: expected 1"),
         ({"version": True}, "version: expected 1"),
-        ({"later": 1}, "later: unknown field, expected one of version, clusters, num_experts, layers"),
+        (
+            {"later": 1},
+            "later: unknown field in the expert placement, expected one of version, clusters, num_experts, layers",
+        ),
         ({"num_experts": 0}, "num_experts: expected a whole number of at least 1, got 0"),
         ({"num_experts": 2.0}, "num_experts: expected a whole number of at least 1, got 2.0"),
-        ({"clusters": []}, "clusters: expected at least one name, got none"),
-        ({"clusters": "ab"}, "clusters: expected a list of names, got 'ab'"),
+        ({"clusters": []}, "clusters: expected at least one cluster name, got none"),
+        ({"clusters": "ab"}, "clusters: expected a list of cluster names, got 'ab'"),
         ({"clusters": ["a", "a"]}, "clusters[1]: 'a' is used twice"),
-        ({"clusters": ["a", 5]}, "clusters[1]: expected a name, got 5"),
+        ({"clusters": ["a", 5]}, "clusters[1]: expected a cluster name, got 5"),
         ({"layers": {}}, "layers: expected at least one layer"),
         ({"layers": []}, "layers: expected at least one layer"),
-        ({"layers": {"first": [[0, 1], [2]]}}, "layers: expected layer indices from 0, got 'first'"),
-        ({"layers": {"-1": [[0, 1], [2]]}}, "layers: expected layer indices from 0, got '-1'"),
+        (
+            {"layers": {"first": [[0, 1], [2]]}},
+            "layers: expected layer indices that are non-negative integers, got 'first'",
+        ),
+        (
+            {"layers": {"-1": [[0, 1], [2]]}},
+            "layers: expected layer indices that are non-negative integers, got '-1'",
+        ),
         (
             {"layers": {"0": [[0, 1, 2]]}},
             "layers[0]: expected a list of expert ids for each of the 2 clusters a, b",
@@ -98,9 +110,9 @@ def test_out_of_range_lookups_are_rejected() -> None:
         ({"layers": {"0": [[0, 1], [1]]}}, "layers[0]: no cluster holds expert 2"),
         ({"layers": {"0": [[], [1]]}}, "layers[0]: no cluster holds experts 0, 2"),
         ({"layers": {"0": [[0, 1], [2, 2]]}}, "layers[0].b: expert 2 is listed twice"),
-        ({"layers": {"0": [[0, 1], [2, 3]]}}, "layers[0].b: expected ids from 0 to 2, got 3"),
-        ({"layers": {"0": [[0, 1], [2, -1]]}}, "layers[0].b: expected ids from 0 to 2, got -1"),
-        ({"layers": {"0": [[0, 1], ["2"]]}}, "layers[0].b: expected ids from 0 to 2, got '2'"),
+        ({"layers": {"0": [[0, 1], [2, 3]]}}, "layers[0].b: expected expert ids from 0 to 2, got 3"),
+        ({"layers": {"0": [[0, 1], [2, -1]]}}, "layers[0].b: expected expert ids from 0 to 2, got -1"),
+        ({"layers": {"0": [[0, 1], ["2"]]}}, "layers[0].b: expected expert ids from 0 to 2, got '2'"),
         ({"layers": {"0": [[0, 1], [2]], "1": [[0], [1]]}}, "layers[1]: no cluster holds expert 2"),
     ],
 )
@@ -116,7 +128,7 @@ def test_invalid_placement_error_names_the_field(change: dict[str, Any], message
 def test_a_missing_field_is_named(field: str) -> None:
     data = SCATTERED.to_dict()
     del data[field]
-    with pytest.raises(PlacementError, match=f"^{field}: required, but not given$"):
+    with pytest.raises(PlacementError, match=f"^{field}: required, but missing from the expert placement$"):
         Placement.from_dict(data)
 
 

@@ -86,13 +86,13 @@ def test_manual(table: Any, layers: Any) -> None:
             {"num_experts": 2, "policy": "capacity", "capacities": (1, 1, 1)},
             "num_experts: 2 experts cannot be spread over 3 clusters by policy 'capacity'",
         ),
-        ({"clusters": ()}, "clusters: expected at least one name, got none"),
+        ({"clusters": ()}, "clusters: expected at least one cluster name, got none"),
         ({"clusters": ("alpha", "alpha")}, "clusters[1]: 'alpha' is used twice"),
         ({"num_experts": 0}, "num_experts: expected a whole number of at least 1, got 0"),
         ({"num_experts": -4}, "num_experts: expected a whole number of at least 1, got -4"),
         ({"layers": 0}, "layers: expected at least one layer"),
         ({"layers": []}, "layers: expected at least one layer"),
-        ({"layers": [-1]}, "layers: expected layer indices from 0, got -1"),
+        ({"layers": [-1]}, "layers: expected layer indices that are non-negative integers, got -1"),
         ({"policy": "best"}, "policy: expected one of even, capacity, replicated, manual, got 'best'"),
         (
             {"capacities": (1, 1, 1)},
@@ -105,15 +105,15 @@ def test_manual(table: Any, layers: Any) -> None:
         ),
         (
             {"policy": "capacity", "capacities": (1, 2)},
-            "capacities: expected one for each of 3 clusters, got 2",
+            "capacities: expected one number for each of 3 clusters, got 2",
         ),
         (
             {"policy": "capacity", "capacities": (1, 2, 0)},
-            "capacities.gamma: expected a number above zero, got 0",
+            "capacities.gamma: expected a number above zero (the cluster's relative share of the experts), got 0",
         ),
         (
             {"policy": "capacity", "capacities": (1, 2, float("nan"))},
-            "capacities.gamma: expected a number above zero, got nan",
+            "capacities.gamma: expected a number above zero (the cluster's relative share of the experts), got nan",
         ),
         (
             {"policy": "capacity", "capacities": {"alpha": 1, "beta": 1}},
@@ -126,7 +126,8 @@ def test_manual(table: Any, layers: Any) -> None:
         ({"policy": "manual"}, "table: required with policy 'manual', but not given"),
         (
             {"policy": "manual", "table": {}},
-            "table: expected expert ids by cluster, or by layer and then cluster",
+            "table: expected a non-empty mapping, either {cluster name: expert ids} or "
+            "{layer index: {cluster name: expert ids}}",
         ),
         (
             {"policy": "manual", "table": {"delta": "0-7"}},
@@ -144,7 +145,10 @@ def test_manual(table: Any, layers: Any) -> None:
             {"policy": "manual", "table": {"alpha": "0-7, 3"}},
             "table.alpha: expert 3 is listed twice",
         ),
-        ({"policy": "manual", "table": {"alpha": "0-8"}}, "table.alpha: expected ids from 0 to 7, got 8"),
+        (
+            {"policy": "manual", "table": {"alpha": "0-8"}},
+            "table.alpha: expected expert ids from 0 to 7, got 8",
+        ),
         ({"policy": "manual", "table": {"alpha": "0-6"}}, "table: no cluster holds expert 7"),
         ({"policy": "manual", "table": {0: {"alpha": "0-7"}}}, "table[1]: required, but not given"),
         (
@@ -161,7 +165,7 @@ def test_manual(table: Any, layers: Any) -> None:
         ),
         (
             {"policy": "manual", "table": {0: {"alpha": "0-7"}, 1: "0-7"}},
-            "table[1]: expected expert ids by cluster, got '0-7'",
+            "table[1]: expected a mapping from cluster name to expert ids, got '0-7'",
         ),
     ],
 )

@@ -119,6 +119,7 @@ def test_files_of_a_later_version_are_refused(home: Path) -> None:
     with pytest.raises(RunLogError, match=message):
         RunLog(cluster.parent)
     with pytest.raises(
-        PlacementError, match="version: expected 1, the only one this moe_fragment reads, got 2"
+        PlacementError,
+        match="version: expected 1, the only placement format version that this moe_fragment reads, got 2",
     ):
         Placement.from_dict(json.loads((cluster / "placement.json").read_text()))

@@ -177,7 +177,10 @@ def train_with_failing_merges(rank: Rank, recipe: dict[str, Any]) -> str:
 def test_run_saves_and_stops_when_outer_steps_keep_failing(fleets: Fleets, tmp_path: Path) -> None:
     recipe = recipe_for(tmp_path, sizes=(1, 1), model="qwen3", sections=DILOCO, steps=7)
     for (error,) in fleets(1, 1).run(train_with_failing_merges, recipe):
-        assert "an outer step failed 4 times in a row (fabric.max_retries), last at step 5" in error
+        assert (
+            "an outer step failed 4 times in a row (more than fabric.max_retries), most recently at step 5"
+            in error
+        )
     assert fleets(1, 1).run(train, recipe) == [[5], [5]]
 
 

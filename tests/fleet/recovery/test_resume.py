@@ -177,7 +177,9 @@ DAMAGES = {
     "missing": "rank-00000.safetensors: missing from the checkpoint",
     "half a manifest": "manifest.json: damaged",
     "not a manifest": "manifest.json: damaged",
-    '{"placement": {}}': "manifest.json: invalid checkpoint manifest: version: required, but not given",
+    '{"placement": {}}': (
+        "manifest.json: invalid checkpoint manifest: version: required, but missing from the expert placement"
+    ),
 }
 UNUSABLE = {
     '{"version": 99}': "manifest.json: version 99, but this package reads version 1",

@@ -173,7 +173,7 @@ def test_changing_the_strategy_is_rejected(fleets: Fleets, tmp_path: Path) -> No
     recipe = checkpointed_recipe(tmp_path, "sparseloco")
     fleets(2, 1).run(train, {**recipe, "train": {**recipe["train"], "steps": 2}})
     for sync, message in (
-        ({"strategy": "allreduce"}, "the checkpoint was written under another kind of strategy"),
+        ({"strategy": "allreduce"}, "the checkpoint was written with an incompatible sync strategy"),
         (
             {"strategy": "streaming_diloco", "every": 9, "fragments": 2},
             "sync.fragments: the checkpoint has 1",
