@@ -69,14 +69,14 @@ def measure(rank: Rank, scenario: Scenario) -> Record:
             return preprocess(ids_TK, **options)
 
         path.dispatch_preprocess = watched
-    shuffle = parallel._Splits._all_to_all
+    all_to_all = parallel.dist.all_to_all_single
 
-    def inside(self: Any, moved: torch.Tensor, rows: torch.Tensor, *counts: Any) -> None:
+    def inside(received: torch.Tensor, rows: torch.Tensor, *counts: Any, **options: Any) -> None:
         record.inside += rows.numel() if rows.dtype == torch.uint8 else 0
-        shuffle(self, moved, rows, *counts)
+        all_to_all(received, rows, *counts, **options)
 
     rank.fabric.meter.drain()
-    with mock.patch.object(parallel._Splits, "_all_to_all", inside):
+    with mock.patch.object(parallel, "dist", mock.Mock(all_to_all_single=inside)):
         stepper.step(rank.next_step(), scenario.batches(0, scenario.reader(rank.place)), learning_rate=1e-3)
     for key, traffic in rank.fabric.meter.drain().items():
         record.sent[key], record.framing[key] = traffic.sent, traffic.sent_framing
