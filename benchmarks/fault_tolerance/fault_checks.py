@@ -27,6 +27,12 @@ def _steps(run: Run) -> Iterator[str]:
                 continue
             if row["step"] <= before:
                 yield f"{name} took step {row['step']} after step {before}"
+            if (
+                row.get("absent")
+                and "placement" not in run.setting.sections
+                and not row.get("failover_replicas")
+            ):
+                yield f"{name} took step {row['step']} with masked experts"
             before = row["step"]
             taken.setdefault(before, {})[name] = set(names) - set(row.get("absent", ()))
     if not taken:

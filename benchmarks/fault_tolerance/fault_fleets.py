@@ -70,7 +70,7 @@ class Setting:
     @property
     def routes_locally(self) -> bool:
         """Whether routing is local, so that no tokens are dispatched between clusters."""
-        return self.sections.get("experts", {}).get("exchange") == "local"
+        return self.sections.get("experts", {}).get("exchange") in ("local", "replicas")
 
     @property
     def exchanges(self) -> int:
@@ -95,6 +95,9 @@ SETTINGS = {
             **REPLICATED,
         },
     ),
+    "2 + 1 ranks, frozen replicas, DiLoCo": Setting(
+        sizes=(2, 1), sections={"sync": DILOCO, "experts": {"exchange": "replicas"}}
+    ),
     "three clusters, asynchronous": Setting(
         sizes=(1, 1, 1),
         sections={"sync": {"strategy": "decoupled", "every": 6, "fragments": 2}, **REPLICATED},
@@ -113,6 +116,8 @@ class Run(ABC):
         self.recipe = home / "recipe.yaml"
         self.recipe.write_text(yaml.safe_dump(recipe_of(home, setting, network)))
         self.moments = {name: InjectionPoints(home, name) for name in setting.names}
+        self.deleted_rows: dict[tuple[str, str], list[dict[str, Any]]] = {}
+        """The records of deleted logs, by cluster and log, which the checks still need."""
         self._started = 0
         """The number of commands started so far."""
 
@@ -175,13 +180,14 @@ class Run(ABC):
     def rows(self, cluster: str, log: str, *, newest: bool = False) -> list[dict[str, Any]]:
         """Return the complete records of one of a cluster's logs, or only the most recent ones."""
         path = self.directory / cluster / f"{log}.jsonl"
+        deleted = [] if newest else self.deleted_rows.get((cluster, log), [])
         if not path.exists():
-            return []
+            return deleted
         with path.open("rb") as file:
             if newest and path.stat().st_size > _TAIL_BYTES:
                 file.seek(-_TAIL_BYTES, os.SEEK_END)
                 file.readline()
-            return [json.loads(line) for line in file if line.endswith(b"\n")]
+            return deleted + [json.loads(line) for line in file if line.endswith(b"\n")]
 
     def until(self, ready: Callable[[], Any], what: str) -> None:
         """Wait until `ready()` is true. Raise `RuntimeError` on timeout or if a command exits."""

@@ -47,6 +47,14 @@ def lose_disk(run: Run, cluster: str, rng: random.Random) -> Injection:
         shutil.rmtree(run.directory / cluster / directory, ignore_errors=True)
 
 
+def delete_run_directory(run: Run, cluster: str, rng: random.Random) -> Injection:
+    """Kill the cluster and delete its whole run directory, as when a spot instance is replaced."""
+    yield from kill_cluster(run, cluster, rng)
+    for log in ("metrics", "events"):
+        run.deleted_rows[cluster, log] = run.rows(cluster, log)
+    shutil.rmtree(run.directory / cluster, ignore_errors=True)  # a mount point is only emptied
+
+
 def freeze(run: Run, cluster: str, rng: random.Random) -> Injection:
     """Stop one rank permanently with SIGSTOP."""
     rank = rng.choice(run.ranks(cluster))
@@ -242,6 +250,7 @@ FAULTS = {
         Fault("a rank killed", kill_rank),
         Fault("a cluster killed", kill_cluster),
         Fault("a cluster killed, its disk lost", lose_disk),
+        Fault("a cluster killed, its run directory deleted", delete_run_directory),
         Fault("a cluster killed, then its donor", kill_donor, lambda setting: len(setting.sizes) > 2),
         Fault("a rank frozen", freeze),
         Fault("a rank paused", pause),

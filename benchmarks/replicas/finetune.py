@@ -74,11 +74,12 @@ def cluster(home: Path, name: str, address: str) -> Iterator[psutil.Popen]:
         Path(sys.executable).with_name("moe-fragment"),
         "join",
         home / "recipe.yaml",
+        name,
         f"out={home / name}",
     ]
     with (home / f"{name}.log").open("a") as log:
         process = psutil.Popen(
-            [*command, "--cluster", name, "--coordinator", address],
+            [*command, "--coordinator", address],
             stdout=log,
             stderr=subprocess.STDOUT,
             env={**os.environ, "OMP_NUM_THREADS": "1"},

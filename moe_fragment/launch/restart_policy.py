@@ -83,6 +83,7 @@ class RestartPolicy:
             for launcher in running:
                 if launcher.process.pid not in self._trains_since_s and launcher.started_training:
                     self._trains_since_s[launcher.process.pid] = time.monotonic()
+                    self._trained.add(launcher.cluster)  # its log may be deleted with its run directory
         if any(launcher.process.poll() == 0 for launcher in self._launchers):
             for launcher in running:
                 if not launcher.started_training:  # the run finished without it, so it would wait in vain

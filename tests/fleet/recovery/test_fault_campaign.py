@@ -43,13 +43,25 @@ def test_committed_steps_of_a_lost_cluster() -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_no_committed_work_is_lost() -> None:
+@pytest.mark.parametrize(
+    ("fleet", "kinds", "faults"),
+    [
+        (FLEET, KINDS, FAULTS),
+        (
+            "2 + 1 ranks, frozen replicas, DiLoCo",
+            ("a rank frozen", "a cluster killed, its run directory deleted"),
+            2,
+        ),
+    ],
+    ids=["token-dispatch", "frozen-replicas"],
+)
+def test_no_committed_work_is_lost(fleet, kinds, faults) -> None:
     setting = replace(
-        SETTINGS[FLEET], disks=False, heartbeat_s=scale_timeout(3.0), patience_s=scale_timeout(60.0)
+        SETTINGS[fleet], disks=False, heartbeat_s=scale_timeout(3.0), patience_s=scale_timeout(60.0)
     )
-    rows, wrong = put_to_the_test(setting, FAULTS, 1.0, str(SEED), KINDS)
+    rows, wrong = put_to_the_test(setting, faults, 1.0, str(SEED), kinds)
     faulted = "; ".join(
         f"{row['fault']} ({row['cluster']}, {row['moment'] or 'at any time'})" for row in rows
     )
     assert not wrong, f"seed {SEED}: {faulted}: " + "\n".join(wrong)
-    assert len(rows) == FAULTS
+    assert len(rows) == faults
