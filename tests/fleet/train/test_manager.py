@@ -180,3 +180,14 @@ def misuse(rank, home, mistake):
 def test_misuse_raises_on_every_rank(fleets, tmp_path, mistake, message):
     for error in chain(*fleets(*SIZES).run(misuse, tmp_path, mistake)):
         assert message in error
+
+
+@pytest.mark.slow
+def test_frozen_replicas_give_a_script_the_complete_model(fleets, tmp_path, reference):
+    experts = {"exchange": "replicas", "replica_quantization": "none", "replica_refresh_every": 1}
+    fleets(*SIZES).run(train, tmp_path, {"experts": experts}, None, 2)
+    steps = RunLog(tmp_path / "run").steps
+    first = steps.query("step == 1")
+    assert (first.loss * first.tokens).sum() / first.tokens.sum() == pytest.approx(reference[0][0], abs=1e-5)
+    assert steps.remote_pairs.sum() == steps.dropped_pairs.sum() == 0
+    assert steps.query("step == 5").replica_age.tolist() == [1, 1]
