@@ -61,7 +61,9 @@ class Accelerator(Entry):
         if self.bf16_dense_tflops is None and "bf16" not in self.lacks:
             raise FieldError("lacks", "must list bf16 if bf16_dense_tflops is not given")
         if self.usd_per_hour is not None and self.usd_per_hour[0] > self.usd_per_hour[1]:
-            raise FieldError("usd_per_hour", "expected the lowest price before the highest")
+            raise FieldError(
+                "usd_per_hour", "expected a price range as [lowest, highest], but the first price is higher"
+            )
         return self
 
     @property

@@ -47,13 +47,15 @@ class RegionLink(Entry):
         if self.between[0] == self.between[1]:
             raise FieldError("between", f"expected two different regions, got '{self.between[0]}' twice")
         if self.rtt is None and self.usd_per_gb is None:
-            raise FieldError("rtt", "required if usd_per_gb is not given")
+            raise FieldError(
+                "rtt", "required if usd_per_gb is not given: a link needs a round-trip time or a price"
+            )
         for field in ("single_stream", "many_streams", "nccl", "usd_per_gb"):
             value, back = getattr(self, field), getattr(self, f"{field}_back")
             if value is None and back is not None:
                 raise FieldError(field, f"required if {field}_back is given")
             if field != "usd_per_gb" and 0 in (value, back):
-                raise FieldError(field, "expected rates above zero")
+                raise FieldError(field, "expected a bandwidth above zero in both directions")
         if (self.many_streams is None) != (self.streams is None):
             raise FieldError("streams", "set both streams and many_streams, or neither")
         return self

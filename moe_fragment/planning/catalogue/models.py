@@ -43,7 +43,7 @@ def find_model(rows: Mapping[str, PublicModel], name: str) -> str:
 
 
 def read_shape(value: Any) -> Any:
-    """Convert a catalogue name or a transformers configuration to a shape. Other values pass through."""
+    """Convert a catalogue name or a transformers configuration to a `ModelShape`. Other values pass through."""
     if isinstance(value, str):
         known = models()
         return known[find_model(known, value)].shape

@@ -41,9 +41,11 @@ def _shipped(row: type[Row], section: str) -> dict[str, Row]:
 def _read(path: Path, row: type[Row], section: str) -> dict[str, Row]:
     data = load_yaml(path)
     if list(data) != [section]:
-        raise ConfigError(f"{path}: expected one field, {section}, got {', '.join(map(str, data))}")
+        raise ConfigError(
+            f"{path}: expected '{section}' as the only top-level key, got {', '.join(map(str, data))}"
+        )
     if not isinstance(data[section], Mapping):
-        raise ConfigError(f"{path}: {section}: expected a mapping from names to rows")
+        raise ConfigError(f"{path}: {section}: expected a mapping from each entry's name to its fields")
     rows = {}
     for name, fields in data[section].items():
         try:

@@ -60,7 +60,9 @@ def read_cases(path: str | Path) -> list[Case | Unreadable]:
     path = Path(path)
     data = load_json(path, parse_float=_number)
     if not isinstance(data, Mapping) or not isinstance(data.get("cases"), list):
-        raise ConfigError(f"{path}: cases: expected a mapping with a list of cases")
+        raise ConfigError(
+            f"{path}: cases: expected the file to be a JSON object whose 'cases' key holds a list"
+        )
     if not data["cases"]:
         raise ConfigError(f"{path}: cases: expected at least one case")
     cases: list[Case | Unreadable] = []

@@ -58,7 +58,7 @@ class _Transfer(Inputs):
 
 
 class AllReduce(_Transfer):
-    """A ring all-reduce over nodes that have one link each."""
+    """Inputs of a `plan --check` case for a ring all-reduce over nodes that have one link each."""
 
     backend: CaseInsensitive[all_reduce.Backend] = "nccl"
     nodes: Count
@@ -81,7 +81,7 @@ class Send(_Transfer):
 
 
 class Tcp(Inputs):
-    """Parallel TCP streams over one path."""
+    """Inputs of a `plan --check` case for the throughput of parallel TCP streams over one path."""
 
     rtt_ms: NonNegative
     streams: Count = 1
@@ -134,7 +134,7 @@ class DataParallelSync(_Transfer):
 
 
 class Utilisation(Inputs):
-    """Compute utilisation at a given bandwidth, or the bandwidth needed for a target utilisation."""
+    """Inputs of a `plan --check` case for utilisation at a given bandwidth, or bandwidth for a given utilisation."""
 
     layers: Annotated[Count, Field(le=10_000)]
     params: Positive
@@ -176,7 +176,7 @@ class Utilisation(Inputs):
 
 
 class OuterUtilisation(Inputs):
-    """Compute utilisation when compute and communication alternate without overlap."""
+    """Inputs of a `plan --check` case for utilisation when compute and communication alternate without overlap."""
 
     compute_s: Positive
     comm_s: NonNegative
@@ -186,7 +186,7 @@ class OuterUtilisation(Inputs):
 
 
 class ParameterCount(Inputs):
-    """The total, active and per-component parameter counts of a model."""
+    """Inputs of a `plan --check` case for a model's total, active and per-component parameter counts."""
 
     config: Shape
 
@@ -199,7 +199,7 @@ class ParameterCount(Inputs):
 
 
 class Wire(Inputs):
-    """The encoded size of a parameter vector."""
+    """Inputs of a `plan --check` case for the encoded size of a parameter vector."""
 
     params: Positive
     codec: str
@@ -221,7 +221,7 @@ class Wire(Inputs):
 
 
 class Goodput(Inputs):
-    """The goodput of a fleet whose clusters fail independently."""
+    """Inputs of a `plan --check` case for the goodput of a fleet whose clusters fail independently."""
 
     chips: Positive
     mtbi_years: Positive
@@ -237,7 +237,7 @@ class Goodput(Inputs):
 
 
 class Bubble(Inputs):
-    """The bubble fraction of a pipeline with equal stages."""
+    """Inputs of a `plan --check` case for the bubble fraction of a pipeline with equal stages."""
 
     stages: Count
     microbatches: Count

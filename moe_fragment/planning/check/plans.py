@@ -97,9 +97,10 @@ class WholePlan(_JobInputs):
             return predict(job, best.fleet, full).step_s / best.prediction.step_s
 
         def listed_over_alone() -> float:
-            """Check that searching the full fleet finds as good a plan for `clusters` as searching only them.
+            """Compare two plans for `clusters`: one from a search of the full fleet, one from a search of only them.
 
-            Returns the first plan's training time divided by the second's.
+            Returns the first plan's training time divided by the second's. A value above 1 means that the full search
+            missed a better plan.
             """
             listed = next((row for row in result().choices if row.clusters == tuple(self.clusters)), None)
             if listed is None:

@@ -1,4 +1,4 @@
-"""Tolerances of case files: relative, absolute, interval, grid cells and ranking."""
+"""Tolerances that decide whether a prediction of `plan --check` is close enough to the published value."""
 
 from __future__ import annotations
 

@@ -16,7 +16,7 @@ from moe_fragment.schema import Count, FieldError, NonNegative, Positive, Share,
 
 
 class Throughput(Inputs):
-    """Throughput and MFU derived from a measured step time."""
+    """Inputs of a `plan --check` case for the throughput and MFU that follow from a measured step time."""
 
     model: Shape
     gpu: str | None = None
@@ -147,7 +147,10 @@ GPU_HOUR_FORMULAS: Mapping[tuple[str, ...], Callable[..., float]] = {
 
 def _accelerator(name: str | None) -> Accelerator:
     if name is None:
-        raise FieldError("gpu", "required to use or predict mfu")
+        raise FieldError(
+            "gpu",
+            "required when mfu is an input or is predicted, because MFU depends on the GPU's peak FLOP/s",
+        )
     accelerator = _row(name)
     if "bf16" in accelerator.lacks:
         raise FieldError(

@@ -21,7 +21,10 @@ def _norm(width: int, itemsize: int) -> float:
 
 
 def attention_bytes(shape: ModelShape, itemsize: int) -> float:
-    """Return the bytes per token that attention saves: Q, K, V, the output, one fp32 per head, and inner norms."""
+    """Return the bytes per token that attention saves for backward.
+
+    These are Q, K, V, the output, one fp32 softmax statistic per head, and the activations of norms inside attention.
+    """
     if shape.attention == "mla":
         queries = shape.num_heads * (shape.qk_nope + shape.qk_rope)
         values = shape.num_heads * shape.v_head_dim
@@ -41,7 +44,8 @@ def _common_bytes(shape: ModelShape, itemsize: int) -> float:
 def dense_layer_bytes(shape: ModelShape, itemsize: int) -> float:
     """Return the activation bytes per token of a dense layer.
 
-    The sum is `D (4 + 2 b)` per norm, attention, and `4 b I` for gate, up, activation and their product.
+    The sum is `D (4 + 2 b)` per norm, attention, and `4 b I` for gate, up, activation and their product. Here b is
+    `itemsize`, D the hidden size and I the feed-forward block's intermediate size.
     """
     return _common_bytes(shape, itemsize) + itemsize * 4 * (shape.intermediate_size or 0)
 
@@ -56,15 +60,21 @@ def sparse_layer_bytes(shape: ModelShape, itemsize: int) -> float:
 
 
 def row_bytes(shape: ModelShape, itemsize: int) -> float:
-    """Return the activation bytes per (token, expert) pair, `b (2 D + 4 I)`: input, output and the gated block."""
+    """Return the activation bytes per (token, expert) pair, `b (2 D + 4 I)`: input, output and the gated block.
+
+    Here b is `itemsize`, D the hidden size and I the expert's intermediate size.
+    """
     return itemsize * (2 * shape.hidden_size + 4 * (shape.moe_intermediate_size or 0))
 
 
 def delayed_wgrad_bytes(shape: ModelShape, itemsize: int) -> float:
-    """Return the bytes kept per (token, expert) pair while its weight gradient is delayed, `b (2 D + 3 I)`."""
+    """Return the bytes kept per (token, expert) pair while its weight gradient is delayed, `b (2 D + 3 I)`.
+
+    Here b is `itemsize`, D the hidden size and I the expert's intermediate size.
+    """
     return itemsize * (2 * shape.hidden_size + 3 * (shape.moe_intermediate_size or 0))
 
 
 def checkpointed_bytes(shape: ModelShape, itemsize: int) -> float:
-    """Return the bytes per token that a checkpointed layer saves: its input and the routing decisions to replay."""
+    """Return the bytes per token that a layer saves under activation checkpointing: its input and routing decisions."""
     return itemsize * shape.hidden_size + 8 * shape.top_k

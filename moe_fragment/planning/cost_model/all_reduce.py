@@ -48,6 +48,9 @@ def ring_time(
     * gloo: `max(bytes / rate, bytes / rate / 2 + waits + bytes / GLOO_ADDED_BYTES_PER_S) + min(pair / rate, 2
       rtt)`, where `pair = min(GLOO_WINDOW_BYTES, size / n)` and `waits = bytes * rtt / pair`.
     * gloo with two nodes: `bytes / rate + waits`, capped at the time for three nodes.
+
+    Here `n` is `nodes`, `size` is `size_bytes`, `bytes` is what each node sends in total, `rate` is the payload
+    bandwidth, and `rtt` is twice the latency.
     """
     if nodes == 1:
         return 0.0
@@ -111,11 +114,13 @@ SyncMethod = Literal["allreduce", "central_ps", "sharded_ps"]
 def sync_time(
     method: SyncMethod, size_bytes: float, nodes: int, bandwidth_bytes_per_s: float, one_way_s: float
 ) -> float:
-    """Estimate the seconds of one data-parallel sync (methods of tc_cluster_setting, Simulate_DP.md).
+    """Estimate the seconds of one data-parallel sync by all-reduce or by a parameter server (`ps`).
 
     `allreduce` is one NCCL ring. `sharded_ps` (all-to-all, then all-gather) moves the same bytes with twice the
     latency. `central_ps` (chained reduce, then broadcast) moves the whole tensor over every link twice. Use the
     result only to rank methods: published times include training-loop overhead and are up to 1.7 times longer.
+
+    The methods are those of Simulate_DP.md in the repository BinhangYuan/tc_cluster_setting.
     """
     if nodes == 1:
         return 0.0

@@ -33,7 +33,7 @@ weights and outer momentum for strategies with outer steps, and weights only for
 
 
 def availability(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> float:
-    """Return the candidate's goodput (0 to 1) under the recommended failure policy: continue, or stop and restart."""
+    """Return the goodput (0 to 1) under the recommended failure policy: continue, or stop and restart."""
     restart = restart_goodput(fleet, step_s, job.checkpoint_every)
     if needs_all_clusters(candidate) or len(fleet.sites) == 1:
         return restart
@@ -42,7 +42,10 @@ def availability(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) ->
 
 
 def should_stop_all(restart: float, elastic: float) -> bool:
-    """Return whether stopping all clusters after a failure gains enough goodput to justify a manual restart."""
+    """Return whether stopping all clusters after a failure gains enough goodput to justify a manual restart.
+
+    `restart` is the goodput if all clusters stop and restart; `elastic` is the goodput if the survivors continue.
+    """
     return restart > elastic * (1 + WORTH_A_STOP)
 
 
@@ -61,9 +64,11 @@ def elastic_goodput(fleet: Fleet, candidate: Candidate, step_s: float, job: Job 
     """Return the goodput if surviving clusters keep training with unchanged batch shares and step time.
 
     The formula is `sum(share / (1 + rate * (recovery + lost + catch_up)))`, divided by `1 + sum(rate * (step / 2 +
-    NOTICE_S + rejoin_stall))`, with sums over clusters. `step / 2` applies only if clusters step in lockstep. If the
-    strategy has outer steps, catch-up ends at an outer step, and with local routing also starts at one. If `job` is
-    None, the state transfer takes no time. `simulate` also models how the survivors' step time changes.
+    NOTICE_S + rejoin_stall))`, with sums over clusters. `share` is a cluster's fraction of the batch, `rate` its
+    failures per second, and the other terms are seconds per failure. `step / 2` applies only if clusters communicate
+    in every step. If the strategy has outer steps, catch-up ends at an outer step, and with local routing also starts
+    at one. If `job` is None, the state transfer takes no time. `simulate` also models how the survivors' step time
+    changes.
     """
     if len(fleet.sites) == 1:
         return restart_goodput(fleet, step_s)
@@ -121,7 +126,7 @@ def rejoins_at_outer_step(candidate: Candidate) -> bool:
 
 
 def outer_step_interval(candidate: Candidate) -> float:
-    """Return the steps between the outer steps of consecutive fragments: H / P for P fragments."""
+    """Return the steps between the outer steps of consecutive fragments: the sync interval / the fragment count."""
     return candidate.every / candidate.fragments
 
 
@@ -151,8 +156,9 @@ def rejoin_stall_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> f
 def catch_up_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
     """Return the seconds that the rejoining cluster `site` needs to receive the trunk and the replicated experts.
 
-    The other clusters keep training. The transfer gets `ARRIVAL_SHARE` of the link's time under all-reduce, and
-    `1 - P tau / H` under strategies with outer steps, where each of P fragments is in flight for tau steps.
+    The other clusters keep training. The transfer gets `ARRIVAL_SHARE` of the link's time under all-reduce, and `1 -
+    P tau / H` under strategies with outer steps, where each of P fragments is in flight for tau steps of the sync
+    interval H.
     """
     if (
         len(fleet.sites) == 1
@@ -168,7 +174,7 @@ def catch_up_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float
 
 
 def catches_up_immediately(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> bool:
-    """Return whether a rejoining cluster receives its state so quickly that the other clusters pause for it.
+    """Return whether the rejoining cluster `site` receives the current weights so fast that the others pause for it.
 
     Applies only to strategies with outer steps.
     """

@@ -74,7 +74,11 @@ class LayerTimes:
     """Time for one optimizer step. Memory access time is omitted if the memory bandwidth is unknown."""
 
     def stage_s(self, *, dense: int, sparse: int, rows: float, ends: bool) -> float:
-        """Return the forward plus backward time of a stage with `rows` (token, expert) pairs per MoE layer."""
+        """Return the forward plus backward time of a stage with `rows` (token, expert) pairs per MoE layer.
+
+        `dense` and `sparse` count its dense and MoE layers. `ends` adds the work outside them, such as the output
+        head.
+        """
 
         def total_s(part: PartTimes) -> float:
             return sum(part) + self.recomputes * part.forward_s
@@ -96,22 +100,23 @@ def layer_times(
     """Estimate the compute time of each model component on one rank.
 
     Per token, `matmul = 2 * parameters / flops` and `rest = attention FLOPs / flops + PASSES / 3 * saved bytes /
-    memory bandwidth`. Forward takes `matmul + rest`, input gradients `matmul + 2 rest`, and weight gradients
-    `matmul` (Kaplan et al., arXiv:2001.08361, section 2.1). Activation checkpointing adds one forward
-    (arXiv:2205.05198, section 5). A measured `site.step_s_per_token` replaces this model, and is divided among the
-    components by their FLOPs.
+    memory bandwidth`, where `PASSES` is the memory traffic per byte of saved activations. Forward takes `matmul +
+    rest`, input gradients `matmul + 2 rest`, and weight gradients `matmul` (Kaplan et al., arXiv:2001.08361, section
+    2.1). Activation checkpointing adds one forward (arXiv:2205.05198, section 5). A measured `site.step_s_per_token`
+    replaces this model, and is divided among the components by their FLOPs.
 
     Args:
         tokens: tokens per rank and micro-batch.
         updated_parameters: number of parameters that this rank's optimizer updates.
-        candidate: selects checkpointing and offloading. None uses the job's checkpointing and no offloading.
+        candidate: selects activation checkpointing and optimizer offloading. None takes the former from `job` and
+            disables the latter.
     """
     for field, value in (("tokens", tokens), ("updated_parameters", updated_parameters)):
         if not 0 <= value < math.inf:
             raise FieldError(field, f"expected a finite non-negative number, got {value}")
     for field, rate in (("flops", site.flops), ("memory_bytes_per_s", site.memory_bytes_per_s)):
         if not rate > 0:
-            raise FieldError(field, f"expected more than 0 for {site.name}, got {rate}")
+            raise FieldError(field, f"expected more than 0 for cluster {site.name}, got {rate}")
     shape, counts, trained = job.model, count(job.model), count_trainable(job.model)
     sparse = shape.num_layers - shape.dense_layers
     attention = attention_flops_per_token(shape, job.sequence_length) / 3 / shape.num_layers
@@ -123,7 +128,7 @@ def layer_times(
         recomputes = candidate.recomputes(job)
 
     def times(tokens: float, flop_s: float, byte_s: float = 0.0, fp8_s: float | None = None) -> LayerTimes:
-        """Compute the component times from the seconds per FLOP, per byte and per FP8 matmul FLOP."""
+        """Compute each model component's time from the seconds per FLOP, per byte and per FP8 matmul FLOP."""
 
         def part(
             parameters: int,
@@ -163,7 +168,7 @@ def layer_times(
         return times(tokens, 1 / site.flops, 1 / site.vector_bytes_per_s, fp8_s)
     if not 0 < site.step_s_per_token < math.inf:
         raise FieldError(
-            "step_s_per_token", f"expected more than 0 for {site.name}, got {site.step_s_per_token}"
+            "step_s_per_token", f"expected more than 0 for cluster {site.name}, got {site.step_s_per_token}"
         )
     recomputed = job.activation_checkpointing if site.step_recomputed is None else site.step_recomputed
     flop_s = site.step_s_per_token / _token_s(shape, replace(times(1, 1), recomputes=recomputed))

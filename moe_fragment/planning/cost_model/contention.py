@@ -26,7 +26,9 @@ def fair_shares(
     """
     missing = [flow for flow in flows if flow not in link_bytes_per_s]
     if missing:
-        raise ValueError(f"link_bytes_per_s: expected the link of every flow, got none for {missing[0]}")
+        raise ValueError(
+            f"link_bytes_per_s: expected a bandwidth for the link of every flow, got none for {missing[0]}"
+        )
     left: dict[Pair | int, float] = dict(link_bytes_per_s.items())
     left.update((egress_bytes_per_s or {}).items())
     if not all(rate > 0 for rate in left.values()):

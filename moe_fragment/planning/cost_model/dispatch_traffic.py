@@ -23,7 +23,10 @@ _CONVERGENCE_RATIO = 1.005
 
 
 class TokenBytes(NamedTuple):
-    """Bytes per dispatched token in each phase. The token's own cluster sends `dispatch` and `combine_gradient`."""
+    """Bytes per token in the dispatch and combine all-to-alls, and in their backward counterparts.
+
+    The token's own cluster sends `dispatch` and `combine_gradient`; the expert's cluster sends the other two.
+    """
 
     dispatch: float
     combine: float
@@ -34,7 +37,8 @@ class TokenBytes(NamedTuple):
 def token_bytes(job: Job, candidate: Candidate) -> TokenBytes:
     """Return the bytes exchanged for one token with one remote cluster, in forward and backward.
 
-    Each phase carries one hidden vector. Dispatch adds expert indices and weights; its gradient adds weights.
+    Dispatch, combine and their gradients each carry one hidden vector. Dispatch also carries expert indices and
+    routing weights, and its gradient carries the gradients of those weights.
     """
     shape = job.model
     copied, summed = ROW_LEVELS[job.rows].row_bytes(shape.hidden_size, wire_bytes(1, candidate.row_codec))
@@ -43,7 +47,10 @@ def token_bytes(job: Job, candidate: Candidate) -> TokenBytes:
 
 
 def dispatch_counts(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndarray]:
-    """Return the requested and the budget-limited token dispatches per layer and step, each as [source, target]."""
+    """Return two matrices whose entry [i, j] counts the tokens that cluster i sends to cluster j per layer and step.
+
+    The first holds what the router requests, and the second what the job's traffic budget allows.
+    """
     shape, clusters = job.model, len(candidate.batches)
     dispatches = candidate.exchange == "tokens" and shape.num_experts
     chance = [
@@ -63,7 +70,7 @@ def dispatch_counts(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndar
 
 
 def with_byte_budget(job: Job, fleet: Fleet, step_s: float) -> Job:
-    """Return the job with its fractional traffic budget converted to bytes per step of length `step_s`."""
+    """Return the job with its budget for token traffic converted from a fraction of bandwidth to bytes per `step_s`."""
     if job.link_share is None:
         return job
     allowed_CC = np.zeros((len(fleet.sites),) * 2)
@@ -75,7 +82,7 @@ def with_byte_budget(job: Job, fleet: Fleet, step_s: float) -> Job:
 def with_steady_state_budget(
     job: Job, fleet: Fleet, candidate: Candidate, step_s: Callable[[Job], float]
 ) -> Job:
-    """Return the job with its fractional traffic budget converted to bytes at the steady-state step time.
+    """Return the job with its budget for token traffic converted from a fraction of bandwidth to bytes per step.
 
     Fewer dispatches shorten the step, which in turn shrinks the budget. This function finds the fixed point,
     calling `step_s` to predict the step time for a given byte budget.

@@ -80,7 +80,8 @@ def stages(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[Stage
     """Return the pipeline stages of one cluster.
 
     Under 1F1B (arXiv:2104.04473, section 2.2), stage s of p has at most p - s micro-batches in flight. In a
-    cross-cluster pipeline, the stages of later clusters and the warm-up micro-batches of later links add to that.
+    cross-cluster pipeline, that limit grows by the stages of all later clusters, and by `candidate.cover` extra
+    micro-batches for each later link, which hide its transfer time.
     """
     part = cluster_partition(shape, candidate, cluster)
     return _stages(shape.num_layers, shape.dense_layers, *part, candidate.stages, candidate.micro_batches)
@@ -120,6 +121,8 @@ def has_frozen_stage(shape: ModelShape, candidate: Candidate) -> bool:
 def cluster_partition(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[int, int, int]:
     """Return a cluster's first layer, its layer count, and the warm-up micro-batches of its last stage.
 
+    Warm-up micro-batches are the forward passes that a pipeline stage runs ahead before 1F1B starts to alternate.
+
     Raises:
         FieldError: there are more stages than layers, or `candidate.layers` does not match the model.
     """
@@ -141,8 +144,8 @@ def cluster_partition(shape: ModelShape, candidate: Candidate, cluster: int) -> 
     if len(layers) != len(stages_C) or sum(layers) != shape.num_layers or layers[cluster] < stages_C[cluster]:
         raise FieldError(
             "layers",
-            f"expected {len(stages_C)} counts that sum to the model's {shape.num_layers} layers, with at least "
-            f"one layer per stage, got {list(layers)}",
+            f"expected {len(stages_C)} layer counts, one per cluster, that sum to the model's {shape.num_layers} "
+            f"layers, with at least one layer per pipeline stage, got {list(layers)}",
         )
     return sum(layers[:cluster]), layers[cluster], warmup
 
@@ -193,7 +196,8 @@ def check_experts(shape: ModelShape, candidate: Candidate, experts_held: int, cl
     clusters, experts = len(candidate.batches), shape.num_experts
     if len(candidate.pinned) != clusters:
         raise FieldError(
-            "pinned", f"expected one number per cluster ({clusters}), got {len(candidate.pinned)}"
+            "pinned",
+            f"expected {clusters} expert counts, one per cluster, got {len(candidate.pinned)} counts",
         )
     for field, number in (
         ("experts_held", experts_held),
@@ -201,26 +205,30 @@ def check_experts(shape: ModelShape, candidate: Candidate, experts_held: int, cl
         *(("pinned", pinned) for pinned in candidate.pinned),
     ):
         if not 0 <= number <= experts:
-            raise FieldError(field, f"expected 0 to the model's {experts} experts, got {number}")
+            raise FieldError(
+                field, f"expected a count from 0 to {experts} (the model's experts per layer), got {number}"
+            )
     if candidate.pinned[cluster] > experts_held:
         raise FieldError(
             "pinned",
-            f"expected at most the {experts_held} experts that the cluster holds, got {candidate.pinned[cluster]}",
+            f"expected at most the {experts_held} experts that the cluster holds per layer, "
+            f"got {candidate.pinned[cluster]} experts exclusive to it",
         )
 
 
 def _check_cluster(candidate: Candidate, cluster: int) -> None:
     if not 0 <= cluster < len(candidate.batches):
         raise FieldError(
-            "batches", f"expected an entry for cluster {cluster}, got {len(candidate.batches)} entries"
+            "batches",
+            f"expected a batch size for cluster index {cluster}, got {len(candidate.batches)} batch sizes",
         )
 
 
 def expert_rows(job: Job, site: Site, candidate: Candidate, *, experts_held: int, cluster: int) -> float:
     """Return the (token, expert) pairs that the busiest rank computes per MoE layer and micro-batch.
 
-    With token dispatch, a pinned expert processes tokens from all clusters. In all other modes, a cluster processes
-    only its own tokens.
+    With token dispatch, an expert that only one cluster holds processes tokens from all clusters. In all other modes,
+    a cluster processes only its own tokens.
     """
     shape = job.model
     check_experts(shape, candidate, experts_held, cluster)

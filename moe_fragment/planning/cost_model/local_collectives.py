@@ -80,12 +80,18 @@ def local_collectives(
     tokens = micro_batch_tokens(job, site, candidate, cluster)
     check_experts(shape, candidate, experts_held, cluster)
     if not 0 <= zero3_exposed <= 1:
-        raise FieldError("zero3_exposed", f"expected 0 to 1, got {zero3_exposed}")
+        raise FieldError(
+            "zero3_exposed",
+            f"expected 0 to 1 (the minimum fraction of ZeRO-3 communication that compute does not hide), "
+            f"got {zero3_exposed}",
+        )
     if not site.ranks_per_node >= 1:
-        raise FieldError("ranks_per_node", f"expected at least 1 for {site.name}, got {site.ranks_per_node}")
+        raise FieldError(
+            "ranks_per_node", f"expected at least 1 for cluster {site.name}, got {site.ranks_per_node}"
+        )
     for field in ("node_bytes_per_s", "local_bytes_per_s"):
         if not (rate := getattr(site, field)) > 0:
-            raise FieldError(field, f"expected more than 0 for {site.name}, got {rate}")
+            raise FieldError(field, f"expected more than 0 for cluster {site.name}, got {rate}")
     shared = 0 if candidate.local_parallel else experts_held
     fetches = candidate.exchange == "weights" and len(candidate.batches) > 1
     remote = shape.num_experts - experts_held if fetches else 0
@@ -152,7 +158,7 @@ def _zero(
                 for group in (trained_parts, parts)
             )
             return micro * reduced / 2, micro * gathered
-    raise FieldError("zero", f"expected 0, 1, 2 or 3, got {candidate.zero}")
+    raise FieldError("zero", f"expected ZeRO stage 0, 1, 2 or 3, got {candidate.zero}")
 
 
 def _all_reduce(site: Site, width: int, size_bytes: float) -> float:

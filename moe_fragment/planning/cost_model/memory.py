@@ -2,7 +2,8 @@
 
 Only tensors are counted, at full sequence length; `Memory.fits` reserves room for the rest. The model has not been
 checked on a GPU. It overestimates frozen layers' activations and AdamW's temporaries on CPUs. It underestimates
-unfused attention, and ZeRO-3 without checkpointing, where autograd keeps all experts gathered until backward.
+unfused attention, and ZeRO-3 without activation checkpointing, where autograd keeps all experts gathered until
+backward.
 """
 
 from __future__ import annotations
@@ -146,7 +147,7 @@ def memory(
     """Estimate the peak memory of a cluster's most loaded rank, which is assumed to be a gateway.
 
     Args:
-        experts_held: pinned plus replicated experts per layer on this cluster.
+        experts_held: experts per layer on this cluster, including those that every cluster holds.
         cluster: the index of `site` in the fleet.
         rails: gateways per cluster, among which the sync state is divided.
 
@@ -155,11 +156,16 @@ def memory(
     """
     check_experts(job.model, candidate, experts_held, cluster)
     if not 1 <= rails <= site.ranks:
-        raise FieldError("rails", f"expected 1 to {site.name}'s {site.ranks} ranks, got {rails}")
+        raise FieldError(
+            "rails",
+            f"expected 1 to {site.ranks} (each rail needs its own rank in cluster {site.name}), got {rails}",
+        )
     if candidate.zero not in (0, 1, 2, 3):
-        raise FieldError("zero", f"expected 0, 1, 2 or 3, got {candidate.zero}")
+        raise FieldError("zero", f"expected ZeRO stage 0, 1, 2 or 3, got {candidate.zero}")
     if candidate.stages > 1 and candidate.zero > 1:
-        raise FieldError("zero", f"expected 0 or 1 with a pipeline, got {candidate.zero}")
+        raise FieldError(
+            "zero", f"expected ZeRO stage 0 or 1 with pipeline parallelism, got {candidate.zero}"
+        )
     if candidate.offload and not candidate.zero:
         raise FieldError("offload", "not supported with ZeRO-0; use ZeRO stage 1 or higher")
     counts = count(job.model)

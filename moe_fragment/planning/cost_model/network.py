@@ -1,6 +1,7 @@
 """Throughput of one uncontended TCP path: header overhead, window limits, slow start and packet loss.
 
-Window sizes depend on the operating system: hosts not used for the fit sent 0.9 to 3.1 MB per stream and round trip.
+The window sizes here are fitted to published measurements, but depend on the operating system: other hosts sent 0.9
+to 3.1 MB per stream and round trip.
 """
 
 from __future__ import annotations
@@ -70,8 +71,8 @@ def gloo_send_time(size_bytes: float, bandwidth_bytes_per_s: float, one_way_s: f
     """Estimate the seconds to deliver one message over gloo's single TCP stream.
 
     Transmission and window stalls mostly overlap: `latency + ((size / rate)^4 + (size * rtt /
-    WINDOW_BYTES)^4)^(1/4)`. The exponent is fitted on 64 MiB, 10 ms, 1 Gbit/s (0.620 s; tc_cluster_setting,
-    p2p.md).
+    WINDOW_BYTES)^4)^(1/4)`. The exponent is fitted to one measurement: 0.620 s for 64 MiB over a 10 ms, 1 Gbit/s link
+    (p2p.md in the repository BinhangYuan/tc_cluster_setting).
     """
     serial = WIRE_OVERHEAD * size_bytes / min(bandwidth_bytes_per_s, GLOO_CEILING_BYTES_PER_S)
     windows = size_bytes * 2 * one_way_s / WINDOW_BYTES

@@ -30,8 +30,8 @@ def site_rate(nominal_bytes_per_s: float, network: Network) -> float:
 def across_rate(nominal_bytes_per_s: float, network: Network) -> float:
     """Return the achievable bandwidth between two clusters.
 
-    A network with distance-aware congestion control is assumed to be as efficient between clusters as inside one.
-    Ordinary Ethernet is slower by a factor of `ACROSS_GAIN`.
+    A network whose congestion control adapts to long distances is assumed to be as efficient between clusters as
+    inside one. Ordinary Ethernet is slower by a factor of `ACROSS_GAIN`.
     """
     gain = ACROSS_GAIN if network == "ethernet" else 1.0
     return SITE_SHARES["distance_aware"] / gain * nominal_bytes_per_s

@@ -30,10 +30,11 @@ class OuterState:
 
 
 def outer_state(candidate: Candidate, parameters: float, *, cluster: int, rails: int) -> OuterState:
-    """Estimate the sync state of one gateway, which handles `parameters / rails` of the synced parameters.
+    """Estimate the host bytes that one gateway needs to sync its share, `parameters / rails`, across clusters.
 
     Persistent state per parameter is 4 bytes for local SGD, 8 for DiLoCo and none for gradient all-reduce.
-    Asynchronous strategies keep 4 bytes. Cluster 0 hosts their syncer, which adds 4 bytes, or 8 with momentum.
+    Asynchronous strategies keep 4 bytes. Cluster 0 hosts their parameter server, which adds 4 bytes, or 8 with
+    momentum.
     """
     if candidate.fragments < 1:
         raise FieldError("fragments", f"expected at least 1, got {candidate.fragments}")

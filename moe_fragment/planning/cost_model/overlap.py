@@ -50,7 +50,7 @@ class OverlapCase:
         return 1 if self.strategy == "dp" else self.sync_every
 
     def due(self) -> dict[int, list[int]]:
-        """Return the layers to sync at each step of the period, in backward order."""
+        """Map each step of the repeating sync schedule to the layers that it syncs, last layer first."""
         if self.strategy in ("dp", "diloco"):
             return {0: list(reversed(range(self.layers)))}
         fragments = math.ceil(self.layers / self.fragment_layers)

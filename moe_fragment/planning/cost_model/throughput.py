@@ -25,8 +25,9 @@ def bubble_fraction(stages: int, micro_batches: int, chunks: int = 1) -> float:
 def goodput(chips: float, mtbi_s: float, clusters: int, lost_s: float = LOST_S) -> float:
     """Return the fraction of time spent training, given each chip's mean time between interruptions `mtbi_s`.
 
-    The renewal model is `1 / (1 + chips / clusters^PARTS_EXPONENT * lost_s / mtbi_s)`. It ignores quorums and
-    variable repair times. Plans use the per-cluster model in `availability` instead.
+    The renewal model is `1 / (1 + chips / clusters^PARTS_EXPONENT * lost_s / mtbi_s)`, where `lost_s` is the downtime
+    per interruption. It ignores variable repair times and any minimum number of running clusters. Plans use the
+    per-cluster model in `availability` instead.
     """
     return 1 / (1 + chips / float(clusters**PARTS_EXPONENT) * lost_s / mtbi_s)
 

@@ -1,4 +1,4 @@
-"""Validates that a candidate's options can be combined, mirroring the checks of recipes."""
+"""Checks that the options of a planned training configuration can be combined, by the same rules as in recipe files."""
 
 from __future__ import annotations
 
@@ -28,7 +28,9 @@ def check(job: Job, candidate: Candidate) -> None:
     placed = sum(candidate.pinned) + candidate.replicated
     if placed != experts:
         raise FieldError(
-            "pinned", f"expected pinned and replicated experts to sum to {experts}, got {placed}"
+            "pinned",
+            f"expected pinned and replicated experts to sum to {experts}, the model's experts per layer, "
+            f"got {placed} (a pinned expert is on one cluster, a replicated expert on all)",
         )
     for field in ("every", "exchange_every", "fragments", "interleave", "micro_batches"):
         if getattr(candidate, field) < 1:
@@ -37,15 +39,19 @@ def check(job: Job, candidate: Candidate) -> None:
     if strategy in PARAMETER and candidate.overlap and in_flight >= candidate.every:
         raise FieldError(
             "overlap",
-            f"expected less than {candidate.every} / {candidate.fragments} steps, got {candidate.overlap}: only "
-            "one fragment can be in flight",
+            f"expected less than sync interval / fragments = {candidate.every} / {candidate.fragments} steps, "
+            f"got {candidate.overlap}: only one fragment can be in flight",
         )
     if strategy in (*ASYNCHRONOUS, "pipeline") and exchange != "local":
-        raise FieldError("exchange", f"expected local with strategy {strategy}, got {exchange}")
+        raise FieldError(
+            "exchange",
+            f"expected local with strategy {strategy}, which cannot use other clusters' experts, got {exchange}",
+        )
     if strategy == "pipeline" and candidate.replicated != experts:
         raise FieldError(
             "replicated",
-            f"expected all {experts} experts, because a pipeline splits layers instead, got {candidate.replicated}",
+            f"expected all {experts} experts, got {candidate.replicated}: with strategy pipeline, each cluster "
+            "holds every expert of its layers",
         )
     for field in ("layers", "cover"):
         if strategy != "pipeline" and getattr(candidate, field):
@@ -54,10 +60,14 @@ def check(job: Job, candidate: Candidate) -> None:
             )
     if strategy != "pipeline" and set(candidate.stages_C) - {candidate.stages}:
         raise FieldError(
-            "engines", f"expected {candidate.stages} stages on every cluster with strategy {strategy}"
+            "engines",
+            f"expected {candidate.stages} pipeline stages on every cluster with strategy {strategy}; "
+            "only strategy pipeline allows the number to differ between clusters",
         )
     if candidate.cover < 0:
-        raise FieldError("cover", f"expected at least 0, got {candidate.cover}")
+        raise FieldError(
+            "cover", f"expected at least 0 extra warm-up micro-batches per link, got {candidate.cover}"
+        )
     if strategy in ASYNCHRONOUS and not STRATEGIES[strategy].uses_fragments:
         for field, value, only in (("fragments", candidate.fragments, 1), ("overlap", candidate.overlap, 0)):
             if value != only:
@@ -66,20 +76,28 @@ def check(job: Job, candidate: Candidate) -> None:
         raise FieldError("exchange", NO_OUTPUTS)
     if candidate.interleave > 1 and (exchange != "tokens" or candidate.zero == 3):
         conflict = f"with exchange mode {exchange}" if exchange != "tokens" else "with ZeRO-3"
-        raise FieldError("interleave", f"expected 1 {conflict}, got {candidate.interleave}")
+        raise FieldError(
+            "interleave",
+            f"expected 1 {conflict}, which cannot interleave chunks of a micro-batch, "
+            f"got {candidate.interleave}",
+        )
     for field in ("ahead", "defer"):
         if getattr(candidate, field) and (
             exchange != "tokens" or candidate.zero == 3 or candidate.stages > 1
         ):
             raise FieldError(
-                field, "requires exchange mode tokens, a ZeRO stage below 3 and no pipeline parallelism"
+                field,
+                "requires token dispatch (exchange='tokens'), a ZeRO stage below 3 and no pipeline parallelism",
             )
     if candidate.early and not can_overlap_reduce(job, candidate):
         raise FieldError(
             "early",
-            "requires an MoE model, a per-step gradient sync, and ZeRO 1 or 2 without pipeline stages",
+            "overlapping the gradient all-reduce with backward requires an MoE model, a strategy that syncs "
+            "gradients in every step, ZeRO stage 1 or 2, and no pipeline parallelism",
         )
     if candidate.exchange_every > 1 and exchange not in ("tokens", "weights"):
         raise FieldError(
-            "exchange_every", f"expected 1 with exchange mode {exchange}, got {candidate.exchange_every}"
+            "exchange_every",
+            f"expected 1 with exchange mode {exchange}, which never uses other clusters' experts, "
+            f"got {candidate.exchange_every}",
         )

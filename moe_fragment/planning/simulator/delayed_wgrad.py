@@ -1,8 +1,8 @@
 """Models delayed weight gradients of experts (`experts.delay_wgrad`).
 
-Micro-batches are simulated without the wgrad work, which then fills every communication wait after the first
-forward. Up to `Candidate.defer` layers of the remaining work overlap with the trunk's all-reduce; any excess lengthens
-the step.
+Micro-batches are simulated without the weight-gradient computation, which is then placed in every communication wait
+after the first forward. Of what is left, the work of up to `Candidate.defer` layers overlaps with the trunk's
+all-reduce, and the rest lengthens the step.
 """
 
 from __future__ import annotations
@@ -37,7 +37,10 @@ def without_wgrad(traffic: LayerTraffic) -> LayerTraffic:
 
 
 class DelayedWgrad:
-    """Schedules the delayed weight-gradient work of one step, with or without cross-cluster `exchanges`."""
+    """Schedules the delayed computation of the experts' weight gradients in one step.
+
+    `exchanges` is whether the step uses experts on other clusters.
+    """
 
     def __init__(self, traffic: LayerTraffic, candidate: Candidate, fleet: Fleet, *, exchanges: bool) -> None:
         rows_s = traffic.own_rows_s + traffic.guest_rows_s if exchanges else traffic.home_rows_s

@@ -62,10 +62,10 @@ def simulate(
     down.
 
     Raises:
-        FieldError: the candidate is invalid, or failures are too frequent for training to progress.
+        FieldError: `candidate` is invalid, or failures are too frequent for training to progress.
     """
     if rounds < 1:
-        raise FieldError("rounds", f"expected at least 1, got {rounds}")
+        raise FieldError("rounds", f"expected at least 1 sync interval to simulate, got {rounds}")
     random = np.random.default_rng(seed)
     rates = [site.interruptions_per_hour / 3600 for site in fleet.sites]
 
@@ -172,7 +172,8 @@ class _Timeline:
                 raise FieldError(
                     "interruptions_per_hour",
                     f"{MOST_IDLE} consecutive failures and recoveries left no time for a step of "
-                    f"{self._step_cost(range(len(self._outages)))[0]:.3g} s; lower the rate or checkpoint more often",
+                    f"{self._step_cost(range(len(self._outages)))[0]:.3g} s; "
+                    "lower the interruption rate or save checkpoints more often",
                 )
             else:
                 self._next_event()
@@ -297,7 +298,10 @@ class _Timeline:
 
 
 def _on_survivors(candidate: Candidate, members: tuple[int, ...], training: Collection[int]) -> Candidate:
-    """Restrict a candidate to `members`. The experts of lost clusters are modelled as spread over the survivors."""
+    """Restrict a training configuration to the surviving clusters `members`.
+
+    The experts of lost clusters are modelled as spread over the survivors.
+    """
     pinned = [candidate.pinned[site] for site in members]
     lost = sum(candidate.pinned) - sum(pinned)
     for index in range(lost):

@@ -140,7 +140,7 @@ class FastEngine:
         return ended
 
     def _advance(self, indices: list[int]) -> None:
-        """Advance the given stages until each reaches an exchange or must wait for a neighbour."""
+        """Advance the given pipeline stages until each reaches an all-to-all or must wait for an adjacent stage."""
         while indices:
             index = indices.pop()
             stage = self._running[index]
@@ -194,7 +194,10 @@ class FastEngine:
         return work.layers >= _MIN_LAYERS_TO_SKIP and self._skip_layers(start_s, index)
 
     def _skip_layers(self, start_s: float, index: int) -> bool:
-        """Skip repeating layers, stopping before any running pass ends. Return whether any were skipped."""
+        """Fast-forward over layers whose timing repeats, and return whether any were skipped.
+
+        Stops before any running forward or backward pass ends.
+        """
         running = self._running
         key = (
             index,
@@ -284,8 +287,8 @@ class FastEngine:
     def _waits_until(self, start_s: float) -> float:
         """Return the cumulative wait time at `start_s`, adjusted so that two snapshots can be compared.
 
-        `self.waits` includes only finished passes. The elapsed time of running passes is added, because it can differ
-        between otherwise equal states.
+        `self.waits` includes only finished forward and backward passes. The elapsed time of running passes is added,
+        because it can differ between two moments at which the simulator's state is otherwise the same.
         """
         begun = [stage.begun_s / len(stage.clock) - start_s for stage in self._running if stage.layers]
         return self.waits - sum(begun)
@@ -306,7 +309,7 @@ class FastEngine:
         )
 
     def _skippable_periods(self, start_s: float, period_s: float) -> int:
-        """Return how many repetitions of length `period_s` can be skipped before a background transfer ends.
+        """Return how many cycles of repeating events, each `period_s` long, fit before a background transfer ends.
 
         The end of a transfer frees bandwidth, so events stop repeating there.
         """
@@ -337,5 +340,5 @@ def _events(work: Pass) -> list[tuple[np.ndarray, ...]]:
 
 
 def _sent(work: Pass) -> np.ndarray:
-    """Return the [source, target] bytes that one pass sends."""
+    """Return a matrix whose entry [i, j] is the bytes from cluster i to cluster j in one forward or backward pass."""
     return np.asarray(work.layers * sum((exchange.messages.size for exchange in work.exchanges), np.zeros(1)))

@@ -1,7 +1,8 @@
 """Models overlapping each forward pass with the previous backward (`experts.overlap_forward_backward`).
 
-The first forward and the last backward run alone. In the pairs between them, an exchange takes the longest of three
-times: its share of both passes' compute, its transmission, and `(one chunk's compute + transmission + latency) / 2`.
+The first forward and the last backward run alone. In the pairs between them, a cross-cluster all-to-all takes the
+longest of three times: its share of both passes' compute, its transmission, and `(one chunk's compute + transmission
++ latency) / 2`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Simulates cross-cluster links as FIFO queues with bandwidth and latency.
 
-As in the fabric, an exchange is an all-to-all that ends for a cluster once it has received from all peers.
-Background transfers that span steps use a second queue; a message that starts while the other queue is busy gets
-half the bandwidth. Latency is paid once per message, whatever its size.
+As in real training, an exchange is an all-to-all that ends for a cluster once it has received from all peers.
+Background transfers that span steps use a second queue; a message that starts while the other queue is busy gets half
+the bandwidth. Latency is paid once per message, whatever its size.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ FRAME_BYTES = 48
 
 @dataclass(frozen=True)
 class Messages:
-    """The messages of one all-to-all, as [source, target] matrices."""
+    """The sizes and transfer times of one all-to-all's messages. Entry [i, j] is from cluster i to cluster j."""
 
     size: np.ndarray
     """Message bytes, including headers."""
@@ -32,7 +32,10 @@ class Messages:
 
 
 class Links:
-    """The queues and byte counters of all links, as [source, target] matrices. Records messages in `trace` if given."""
+    """Tracks the queue and the bytes sent on every link. Records messages in `trace` if given.
+
+    Entry [i, j] of each matrix describes the link from cluster i to cluster j.
+    """
 
     def __init__(self, fleet: Fleet, trace: Trace | None = None) -> None:
         count = len(fleet.sites)

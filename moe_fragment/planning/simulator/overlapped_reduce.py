@@ -32,7 +32,10 @@ def lead_s(job: Job, backward: Pass) -> np.ndarray:
 
 
 def remainder_s(job: Job, candidate: Candidate, links: Links) -> np.ndarray:
-    """Return, per cluster, the time to all-reduce the trunk gradients that cannot overlap, on idle links."""
+    """Return each cluster's time to all-reduce the trunk gradients that are ready too late to overlap with backward.
+
+    The links are assumed to carry no other traffic.
+    """
     size = 4.0 * (count_trainable(job.model).trunk - count_overlappable(job.model))
     exchanges = map(links.messages, payloads(candidate, size, len(links.rate)))
     return np.asarray(

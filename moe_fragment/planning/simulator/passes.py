@@ -1,4 +1,4 @@
-"""Describes a stage's forward and backward passes as sequences of compute and expert exchanges."""
+"""Describes a pipeline stage's forward and backward passes as sequences of compute and cross-cluster all-to-alls."""
 
 from __future__ import annotations
 
@@ -92,13 +92,13 @@ class Pass:
     """Compute after the last MoE layer."""
 
     def parts(self) -> Iterator[tuple[str, np.ndarray]]:
-        """Yield the name and per-cluster time of every computation, for a pass without exchanges."""
+        """Yield the name and per-cluster time of every computation, for a pass with no cross-cluster all-to-all."""
         for work in (self.before, *self.layers * (self.tail,), self.after):
             yield from work.layers * work.parts
 
     @cached_property
     def end_s(self) -> np.ndarray:
-        """Per-cluster compute time after the last exchange, or after `before` if there are no exchanges."""
+        """Per-cluster compute time after the last cross-cluster all-to-all, or from the first MoE layer on if none."""
         return (1 if self.exchanges else self.layers) * self.tail.seconds + self.after.seconds
 
     @cached_property
@@ -113,9 +113,11 @@ class Pass:
 def passes(
     traffic: LayerTraffic, candidate: Candidate, links: Links, *, exchanges: bool
 ) -> list[dict[PassDirection, Pass]]:
-    """Build every stage's forward and backward pass, for a step with or without cross-cluster `exchanges`.
+    """Build every pipeline stage's forward and backward pass.
 
     Autograd computes input and weight gradients together, so both finish before an input gradient is sent.
+
+    `exchanges` is whether the step uses experts on other clusters.
     """
     mode = candidate.exchange if exchanges else "local"
     forward, forward_tail = _interleave(*_forward(traffic, mode, links), candidate.interleave)
@@ -148,7 +150,10 @@ def _bwd(name: str, part: np.ndarray) -> Parts:
 
 
 def _forward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[LayerExchange, ...], Work]:
-    """Return the forward exchanges of one MoE layer and the compute that follows them."""
+    """Return the cross-cluster all-to-alls in one MoE layer's forward pass, and the compute that follows them.
+
+    `mode` says how remote experts are used: by sending `tokens`, by fetching `weights`, or not at all (`local`).
+    """
     trunk = _fwd("trunk", traffic.trunk_s - traffic.shared_s)
     shared = _fwd("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
     local = _fwd("experts (local tokens)", traffic.own_rows_s) + _all_to_all(traffic)
@@ -165,7 +170,10 @@ def _forward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[Laye
 
 
 def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[LayerExchange, ...], Work]:
-    """Return the backward exchanges of one MoE layer and the compute that follows them."""
+    """Return the cross-cluster all-to-alls in one MoE layer's backward pass, and the compute that follows them.
+
+    `mode` says how remote experts are used: by sending `tokens`, by fetching `weights`, or not at all (`local`).
+    """
     trunk, recomputes = _bwd("trunk", traffic.trunk_s - traffic.shared_s), traffic.recomputes
     shared = _bwd("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
     trunk_again = recomputes * _recompute("trunk", traffic.trunk_s)
@@ -195,7 +203,7 @@ def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[Lay
 def _interleave(
     exchanges: tuple[LayerExchange, ...], tail: Work, parts: int
 ) -> tuple[tuple[LayerExchange, ...], Work]:
-    """Adjust a layer's exchanges for a micro-batch that is interleaved in `parts` chunks.
+    """Adjust a layer's cross-cluster all-to-alls for a micro-batch that is interleaved in `parts` chunks.
 
     While one chunk communicates, the others compute, so all but `1 / parts` of the subsequent work overlaps. A
     chunk waits only for its own share of a message, although the whole message occupies the link.

@@ -1,7 +1,7 @@
 """Simulates cross-cluster pipeline parallelism: one 1F1B schedule over the stages of all clusters.
 
-Activations and gradients are sent asynchronously. In the schedule, a link counts as one extra stage per warm-up
-micro-batch.
+Activations and gradients are sent asynchronously. To hide a link's transfer time, the stages before it can run extra
+forward passes during warm-up. The schedule treats each of these as one more stage on that link.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Predicts the steady-state step time and traffic of a candidate."""
+"""Predicts the steady-state step time and traffic of a training configuration."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ MOST_ROUNDS = 8
 
 @dataclass(frozen=True, kw_only=True)
 class Prediction:
-    """The predicted performance of a candidate, averaged over a sync interval."""
+    """The predicted performance of a training configuration, averaged over a sync interval."""
 
     step_s: float
     """Seconds per step. For `decoupled` clusters, which run at their own speeds, the time per global batch."""
@@ -60,7 +60,7 @@ def run(simulator: Simulator, begin: int, end: int) -> None:
 
 
 def _run_sync_free(simulator: Simulator, begin: int, end: int) -> None:
-    """Simulate steps without outer-sync events, and fast-forward as soon as a state recurs."""
+    """Simulate steps in which no outer-sync transfer starts or is awaited, skipping ahead once their timing repeats."""
     index, period = begin, simulator.candidate.exchange_every
     seen: dict[tuple[int, bytes], tuple[int, StepState]] = {}
     while index < end:
@@ -78,7 +78,10 @@ def _run_sync_free(simulator: Simulator, begin: int, end: int) -> None:
 
 
 def _find_cycle(simulator: Simulator, steps: int) -> tuple[StepState, StepState, int]:
-    """Simulate `steps` steps at a time until a state recurs. Return the cycle's start state, end state and length."""
+    """Simulate `steps` steps at a time until the clocks and link queues, relative to the current time, repeat.
+
+    Returns snapshots of the simulator at the start and end of that cycle, and the cycle's length.
+    """
     states, seen = [simulator.state()], {simulator.view(): 0}
     for done in range(1, MOST_ROUNDS + 1):
         run(simulator, (done - 1) * steps, done * steps)
@@ -92,7 +95,7 @@ def _find_cycle(simulator: Simulator, steps: int) -> tuple[StepState, StepState,
 
 
 def predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
-    """Simulate a candidate until it reaches a steady state, and return its mean performance per step.
+    """Simulate a training configuration until it reaches a steady state, and return its mean performance per step.
 
     Raises:
         FieldError: the candidate is inconsistent with the job or the fleet, or has incompatible options.

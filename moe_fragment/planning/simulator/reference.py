@@ -1,6 +1,7 @@
 """Simulates every event of a step's micro-batches, for traces and as the reference for `fast.py`.
 
-Each stage is a generator that yields before an exchange, so that stages use the links in chronological order.
+Each pipeline stage is a generator that yields before a cross-cluster all-to-all, so that stages use the links in
+chronological order.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from moe_fragment.planning.simulator.trace import Trace
 
 
 class ReferenceEngine:
-    """Runs 1F1B over `stages` event by event. `hop_s` is each cluster's transfer time between stages."""
+    """Simulates a 1F1B pipeline event by event. `hop_s` is each cluster's transfer time between adjacent `stages`."""
 
     def __init__(
         self,
@@ -54,7 +55,7 @@ class ReferenceEngine:
         return np.asarray(np.maximum.reduce(self._clocks))
 
     def _stage(self, stage: int) -> Iterator[float]:
-        """Run one stage, yielding its clock before each exchange and `inf` while it waits for a neighbour."""
+        """Run one pipeline stage, yielding its clock before each all-to-all and `inf` while it awaits a neighbour."""
         count, clocks = len(self.stages), self._clocks
         for direction, batch in schedule_1f1b(stage, count, self.micro_batches):
             source = stage - 1 if direction == "F" else stage + 1

@@ -1,6 +1,6 @@
 """Builds a coarse timeline of the steps around a sync, for figures.
 
-Spans are averaged over clusters and grouped by activity within each step, because compute and exchanges alternate
+Spans are averaged over clusters and grouped by activity within each step, because compute and all-to-alls alternate
 too quickly to draw. `trace.py` records individual events.
 """
 
@@ -34,7 +34,8 @@ class Span:
 def spans(job: Job, fleet: Fleet, candidate: Candidate, *, before: int, seconds: float) -> tuple[Span, ...]:
     """Return `seconds` of steady-state timeline, starting `before` steps ahead of a sync.
 
-    If the job has a fractional traffic budget, convert it with `with_byte_budget` first.
+    If the job limits token traffic to a fraction of link bandwidth, convert that limit to bytes with
+    `with_byte_budget` first.
     """
     simulator = Simulator(job, fleet, candidate)
     rounds = 2 + before // candidate.every
@@ -68,6 +69,7 @@ def _link_spans(simulator: Simulator, earlier: StepState, queued: np.ndarray) ->
     """Return the time span in which the busiest link transmits for the step that was just simulated.
 
     A blocking transfer is drawn as finishing at the end of the step, and a background transfer as starting there.
+    `queued` holds the times at which each link's earlier background transfers end.
     """
     links, end_s = simulator.links, float(simulator.now.mean())
     busy = (links.sent - earlier.sent) / links.rate

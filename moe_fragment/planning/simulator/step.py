@@ -1,4 +1,4 @@
-"""Simulates training steps: micro-batches, gradient reduction, commit vote, optimizer and outer sync."""
+"""Simulates training steps: micro-batches, gradient reduction, the vote to apply the step, optimizer and outer sync."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class StepState(NamedTuple):
 
 
 class Simulator:
-    """Simulates a candidate step by step, tracking each cluster's clock and each link's queue.
+    """Simulates a training configuration step by step, tracking each cluster's clock and each link's queue.
 
     Args:
         trace: records a span for every event.
@@ -174,13 +174,16 @@ class Simulator:
         self.waits["sync"] -= self.waits["meeting"] - voted_s  # Commit votes are already counted.
 
     def _commit_vote(self) -> None:
-        """Simulate a commit vote: each cluster sends its status to all peers and waits for theirs."""
+        """Simulate the vote to apply a step: each cluster sends its status to all peers and awaits theirs."""
         before = self.now
         self.now = self.links.exchange(self.now, self._vote, "commit vote")
         self._record_wait("meeting", before)
 
     def _micro_batches(self, exchanges: bool) -> None:
-        """Simulate a step's micro-batches, or reuse the cached result for the same initial state."""
+        """Simulate a step's micro-batches, or reuse the cached result for the same initial clocks and link queues.
+
+        `exchanges` is whether the step uses experts on other clusters.
+        """
         first, links = float(self.now.min()), self.links
         # With local routing, the result depends on neither the other clusters' clocks nor the links.
         is_local = not exchanges and self.candidate.strategy != "pipeline"
@@ -201,7 +204,10 @@ class Simulator:
         self.waits["exchange"] += cached[3] / len(self.traffic.layers)
 
     def _run_delayed_wgrad(self, exchanges: bool, begun: np.ndarray) -> np.ndarray | float:
-        """Simulate the step's delayed weight gradients. Return each cluster's seconds of work left after backward."""
+        """Simulate the step's delayed weight gradients. Return each cluster's seconds of work left after backward.
+
+        `exchanges` is whether the step uses experts on other clusters.
+        """
         if not self.candidate.defer:
             return 0.0
         before = self.now
@@ -212,7 +218,10 @@ class Simulator:
         return left_s
 
     def _run(self, exchanges: bool) -> tuple[np.ndarray, float]:
-        """Run a step's micro-batches. Return each cluster's finish time and the wait summed over stages."""
+        """Run a step's micro-batches. Return each cluster's finish time and the wait summed over stages.
+
+        `exchanges` is whether the step uses experts on other clusters.
+        """
         engine = self._engines[exchanges]
         if isinstance(engine, PipelineEngine):
             return engine.run(self.now)
@@ -262,7 +271,10 @@ class Simulator:
                     self._commit_vote()
 
     def _push(self, done: int) -> None:
-        """Simulate asynchronous pushes to the server on cluster 0, which replies immediately."""
+        """Simulate an asynchronous sync after `done` steps.
+
+        Each cluster sends its update to the parameter server on cluster 0, which replies immediately.
+        """
         self._wait_for_due(done)
         strategy = self.candidate.strategy
         due_next_sync = strategy in ASYNCHRONOUS and not STRATEGIES[strategy].uses_fragments

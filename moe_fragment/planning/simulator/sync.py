@@ -38,7 +38,8 @@ def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
 def payloads(candidate: Candidate, size: float, clusters: int) -> list[float | np.ndarray]:
     """Return the bytes sent in each communication round of an all-reduce of `size` bytes of fp32 values.
 
-    Each entry is either one size that applies to every peer, or a [source, target] matrix.
+    Each entry is either one size that applies to every peer, or a matrix whose element [i, j] is the bytes from
+    cluster i to cluster j.
     """
     if candidate.strategy == "pipeline":  # The first and last cluster all-reduce a tied embedding.
         ends = np.zeros((clusters, clusters))
@@ -55,7 +56,7 @@ def payloads(candidate: Candidate, size: float, clusters: int) -> list[float | n
 
 
 def _butterfly(clusters: int) -> list[np.ndarray]:
-    """Return the [source, target] send mask of each round of a recursive-doubling all-reduce.
+    """Return a mask per round of a recursive-doubling all-reduce; [i, j] is set if cluster i sends to cluster j.
 
     Clusters beyond the largest power of two send their tensor to a partner first, and get the result back at the
     end (Rabenseifner and Traff 2004).
@@ -76,7 +77,10 @@ def _butterfly(clusters: int) -> list[np.ndarray]:
 
 
 def push_bytes(candidate: Candidate, size: float, rails: int) -> tuple[float, float]:
-    """Return the bytes of an encoded push and of the server's fp32 reply, for a tensor of `size` fp32 bytes."""
+    """Return the bytes of a cluster's encoded update to the parameter server, and of the server's fp32 reply.
+
+    `size` is the update's size in bytes as fp32.
+    """
     encoded = size / FP32_BITS * bits_per_parameter(candidate.codec)
     return encoded + PUSH_BYTES * rails, size + ANSWER_BYTES * rails
 
@@ -84,8 +88,8 @@ def push_bytes(candidate: Candidate, size: float, rails: int) -> tuple[float, fl
 def send_schedule(candidate: Candidate) -> Counter[int]:
     """Count the fragments whose transfer starts at each step offset within the sync interval H.
 
-    Fragment f of P is due after (f + 1) H / P steps and is sent `overlap` steps earlier. Asynchronous pushes are
-    sent at the due step itself.
+    Fragment f of P must arrive after (f + 1) H / P steps and is sent `overlap` steps earlier. Asynchronous strategies
+    send it after (f + 1) H / P steps instead.
     """
     if candidate.strategy in GRADIENT or candidate.strategy == "pipeline":
         return Counter()

@@ -54,7 +54,10 @@ class Trace:
         size: float,
         side: bool,
     ) -> None:
-        """Record a message that occupies `link` from `start` to `end` and arrives `latency` seconds later."""
+        """Record a message that occupies `link` from `start` to `end` and arrives `latency` seconds later.
+
+        `size` is in bytes. `side` marks a background transfer, which is drawn on its own track.
+        """
         source, target = map(int, link)
         details = {"bytes": int(size), "arrives_us_later": round(1e6 * float(latency))}
         self._span(name, source, _LINKS + 2 * target + side, start, end, **details)

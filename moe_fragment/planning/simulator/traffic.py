@@ -22,10 +22,10 @@ from moe_fragment.planning.simulator.compatibility import check
 
 @dataclass(frozen=True, kw_only=True)
 class LayerTraffic:
-    """A candidate's compute times and message sizes, per micro-batch and layer unless noted.
+    """A training configuration's compute times and message sizes, per micro-batch and layer unless noted.
 
     Compute times have shape [3, clusters]: forward, input gradients and weight gradients. Other times are per
-    cluster. Byte matrices are indexed by [source, target].
+    cluster. In a byte matrix, entry [i, j] is what cluster i sends to cluster j.
     """
 
     trunk_s: np.ndarray
@@ -69,7 +69,10 @@ class LayerTraffic:
 
 
 def traffic_of(job: Job, fleet: Fleet, candidate: Candidate) -> LayerTraffic:
-    """Validate a candidate and derive its compute times and message sizes. The cached result ignores link speeds."""
+    """Validate a training configuration and derive its compute times and message sizes.
+
+    The result is cached and does not depend on link speeds.
+    """
     return _traffic_of(job, fleet.sites, fleet.rails, candidate)
 
 

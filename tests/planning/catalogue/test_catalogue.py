@@ -69,7 +69,7 @@ def test_user_entries_extend_and_override(tmp_path: Path) -> None:
             "memory_bandwidth: expected a rate with its unit",
         ),
         ("    bf16_dense_tflops: 7\n    usd_per_hour: [-1, 2]\n", r"usd_per_hour\[0\]: expected at least 0"),
-        ("    bf16_dense_tflops: 7\n    usd_per_hour: [3, 2]\n", "usd_per_hour: expected the lowest"),
+        ("    bf16_dense_tflops: 7\n    usd_per_hour: [3, 2]\n", "usd_per_hour: expected a price range"),
         ("    bf16_dense_tflops: 7\n    price: 2\n", "price: unknown field"),
     ],
 )
@@ -82,10 +82,10 @@ def test_invalid_entries_are_rejected(tmp_path: Path, fields: str, message: str)
 def test_invalid_files_are_rejected(tmp_path: Path) -> None:
     path = tmp_path / "own.yaml"
     path.write_text("gpus: {}\n")
-    with pytest.raises(ConfigError, match="expected one field, accelerators, got gpus"):
+    with pytest.raises(ConfigError, match="expected 'accelerators' as the only top-level key, got gpus"):
         accelerators(path)
     path.write_text("models: [1]\n")
-    with pytest.raises(ConfigError, match="models: expected a mapping from names to rows"):
+    with pytest.raises(ConfigError, match="models: expected a mapping from each entry's name to its fields"):
         models(path)
     with pytest.raises(ConfigError, match="no such file"):
         models(tmp_path / "none.yaml")

@@ -76,7 +76,10 @@ def test_user_entries_override(tmp_path: Path) -> None:
         ("between: [a, b]\nusd_per_gb: -1", "usd_per_gb: expected at least 0"),
         ("between: [a, b]\nusd_per_gb: .nan", "usd_per_gb: .*finite"),
         ("between: [a, b]\nrtt: 9 ms\nnccl_back: 1 Gbit/s", "nccl: required if nccl_back is given"),
-        ("between: [a, b]\nrtt: 9 ms\nnccl: 0 bit/s", "nccl: expected rates above zero"),
+        (
+            "between: [a, b]\nrtt: 9 ms\nnccl: 0 bit/s",
+            "nccl: expected a bandwidth above zero in both directions",
+        ),
         ("between: [a, b]\nrtt: 9 ms\nmany_streams: 1 Gbit/s", "streams: set both streams and many_streams"),
         ("between: [a, b]\nrtt: 9 ms\nstreams: 4", "streams: set both streams and many_streams"),
         ("between: [a, b]\nrtt: 9 ms\nloss: 1 %", "loss: unknown field"),

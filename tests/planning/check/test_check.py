@@ -355,8 +355,8 @@ def test_inputs_that_contradict_each_other(
     ("text", "message"),
     [
         ("", "line 1, column 1: not valid JSON"),
-        ("[]", "cases: expected a mapping with a list of cases"),
-        ('{"cases": 3}', "cases: expected a mapping with a list of cases"),
+        ("[]", "cases: expected the file to be a JSON object whose 'cases' key holds a list"),
+        ('{"cases": 3}', "cases: expected the file to be a JSON object whose 'cases' key holds a list"),
         ('{"cases": []}', "cases: expected at least one case"),
         ('{"cases": [3]}', r"cases\[0\]: expected a mapping"),
         ('{"cases": [{"id": "a", "id": "b"}]}', "'id' is given twice"),

@@ -51,5 +51,7 @@ def test_overlapped_gradients_are_not_sharded() -> None:
 
 @pytest.mark.parametrize("other", [{"zero": 3}, {"stages": 2}, {"strategy": "diloco", "every": 4}])
 def test_unsupported_layouts_are_rejected(other: dict[str, Any]) -> None:
-    with pytest.raises(FieldError, match="gradient sync, and ZeRO 1 or 2 without pipeline stages"):
+    with pytest.raises(
+        FieldError, match="gradients in every step, ZeRO stage 1 or 2, and no pipeline parallelism"
+    ):
         step(replace(LATE, early=True, **other), 1e9)
