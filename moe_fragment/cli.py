@@ -31,7 +31,6 @@ from moe_fragment.commands.plan import plan
 from moe_fragment.commands.profile import profile
 from moe_fragment.commands.script import ScriptCommand
 from moe_fragment.import_speedup import heavy_imports
-from moe_fragment.shipped import shipped
 
 app = typer.Typer(
     name="moe-fragment",
@@ -75,7 +74,12 @@ def sweep(
         Path,
         typer.Argument(
             metavar="SWEEP",
-            help=f"A sweep YAML file, or a built-in sweep: {', '.join(shipped('sweep'))}.",
+            help="YAML file that lists the recipe variants to compare, or a built-in sweep: smoke (a one-minute "
+            "test), compression (sync strategies and codecs), travel (ways to send less to remote experts), "
+            "travel-long (its best two, trained longer), trunk and hundredth (trunk sync at 1 % of "
+            "all-reduce traffic), four-clusters (the best of travel and trunk on four clusters), "
+            "hundredth-four (hundredth on four clusters) or hundredth-narrow (the same at half the model "
+            "width).",
             autocompletion=shipped_or_file("sweep"),
         ),
     ],
@@ -83,13 +87,18 @@ def sweep(
     as_json: Json = False,
     quiet: Quiet = False,
     table_only: Annotated[
-        bool, typer.Option("--table-only", help="Run nothing; rebuild the table from complete runs.")
+        bool,
+        typer.Option(
+            "--table-only",
+            help="Do not train; only rebuild the sweep's comparison of loss and traffic (table.csv) from the "
+            "runs that have finished.",
+        ),
     ] = False,
 ) -> None:
     """Run variants of a recipe and compare loss and traffic.
 
-    Variants run sequentially. Completed runs are skipped and interrupted runs resume. Writes OUT/NAME/table.csv,
-    curves.csv and merges.csv.
+    Variants run sequentially. Completed runs are skipped and interrupted runs resume. Writes table.csv (one row per
+    run), curves.csv (evaluations) and merges.csv (outer steps) to OUT/NAME, given by the sweep's `out` and `name`.
 
     \b
       moe-fragment sweep smoke out=/tmp/sweeps
@@ -109,7 +118,7 @@ def sweep(
     if failed:
         names = ", ".join(job.label for job in failed)
         raise SweepError(
-            f"{len(failed)} of {len(loaded.jobs)} runs failed: {names}; the table has the reasons"
+            f"{len(failed)} of {len(loaded.jobs)} runs failed: {names}; see the sweep's table.csv for the errors"
         )
 
 
@@ -119,7 +128,8 @@ def coordinator(
     host: Annotated[
         str,
         typer.Option(
-            help="Name or address at which clusters reach this host; localhost accepts local clusters only."
+            help="Name or address at which clusters reach this host. With localhost, only clusters on this "
+            "machine can connect."
         ),
     ] = "localhost",
     heartbeat_timeout: Annotated[
@@ -130,9 +140,9 @@ def coordinator(
 ) -> None:
     """Run the rendezvous server for clusters that use `join`.
 
-    It serves one fleet, across restarts, until interrupted. Training continues if it dies; restart it with the same
-    command. Clusters authenticate with the secret in the file named by MOE_FRAGMENT_SECRET_FILE. Without a secret,
-    anyone who knows the address can join.
+    It serves one fleet, across restarts, until interrupted. Training continues if the server dies; restart it with the
+    same command. Clusters authenticate with the secret in the file named by MOE_FRAGMENT_SECRET_FILE. Without a
+    secret, anyone who knows the address can join.
 
     \b
       moe-fragment coordinator --clusters 2 --host 10.80.1.1 --port 29400

@@ -17,7 +17,7 @@ def collect(
         Path,
         typer.Argument(
             metavar="RECIPE",
-            help="The recipe or fleet config that was launched.",
+            help="The run's YAML config, as it was passed to `moe-fragment launch`.",
             autocompletion=shipped_or_file("recipe"),
         ),
     ],

@@ -28,8 +28,10 @@ def diagnose(
         ReplayChoice | None,
         typer.Option(
             case_sensitive=False,
-            help="Replay mode: exact (the default), uncompressed (without codecs or quantization), or elsewhere (each "
-            "cluster's micro-batches run on another cluster).",
+            help="How --replay reruns the step: exact (the default; unchanged, so a different result indicates a "
+            "transient fault), uncompressed (without codecs or quantization, to show their effect) or "
+            "elsewhere (clusters swap micro-batches, to tell a faulty host from bad data; requires gradient "
+            "all-reduce).",
         ),
     ] = None,
     as_json: Json = False,
@@ -37,9 +39,10 @@ def diagnose(
 ) -> None:
     """Find a run's anomalies and report their likely causes.
 
-    Detects loss and gradient norm spikes, replica drift, slow steps, starved experts and clusters that contribute
-    little. Each finding gives the likely cause (data, memory, arithmetic, learning rate, codec, outer step, disk, link
-    or host), the evidence and a remedy. Only the run log is read, so the run may still be training.
+    Detects loss and gradient norm spikes, weights that drift apart between clusters, slow steps, experts that get
+    almost no tokens, and clusters that contribute little to training. Each finding gives the likely cause (data,
+    memory, arithmetic, learning rate, codec, outer step, disk, link or host), the evidence and a remedy.
+    Only the run log is read, so the run may still be training.
 
     --replay retrains from the last checkpoint before the step in a separate directory and leaves the run unchanged.
     Call it from the directory in which the run was launched.

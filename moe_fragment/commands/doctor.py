@@ -22,8 +22,8 @@ def doctor(
         Path | None,
         typer.Argument(
             metavar="RECIPE",
-            help="The recipe or fleet config to check. Without one, only the machine and the installation are "
-            "checked.",
+            help="The YAML config of the run to check, as you would pass it to `moe-fragment launch`. Without "
+            "one, only the machine and the installation are checked.",
             autocompletion=shipped_or_file("recipe"),
         ),
     ] = None,
@@ -36,7 +36,11 @@ def doctor(
     ] = None,
     coordinator: Annotated[
         str | None,
-        typer.Option(metavar="HOST:PORT", help="Address of the coordinator. Default: topology.coordinator."),
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Address of the rendezvous server (`moe-fragment coordinator`). Default: the `coordinator` "
+            "field of the topology.",
+        ),
     ] = None,
     listen: Annotated[
         str | None,
@@ -95,7 +99,10 @@ def doctor(
     if cluster is not None and recipe is None:
         raise typer.BadParameter("requires a RECIPE that defines the cluster", param_hint="--cluster")
     if script is not None and recipe is None:
-        raise typer.BadParameter("requires a fleet config as RECIPE", param_hint="--script")
+        raise typer.BadParameter(
+            "requires the RECIPE argument; pass the YAML config with which you will launch the script",
+            param_hint="--script",
+        )
     overrides = with_script(overrides, script)
     within_s = _parse_time_limit(within)
     if listen:

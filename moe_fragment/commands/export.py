@@ -1,4 +1,4 @@
-"""`moe-fragment export`: a trained model or LoRA adapter in the format that other tools load."""
+"""`moe-fragment export`: convert a checkpoint to a transformers model or a peft LoRA adapter."""
 
 from __future__ import annotations
 
@@ -42,7 +42,11 @@ def export(
     ] = None,
     dtype: Annotated[
         Dtype,
-        typer.Option(case_sensitive=False, help="Data type of the weights; auto keeps the base model's."),
+        typer.Option(
+            case_sensitive=False,
+            help="Data type of the exported weights: fp32 (float32), bf16 (bfloat16, half the size) or auto "
+            "(that of the pretrained model; fp32 for an adapter or a model trained from scratch).",
+        ),
     ] = Dtype.fp32,
     as_json: Json = False,
     adapter: Annotated[
@@ -50,7 +54,11 @@ def export(
     ] = False,
     base: Annotated[
         str | None,
-        typer.Option(metavar="MODEL", help="Directory or hub name of the base model, if it has moved."),
+        typer.Option(
+            metavar="MODEL",
+            help="Directory or Hugging Face Hub name of the pretrained model that the run started from. Use it "
+            "if that model has moved since training.",
+        ),
     ] = None,
 ) -> None:
     """Write a model for transformers, or an adapter for peft.

@@ -35,14 +35,17 @@ def init(
     model: Annotated[
         str | None,
         typer.Option(
-            metavar="HUB_NAME|DIR", help=f"The MoE to fine-tune. Default with --data: {DEFAULT_MODEL}."
+            metavar="HUB_NAME|DIR",
+            help="Pretrained MoE to fine-tune: a Hugging Face Hub name or a directory. If only --data is given, "
+            f"{DEFAULT_MODEL} is used. With neither option, a small model is trained from scratch.",
         ),
     ] = None,
     data: Annotated[
         str | None,
         typer.Option(
             metavar="FILE",
-            help="Training data: a file, directory or glob. Default with --model: sample conversations.",
+            help="Fine-tuning data, such as JSONL, CSV or Parquet: a local file, directory or glob. If only "
+            "--model is given, bundled sample conversations are used.",
         ),
     ] = None,
 ) -> None:

@@ -16,15 +16,25 @@ def join(
         Path,
         typer.Argument(
             metavar="RECIPE",
-            help="The recipe or fleet config; it must be the same on all clusters.",
+            help="The run's YAML config: a training recipe or, with --script, only the fleet settings. It must "
+            "be the same on all clusters.",
             autocompletion=shipped_or_file("recipe"),
         ),
     ],
-    cluster: Annotated[str, typer.Argument(metavar="CLUSTER", help="Name of the cluster to run.")],
+    cluster: Annotated[
+        str,
+        typer.Argument(
+            metavar="CLUSTER", help="The cluster to start from this host, by its name in the topology."
+        ),
+    ],
     overrides: Overrides = None,
     coordinator: Annotated[
         str | None,
-        typer.Option(metavar="HOST:PORT", help="Address of the coordinator. Default: topology.coordinator."),
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Address of the rendezvous server (`moe-fragment coordinator`). Default: the `coordinator` "
+            "field of the topology.",
+        ),
     ] = None,
     hostfile: Annotated[
         Path | None,
@@ -39,14 +49,15 @@ def join(
             "--grace-period",
             "--notice",
             metavar="DURATION",
-            help="Time allowed to save a checkpoint and exit after a termination signal.",
+            help="Time that the cluster has after SIGTERM, SIGHUP or Ctrl-C to finish its step, save a "
+            "checkpoint and exit. Keep it within your scheduler's preemption notice.",
         ),
     ] = "30 s",
     as_json: Json = False,
     quiet: Quiet = False,
     script: Script = None,
 ) -> None:
-    """Run one cluster of a fleet across machines.
+    """Start one cluster and connect it to the rest of its fleet.
 
     Run this on the cluster's first host. Start `moe-fragment coordinator` first, unless the clusters communicate
     through an object store (fabric.object_store). If the cluster fails while the others keep training, it is restarted.

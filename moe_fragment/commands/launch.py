@@ -46,8 +46,11 @@ def launch(
         Path,
         typer.Argument(
             metavar="RECIPE",
-            help="A recipe or fleet config (YAML), a directory created by `init`, or a built-in recipe: "
-            f"{', '.join(shipped('recipe'))}.",
+            help="The run's YAML config (a training recipe or, with --script, only the fleet settings), a "
+            "directory created by `init`, or a built-in example: demo (a small MoE on two local clusters), "
+            "finetune (LoRA on a 1.3B MoE), many-experts (top-8 of 64 experts), expert-parallel (experts "
+            "sharded within each cluster), pipeline (a pipeline within each cluster) or chain (one pipeline "
+            "across three clusters).",
             autocompletion=shipped_or_file("recipe"),
         ),
     ],

@@ -20,7 +20,9 @@ def notebooks(
     directory: Annotated[
         Path, typer.Argument(metavar="DIRECTORY", help="Destination directory; created if missing.")
     ] = Path("notebooks"),
-    write_only: Annotated[bool, typer.Option("--write-only", help="Do not open JupyterLab.")] = False,
+    write_only: Annotated[
+        bool, typer.Option("--write-only", help="Only copy the example notebooks; do not start JupyterLab.")
+    ] = False,
 ) -> None:
     """Copy the example notebooks and open them in JupyterLab.
 

@@ -19,13 +19,19 @@ def place(
     run: Run,
     write: Annotated[
         Path | None,
-        typer.Option(metavar="FILE.json", help="Write the proposed placement for use with launch."),
+        typer.Option(
+            metavar="FILE.json",
+            help="Save the proposed assignment of experts to clusters. Apply it with `moe-fragment launch RECIPE "
+            "placement=FILE.json`.",
+        ),
     ] = None,
     copies: Annotated[
         str | None,
         typer.Option(
             metavar="SIZE",
-            help="Replicate popular experts, using up to this much memory per rank, such as 4GB.",
+            help="Also propose copies of frequently selected experts on other clusters, where that saves more "
+            "traffic than syncing the copies adds. SIZE limits their memory per rank, such as 4GB. Default: "
+            "no new copies.",
         ),
     ] = None,
     verbose: Annotated[bool, typer.Option("--verbose", help="Also show the traffic of each layer.")] = False,
@@ -36,7 +42,8 @@ def place(
     Moves experts to the clusters whose tokens select them, and groups experts that are selected together, because a
     token is sent only once per cluster. Each cluster keeps its number of experts and roughly its share of the load.
 
-    Stop the run, write the placement, and launch it again: experts move with their optimizer state.
+    To apply the proposal, stop the run, use --write, and relaunch with that file. Experts move
+    with their optimizer state.
 
     \b
       moe-fragment place runs/my-run --write placement.json

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from moe_fragment.commands import Json, Overrides, print_json, shipped_or_file
-from moe_fragment.shipped import shipped
 from moe_fragment.units import parse_duration, parse_size
 
 if TYPE_CHECKING:
@@ -21,7 +20,7 @@ if TYPE_CHECKING:
 
 
 class PlanDtype(StrEnum):
-    """The values of `--dtype`."""
+    """The values of `--dtype`: the precision in which the planned run computes."""
 
     bf16 = "bf16"
     fp16 = "fp16"
@@ -50,56 +49,94 @@ def plan(
         str | None,
         typer.Option(
             metavar="NAME|PATH",
-            help="A catalogue name, hub name, model directory or config.json. Default: the recipe's model.",
+            help="Model to plan for: a name from the planner's built-in list (such as DeepSeek-V3), a Hugging "
+            "Face Hub name, a model directory or a config.json. No weights are read. Default: the recipe's "
+            "model.",
         ),
     ] = None,
     topology: Annotated[
         Path | None,
         typer.Option(
             metavar="FILE|NAME",
-            help=f"Topology file or built-in topology ({', '.join(shipped('topology'))}). Default: the recipe's.",
+            help="YAML file that describes the clusters and their links, or a built-in example. With GPUs: metro "
+            "(two data centers 40 km apart), three-regions (one cluster in each), campus-and-spot (a "
+            "university and overseas spot instances). On this machine: two-local, three-local, four-local "
+            "(that many one-rank clusters), two-by-two (two clusters of two ranks), two-plus-one (clusters "
+            "of two ranks and one). Default: the recipe's topology.",
             autocompletion=shipped_or_file("topology"),
         ),
     ] = None,
-    sequence_length: Annotated[int | None, typer.Option(help="Tokens per sequence.")] = None,
-    batch: Annotated[int | None, typer.Option(help="Global batch size in sequences.")] = None,
+    sequence_length: Annotated[
+        int | None, typer.Option(help="Tokens per training sequence. Required unless a RECIPE provides it.")
+    ] = None,
+    batch: Annotated[
+        int | None,
+        typer.Option(
+            help="Sequences per optimizer step, summed over all clusters. Required unless a RECIPE provides it."
+        ),
+    ] = None,
     tokens: Annotated[
         float | None, typer.Option(help="Total training tokens, such as 1e12, to estimate duration and cost.")
     ] = None,
     budget: Annotated[
-        float | None, typer.Option(metavar="USD", help="Maximum cost of the run, for GPUs and traffic.")
+        float | None,
+        typer.Option(
+            metavar="USD",
+            help="Maximum cost, for GPUs and network traffic, of training on --tokens tokens (default: the "
+            "recipe's total). Plans within the budget are ranked first.",
+        ),
     ] = None,
     deadline: Annotated[
-        str | None, typer.Option(metavar="DURATION", help="Maximum duration of the run, such as '30 days'.")
+        str | None,
+        typer.Option(
+            metavar="DURATION",
+            help="Maximum time, such as '30 days', for training on --tokens tokens (default: the recipe's "
+            "total). Plans that meet the deadline are ranked first.",
+        ),
     ] = None,
     dtype: Annotated[
         PlanDtype | None,
         typer.Option(
             case_sensitive=False,
-            help="Compute dtype; fp8 applies to matmuls only. Default: the recipe's, or bf16.",
+            help="Training precision to assume: bf16 (bfloat16), fp16 (float16), fp32 (float32) or fp8 (8-bit "
+            "matmuls, otherwise bf16). Only bf16 and fp32 plans can be launched. Default: the recipe's, or "
+            "bf16.",
         ),
     ] = None,
     recompute: Annotated[
         bool | None,
         typer.Option(
-            "--recompute/--no-recompute", help="Use activation checkpointing. Default: the search chooses."
+            "--recompute/--no-recompute",
+            help="Require or forbid activation checkpointing, which trades compute for memory. Default: the "
+            "planner decides for each plan.",
         ),
     ] = None,
     offload: Annotated[
         bool | None,
         typer.Option(
             "--offload/--no-offload",
-            help="Offload the optimizer to host memory. Default: the search chooses.",
+            help="Require or forbid offloading the optimizer to CPU memory (ZeRO-Offload). Default: the planner "
+            "decides for each plan.",
         ),
     ] = None,
     objective: Annotated[
-        Objective, typer.Option(case_sensitive=False, help="Rank by time or by cost to reach the same loss.")
+        Objective,
+        typer.Option(
+            case_sensitive=False,
+            help="How to rank plans: fastest (least time to reach the same loss) or cheapest (lowest cost to "
+            "reach it; needs a price for every cluster).",
+        ),
     ] = Objective.fastest,
     strategy: Annotated[
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="Consider only this sync strategy, such as diloco or pipeline. Repeatable.",
+            help="Consider only this way to train across clusters: allreduce (average gradients in every step), "
+            "butterfly (the same by pairwise exchanges), local_sgd (average parameters every few steps), "
+            "diloco (local steps with an outer optimizer), streaming_diloco (DiLoCo that syncs one part of "
+            "the model at a time during training), decoupled (send such parts to a server asynchronously), "
+            "parameter_server (send the whole trunk to a server asynchronously) or pipeline (split the "
+            "layers among clusters). Repeat the option to allow several. Default: all.",
         ),
     ] = None,
     exchange: Annotated[
@@ -118,7 +155,10 @@ def plan(
             "--dispatch-quantization",
             "--token-rows",
             metavar="LEVEL",
-            help="Quantize activations sent between clusters: none, int8_bf16, int8 or int4_int8.",
+            help="Assume this quantization of the inputs sent to experts on other clusters and of the outputs "
+            "sent back: none (the model's precision), int8_bf16 (int8 inputs, bf16 outputs), int8 (both) or "
+            "int4_int8 (int4 inputs, int8 outputs). The last three send about 3/4, 1/2 and 2/5 of the bytes "
+            "of bf16.",
         ),
     ] = None,
     link_bytes: Annotated[
@@ -127,60 +167,106 @@ def plan(
             "--traffic-budget",
             "--link-bytes",
             metavar="SIZE",
-            help="Limit token traffic per link and step, such as 500GB.",
+            help="Assume that traffic to and from experts on other clusters is capped at this size per link, "
+            "direction and training step, such as 500GB. To meet the cap, tokens skip the remote experts "
+            "that contribute least.",
         ),
     ] = None,
     launchable: Annotated[
         bool,
-        typer.Option("--launchable", help="Exclude accelerators that the `launch` command does not support."),
+        typer.Option(
+            "--launchable",
+            help="Leave out clusters that `moe-fragment launch` cannot train on: those with accelerators other "
+            "than NVIDIA or AMD GPUs.",
+        ),
     ] = False,
     together: Annotated[
         bool, typer.Option("--together", help="Use every cluster, even if a subset would be faster.")
     ] = False,
     rows: Annotated[
-        int, typer.Option(min=1, help="Number of top plans to list, in addition to baselines.")
+        int,
+        typer.Option(
+            min=1,
+            help="Number of best plans to list. Standard setups, such as a single cluster or plain all-reduce, "
+            "are added for comparison.",
+        ),
     ] = 12,
     verbose: Annotated[
-        bool, typer.Option("--verbose", help="Show the details of every listed plan.")
+        bool,
+        typer.Option(
+            "--verbose",
+            help="Show expert placement, parallelism, speed, memory and traffic in full for every listed plan, "
+            "as for the best one.",
+        ),
     ] = False,
     explain: Annotated[
         bool,
-        typer.Option("--explain", help="Break down the best plan's time, traffic and memory, with sources."),
+        typer.Option(
+            "--explain",
+            help="Break down the best plan's step time, traffic and memory, and say where the assumed hardware "
+            "figures come from.",
+        ),
     ] = False,
     write: Annotated[
         Path | None,
         typer.Option(
             metavar="RECIPE.yaml",
-            help="Write a recipe for the best plan that `launch` can run. Needs a RECIPE or a pretrained --model.",
+            help="Write the best plan that `moe-fragment launch` supports to this new recipe file. Requires the "
+            "RECIPE argument, or --model with a Hugging Face Hub name or model directory.",
         ),
     ] = None,
     trace: Annotated[
         Path | None,
-        typer.Option(metavar="TRACE.json", help="Write a Perfetto trace of the best plan's first steps."),
+        typer.Option(
+            metavar="TRACE.json",
+            help="Write a simulated timeline of the best plan's first training steps to this file, for the "
+            "Perfetto trace viewer.",
+        ),
     ] = None,
     streams: Annotated[
         int | None,
         typer.Option(
-            min=1, help="TCP connections per rail and peer cluster. Default: the same as in training."
+            min=1,
+            help="Assume this many parallel TCP connections between two gateways; high-latency links need "
+            "several. Default: the recipe's fabric.streams, or up to 16, depending on the link's bandwidth "
+            "and round-trip time.",
         ),
     ] = None,
     mfu: Annotated[
         float | None,
-        typer.Option(help="Assume this model FLOPs utilisation (0 to 1) for unmeasured clusters."),
+        typer.Option(
+            help="Assume this model FLOPs utilisation (0 to 1) for clusters whose speed has not been recorded in "
+            "the topology by `moe-fragment profile`. Default: estimated from the GPU type."
+        ),
     ] = None,
     accelerators: Annotated[
-        Path | None, typer.Option(help="YAML file that extends the accelerator catalogue.")
+        Path | None,
+        typer.Option(
+            help="YAML file that adds to or overrides the planner's data on accelerators (FLOP/s, memory and "
+            "price). For the format, see accelerators.yaml in moe_fragment/planning/catalogue."
+        ),
     ] = None,
     links: Annotated[
-        Path | None, typer.Option(help="YAML file that extends the catalogue of inter-region links.")
+        Path | None,
+        typer.Option(
+            help="YAML file that adds to or overrides the planner's data on links between cloud regions (speed "
+            "and price per GB). For the format, see moe_fragment/planning/catalogue/links.yaml."
+        ),
     ] = None,
-    models: Annotated[Path | None, typer.Option(help="YAML file that extends the model catalogue.")] = None,
+    models: Annotated[
+        Path | None,
+        typer.Option(
+            help="YAML file that adds to or overrides the planner's data on model architectures, which --model "
+            "selects by name. For the format, see moe_fragment/planning/catalogue/models.yaml."
+        ),
+    ] = None,
     check: Annotated[
         Path | None,
         typer.Option(
             "--check",
             metavar="CASES.json",
-            help="Instead of planning, compare the cost model with the measurements in this file.",
+            help="Instead of planning, test the planner's accuracy by comparing its predictions with the "
+            "measured results in this JSON file. For the format, see docs/how-to/plan.md.",
         ),
     ] = None,
     as_json: Json = False,
@@ -238,7 +324,9 @@ def plan(
         query, loaded = _apply_recipe(query, recipe, overrides or [])
     if write is not None and loaded is None and query.pretrained is None:
         raise typer.BadParameter(
-            "needs a RECIPE, or a hub name or directory as --model", param_hint="--write"
+            "needs a RECIPE argument to start from, or --model set to a Hugging Face Hub name or model "
+            "directory",
+            param_hint="--write",
         )
     if write is not None:
         new_file(write)
@@ -269,7 +357,10 @@ def plan(
 
 
 def _apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[PlanQuery, Recipe]:
-    """Load the recipe, apply a pretrained `--model` to it, and use it to fill in the planner query."""
+    """Load the recipe, and return the query with its unset inputs taken from the recipe, and the recipe itself.
+
+    If `--model` names a pretrained model, that model replaces the recipe's.
+    """
     from moe_fragment.settings.recipe import Recipe
     from moe_fragment.train.preflight.planner_inputs import job_from_recipe, with_pretrained
 

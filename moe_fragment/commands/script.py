@@ -14,7 +14,8 @@ Script = Annotated[
     typer.Option(
         "--script",
         metavar="FILE",
-        help="Your training script, which every rank runs instead of the built-in trainer.",
+        help="Your Python training script, which every rank runs instead of the built-in trainer. The script "
+        "must connect to the fleet, for example with `FleetManager.from_env()`.",
     ),
 ]
 
@@ -25,7 +26,10 @@ def with_script(overrides: list[str] | None, script: Path | None) -> list[str]:
 
 
 class ScriptCommand(TyperCommand):
-    """A command that passes the arguments after `--` to the user's script, or as overrides if there is no script."""
+    """A command that forwards the arguments after `--` to the user's training script.
+
+    If the run has no script, those arguments are treated as `FIELD=VALUE` config overrides.
+    """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         count = len(args) - args.index("--") - 1 if "--" in args else 0

@@ -40,7 +40,8 @@ class CheckContext:
         hosts: replaces those clusters' hosts in the topology; empty means this machine only.
         coordinator: `host:port`; defaults to the one in the topology.
         limit_s: time limit for all checks.
-        probe: returns the result of a `Probe` by topic; None if there is no time to import torch.
+        probe: returns a named result, such as `model`, from the subprocess that runs the checks that import torch;
+            None if only the quick pre-launch checks run.
     """
 
     def __init__(
@@ -76,7 +77,11 @@ class CheckContext:
         return self._probe is None
 
     def probe(self, topic: str) -> Mapping[str, Any] | None:
-        """Return the check subprocess's result for `topic` (`torch`, `model` or `trainer`), or None if unavailable."""
+        """Return a result from the subprocess that runs the checks that import torch, or None if it is unavailable.
+
+        `topic` selects what was examined: `torch` (the installation), `model` (the recipe's model and data) or
+        `trainer` (whether the training code can be imported).
+        """
         return None if self._probe is None else self._probe(topic)
 
     @property

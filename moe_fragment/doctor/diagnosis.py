@@ -48,7 +48,7 @@ class Diagnosis:
     findings: tuple[Finding, ...]
     """The problems found, most severe first."""
     way: LinkMeasurement | None
-    """The measured link to another host, if a measurement was requested. Also available as `link`."""
+    """The measured bandwidth and latency to another host, if a measurement was requested. Also available as `link`."""
     checks: int
     """Number of checks that were run."""
     took_s: float
@@ -57,7 +57,7 @@ class Diagnosis:
 
     @property
     def link(self) -> LinkMeasurement | None:
-        """The measured link to another host, if a measurement was requested."""
+        """The measured bandwidth and latency to another host, if a measurement was requested."""
         return self.way
 
     @property

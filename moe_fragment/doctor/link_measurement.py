@@ -164,7 +164,7 @@ def _line(connection: socket.socket) -> Iterator[MessageSocket]:
 def _receive(line: MessageSocket) -> Message:
     message = line.receive(_SEND_S + _REPLY_TIMEOUT_S)
     if message is None:
-        raise TimeoutError("the other end has stopped answering")
+        raise TimeoutError("the other host stopped responding during the link measurement")
     return message
 
 

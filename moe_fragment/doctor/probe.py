@@ -76,7 +76,10 @@ class Probe:
                 self._last_error = line.strip() or self._last_error
 
     def result(self, topic: str) -> Mapping[str, Any] | None:
-        """Wait for the check subprocess's result on `topic`, such as `torch`. Return None on timeout or early exit."""
+        """Wait for the subprocess to report on `topic` (`torch`, `model` or `trainer`), and return that report.
+
+        Returns None if the time limit passes or the subprocess exits first.
+        """
         with self._changed:
             self._changed.wait_for(
                 lambda: topic in self._results or self._ended, max(0.0, self._until_s - time.monotonic())
@@ -84,7 +87,7 @@ class Probe:
             return self._results.get(topic)
 
     def close(self) -> None:
-        """Kill the probe subprocess and wait for its output to be read."""
+        """Kill the subprocess that runs the torch-dependent checks, and wait for its remaining output to be read."""
         self._process.kill()
         self._process.wait()
         for thread in self._threads:

@@ -25,7 +25,10 @@ REGISTRY: list[Check] = []
 
 
 def check(*, quick: bool = False) -> Callable[[CheckFunction], CheckFunction]:
-    """Return a decorator that registers a function as a check under the function's name."""
+    """Return a decorator that registers a function as a `doctor` check under the function's name.
+
+    A `quick` check also runs before every launch, so it must take only milliseconds.
+    """
 
     def add(run: CheckFunction) -> CheckFunction:
         REGISTRY.append(Check(getattr(run, "__name__", "").replace("_", " "), run, quick))

@@ -106,10 +106,14 @@ class Cluster(UnitSection):
     @model_validator(mode="after")
     def _check(self) -> Cluster:
         if self.processes is not None and self.hosts:
-            raise FieldError("processes", "expected either processes or hosts, got both")
+            raise FieldError(
+                "processes", "set `processes` (a rank count) or `hosts` (a list of machines), not both"
+            )
         if self.processes is None and not self.hosts:
             raise FieldError(
-                "processes", "expected a number of local processes (or hosts or hostfile), got nothing"
+                "processes",
+                "expected a number of local processes, got nothing; for a cluster on other machines, set "
+                "`hosts` or `hostfile` instead",
             )
         if self.size > MAX_RANKS:
             raise FieldError(
@@ -133,9 +137,16 @@ class Cluster(UnitSection):
         if self.recovery_s is not None and not 0 <= self.recovery_s < math.inf:
             raise FieldError("recovery", "expected a finite duration of zero or more")
         if self.ranks_per_node is not None and self.ranks_per_node > self.size:
-            raise FieldError("ranks_per_node", f"expected at most the {self.size} ranks of the cluster")
+            raise FieldError(
+                "ranks_per_node",
+                f"expected at most {self.size} (the cluster's total number of ranks), got {self.ranks_per_node}",
+            )
         if self.network is not None and self.bandwidth_bytes_per_s is None:
-            raise FieldError("network", "requires bandwidth; set bandwidth, or remove network")
+            raise FieldError(
+                "network",
+                "requires bandwidth, because the network type only tells the planner how much of that rate is "
+                "usable; set the cluster's `bandwidth`, or remove `network`",
+            )
         if self.inner_network is not None and not self.is_multinode:
             raise FieldError("inner_network", "applies only to a cluster with several hosts; remove it")
         if self.address:
@@ -152,7 +163,7 @@ class Cluster(UnitSection):
         slurm = self.start and self.start.slurm
         if slurm and self.hosts:
             raise FieldError(
-                "start.slurm", "requires processes instead of hosts, because Slurm chooses the hosts"
+                "start.slurm", "Slurm chooses the machines; replace `hosts` with `processes` (a rank count)"
             )
         if slurm and self.size % slurm.nodes:
             raise FieldError(
@@ -160,7 +171,7 @@ class Cluster(UnitSection):
             )
         if self.start and not slurm and not self.hosts:
             raise FieldError(
-                "start", "requires hosts or start.slurm; remove it for a cluster on this machine"
+                "start", "requires `hosts` or `start.slurm`; for a cluster on this machine, remove `start`"
             )
 
     @property

@@ -1,4 +1,4 @@
-"""Host names, slots and network names, in the form that ssh and DeepSpeed hostfiles use."""
+"""Host names, ranks per host (DeepSpeed's `slots`) and network interfaces or subnets, with their validation."""
 
 from __future__ import annotations
 

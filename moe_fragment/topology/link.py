@@ -53,9 +53,9 @@ class Link(UnitSection):
         if not 0 <= self.jitter_s < math.inf:
             raise FieldError("jitter", "expected a finite duration of zero or more")
         if not self.loss < 1:
-            raise FieldError("loss", "expected less than 100 %")
+            raise FieldError("loss", "expected a packet loss rate below 100 %")
         if self.loss < 0:
-            raise FieldError("loss", "expected at least 0 %")
+            raise FieldError("loss", "expected a packet loss rate of at least 0 %")
         return self
 
 

@@ -20,7 +20,7 @@ def _check_day(text: str) -> str:
             return text
     except ValueError:
         pass
-    raise ValueError(f"expected a day such as 2026-11-30, got {text!r}")
+    raise ValueError(f"expected a date such as 2026-11-30, got {text!r}")
 
 
 Day = Annotated[str, AfterValidator(_check_day)]
@@ -91,10 +91,15 @@ class MeasuredLink(UnitSection):
             if value is not None and not 0 <= value < math.inf:
                 raise FieldError(field, "expected a finite duration of zero or more")
         if not self.bandwidth and all(value is None for value in durations.values()):
-            raise FieldError("bandwidth", "expected one of bandwidth, rtt, jitter, message, got none")
+            raise FieldError(
+                "bandwidth",
+                "no measurement is given; set `bandwidth`, `rtt`, `jitter` or `message` (overhead per message)",
+            )
         seen: set[tuple[int, int]] = set()
         for index, rate in enumerate(self.bandwidth):
             if (rate.size_bytes, rate.streams) in seen:
-                raise FieldError(f"bandwidth[{index}]", "duplicates the size and streams of an earlier entry")
+                raise FieldError(
+                    f"bandwidth[{index}]", "an earlier measurement has the same message size and stream count"
+                )
             seen.add((rate.size_bytes, rate.streams))
         return self

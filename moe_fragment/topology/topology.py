@@ -190,7 +190,10 @@ class Topology(Section):
         return tuple(sorted(range(len(self.names)), key=lambda index: round_trip_s(self.names[index])))
 
     def only(self, names: Collection[str]) -> Topology:
-        """Return the topology restricted to these clusters, in their original order; `rails` is lowered if needed."""
+        """Return the topology restricted to the named clusters, in their original order.
+
+        The number of rails is capped at the number of ranks in the smallest remaining cluster.
+        """
         chosen = tuple(cluster for cluster in self.clusters if cluster.name in names)
         return Topology(
             clusters=chosen,

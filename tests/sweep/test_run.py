@@ -83,7 +83,9 @@ def test_failed_run_is_recorded_and_the_sweep_continues(
     assert ended.value.code == 1
     assert started == ["bad-s0", "good-s0"]
     assert "run bad-s0 failed: cluster bob ended" in err
-    assert err.endswith("moe-fragment: 1 of 3 runs failed: bad-s0; the table has the reasons\n")
+    assert err.endswith(
+        "moe-fragment: 1 of 3 runs failed: bad-s0; see the sweep's table.csv for the errors\n"
+    )
     rows = json.loads(out)["rows"]
     assert [row["status"] for row in rows] == ["complete", "failed", "complete"]
     assert rows[1]["error"] == "cluster bob ended"

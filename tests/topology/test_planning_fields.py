@@ -148,7 +148,11 @@ def test_arbitrary_values_round_trip_exactly(size: int, rate: float, duration: f
         (("clusters", 0, "network"), "token ring", "clusters[0].network: expected 'distance_aware' or 'eth"),
         (("clusters", 0, "bandwidth"), None, "clusters[0].network: requires bandwidth"),
         (("clusters", 0, "ranks_per_node"), 0, "clusters[0].ranks_per_node: expected at least 1, got 0"),
-        (("clusters", 0, "ranks_per_node"), 17, "clusters[0].ranks_per_node: expected at most the 16 ranks"),
+        (
+            ("clusters", 0, "ranks_per_node"),
+            17,
+            "clusters[0].ranks_per_node: expected at most 16 (the cluster's total number of ranks), got 17",
+        ),
         (("clusters", 0, "node_bandwidth"), 450, "clusters[0].node_bandwidth: expected a rate with its unit"),
         (
             ("clusters", 0, "node_bandwidth"),
@@ -166,9 +170,9 @@ def test_arbitrary_values_round_trip_exactly(size: int, rate: float, duration: f
         (("clusters", 0, "interruptions_per_hour"), -0.1, "clusters[0].interruptions_per_hour: expected at"),
         (("clusters", 0, "recovery"), 300, "clusters[0].recovery: expected a duration with its unit"),
         (("clusters", 0, "measured", "as_of"), ..., "clusters[0].measured.as_of: required, but not given"),
-        (("clusters", 0, "measured", "as_of"), "2026-11", "clusters[0].measured.as_of: expected a day such"),
-        (("clusters", 0, "measured", "as_of"), "2026-02-30", "clusters[0].measured.as_of: expected a day"),
-        (("clusters", 0, "measured", "as_of"), "20261130", "clusters[0].measured.as_of: expected a day"),
+        (("clusters", 0, "measured", "as_of"), "2026-11", "clusters[0].measured.as_of: expected a date such"),
+        (("clusters", 0, "measured", "as_of"), "2026-02-30", "clusters[0].measured.as_of: expected a date"),
+        (("clusters", 0, "measured", "as_of"), "20261130", "clusters[0].measured.as_of: expected a date"),
         (("clusters", 0, "measured", "dtype"), "tf32", "clusters[0].measured.dtype: expected 'bf16', 'fp16'"),
         (
             ("clusters", 0, "measured", "matmul_tflops"),
@@ -193,7 +197,8 @@ def test_arbitrary_values_round_trip_exactly(size: int, rate: float, duration: f
         (
             ("links", 0, "measured"),
             {"as_of": "2026-11-30"},
-            "links[0].measured.bandwidth: expected one of bandwidth, rtt, jitter, message, got none",
+            "links[0].measured.bandwidth: no measurement is given; set `bandwidth`, `rtt`, `jitter` or `message` "
+            "(overhead per message)",
         ),
         (("links", 0, "measured", "message"), 0.4, "links[0].measured.message: expected a duration with its"),
         (
@@ -219,7 +224,7 @@ def test_arbitrary_values_round_trip_exactly(size: int, rate: float, duration: f
         (
             ("links", 0, "measured", "bandwidth"),
             [{"size": "1 MiB", "streams": 1, "rate": "1 Gbit/s"}] * 2,
-            "links[0].measured.bandwidth[1]: duplicates the size and streams of an earlier entry",
+            "links[0].measured.bandwidth[1]: an earlier measurement has the same message size and stream count",
         ),
     ],
 )

@@ -221,7 +221,7 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
             0.01,
             "links[0].loss: expected a percentage with its unit such as '0.1 %', got 0.01",
         ),
-        ("links.0.loss", "100 %", "links[0].loss: expected less than 100 %"),
+        ("links.0.loss", "100 %", "links[0].loss: expected a packet loss rate below 100 %"),
         ("clusters.1.bandwidth", 400, f"clusters[1].bandwidth: {RATE}400"),
         ("clusters.1.bandwidth", "0 B/s", "clusters[1].bandwidth: expected a rate above zero"),
         # Link endpoints.
@@ -304,7 +304,7 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
         (
             "clusters.0.start",
             {"python": "python"},
-            "clusters[0].start: requires hosts or start.slurm; remove it for a cluster on this machine",
+            "clusters[0].start: requires `hosts` or `start.slurm`; for a cluster on this machine, remove `start`",
         ),
         (
             "clusters.0.start",
@@ -314,7 +314,7 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
         (
             "clusters.1.start",
             {"slurm": {}},
-            "clusters[1].start.slurm: requires processes instead of hosts, because Slurm chooses the hosts",
+            "clusters[1].start.slurm: Slurm chooses the machines; replace `hosts` with `processes` (a rank count)",
         ),
         (
             "clusters.0.start",
@@ -390,7 +390,10 @@ def test_constructors_validate_too() -> None:
         Link(source="alpha", target="beta", bandwidth_bytes_per_s=math.nan, one_way_s=0.01)
     with pytest.raises(ValueError, match="one_way: expected a finite duration"):
         Link(source="alpha", target="beta", bandwidth_bytes_per_s=1e6, one_way_s=-1)
-    with pytest.raises(ValueError, match="processes: expected either processes or hosts, got both"):
+    with pytest.raises(
+        ValueError,
+        match=r"processes: set `processes` \(a rank count\) or `hosts` \(a list of machines\), not both",
+    ):
         Cluster(name="a", processes=1, hosts=(Host(host="h", slots=1),))
     with pytest.raises(ValidationError, match="frozen"):
         fleet.rails = 1  # type: ignore[misc]

@@ -110,7 +110,7 @@ def script(context: CheckContext) -> Iterator[Finding]:
 
 @check(quick=True)
 def data(context: CheckContext) -> Iterator[Finding]:
-    """Check that the files of every data domain used on this host are readable and not empty."""
+    """Check that the files of every dataset used on this host are readable and not empty."""
     if context.recipe is None or not context.clusters:
         return
     paths = {

@@ -19,7 +19,7 @@ _FIXES = {
 
 @check()
 def model(context: CheckContext) -> Iterator[Finding]:
-    """Check that the ranks would accept the recipe's model, tokenizer and data."""
+    """Check that the recipe's model, tokenizer and data pass the validation that runs when training starts."""
     if context.recipe is None:
         return
     probed = context.probe("model")

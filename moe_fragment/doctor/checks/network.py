@@ -26,7 +26,10 @@ _CONNECT_TIMEOUT_S = 3.0
 
 @check(quick=True)
 def networks(context: CheckContext) -> Iterator[Finding]:
-    """Check that this host is in the `inner_network` and `outer_network` of its clusters."""
+    """Check that this host has an address on the interfaces or subnets that the topology names for its clusters.
+
+    `inner_network` carries traffic within a cluster, and `outer_network` carries traffic between clusters.
+    """
     fields: tuple[Literal["inner_network", "outer_network"], ...] = ("inner_network", "outer_network")
     for cluster in context.clusters:
         for field in fields:

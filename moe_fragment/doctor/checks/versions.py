@@ -45,7 +45,7 @@ def versions(_context: CheckContext) -> Iterator[Finding]:
 
 @check()
 def trainer(context: CheckContext) -> Iterator[Finding]:
-    """Check that the trainer can be imported, including the private DeepSpeed and transformers names that it uses."""
+    """Check that the training code can be imported, along with the private DeepSpeed and transformers APIs it uses."""
     probed = context.probe("trainer")
     if probed is None:
         yield skipped(
