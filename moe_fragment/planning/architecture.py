@@ -1,6 +1,6 @@
 """Converts a model shape to a transformers configuration for generated recipes.
 
-Settings that a shape lacks (rotary scaling, router scoring, special tokens) take the family's defaults, so
+Settings that a shape lacks (rotary scaling, router scoring, special tokens) take the model type's defaults, so
 pretrained weights need their own configuration.
 """
 
@@ -55,7 +55,8 @@ def to_transformers(shape: ModelShape) -> tuple[str, dict[str, Any]]:
     fields |= _family_fields(family, shape)
     if not _is_same_model(from_transformers({"model_type": family, **fields}), shape):
         raise ConfigError(
-            "model: no supported family has this shape; plan from a recipe that defines the model"
+            "model: cannot write a recipe, because no supported transformers model type has this architecture; "
+            "plan from a recipe that defines the model"
         )
     return family, fields
 

@@ -76,7 +76,7 @@ class Candidate:
     """Per-cluster overrides of `zero`, `offload` and (cross-cluster pipeline only) `stages`. May be empty."""
 
     def of(self, cluster: int) -> Candidate:
-        """Return this candidate with the `engines` overrides of `cluster` applied."""
+        """Return this configuration with the ZeRO stage, offloading and pipeline stage count that `cluster` uses."""
         return replace(self, **self.engines[cluster]._asdict()) if self.engines else self
 
     @property

@@ -76,7 +76,10 @@ class Job(Section):
     @model_validator(mode="after")
     def _check(self) -> Job:
         if self.tokens is not None and self.tokens < self.tokens_per_step:
-            raise FieldError("tokens", f"expected at least one step of {self.tokens_per_step} tokens")
+            raise FieldError(
+                "tokens",
+                f"expected at least {self.tokens_per_step}, the number of tokens in one training step",
+            )
         if self.tokens is None and (self.budget_usd or self.deadline_s):
             raise FieldError(
                 "tokens", "required with a budget or deadline; give the number of training tokens"

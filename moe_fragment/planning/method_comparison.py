@@ -1,7 +1,7 @@
 """Compares well-known training methods by compute utilisation as a function of bandwidth.
 
-The view matches the DiLoCo papers' simulators: all methods share one sync interval H. Each uses its authors' codec
-and the best layout that the search finds. Latency, heterogeneous clusters and expert traffic are included.
+As in the DiLoCo papers' simulators, all methods share one sync interval H. Each uses its authors' codec and the best
+intra-cluster parallelism that the search finds. Latency, heterogeneous clusters and expert traffic are included.
 """
 
 from __future__ import annotations
@@ -57,7 +57,10 @@ METHODS: Mapping[str, Method] = {
 
 
 def choose_layouts(job: Job, fleet: Fleet) -> dict[str, Candidate]:
-    """Choose the placement, batch split and layout of each method that fits in memory, ignoring the links."""
+    """Choose each training method's expert placement, batch split and intra-cluster parallelism.
+
+    The choice ignores cross-cluster links. Methods that do not fit in memory are omitted.
+    """
     search = Search(job, fleet, "fastest", lambda candidate: True)
     starts = list(search.placements(fleet))
     layouts: dict[tuple[str, bool], Candidate | None] = {}

@@ -41,7 +41,9 @@ def read_model_config(model: str) -> dict[str, Any]:
         path = _download_config(resolve_pretrained(model))
     config = load_json(path)
     if not isinstance(config, dict):
-        raise ConfigError(f"{path}: expected a transformers configuration, got {type(config).__name__}")
+        raise ConfigError(
+            f"{path}: expected a transformers configuration (a JSON object), got {type(config).__name__}"
+        )
     return config
 
 

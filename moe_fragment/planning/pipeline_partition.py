@@ -1,4 +1,4 @@
-"""Layer partitioning and warm-up depth of a cross-cluster pipeline, shared by the trainer and the planner.
+"""Splits the layers of a cross-cluster pipeline and counts its warm-up micro-batches, for trainer and planner alike.
 
 Shape suffix: C is clusters, in pipeline order.
 """

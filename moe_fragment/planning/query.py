@@ -70,7 +70,10 @@ class PlanQuery:
         return replace(self, job=job, fleet=fleet, emulated=emulated and self.topology is None)
 
     def with_weights(self) -> PlanQuery:
-        """Set `pretrained` if `model` is a directory or a hub name, even one that the catalogue knows."""
+        """Return the query with `pretrained` set if `model` is a model directory or a Hugging Face Hub name.
+
+        This also applies to the Hub name of a model whose dimensions are built into the planner.
+        """
         if self.model is None or not _names_weights(self.model) or self.model in models(self.own_models):
             return self
         return replace(self, pretrained=resolve_pretrained(self.model))

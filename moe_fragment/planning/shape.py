@@ -103,7 +103,9 @@ class ModelShape(Section):
         if self.context_layers is not None and self.context_layers > self.num_layers:
             raise FieldError("context_layers", f"expected at most num_layers ({self.num_layers})")
         if self.trainable and not len(self.trainable.layers) == len(self.trainable.expert) == self.num_layers:
-            raise FieldError("trainable", f"expected counts for each of the {self.num_layers} layers")
+            raise FieldError(
+                "trainable", f"expected trainable parameter counts for each of the {self.num_layers} layers"
+            )
         if self.first_k_dense > self.num_layers:
             raise FieldError("first_k_dense", f"expected at most num_layers ({self.num_layers})")
         if self.num_experts and not 1 <= self.top_k <= self.num_experts:
@@ -191,7 +193,7 @@ def from_transformers(
         if value is not None:
             shape[name] = value
         elif ModelShape.model_fields[name].is_required():
-            raise ConfigError(f"{spellings[0]}: required, but not given")
+            raise ConfigError(f"{spellings[0]}: required, but not given in the model's config.json")
     shape |= _FAMILIES.get(str(config.get("model_type")), {})
     if config.get("qk_norm") and "qk_norm" not in shape:
         shape["qk_norm"] = "per_head"
@@ -215,14 +217,19 @@ def from_transformers(
 def _check_layout(config: Mapping[str, Any]) -> None:
     """Reject configurations whose parameters cannot be counted correctly without building the model."""
     if config.get("mlp_only_layers") or config.get("decoder_sparse_step", 1) != 1:
-        raise ConfigError("mlp_only_layers: dense layers between expert layers are not supported")
+        raise ConfigError(
+            "mlp_only_layers: the planner cannot model a config.json with dense layers between MoE layers"
+        )
     if config.get("moe_layer_freq", 1) != 1:
-        raise ConfigError("moe_layer_freq: expected 1, other layouts of expert layers are not supported")
+        raise ConfigError(
+            "moe_layer_freq: expected 1 in config.json; the planner cannot model dense layers between MoE layers"
+        )
     for field in ("layer_types", "layers_block_type"):
         others = set(config.get(field) or ()) - {"full_attention", "sliding_attention", "chunked_attention"}
         if others:
             raise ConfigError(
-                f"{field}: only attention layers are supported, got {', '.join(sorted(map(str, others)))}"
+                f"{field}: the planner can model only attention layers, but the model's config.json lists "
+                f"{', '.join(sorted(map(str, others)))}"
             )
     known = {key for keys in _CONFIG_FIELDS.values() for key in keys} | {
         "n_shared_experts",
@@ -232,8 +239,9 @@ def _check_layout(config: Mapping[str, Any]) -> None:
         counts = re.fullmatch(r"(n|num|moe_num)_\w*experts|moe_(topk|k)|num_dense_\w+", field)
         if counts and field not in known and isinstance(value, int) and value > 0:
             raise ConfigError(
-                f"{field}: unsupported field for {config.get('model_type', 'this family')}; describe the model's "
-                "shape in a --models file"
+                f"{field}: the planner cannot model this field in the config.json of "
+                f"{config.get('model_type', 'this model')}; describe the model's "
+                "dimensions in a YAML file and pass it with --models"
             )
 
 
@@ -241,5 +249,6 @@ def _product(experts: object, width: object) -> int:
     if isinstance(experts, int) and isinstance(width, int):
         return experts * width
     raise ConfigError(
-        f"n_shared_experts: expected an integer, along with moe_intermediate_size, got {experts!r}"
+        f"n_shared_experts: expected an integer for both this field and moe_intermediate_size in config.json, "
+        f"got n_shared_experts={experts!r} and moe_intermediate_size={width!r}"
     )

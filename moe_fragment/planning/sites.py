@@ -1,6 +1,7 @@
 """Builds the planner's fleet from a topology.
 
-Measurements take precedence over the topology's values, which take precedence over the catalogues.
+Measurements take precedence over the topology's values, which take precedence over the built-in tables of accelerators
+and links.
 """
 
 from __future__ import annotations
@@ -66,11 +67,11 @@ def fleet_of(
             Packet loss then limits all flows together.
         model: the model's name. Step times measured with another model are ignored.
         mfu: fixed MFU for unmeasured clusters. By default, `cost_model.compute` estimates their speed.
-        own_accelerators: YAML file that extends or overrides the accelerator catalogue.
-        own_links: YAML file that extends or overrides the link catalogue.
+        own_accelerators: YAML file that extends or overrides the built-in table of accelerator specifications.
+        own_links: YAML file that extends or overrides the built-in table of links between regions.
 
     Raises:
-        ConfigError: an accelerator is unknown or has no rate in `dtype`, or an argument or file is invalid.
+        ConfigError: an accelerator is unknown or has no known speed in `dtype`, or an argument or file is invalid.
     """
     if dtype not in get_args(MeasuredDtype):
         raise ConfigError(f"dtype: expected one of {', '.join(get_args(MeasuredDtype))}, got {dtype!r}")
@@ -142,7 +143,7 @@ def _site(
     name, row = _accelerator(cluster, field, rows, measured, notes)
     if row is not None and dtype in row.lacks:
         raise ConfigError(
-            f"{field}.accelerator: {name} of cluster '{cluster.name}' has no {dtype} arithmetic; use another "
+            f"{field}.accelerator: the {name} in cluster '{cluster.name}' has no {dtype} arithmetic; use another "
             "dtype or accelerator"
         )
     step_s = _step_s_per_token(cluster, measured, model, notes)
@@ -218,7 +219,8 @@ def _accelerator(
     except ValueError as error:
         if measured is None:
             raise ConfigError(
-                f"{field}.accelerator: {error} (or set measured.matmul_tflops and memory)"
+                f"{field}.accelerator: {error} (for an unlisted accelerator, set the cluster's "
+                "measured.matmul_tflops and memory in the topology)"
             ) from None
         notes.append(f"{cluster.name}: {error}; using only its measurements")
         return cluster.accelerator, None
@@ -249,7 +251,10 @@ def _flops(
     mfu: float | None,
     step_s: float | None,
 ) -> tuple[float, str, float]:
-    """Return a rank's sustained FLOP/s, the origin of that figure, and its memory-bound throughput in bytes/s."""
+    """Return a rank's sustained FLOP/s, a note on the origin of that figure, and its memory bandwidth in bytes/s.
+
+    The bandwidth is infinite if memory-bound operations are not modelled separately.
+    """
     vector = row.memory_bandwidth if row is not None and row.memory_bandwidth else math.inf
     share, where = (PRODUCT_SHARE, " in matrix products") if vector < math.inf else (MATMUL_SHARE, "")
     if measured is not None and measured.matmul_tflops is not None:
@@ -361,7 +366,10 @@ def _measured_delays(measured: MeasuredLink, emulated: bool) -> str:
 
 
 def _nearest(rates: tuple[MeasuredRate, ...], streams: int) -> MeasuredRate:
-    """Pick the measurement nearest to `streams` on a log scale. Ties go to fewer streams, then larger messages."""
+    """Pick the bandwidth measurement whose number of TCP connections is nearest to `streams` on a log scale.
+
+    Ties go to fewer connections, then to larger messages.
+    """
 
     def distance(rate: MeasuredRate) -> tuple[float, int, int]:
         return max(rate.streams / streams, streams / rate.streams), rate.streams, -rate.size_bytes

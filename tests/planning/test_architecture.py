@@ -31,5 +31,5 @@ def test_shape_round_trips_through_transformers(name: str) -> None:
 
 def test_shape_that_no_family_has_is_refused() -> None:
     """Grok-1 has four norms per layer."""
-    with pytest.raises(ConfigError, match="no supported family has this shape"):
+    with pytest.raises(ConfigError, match="no supported transformers model type has this architecture"):
         to_transformers(models()["Grok-1"].shape)

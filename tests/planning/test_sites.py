@@ -146,7 +146,11 @@ def test_custom_accelerators(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("cluster", "dtype", "message"),
     [
-        ({"accelerator": "v100"}, "bf16", r"accelerator: V100-SXM2-16 of cluster 'alpha' has no bf16 arithm"),
+        (
+            {"accelerator": "v100"},
+            "bf16",
+            r"accelerator: the V100-SXM2-16 in cluster 'alpha' has no bf16 arithm",
+        ),
         ({"accelerator": "h1000"}, "bf16", r"accelerator: unknown accelerator 'h1000', did you mean"),
         (
             {"accelerator": "gaudi"},

@@ -184,7 +184,7 @@ def test_saved_recipe_is_launchable(view: PlanView, tmp_path: Path) -> None:
     assert path.read_bytes() == before
     view.set(model="Grok-1", size=256)
     assert view.plan
-    with pytest.raises(ViewError, match="no supported family"):
+    with pytest.raises(ViewError, match="no supported transformers model type"):
         view.save(tmp_path / "grok.yaml")
     view.set(size=8)
     assert [file.name for file in tmp_path.iterdir()] == ["two-labs.yaml"]

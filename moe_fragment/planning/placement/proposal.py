@@ -1,4 +1,4 @@
-"""Proposes an expert placement with less traffic, equal expert counts per cluster and balanced load.
+"""Proposes an expert placement that reduces traffic while preserving expert counts per cluster and load balance.
 
 Half of the recorded steps are used to optimize the placement and the other half to validate it. A layer stays
 unchanged unless it saves significant traffic on the held-out steps.
@@ -105,7 +105,8 @@ def propose(
     if (log.layers, log.experts) != (len(placement.layers), placement.num_experts):
         raise PlacementError(
             f"{log.paths[0]}: the placement has {len(placement.layers)} layers of {placement.num_experts} "
-            f"experts, but the log has {log.layers} of {log.experts}; use the placement of the same run"
+            f"experts, but the log has {log.layers} layers of {log.experts} experts; "
+            "use the placement of the same run"
         )
     if cost is None and not placement.is_pinned:
         raise PlacementError(
@@ -157,7 +158,11 @@ def propose(
 
 
 def _optimize_layer(fitted: RoutingSample, held_out: RoutingSample, owner_E: Ints, fair_C: Floats) -> Ints:
-    """Optimize a layer's expert owners on `fitted`, but keep the current owners unless `held_out` confirms the gain."""
+    """Reassign one layer's experts to clusters to reduce traffic, and return each expert's cluster.
+
+    The assignment is optimized on the sample `fitted`. The current one, `owner_E`, is kept unless the sample `held_out`
+    confirms the gain. `fair_C` is each cluster's target fraction of the expert load.
+    """
     shape = len(fair_C), len(owner_E)
     now_CE = np.broadcast_to(owner_E, shape)
     work_C = fitted.work(now_CE)
@@ -220,7 +225,10 @@ def _evaluate(
 
 
 def _row_bytes(log: RunLog, steps: Ints, counted: str) -> float | None:
-    """Return the logged dispatch and combine bytes divided by the sum of column `counted`; None if that sum is 0."""
+    """Return the mean dispatch and combine bytes per token sent to another cluster, or None if none was logged.
+
+    `counted` names the column of `log.steps` that counts the sent tokens or (token, expert) pairs.
+    """
     of_tokens = [log.channels.index(name) for name in ("dispatch", "combine") if name in log.channels]
     sent = float(log.wan_bytes(steps)[:, :, :, of_tokens, 0].sum())
     recorded = log.steps[log.steps["step"].isin(steps)]

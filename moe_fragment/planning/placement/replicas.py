@@ -39,7 +39,7 @@ def add_replicas(
     row_bytes: float,
     cost: CopyCost,
 ) -> Bools:
-    """Add the replicas that save the most traffic, and return the placement as a [layer, cluster, expert] mask.
+    """Add the expert replicas that save the most traffic, and return the placement as a [layer, cluster, expert] mask.
 
     Args:
         near_CC: for each cluster, all clusters from nearest to farthest.
@@ -64,7 +64,11 @@ def add_replicas(
 def traffic(
     layers: Sequence[RoutingSample], held_LCE: Bools, near_CC: Ints, row_bytes: float, cost: CopyCost
 ) -> float:
-    """Return the cross-cluster bytes per step for tokens and replica syncs together."""
+    """Return the cross-cluster bytes per step for dispatching tokens and for syncing expert replicas.
+
+    `held_LCE` is a [layer, cluster, expert] mask of where experts are stored. `near_CC` lists, for each cluster, all
+    clusters from nearest to farthest. `row_bytes` is the traffic per dispatched token.
+    """
     crossing = sum(
         sample.crossing(serving_clusters(held_CE, near_CC))
         for sample, held_CE in zip(layers, held_LCE, strict=True)
@@ -84,7 +88,7 @@ def _add_greedily(
     room_C: Sequence[int],
     savings: Callable[[RoutingSample, Bools, Ints], Floats],
 ) -> Bools:
-    """Add the best replica repeatedly, until none saves traffic or fits in memory."""
+    """Repeatedly add the expert replica that saves the most traffic, until none both saves traffic and fits."""
     held_LCE, left_C = held_LCE.copy(), [*room_C]
     savings_LEC = np.stack([savings(*layer, near_CC) for layer in zip(layers, held_LCE, strict=True)])
     while True:

@@ -100,7 +100,10 @@ class RoutingSample:
         return visits_CC
 
     def fan_out(self, serving_CE: Ints) -> Ints:
-        """Count the remote clusters to which each token is dispatched."""
+        """Count the remote clusters to which each token is dispatched.
+
+        `serving_CE[source cluster, expert]` is the cluster that runs the expert for tokens from that source.
+        """
         touched_NC = self.counts(serving_CE[self.source_N[:, None], self.ids_NK]) > 0
         return np.asarray(touched_NC.sum(axis=1) - touched_NC[np.arange(len(touched_NC)), self.source_N])
 
@@ -109,7 +112,10 @@ class RoutingSample:
         return float((self.weight_N * self.fan_out(serving_CE)).sum())
 
     def work(self, serving_CE: Ints) -> Floats:
-        """Return the (token, expert) pairs per step that each cluster computes."""
+        """Return the number of (token, expert) pairs per step that each cluster computes.
+
+        `serving_CE[source cluster, expert]` is the cluster that runs the expert for tokens from that source.
+        """
         served_NK = serving_CE[self.source_N[:, None], self.ids_NK]
         pairs_NK = np.broadcast_to(self.weight_N[:, None], served_NK.shape)
         return _sums(served_NK, pairs_NK, self.clusters)

@@ -22,7 +22,9 @@ _EPSILON = 1e-9
 
 
 def optimize_owners(sample: RoutingSample, owner_E: Ints, limit_C: Floats) -> Ints:
-    """Return the owner cluster of each expert after optimization. Traffic never exceeds that of `owner_E`.
+    """Reassign experts to clusters to reduce cross-cluster traffic, and return each expert's new cluster.
+
+    The result never causes more traffic than the current assignment, `owner_E`.
 
     `limit_C` caps the (token, expert) pairs per cluster, and must be at least the current load.
     """
@@ -69,7 +71,10 @@ def _counts_and_costs(sample: RoutingSample, served_NK: Ints) -> tuple[Ints, Flo
 def _improving_swaps(
     sample: RoutingSample, owner_E: Ints, limit_C: Floats, softness: float, least: float
 ) -> list[tuple[int, int]]:
-    """Return disjoint cost-saving swaps, best first, that together keep the cluster loads within `limit_C`."""
+    """Return disjoint pairs of experts whose swap between clusters lowers the traffic cost, best first.
+
+    Each swap saves more than `least`, and together they keep the clusters' loads within `limit_C`.
+    """
     saved_EE = _savings(sample, owner_E, softness)
     load_E = sample.load()
     work_C = np.bincount(owner_E, load_E, minlength=sample.clusters)
@@ -90,7 +95,10 @@ def _improving_swaps(
 
 
 def _savings(sample: RoutingSample, owner_E: Ints, softness: float) -> Floats:
-    """Return the cost saved by swapping each pair of experts, as [expert, expert]; 0 within a cluster.
+    """Return an [expert, expert] matrix of the traffic cost saved by swapping the two experts' clusters.
+
+    The entry is 0 for experts on the same cluster. Each further expert that a token uses on one remote cluster costs
+    `softness` times as much as the previous one.
 
     Moving an expert saves its marginal cost at the source and adds one at the destination. A token that selects
     both experts is unaffected, so its contribution is subtracted again.

@@ -1,1 +1,1 @@
-"""Enumerates, screens, ranks and reports training configurations."""
+"""Enumerates, shortlists, ranks and reports training configurations."""

@@ -52,7 +52,7 @@ def summarize(row: PlanRow) -> str:
 
 
 def wait_label(row: PlanRow, term: str) -> str:
-    """Return the phrase, such as "for trunk sync", that describes a key of `Prediction.terms`."""
+    """Describe what a plan waits for, such as "for trunk sync", given a step-time component in `Prediction.terms`."""
     if term == "exchange" and row.candidate.strategy == "pipeline":
         return "for other pipeline stages"
     return _WAITS[term]
@@ -81,7 +81,7 @@ def _memory_shortfalls(row: PlanRow) -> Iterator[str]:
 
 
 def advice(job: Job, fleet: Fleet, rows: Sequence[PlanRow], objective: str) -> tuple[str, ...]:
-    """Return recommendations for the ranked plans `rows`. `fleet` includes the clusters that they do not use."""
+    """Return recommendations for the ranked plans `rows`. `fleet` has all clusters, even those that no plan uses."""
     best = rows[0]
     return (
         *_limits(job, best),

@@ -1,4 +1,6 @@
-"""Chooses the parallelism inside clusters: ZeRO, pipelining, expert parallelism, checkpointing and offloading.
+"""Chooses the layout: the parallelism and memory settings inside clusters.
+
+These are the ZeRO stage, pipelining, expert parallelism, activation checkpointing and optimizer offloading.
 
 All clusters use the same number of stages and micro-batches, because their token exchanges must line up. Layouts
 that fit in memory are ranked by their step time without cross-cluster communication.
@@ -32,7 +34,7 @@ MOST_MICRO_BATCHES = 1024
 
 @dataclass(frozen=True, kw_only=True)
 class ClusterCost:
-    """The step time and memory use of one cluster under a candidate."""
+    """The step time and memory use of one cluster under a training configuration."""
 
     step_s: float
     """Compute, intra-cluster communication and pipeline bubble per step. Infinite if memory is exceeded."""
@@ -41,12 +43,18 @@ class ClusterCost:
 
 
 def family(candidate: Candidate) -> object:
-    """Return the key by which single-cluster plans are grouped: ZeRO stage, pipelining, checkpointing, offloading."""
+    """Return the key by which similar single-cluster plans are grouped.
+
+    It covers the ZeRO stage, pipelining, activation checkpointing and optimizer offloading.
+    """
     return candidate.zero, candidate.stages > 1, candidate.recompute, candidate.offload
 
 
 def padded_batches(fleet: Fleet, candidate: Candidate) -> tuple[int, ...]:
-    """Round each cluster's batch up until all micro-batches are full, which adds no compute time."""
+    """Round each cluster's batch size up so that all its ranks and micro-batches get equally many sequences.
+
+    This adds no compute time, because a partly filled micro-batch is assumed to take as long as a full one.
+    """
     slots = [stage_ranks(site, candidate) * candidate.micro_batches for site in fleet.sites]
     return tuple(math.ceil(batch / size) * size for batch, size in zip(candidate.batches, slots, strict=True))
 
@@ -57,7 +65,7 @@ def fullness(usage: list[tuple[Memory, Site]]) -> float:
 
 
 class Layouts:
-    """Finds layouts for one job, caching the results for identical clusters.
+    """Chooses a job's parallelism and memory settings inside clusters, caching the results for identical clusters.
 
     Args:
         recompute: whether to use activation checkpointing. None tries both.
@@ -90,11 +98,14 @@ class Layouts:
         return self._cache[key]
 
     def best(self, fleet: Fleet, candidate: Candidate, *, every: bool = False) -> list[Candidate]:
-        """Return the most promising layouts for `candidate` that fit in memory, fastest first.
+        """Return copies of `candidate` with the most promising layouts that fit in memory, fastest first.
+
+        A layout is a choice of parallelism and memory settings inside clusters.
 
         Two layouts are selected: the fastest, and the one with the fewest micro-batches, because each micro-batch may
-        cross the WAN. With token dispatch, this selection is repeated among the layouts that allow interleaving (ZeRO
-        below 3). If `every` is set, the result is instead the fastest layout of each `family`.
+        cross the WAN. With token dispatch, this selection is repeated among the layouts that can overlap dispatch with
+        compute (ZeRO below 3). If `every` is set, the result is instead the fastest layout of each group defined by
+        `family()`.
         """
         timed: list[tuple[float, Candidate]] = []
         roomy: set[Candidate] = set()
@@ -123,16 +134,19 @@ class Layouts:
         return chosen
 
     def every(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
-        """Yield `candidate` with every layout and micro-batch count, including those that exceed memory."""
+        """Yield `candidate` with every intra-cluster parallelism, memory setting and micro-batch count.
+
+        Configurations that exceed memory are included.
+        """
         for layout in self._layouts(fleet, candidate):
             for count in self._micro_batches(fleet, layout):
                 yield replace(layout, micro_batches=count)
 
     def _fitting(self, fleet: Fleet, layout: Candidate) -> list[Candidate]:
-        """Return `layout` with each micro-batch count that fits in memory.
+        """Return a copy of the training configuration `layout` for each micro-batch count that fits in memory.
 
-        Without a pipeline, extra micro-batches only add collectives. Then only the smallest count and the one with
-        the least padding are kept.
+        Without a pipeline, extra micro-batches only add collectives, so only the smallest count and the one with the
+        least padding are kept.
         """
         counts = list(self._micro_batches(fleet, layout))
 
@@ -174,7 +188,7 @@ class Layouts:
         return slowest
 
     def smallest(self, fleet: Fleet, candidate: Candidate) -> list[tuple[Memory, Site]]:
-        """Return each cluster's memory use under the layout that comes closest to fitting."""
+        """Return each cluster's memory use under the parallelism and memory settings that come closest to fitting."""
 
         def usage(layout: Candidate) -> list[tuple[Memory, Site]]:
             layout = replace(layout, micro_batches=max(self._micro_batches(fleet, layout)))
@@ -183,7 +197,10 @@ class Layouts:
         return min(map(usage, self._layouts(fleet, candidate)), key=fullness)
 
     def _layouts(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
-        """Yield the layouts that `launch` supports. Offloading needs ZeRO-3 without expert parallelism."""
+        """Yield `candidate` with each choice of intra-cluster parallelism and memory savings that `launch` supports.
+
+        Optimizer offloading needs ZeRO-3 without expert parallelism.
+        """
         splits = list(self._splits(fleet, candidate))
         trainable = [layout for layout in splits if not has_frozen_stage(self._job.model, layout)]
         knows_hosts = all(site.host_memory_bytes is not None for site in fleet.sites)
@@ -209,8 +226,8 @@ class Layouts:
     def _micro_batches(self, fleet: Fleet, candidate: Candidate) -> Iterator[int]:
         """Yield the micro-batch counts to try, up to one sequence per rank and micro-batch.
 
-        Counts are powers of two, each reduced to the smallest count with the same micro-batch size. Pipelines start
-        at half their number of stages.
+        Counts are powers of two, each reduced to the smallest count with the same micro-batch size. With a pipeline,
+        the first count tried is about half the number of stages.
         """
         most = max(
             math.ceil(batch / stage_ranks(site, candidate))

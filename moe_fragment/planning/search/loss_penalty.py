@@ -41,7 +41,7 @@ BUDGET = {0.2: 0.056, 0.45: 0.014, 0.65: 0.004, 0.85: 0.0}
 
 @dataclass(frozen=True, kw_only=True)
 class Penalty:
-    """A candidate's expected loss increase over synchronous data-parallel training."""
+    """A training configuration's expected loss increase over synchronous data-parallel training."""
 
     relative: float
     """The known part of the increase, as a non-negative fraction of the loss."""
@@ -57,7 +57,10 @@ class Penalty:
 
 
 def penalty(job: Job, candidate: Candidate) -> Penalty:
-    """Estimate a candidate's loss penalty from its sync strategy, exchange mode and traffic budget."""
+    """Estimate how much a training configuration raises the loss over synchronous training.
+
+    The estimate depends on the sync strategy, on how remote experts are reached, and on the job's traffic budget.
+    """
     base = _strategy_penalty(job, candidate)
     # Skipping exchanges costs far more loss than a budget does.
     if not (job.link_bytes or job.shared_bytes) or candidate.exchange_every > 1:
@@ -71,9 +74,10 @@ def penalty(job: Job, candidate: Candidate) -> Penalty:
 
 
 def _strategy_penalty(job: Job, candidate: Candidate) -> Penalty:
-    """Estimate the penalty of the sync strategy and the exchange mode.
+    """Estimate the loss increase caused by the sync strategy and by restricted access to remote experts.
 
-    No scaling law has been published for MoEs, so the dense fits are evaluated at the active parameter count.
+    No scaling law has been published for MoEs, so the laws for dense models are evaluated at the active parameter
+    count.
     """
     clusters = sum(1 for batch in candidate.batches if batch)
     unknown = []
@@ -94,9 +98,10 @@ def _strategy_penalty(job: Job, candidate: Candidate) -> Penalty:
 
 
 def replicas_penalty(parameters: float, replicas: int) -> float:
-    """Return the loss ratio (at least 1) of DiLoCo at H = 30 to data-parallel training.
+    """Return DiLoCo's loss with 30 inner steps divided by the loss of data-parallel training; at least 1.
 
-    Between the fitted replica counts, the ratio is interpolated on a log-log scale.
+    Published scaling laws cover a few numbers of DiLoCo replicas. Between those, the ratio is interpolated on a log-log
+    scale.
     """
     size = min(parameters, LARGEST)
     if replicas > max(DILOCO):

@@ -1,7 +1,7 @@
-"""Searches for the fastest cross-cluster pipeline: layer partition, warm-up depth and layout.
+"""Searches for the fastest cross-cluster pipeline: layer split, 1F1B warm-up and parallelism inside clusters.
 
-Layers are assigned in proportion to speed, within memory limits. As in the trainer, the warm-up depth is halved
-until it fits. Partitioning treats dense and MoE layers alike; predictions do not.
+Layers are assigned in proportion to speed, within memory limits. As in the trainer, the number of extra warm-up
+micro-batches is halved until they fit in memory. Partitioning treats dense and MoE layers alike; predictions do not.
 
 Shape suffix: C is clusters, in pipeline order.
 """
@@ -80,7 +80,7 @@ class Partitioner:
         """The best partition and warm-up depth if memory were unlimited."""
 
     def rough_s(self) -> float:
-        """Roughly estimate the step time of the partition `self.fastest`.
+        """Roughly estimate the step time with the fastest assignment of layers to clusters (`self.fastest`).
 
         The first micro-batch crosses the whole pipeline; each further one adds the time of the slowest stage or link.
         """
@@ -110,7 +110,10 @@ class Partitioner:
         yield no_warmup
 
     def with_warmup(self, count: int) -> Candidate | None:
-        """Return the fastest partition that fits with `count` warm-up micro-batches per link, or None."""
+        """Return the fastest assignment of layers to clusters that fits in memory, or None.
+
+        `count` is the number of extra 1F1B warm-up micro-batches that hide the delay of each cross-cluster link.
+        """
         candidate, limit_C = replace(self.fastest, cover=count), [self._count] * len(self._stages_C)
         while full := [
             index

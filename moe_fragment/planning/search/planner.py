@@ -61,7 +61,7 @@ class Plan:
 
     @property
     def launch_warnings(self) -> tuple[str, ...]:
-        """A warning if any plan uses an accelerator, dtype or layout that `launch` does not support."""
+        """A warning if any plan uses an accelerator, dtype or pipeline split that `launch` does not support."""
         unsupported = " or ".join(dict.fromkeys(name for row in self.rows for name in row.obstacles))
         warning = f"Plans with {unsupported} are predictions only: launch cannot run them"
         return (warning,) if unsupported else ()
@@ -90,12 +90,12 @@ def plan(
     expected loss penalty. Plans within the job's budget and deadline come first.
 
     Args:
-        notes: the notes from `fleet_of`, which are copied to the result.
+        notes: notes on the origin of the hardware figures, from `fleet_of`. They are copied to the result.
         left_out: clusters already excluded from `fleet`, each with a reason to report in the advice.
         objective: `fastest`, or `cheapest`, which needs a price for every cluster.
         strategies: sync strategies to consider. Default: all.
-        exchange: expert exchange modes to consider. Default: all.
-        launchable: exclude accelerators, and reject dtypes, that `launch` does not support.
+        exchange: ways of reaching remote experts to consider, such as sending `tokens`. Default: all.
+        launchable: skip clusters whose accelerators `launch` cannot use, and raise if it cannot use the job's dtype.
         together: consider only plans that use every cluster.
         recompute: whether to use activation checkpointing. None lets the search choose.
         offload: whether to offload the optimizer. None tries it if host memory sizes are known or nothing else
@@ -155,7 +155,10 @@ def _launchable_fleet(fleet: Fleet, *, together: bool) -> tuple[Fleet, dict[str,
 
 
 def _subset_bandwidth_notes(fleet: Fleet, best: PlanRow) -> Iterator[str]:
-    """Describe the links that gain bandwidth because the best plan omits a small cluster and so has more rails."""
+    """Describe the links that gain bandwidth because the best plan omits a small cluster.
+
+    Each rail needs a gateway in every cluster, so the smallest cluster limits the number of rails.
+    """
     names = [site.name for site in fleet.sites]
     for (i, j), path in best.fleet.paths.items():
         source, target = best.clusters[i], best.clusters[j]
@@ -171,7 +174,7 @@ def check(job: Job, fleet: Fleet, objective: str) -> None:
     if objective not in get_args(PlanObjective):
         raise FieldError("objective", f"expected {' or '.join(get_args(PlanObjective))}, got {objective!r}")
     if not fleet.sites:
-        raise FieldError("clusters", "expected at least 1, got 0")
+        raise FieldError("clusters", "expected at least 1 cluster, got 0")
     for site in fleet.sites:
         rates = (f"{tier}_bytes_per_s" for tier in ("memory", "node", "local", "egress"))
         for field in ("ranks", "flops", "memory_bytes", *rates):
@@ -191,7 +194,8 @@ def check(job: Job, fleet: Fleet, objective: str) -> None:
             _require_non_negative(f"{where}.{field}", getattr(path, field))
     if job.batch < len(fleet.sites):
         raise FieldError(
-            "batch", f"expected at least one sequence per cluster ({len(fleet.sites)}), got {job.batch}"
+            "batch",
+            f"expected at least one sequence per cluster ({len(fleet.sites)} in total), got {job.batch}",
         )
 
 

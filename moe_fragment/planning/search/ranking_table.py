@@ -27,7 +27,7 @@ _LEGEND = {
 
 
 def print_ranking(console: Console, title: str, ranked: Sequence[tuple[int, PlanRow]]) -> None:
-    """Print a table of (rank, plan) pairs, followed by a legend of its columns."""
+    """Print a table of (position in the ranking, plan) pairs, followed by a legend of its columns."""
     rows = [{"#": f"{'!' * is_over_limit(row)}{rank}", **cells(row)} for rank, row in ranked]
     if all(len(row.clusters) == 1 for _, row in ranked):  # Only the layout tells these plans apart.
         for line, (_, row) in zip(rows, ranked, strict=True):

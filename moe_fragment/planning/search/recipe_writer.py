@@ -50,10 +50,11 @@ def write_recipe(
     *,
     pretrained: str | None = None,
 ) -> Path:
-    """Write a recipe with the clusters, placement, sync, batch split and layout of `row`, and return its path.
+    """Write a recipe (the YAML input of `launch`) for the plan `row`, and return its path.
 
-    All other settings come from `recipe`, whose name gets the suffix `-planned`. Unused clusters are removed from
-    the topology and the data mixture. Periodic checkpoints are always enabled.
+    The plan sets the clusters, expert placement, sync strategy, batch split and parallelism inside clusters. All other
+    settings come from `recipe`, whose name gets the suffix `-planned`. Unused clusters are removed from the topology
+    and the data mixture. Periodic checkpoints are always enabled.
 
     Args:
         topology: the full topology, including unused clusters.
@@ -121,7 +122,7 @@ def _keep_data_at_its_sites(data: dict[str, Any], recipe: Recipe, clusters: tupl
     """Remove the data paths of clusters that the plan leaves out.
 
     Raises:
-        ConfigError: the plan would make a site read a dataset that only other sites read in the recipe.
+        ConfigError: the plan would make a cluster read a dataset that only other clusters read in the recipe.
     """
     fleet, section = recipe.fleet(), data.get("data", {})
     before, users = recipe.data_readers(), DataConfig(**section).users(clusters)

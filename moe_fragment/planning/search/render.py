@@ -168,7 +168,7 @@ def _print_hanging(console: Console, prefix: str, text: str) -> None:
 
 
 def _listed(plan: Plan, shown: int) -> list[tuple[int, PlanRow]]:
-    """Select the (rank, plan) pairs to print.
+    """Select the (position in the ranking, plan) pairs to print.
 
     Similar plans are grouped, and the best plan of each of the top `shown` groups is kept. Baselines that are not among
     them are appended for comparison.

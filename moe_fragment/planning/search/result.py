@@ -85,7 +85,7 @@ class PlanRow:
 
     @property
     def placement(self) -> str:
-        """A description of the expert placement and exchange mode, or of the layer partition."""
+        """A description of where experts are placed and how they are reached, or of a pipeline's layers per cluster."""
         c = self.candidate
         if len(self.clusters) == 1:
             return "all experts local"
@@ -168,7 +168,7 @@ class PlanRow:
 
     @property
     def full_batch(self) -> int:
-        """The largest global batch that takes no more compute time than the planned one."""
+        """The largest global batch that adds no compute time, reached by filling up partly filled micro-batches."""
         if self.candidate.strategy == "pipeline":
             return self.candidate.sequences
         return sum(padded_batches(self.fleet, self.candidate))
@@ -180,7 +180,7 @@ class PlanRow:
 
     @property
     def obstacles(self) -> tuple[str, ...]:
-        """The accelerators, dtypes and layouts in this plan that `launch` does not support."""
+        """What keeps `launch` from running this plan: unsupported accelerators or dtypes, or a fully frozen stage."""
         unused = dict.fromkeys(site.accelerator for site in self.fleet.sites if not site.is_launched)
         frozen = ("a fully frozen stage",) if has_frozen_stage(self.job.model, self.candidate) else ()
         return *unused, *unsupported_dtypes(self.job), *frozen
@@ -188,7 +188,8 @@ class PlanRow:
     def better(self, objective: str) -> tuple[float, ...]:
         """Return the ranking key; smaller is better.
 
-        The criteria are, in order: fitting in memory, meeting the limits, the objective, speed and traffic.
+        The criteria are, in order: fitting in memory, meeting the budget and deadline, the objective, speed and
+        traffic.
         """
         sent = sum(self.prediction.wan_bytes.values())
         speed = self.useful_tokens_per_s

@@ -1,7 +1,8 @@
 """A coarse closed-form step time, about 100 times faster to compute than a simulation.
 
 The search uses it to shortlist candidates; every reported figure comes from the simulator. The estimate assumes that
-link queues are empty, all clusters run at the slowest one's speed, and only interleaving hides exchanges.
+link queues are empty, all clusters run at the slowest one's speed, and expert traffic overlaps with compute only if
+micro-batches are split into interleaved chunks.
 """
 
 from __future__ import annotations
@@ -22,7 +23,10 @@ from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
 
 
 class Screen:
-    """Estimates the step time of any sync strategy for the placement, batch split and layout of `candidate`."""
+    """Quickly estimates the step time of any sync strategy, without simulating it.
+
+    The expert placement, the batch split and the parallelism inside clusters are fixed by `candidate`.
+    """
 
     def __init__(self, job: Job, fleet: Fleet, candidate: Candidate) -> None:
         self.job = job
@@ -66,7 +70,8 @@ class Screen:
     def _pipeline_s(self, candidate: Candidate, dense_s: np.ndarray, sparse_s: np.ndarray) -> float:
         """Estimate a cross-cluster pipeline's forward and backward time from each cluster's time per layer.
 
-        A link becomes the bottleneck if it is slower than the stages or has too few warm-up micro-batches.
+        `dense_s` holds the seconds per dense layer, and `sparse_s` per MoE layer. A link becomes the bottleneck if it
+        is slower than the stages or has too few warm-up micro-batches.
         """
         traffic, links, m = self._traffic, self._links, candidate.micro_batches
         owners = [cluster for cluster, count in enumerate(candidate.stages_C) for _ in range(count)]
@@ -123,7 +128,7 @@ class Screen:
         return base + (per_round + work) / candidate.every
 
     def _sync_s(self, candidate: Candidate) -> tuple[float, float]:
-        """Return the transfer time of one fragment, and the gateways' host compute time for all fragments."""
+        """Return the seconds to transfer one fragment of the synced parameters, and the gateways' CPU time for all."""
         key, domains = (candidate.strategy, candidate.codec, candidate.fragments), self._traffic.domains
         if key not in self._syncs:
             transfer_s = sum(
@@ -138,10 +143,10 @@ class Screen:
         return self._syncs[key]
 
     def _exchanges(self, candidate: Candidate) -> float:
-        """Estimate the time that expert exchanges add to a step.
+        """Estimate the time that sending tokens or expert weights between clusters adds to a step.
 
-        Pipeline stages share the links, so their bytes add up but their latencies do not. With interleaving, the
-        compute of the other chunks hides part of each wait.
+        Pipeline stages share the links, so their bytes add up but their latencies do not. If micro-batches are split
+        into interleaved chunks, computing the other chunks hides part of each chunk's wait.
         """
         traffic, m, p = self._traffic, candidate.micro_batches, candidate.stages
         parts = self._parts(candidate)
@@ -157,7 +162,10 @@ class Screen:
         return max(m * total * serial - self._local_s, (m + p - 1) * deepest * waits_s)
 
     def _parts(self, candidate: Candidate) -> list[np.ndarray]:
-        """Return the [source, target] bytes of each exchange in one layer and micro-batch."""
+        """Return a [source cluster, target cluster] matrix of bytes for each transfer of one layer and micro-batch.
+
+        The transfers are token dispatch, combine and their gradients, or else expert weights and their gradients.
+        """
         traffic = self._traffic
         if candidate.exchange == "weights":
             return [traffic.weights, traffic.weights.T]

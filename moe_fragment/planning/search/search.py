@@ -1,4 +1,7 @@
-"""Searches over clusters, placement, layout and sync strategy, and simulates the best candidates."""
+"""Searches for training configurations and simulates the most promising ones.
+
+The search varies the clusters used, the expert placement, the parallelism inside clusters and the sync strategy.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ BALANCE_ROUNDS = 3
 
 @dataclass(frozen=True)
 class Screened:
-    """A candidate with the score from a quick analytical estimate, which decides whether it is simulated."""
+    """A training configuration with a quickly estimated score, which decides whether it is simulated in full."""
 
     fleet: Fleet
     candidate: Candidate
@@ -78,9 +81,10 @@ class Search:
 
     Args:
         objective: `fastest` or `cheapest`.
-        allowed: a predicate that filters candidates.
+        allowed: returns whether a training configuration may be considered.
         progress: called with the name of the current phase and its completed fraction.
-        layouts: the layout search. By default, it chooses checkpointing and offloading itself.
+        layouts: chooses the parallelism and memory settings inside clusters. The default, `Layouts(job)`, is free to
+            turn activation checkpointing and optimizer offloading on or off.
     """
 
     def __init__(
@@ -123,9 +127,10 @@ class Search:
         return sorted(rows, key=lambda row: row.better(self._objective))
 
     def _best_per_subset(self, ranked: list[Screened], shown: set[tuple[Site, ...]]) -> Iterator[Screened]:
-        """Yield the best candidate for each subset of clusters.
+        """Yield the best training configuration for each subset of clusters.
 
-        With more than `MAX_EXHAUSTIVE` clusters, only single clusters and the subsets in `shown` are considered.
+        With more than `MAX_EXHAUSTIVE` clusters, only single clusters and the subsets already selected for the results
+        (`shown`) are considered.
         """
         few, known = len(self._fleet.sites) <= MAX_EXHAUSTIVE, set()
         for entry in ranked:
@@ -135,7 +140,7 @@ class Search:
                 yield entry
 
     def _subsets(self, clusters: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
-        """Yield the subsets of clusters to screen.
+        """Yield the subsets of clusters for which configurations are scored.
 
         A small fleet is searched exhaustively. A large one yields every subset of its fastest clusters, each
         cluster alone, the whole fleet with and without its slowest cluster, and well-connected groups. The worst
@@ -222,7 +227,11 @@ class Search:
             yield from self._pipelines(fleet)
 
     def placements(self, fleet: Fleet) -> Iterator[Candidate]:
-        """Yield expert placements from fully pinned to fully replicated, with each exchange mode and no layout yet."""
+        """Yield a configuration for each expert placement and each way of reaching remote experts.
+
+        Placements range from one cluster per expert to every expert on every cluster. The parallelism inside clusters
+        is chosen later.
+        """
         experts = self._job.model.num_experts
         speeds = [self._speed(site) for site in fleet.sites]
         memories = [site.ranks * min(site.memory_bytes, 1e15) for site in fleet.sites]
@@ -246,7 +255,10 @@ class Search:
                         yield candidate
 
     def with_layouts(self, fleet: Fleet, start: Candidate) -> Iterator[Candidate]:
-        """Yield `start` with each promising layout that fits in memory, and with a balanced batch split."""
+        """Yield `start` with each promising choice of intra-cluster parallelism that fits in memory.
+
+        The batch is split so that the clusters take equally long.
+        """
         for layout in self.layouts.best(fleet, start, every=len(self._fleet.sites) == 1):
             balanced = self._balance(fleet, layout)
             if balanced.exchange == "tokens" and len(fleet.sites) > 1 and balanced.zero < 3:
@@ -268,7 +280,10 @@ class Search:
         return wanted if fits else otherwise
 
     def _interleave_chunks(self, fleet: Fleet, candidate: Candidate) -> int:
-        """Return the number of chunks to interleave: the smallest micro-batch size, capped at `MAX_INTERLEAVE`."""
+        """Return into how many chunks to split a micro-batch, so that token dispatch overlaps with compute.
+
+        This is the smallest micro-batch size of any cluster, capped at `MAX_INTERLEAVE`.
+        """
         sequences = (
             batch // (stage_ranks(site, candidate) * candidate.micro_batches)
             for batch, site in zip(candidate.batches, fleet.sites, strict=True)
@@ -280,7 +295,7 @@ class Search:
         return strategies(candidate, self._job.model.num_layers, tokens / self._job.tokens_per_step)
 
     def _possible(self, candidate: Candidate) -> bool:
-        """Return whether any allowed sync strategy works with this placement and exchange mode."""
+        """Return whether any allowed sync strategy suits this expert placement and way of reaching remote experts."""
         return any(map(self._allowed, self._strategies(candidate)))
 
     def _pipelines(self, fleet: Fleet) -> Iterator[Screened]:

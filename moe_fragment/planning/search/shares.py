@@ -37,9 +37,9 @@ def _multiples(total: int, weights: Sequence[float], quanta: Sequence[int]) -> l
 
 
 def split_experts(experts: int, weights: Sequence[float], replicated: float) -> tuple[tuple[int, ...], int]:
-    """Replicate the fraction `replicated` of a layer's experts, and pin the rest in proportion to `weights`.
+    """Replicate the fraction `replicated` of a layer's experts on all clusters, and divide the rest by `weights`.
 
-    Returns the pinned count of each cluster and the replicated count.
+    Returns the number of experts exclusive to each cluster, and the number of replicated experts.
     """
     replicas = round(experts * replicated)
     if len(weights) == 1:

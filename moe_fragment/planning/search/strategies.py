@@ -1,4 +1,4 @@
-"""The search space of each sync strategy, and whether its loss penalty has been published."""
+"""The settings to try for each sync strategy, and whether a paper has measured the strategy's effect on the loss."""
 
 from __future__ import annotations
 

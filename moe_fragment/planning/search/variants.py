@@ -1,4 +1,4 @@
-"""Enumerates the exchange modes and sync settings that the search tries for a placement."""
+"""Enumerates the sync settings, and the ways to reach remote experts, that are tried for an expert placement."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ REPLICATED = (0.0, 0.5, 1.0)
 
 
 def exchanges(candidate: Candidate, *, experts: int, top_k: int) -> Iterator[tuple[ExchangeMode, int]]:
-    """Yield the (exchange mode, interval in steps) pairs that the candidate's placement allows.
+    """Yield the ways to reach remote experts that the candidate's expert placement allows, as (mode, n) pairs.
+
+    The mode is to send `tokens`, to fetch expert `weights`, or to use only `local` experts. Remote experts are used
+    once every n steps; the other steps route locally.
 
     Local routing, in some or all steps, needs at least `top_k` experts on every cluster.
     """
@@ -40,7 +43,7 @@ def exchanges(candidate: Candidate, *, experts: int, top_k: int) -> Iterator[tup
 
 
 def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Candidate]:
-    """Yield `candidate` with each compatible sync configuration, for a model of `layers` trained for `steps`."""
+    """Yield `candidate` with each sync configuration that suits it, given the numbers of layers and training steps."""
     if len(candidate.batches) == 1:
         yield candidate
         return

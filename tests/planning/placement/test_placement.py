@@ -185,6 +185,6 @@ def test_empty_or_mismatched_log_is_rejected(tmp_path: Path) -> None:
     log = write(tmp_path / "other", lambda c, _: [c], experts=9)
     placement = Placement(clusters=log.clusters, num_experts=8, layers={0: HALVES})
     with pytest.raises(
-        PlacementError, match="the placement has 1 layers of 8 experts, but the log has 1 of 9"
+        PlacementError, match="the placement has 1 layers of 8 experts, but the log has 1 layers of 9 experts"
     ):
         propose(log, placement, sizes=[1, 1], near=[[0, 1], [1, 0]])

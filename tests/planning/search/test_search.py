@@ -309,7 +309,7 @@ def test_out_of_memory_error_reports_the_requirement() -> None:
 
 
 def test_a_batch_smaller_than_the_fleet_is_refused() -> None:
-    with pytest.raises(FieldError, match="batch: expected at least one sequence per cluster .2."):
+    with pytest.raises(FieldError, match="batch: expected at least one sequence per cluster .2 in total."):
         plan(job(batch=1), fleet(site("a"), site("b")))
 
 
