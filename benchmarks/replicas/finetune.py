@@ -48,7 +48,7 @@ COLUMNS = {
 def recipe_of(steps: int, **sections: Any) -> dict[str, Any]:
     """Return the benchmark's recipe with further sections."""
     recipe = yaml.safe_load(Recipe.load("finetune").dump())
-    recipe["topology"]["links"][0] |= {"bandwidth": "100 Mbit/s", "rtt": "100 ms"}
+    recipe["topology"]["links"] = [{"between": list(CLUSTERS), "bandwidth": "100 Mbit/s", "rtt": "100 ms"}]
     recipe["data"] = {
         "domains": {"prose": {"source": "builtin"}},
         "sequence_length": LENGTH,
