@@ -155,7 +155,7 @@ class Coordinator:
             checked_at = clock()
             for gateway in self._state.silent(self._heartbeat_s):
                 limit_s = gateway.silence_limit_s(self._heartbeat_s)
-                reason = f"rank {gateway.rail} was silent for {format_duration(limit_s)}"
+                reason = f"its gateway on rail {gateway.rail} was silent for {format_duration(limit_s)}"
                 self._state.disconnect(gateway, reason, permanent=True)
                 self._state.broadcast(gateway.cluster, {"gone": gateway.cluster, "why": reason})
                 gateway.send({"refused": f"cluster {gateway.cluster} was evicted: {reason}"})

@@ -299,10 +299,12 @@ def test_silent_gateway_is_evicted() -> None:
     deadline = time.monotonic() + scale_timeout(10.0)
     while not losses and time.monotonic() < deadline:
         time.sleep(0.01)
-    assert losses == [("bob", "rank 0 was silent for 500 ms")]
-    with pytest.raises(FleetError, match="cluster bob is gone: rank 0 was silent"):
+    assert losses == [("bob", "its gateway on rail 0 was silent for 500 ms")]
+    with pytest.raises(FleetError, match="cluster bob is gone: its gateway on rail 0 was silent"):
         rendezvous(ada, 1)
-    with pytest.raises(FleetError, match="cluster bob was evicted: rank 0 was silent for 500 ms"):
+    with pytest.raises(
+        FleetError, match="cluster bob was evicted: its gateway on rail 0 was silent for 500 ms"
+    ):
         rendezvous(bob, 1)
     shut_down(coordinator, ada, bob)
 
