@@ -21,11 +21,11 @@ from typing import Any
 
 import torch
 from pydantic import TypeAdapter, ValidationError
-from safetensors import SafetensorError, safe_open
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.retention import fsync_path, keep_only, promote_checkpoint
-from moe_fragment.checkpoint.safetensors_writer import SafetensorsWriter
+from moe_fragment.checkpoint.safetensors_writer import save_file
+from moe_fragment.models.pretrained.tensors import FileTensor, open_safetensors
 from moe_fragment.placement import Placement, PlacementError
 from moe_fragment.run_directory import (
     MANIFEST,
@@ -207,9 +207,10 @@ def seal(run: Path, manifest: Manifest, parts: Sequence[Path]) -> None:
     files = []
     for path in parts:
         try:
-            with safe_open(path, framework="pt") as opened:
-                files.append({"name": path.name, **_fsync_and_hash(path), "tensors": sorted(opened.keys())})
-        except (OSError, SafetensorError) as error:
+            files.append(
+                {"name": path.name, **_fsync_and_hash(path), "tensors": sorted(open_safetensors(path))}
+            )
+        except (OSError, ValueError) as error:
             raise CheckpointError(f"{path}: {error}") from None
     try:
         _write_manifest(partial_path(run, manifest.step), manifest, files)
@@ -221,7 +222,7 @@ def _catch_io_error(function: Callable[..., dict[str, Any]], *arguments: Any) ->
     """Call `function` and return I/O errors as a value, because raising would leave the other ranks waiting."""
     try:
         return function(*arguments)
-    except (OSError, SafetensorError) as error:
+    except OSError as error:
         return {"error": str(error)}
 
 
@@ -231,9 +232,7 @@ def _write_part(
     partial.mkdir(parents=True, exist_ok=True)
     if beside is not None:
         beside()
-    with SafetensorsWriter(partial / name, tensors) as file:
-        for key, tensor in tensors.items():
-            file.write(key, tensor)
+    save_file(tensors, partial / name)
     return {"name": name, **_fsync_and_hash(partial / name), "tensors": sorted(tensors)}
 
 
@@ -282,7 +281,7 @@ class Checkpoint:
         self.digest = digest
         """The manifest's hash. It identifies the whole checkpoint, because the manifest lists every file's hash."""
         self._pieces: dict[tuple[str, str], list[tuple[int, str, str]]] = {}
-        self._files: dict[str, Any] = {}
+        self._files: dict[str, dict[str, FileTensor]] = {}
         self._hashes: dict[str, str] = {}
         try:
             self.manifest = Manifest.from_json(fields, str(path / MANIFEST))
@@ -321,21 +320,18 @@ class Checkpoint:
         for file in list(self._hashes)[rank::ranks]:
             self._open_verified(file)
 
-    def _open_verified(self, file: str) -> Any:
+    def _open_verified(self, file: str) -> dict[str, FileTensor]:
         if file not in self._files:
             path = self.path / file
             try:
-                if _hash(path) != self._hashes[file]:
-                    raise DamagedError(f"{path}: damaged since it was written")
-                # Pages of a mapped file would count as memory of this process for as long as the file is open.
-                self._files[file] = safe_open(path, framework="pt", backend="pread")
-            except (OSError, SafetensorError) as error:
+                is_intact = _hash(path) == self._hashes[file]
+                if is_intact:  # retention may delete the checkpoint while a backup still reads it
+                    self._files[file] = open_safetensors(path, keep_open=True)
+            except (OSError, ValueError) as error:
                 raise DamagedError(f"{path}: cannot be read ({error})") from None
+            if not is_intact:
+                raise DamagedError(f"{path}: damaged since it was written")
         return self._files[file]
-
-    def _tensor(self, file: str, key: str) -> torch.Tensor:
-        tensor: torch.Tensor = self._open_verified(file).get_tensor(key)
-        return tensor
 
     def read(self, kind: str, name: str, offset: int, size: int) -> torch.Tensor:
         """Return elements [offset, offset + size) of a parameter's weights, optimizer moment or sync state.
@@ -346,10 +342,13 @@ class Checkpoint:
         result = torch.empty(size)
         filled = 0
         for start, file, key in self._pieces.get((kind, name), []):
-            piece = self._open_verified(file).get_slice(key)
-            low, high = max(start, offset), min(start + math.prod(piece.get_shape()), offset + size)
+            piece = self._open_verified(file)[key]
+            low, high = max(start, offset), min(start + math.prod(piece.shape), offset + size)
             if low < high:
-                result[low - offset : high - offset] = piece[low - start : high - start]
+                data = piece.read_bytes(
+                    (low - start) * piece.dtype.itemsize, (high - low) * piece.dtype.itemsize
+                )
+                result[low - offset : high - offset] = data.view(piece.dtype)
                 filled += high - low
         if filled != size:
             raise CheckpointError(
@@ -363,13 +362,13 @@ class Checkpoint:
         kind, name, _ = key.split("|")
         for _, file, stored in self._pieces.get((kind, name), []):
             if stored == key:
-                return self._tensor(file, stored)
+                return self._open_verified(file)[key].read()
         return None
 
     def tensors(self, kind: str) -> dict[str, torch.Tensor]:
         """Return all stored tensors of one kind by their full keys."""
         pieces = [piece for name in self.names(kind) for piece in self._pieces[kind, name]]
-        return {key: self._tensor(file, key) for _, file, key in pieces}
+        return {key: self._open_verified(file)[key].read() for _, file, key in pieces}
 
     @property
     def kinds(self) -> set[str]:

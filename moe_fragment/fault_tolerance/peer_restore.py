@@ -22,7 +22,6 @@ from typing import Any
 
 import torch
 from safetensors import SafetensorError
-from safetensors.torch import save_file
 
 from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.checkpointer import Checkpointer
@@ -36,6 +35,7 @@ from moe_fragment.checkpoint.format import (
     seal,
 )
 from moe_fragment.checkpoint.retention import promote_checkpoint
+from moe_fragment.checkpoint.safetensors_writer import save_file
 from moe_fragment.checkpoint.user_state import USER
 from moe_fragment.fabric import FleetError
 from moe_fragment.fabric.rails import ExchangeError, Rail

@@ -1,4 +1,4 @@
-"""Lazy access to the tensors in weight files, and a fingerprint of their content.
+"""Lazy access to the tensors in weight and checkpoint files, and a fingerprint of their content.
 
 Safetensors data is read with plain file reads: mapped pages would count as resident memory, and the library's own
 reader holds the GIL, which stalls heartbeats on slow storage.
@@ -7,8 +7,11 @@ reader holds the GIL, which stalls heartbeats on slow storage.
 from __future__ import annotations
 
 import hashlib
+import io
 import json
 import math
+import os
+import weakref
 import zipfile
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,7 +21,7 @@ from pathlib import Path
 from typing import Protocol
 
 import torch
-from safetensors import safe_open
+from pydantic import NonNegativeInt, TypeAdapter
 
 _DTYPES = {
     "F64": torch.float64,
@@ -35,6 +38,8 @@ _DTYPES = {
     "U8": torch.uint8,
     "BOOL": torch.bool,
 }
+_MAX_HEADER_BYTES = 100_000_000
+"""The limit of the safetensors format."""
 # Checkpoints store the fingerprint, so these three constants are part of the format.
 _SAMPLE_BYTES = 2**26
 _PAGE_BYTES = 4096
@@ -70,11 +75,29 @@ class FileTensor:
         return self.read_bytes((index or 0) * size_bytes, size_bytes).view(self.dtype).view(shape)
 
 
+@dataclass(frozen=True)
+class _HeaderEntry:
+    dtype: str
+    shape: tuple[NonNegativeInt, ...]
+    data_offsets: tuple[NonNegativeInt, NonNegativeInt]
+
+
+_HEADER = TypeAdapter(dict[str, _HeaderEntry])
+
+
+class _OpenFile:
+    """A read-only file descriptor that is closed when its last user is garbage collected."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.descriptor = path, os.open(path, os.O_RDONLY)
+        weakref.finalize(self, os.close, self.descriptor)
+
+
 def open_tensors(files: Sequence[Path]) -> dict[str, FileTensor]:
     """Return lazy readers for all tensors in the given safetensors or PyTorch files, by key."""
     tensors: dict[str, FileTensor] = {}
     for path in files:
-        tensors |= _open_safetensors(path) if path.suffix == ".safetensors" else _open_pytorch(path)
+        tensors |= open_safetensors(path) if path.suffix == ".safetensors" else _open_pytorch(path)
     if not tensors:
         raise ValueError("the model's weight files contain no tensors")
     return tensors
@@ -102,26 +125,50 @@ def fingerprint(tensors: Mapping[str, FileTensor]) -> str:
         return hashlib.sha256(b"".join(pool.map(hash_tensor, sorted(tensors)))).hexdigest()[:32]
 
 
-def _open_safetensors(path: Path) -> dict[str, FileTensor]:
-    with safe_open(path, "pt", backend="pread"), path.open("rb") as file:  # the library validates the header
-        header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
-        data_offset = file.tell()
-    header.pop("__metadata__", None)
-    tensors = {}
-    for key, entry in header.items():
-        if entry["dtype"] not in _DTYPES:
-            raise ValueError(f"tensor {key} in {path.name} has the unsupported dtype {entry['dtype']}")
-        read = partial(_read_file, path, data_offset + entry["data_offsets"][0])
-        tensors[key] = FileTensor(tuple(entry["shape"]), _DTYPES[entry["dtype"]], read)
+def open_safetensors(path: Path, *, keep_open: bool = False) -> dict[str, FileTensor]:
+    """Return thread-safe lazy readers for a file's tensors. With `keep_open`, they survive the file's deletion.
+
+    Raises:
+        OSError: the file cannot be read.
+        ValueError: the file is damaged, or has an unsupported dtype.
+    """
+    file = _OpenFile(path)
+    header, data_offset = _read_header(file)
+    tensors, end = {}, 0
+    for key, entry in sorted(header.items(), key=lambda item: item[1].data_offsets):
+        if entry.dtype not in _DTYPES:
+            raise ValueError(f"tensor {key} in {path.name} has the unsupported dtype {entry.dtype}")
+        start, end = end, end + math.prod(entry.shape) * _DTYPES[entry.dtype].itemsize
+        if entry.data_offsets != (start, end):
+            raise ValueError(f"{path.name} has invalid data offsets for {key}")
+        read = partial(_read_file, file if keep_open else path, data_offset + start)
+        tensors[key] = FileTensor(entry.shape, _DTYPES[entry.dtype], read)
+    if (size_bytes := os.fstat(file.descriptor).st_size) != data_offset + end:
+        raise ValueError(f"{path.name} has {size_bytes} bytes, expected {data_offset + end}")
     return tensors
 
 
-def _read_file(path: Path, offset: int, start: int, length: int) -> torch.Tensor:
+def _read_header(file: _OpenFile) -> tuple[dict[str, _HeaderEntry], int]:
+    """Return the entries of a safetensors header, and the offset of the data that follows it."""
+    with open(file.descriptor, "rb", closefd=False) as stream:
+        size_bytes = int.from_bytes(stream.read(8), "little")
+        text = stream.read(size_bytes) if size_bytes <= _MAX_HEADER_BYTES else b""
+    try:
+        entries = {key: entry for key, entry in json.loads(text).items() if key != "__metadata__"}
+        return _HEADER.validate_python(entries), 8 + size_bytes
+    except (ValueError, AttributeError, RecursionError):
+        raise ValueError(f"{file.path.name} has no valid safetensors header") from None
+
+
+def _read_file(source: Path | _OpenFile, offset: int, start: int, length: int) -> torch.Tensor:
+    file = _OpenFile(source) if isinstance(source, Path) else source
     data = torch.empty(length, dtype=torch.uint8, device="cpu")
-    with path.open("rb") as file:
-        file.seek(offset + start)
-        if file.readinto(data.numpy().data) != length:
-            raise OSError(f"{path}: the file was truncated while it was being read")
+    filled = 0
+    while filled < length:  # Linux reads at most 2 GiB per call
+        count = os.preadv(file.descriptor, [data.numpy().data[filled:]], offset + start + filled)
+        if not count:
+            raise OSError(f"{file.path}: the file was truncated while it was being read")
+        filled += count
     return data
 
 
@@ -129,7 +176,11 @@ def _open_pytorch(path: Path) -> dict[str, FileTensor]:
     def read(tensor: torch.Tensor, start: int, length: int) -> torch.Tensor:
         return tensor.detach().contiguous().view(-1).view(torch.uint8)[start : start + length].clone()
 
-    state = torch.load(path, map_location="cpu", weights_only=True, mmap=zipfile.is_zipfile(path))
+    is_zip = zipfile.is_zipfile(path)
+    source = (
+        path if is_zip else io.BytesIO(path.read_bytes())
+    )  # torch holds the GIL to read its legacy format
+    state = torch.load(source, map_location="cpu", weights_only=True, mmap=is_zip)
     return {
         key: FileTensor(tuple(value.shape), value.dtype, partial(read, value)) for key, value in state.items()
     }
