@@ -21,9 +21,6 @@ from moe_fragment.planning.cost_model.tcp_streams import streams_between
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Topology
 
-_LOCAL_MARGIN_S = 1800.0
-"""Extra time added to intra-cluster timeouts, so that a gateway times out before the ranks that wait for it."""
-
 
 def connect(
     topology: Topology,
@@ -69,7 +66,7 @@ def connect(
         raise ValueError(
             f"the cluster's {size} ranks and {rails} rails must both be divisible by its {stages} pipeline stages"
         )
-    timeout = timedelta(seconds=config.join_timeout_s + config.load_timeout_s + _LOCAL_MARGIN_S)
+    timeout = timedelta(seconds=config.process_group_timeout_s)
     layout = LaneLayout.of(rank, size, rails, stages)
     lanes = LaneLayout.all(size, rails, stages)
     groups = [

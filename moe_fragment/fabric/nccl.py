@@ -55,10 +55,12 @@ class Nccl:
 
     def pair(self, store: dist.Store, rank: int) -> Any:
         """Join a new two-rank NCCL communicator as `rank` (0 or 1). Its failure does not terminate the process."""
+        options = dist.ProcessGroupNCCL.Options()
+        options._timeout = dist.distributed_c10d.default_pg_timeout  # set by `init_cluster`
         before = os.environ.get(_ERROR_HANDLING_ENV)
         os.environ[_ERROR_HANDLING_ENV] = "0"  # torch has no argument for it
         try:
-            return dist.ProcessGroupNCCL(store, rank, 2, dist.ProcessGroupNCCL.Options())
+            return dist.ProcessGroupNCCL(store, rank, 2, options)
         finally:
             if before is None:
                 del os.environ[_ERROR_HANDLING_ENV]

@@ -33,10 +33,12 @@ from moe_fragment.fault_tolerance.watchdog import Watchdog
 from moe_fragment.launch.processes import free_port
 from moe_fragment.runtime.device import check_device
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Cluster, Topology
 
 _LEAVE_S = 30.0
+_DEFAULT_TIMEOUT = timedelta(seconds=FabricConfig().process_group_timeout_s)
 _LOOPBACK = "127.0.0.1"
 _LOOPBACK_INTERFACE = "lo"
 _INTERFACE = "GLOO_SOCKET_IFNAME"
@@ -97,11 +99,13 @@ def init_world(config: FleetConfig, *, cluster: str | None = None, coordinator: 
         ConfigError: the launcher's ranks or this host's devices do not match the topology.
     """
     topology = config.fleet()
+    timeout = timedelta(seconds=config.fabric.process_group_timeout_s)
     world = find_world(
         topology,
         cluster=cluster,
         coordinator=coordinator or config.object_store_path,
         heartbeat_timeout_s=config.fabric.heartbeat_timeout_s,
+        timeout=timeout,
     )
     world.watchdog = Watchdog(world.cluster, world.local_rank)
     hardware = topology.clusters[topology.index(world.cluster)]
@@ -112,7 +116,7 @@ def init_world(config: FleetConfig, *, cluster: str | None = None, coordinator: 
     check_device(hardware, accelerator, device_index)
     accelerator.set_device(device_index)
     world.device = torch.device(accelerator.current_device_name())
-    init_cluster(accelerator.communication_backend_name())
+    init_cluster(accelerator.communication_backend_name(), timeout)
     return world
 
 
@@ -133,10 +137,12 @@ def find_world(
     coordinator: str | None,
     heartbeat_timeout_s: float,
     environment: MutableMapping[str, str] = os.environ,
+    timeout: timedelta = _DEFAULT_TIMEOUT,
 ) -> World:
     """Read the launcher's environment. If `cluster` is None, rewrite it to describe this rank's cluster only.
 
     `coordinator` defaults to the topology's. `heartbeat_timeout_s` applies if this process starts the coordinator.
+    `timeout` limits each wait for the launcher's other ranks.
 
     Raises:
         WorldError: no launcher started this process, the number of ranks is wrong, or the coordinator is unknown.
@@ -171,7 +177,7 @@ def find_world(
             f"one launcher was started with {size} ranks, but the topology's clusters add up to {topology.world_size} "
             f"({' + '.join(map(str, topology.sizes))}); to run a single cluster, pass --cluster NAME"
         )
-    return _split_world(topology, rank, address, heartbeat_timeout_s, environment)
+    return _split_world(topology, rank, address, heartbeat_timeout_s, environment, timeout)
 
 
 def _split_world(
@@ -180,6 +186,7 @@ def _split_world(
     address: str | None,
     heartbeat_timeout_s: float,
     environment: MutableMapping[str, str],
+    timeout: timedelta,
 ) -> World:
     first = 0
     index = 0
@@ -192,10 +199,9 @@ def _split_world(
     host, port = _LOOPBACK if is_single_host else environment["MASTER_ADDR"], int(environment["MASTER_PORT"])
     if rank == 0:
         store = host_store(host, port)
+        store.set_timeout(timeout)
     else:
-        store = dist.TCPStore(
-            host, port, is_master=False, wait_for_workers=False, timeout=timedelta(seconds=120)
-        )
+        store = dist.TCPStore(host, port, is_master=False, wait_for_workers=False, timeout=timeout)
     _check_launcher(store, rank, port)
     if not environment.get(SECRET_FILE):  # use the launcher's secret, or generate one for all ranks
         store.compare_set("secret", "", environment.get(SECRET) or secrets.token_hex(16))
@@ -292,12 +298,15 @@ def _use_network(hardware: Cluster, environment: MutableMapping[str, str]) -> No
         environment[_INTERFACE] = interface_of(address or address_towards(environment["MASTER_ADDR"]))
 
 
-def init_cluster(backend: str) -> None:
-    """Initialize the cluster's process group through DeepSpeed, without compiling its CPU inference collectives."""
+def init_cluster(backend: str, timeout: timedelta = _DEFAULT_TIMEOUT) -> None:
+    """Initialize the cluster's process group, and make `timeout` the default of all later groups in this process."""
+    # New groups do not inherit the default group's timeout, and DeepSpeed passes none. With torch's default, NCCL's
+    # watchdog would abort the cluster when one rank lags by ten minutes. torch has no setter for these defaults.
+    vars(dist.distributed_c10d).update(default_pg_timeout=timeout, default_pg_nccl_timeout=timeout)
     if _is_on_one_host(os.environ):
         # Process groups that are created later read these variables too.
         os.environ.update({_INTERFACE: _LOOPBACK_INTERFACE, "MASTER_ADDR": _LOOPBACK})
         os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={_LOOPBACK_INTERFACE}")
     if os.environ["RANK"] == "0" and not os.environ.get("TORCHELASTIC_USE_AGENT_STORE"):  # torchrun has one
         _keep_alive = host_store(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
-    init_distributed(backend)
+    init_distributed(backend, timeout)

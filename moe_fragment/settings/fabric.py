@@ -19,6 +19,7 @@ _OBJECT_STORE_TIMEOUTS = {
     "join_timeout": "30 min",
 }
 """Default timeouts with an object store, where a message takes a second and an outage can last a minute."""
+_PROCESS_GROUP_MARGIN_S = 1800.0
 
 
 class FabricConfig(RecipeSection):
@@ -66,6 +67,11 @@ class FabricConfig(RecipeSection):
     disk. Default: 0.1, or 0 (no backups) on one machine and with an object store."""
     max_retries: int = Field(default=3, ge=0)
     """Consecutive retries of a failed step or outer step before the run stops at its last checkpoint."""
+
+    @property
+    def process_group_timeout_s(self) -> float:
+        """The timeout of collectives inside a cluster. A gateway must time out before the ranks that wait for it."""
+        return self.join_timeout_s + self.load_timeout_s + _PROCESS_GROUP_MARGIN_S
 
     @model_validator(mode="before")
     @classmethod

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import socket
+import subprocess
+import sys
 import threading
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,6 +15,8 @@ import pytest
 from moe_fragment.runtime.process_group import World, WorldError, find_world, free_port
 from moe_fragment.topology import Topology, TopologyError
 from tests.fleet.harness import topology_of
+from tests.patience import scale_timeout
+from tests.train.runs import load, recipe_for
 
 
 def find(environment: dict[str, str], **options: Any) -> World:
@@ -185,3 +190,32 @@ def test_other_ranks_do_not_join_the_run_that_has_the_port(monkeypatch: pytest.M
     for _ in range(2):
         other.store.add("left", 1)
     other.leave()
+
+
+PRINT_TIMEOUTS = """
+import sys, torch, torch.distributed as dist
+from moe_fragment import Recipe, init_world
+
+init_world(Recipe.load(sys.argv[1]), cluster="ada", coordinator=sys.argv[2])
+from deepspeed.runtime.pipe.topology import PipelineParallelGrid
+from deepspeed.utils.groups import _clone_world_group
+
+groups = dist.group.WORLD, dist.new_group(), _clone_world_group(), PipelineParallelGrid().get_pipe_parallel_group()
+timeouts = [group._get_backend(torch.device("cpu")).options._timeout for group in groups]
+print(*timeouts, dist.distributed_c10d._get_default_timeout("nccl"))
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.slow
+def test_all_process_groups_get_the_recipes_timeout(tmp_path: Path) -> None:
+    fabric = {"join_timeout": "120 min", "load_timeout": "180 min"}
+    path = tmp_path / "recipe.yaml"
+    path.write_text(load(recipe_for(tmp_path, sizes=(1, 1), sections={"fabric": fabric})).dump())
+    output = subprocess.check_output(
+        [sys.executable, "-c", PRINT_TIMEOUTS, path, tmp_path / "store"],
+        env={**os.environ, **environment(0, 1, free_port()), "LOCAL_RANK": "0"},
+        text=True,
+        timeout=scale_timeout(120),
+    )
+    assert output.splitlines()[-1].split() == ["5:30:00"] * 5

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Any
 
 
@@ -12,10 +13,10 @@ def get_accelerator() -> Any:
     return accelerator.get_accelerator()
 
 
-def init_distributed(backend: str) -> None:
+def init_distributed(backend: str, timeout: timedelta) -> None:
     """Initialize the default process group through DeepSpeed, without compiling any extension."""
     import deepspeed
 
     # On CPUs, DeepSpeed would first compile shared-memory collectives that only its inference engine uses.
     deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
-    deepspeed.init_distributed(dist_backend=backend, auto_mpi_discovery=False, verbose=False)
+    deepspeed.init_distributed(dist_backend=backend, auto_mpi_discovery=False, verbose=False, timeout=timeout)
