@@ -39,6 +39,8 @@ class S3:
         """The minimum latency of a request."""
         self.late_s = 0.0
         """The delay before a new object becomes visible."""
+        self.error_for: Callable[[dict[str, Any]], str | None] = lambda environ: None
+        """Returns the S3 error code with which to refuse a WSGI request, or None to serve it."""
         self.refused = 0
         """The number of refused requests."""
         self.requests: Counter[str] = Counter()
@@ -58,6 +60,15 @@ class S3:
             self.refused += 1
             start("503 Service Unavailable", [("Content-Type", "application/xml")])
             return [_SHUT]
+        if code := self.error_for(environ):
+            self.refused += 1
+            environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
+            error = f"<Error><Code>{code}</Code><Message>Refused.</Message></Error>"
+            status = "400 Bad Request" if code == "ExpiredToken" else "403 Forbidden"
+            if code == "AccessDenied" and environ.get("QUERY_STRING") == "delete":  # reported per key
+                status, error = "200 OK", f"<DeleteResult>{error}</DeleteResult>"
+            start(status, [("Content-Type", "application/xml")])
+            return [error.encode()]
         method, path = environ["REQUEST_METHOD"], environ["PATH_INFO"]
         lists = method == "GET" and "list-type" in environ.get("QUERY_STRING", "")
         self.requests["LIST" if lists else method] += 1

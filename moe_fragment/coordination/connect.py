@@ -33,6 +33,10 @@ class Transport(Protocol):
     def detects_exit(self) -> bool:
         """Whether peers see a process's connections close when it exits, even if it crashes."""
 
+    @property
+    def failure(self) -> str:
+        """Why the transport has failed permanently; empty if it has not."""
+
     def now(self) -> float:
         """Return a monotonic time in seconds that pauses while the transport is unavailable."""
 
@@ -43,7 +47,7 @@ class Transport(Protocol):
 class TcpTransport:
     """Connects to a coordinator at `host:port` over TCP."""
 
-    answer_s, detects_exit = CONNECT_TIMEOUT_S, True
+    answer_s, detects_exit, failure = CONNECT_TIMEOUT_S, True, ""
 
     def __init__(self, address: str) -> None:
         self.address = address
@@ -73,6 +77,8 @@ def connect_with_retry(
     deadline = time.monotonic() + patience_s
     reason = ""
     while True:
+        if transport.failure:
+            raise FleetError(transport.failure)
         left_s = deadline - time.monotonic()
         if left_s <= 0 or cancelled():
             raise FleetError(

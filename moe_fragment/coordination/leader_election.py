@@ -11,19 +11,23 @@ With a slow store, two leaders can coexist briefly. The one with the lower term 
 from __future__ import annotations
 
 import contextlib
-import secrets
+import logging
 import socket
 import threading
 import time
+from collections.abc import Iterator
 
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.coordination.connect import is_fleet_training
 from moe_fragment.coordination.coordinator import Coordinator
 from moe_fragment.coordination.object_store import StoreClient, StoreEndpoint, StoreError
+from moe_fragment.coordination.object_store.client import REFUSAL_TIMEOUT_S
 from moe_fragment.coordination.object_store.endpoint import FOLDER
 from moe_fragment.coordination.protocol import FleetError
 from moe_fragment.coordination.secret import AuthenticationError, fleet_secret
 from moe_fragment.schema import ConfigError
+
+log = logging.getLogger(__name__)
 
 _TERMS = "lead"
 """The folder that holds one numbered object per leadership term."""
@@ -48,6 +52,7 @@ class LeaderElection:
         address: the fleet's folder in the store.
         clusters: the number of clusters in the fleet, or 0 for an observer that never becomes leader.
         heartbeat_timeout_s: how long a process may be silent before it is considered lost.
+        refusal_timeout_s: how long the store may refuse a request before this transport fails.
 
     Raises:
         FleetError: the store cannot be used.
@@ -55,12 +60,22 @@ class LeaderElection:
 
     detects_exit = False
 
-    def __init__(self, address: str, *, clusters: int, heartbeat_timeout_s: float) -> None:
+    def __init__(
+        self,
+        address: str,
+        *,
+        clusters: int,
+        heartbeat_timeout_s: float,
+        refusal_timeout_s: float = REFUSAL_TIMEOUT_S,
+    ) -> None:
         self.address, self.answer_s = address, heartbeat_timeout_s
         self._clusters = clusters
         try:
-            self._client = StoreClient(address, fleet_secret())
-            self._client.names(_TERMS)
+            self._client = StoreClient(address, fleet_secret(), refusal_timeout_s)
+            if clusters:  # this host's credentials may differ from those that the launcher checked
+                self._client.check_access()
+            else:
+                self._client.names(_TERMS)
         except StoreError as error:
             raise FleetError(f"fabric.object_store: {error}") from None
         self.endpoint = StoreEndpoint(self._client, heartbeat_timeout_s)
@@ -68,6 +83,11 @@ class LeaderElection:
         self._lock = threading.Lock()
         self._closed = False
         self._hosted: _HostedCoordinator | None = None
+
+    @property
+    def failure(self) -> str:
+        """Why this process has given up on the store; empty if it has not."""
+        return self._client.failure
 
     def now(self) -> float:
         """Return a monotonic time in seconds that pauses during store outages."""
@@ -138,14 +158,12 @@ class LeaderElection:
         """Flush outgoing messages to the store, and step down if this process is the leader."""
         with self._lock:
             self._closed = True
-        timer = threading.Timer(_STORE_TIMEOUT_S, self._client.close)
-        timer.start()
-        with contextlib.suppress(ConnectionError):  # the store is unreachable
-            self.endpoint.close(_STORE_TIMEOUT_S)
-            if self._hosted is not None:
-                self._hosted.close()
-        timer.cancel()
-        self._client.close()
+        with _closing(self._client), contextlib.suppress(ConnectionError):  # the store is unreachable
+            try:
+                self.endpoint.close(_STORE_TIMEOUT_S)
+            finally:
+                if self._hosted is not None:
+                    self._hosted.close()
 
     call = Alias("connect")
     take = Alias("take_leadership")
@@ -154,34 +172,38 @@ class LeaderElection:
     shows_ends = Alias("detects_exit")
 
 
+@contextlib.contextmanager
+def _closing(client: StoreClient) -> Iterator[StoreClient]:
+    """Close `client` after the block, or after `_STORE_TIMEOUT_S` so that the block stops retrying."""
+    timer = threading.Timer(_STORE_TIMEOUT_S, client.close)
+    timer.start()
+    try:
+        yield client
+    finally:
+        timer.cancel()
+        client.close()
+
+
 def check_store(address: str) -> None:
     """Check before launch that the object-store folder at `address` can carry a fleet's messages.
 
     Raises:
         ConfigError: the store is inaccessible, does not respond, or lacks atomic create-if-absent.
     """
-    folder = f"try-{secrets.token_hex(8)}"
     try:
-        client = StoreClient(address, fleet_secret())
-        timer = threading.Timer(_STORE_TIMEOUT_S, client.close)
-        timer.start()
-        try:
-            is_atomic = client.create(f"{folder}/it", b"one") and not client.create(f"{folder}/it", b"other")
-            client.clear(folder)
-        finally:
-            timer.cancel()
+        with _closing(StoreClient(address, fleet_secret())) as client:
+            client.check_access()
     except (StoreError, ConnectionError) as error:
         raise ConfigError(f"fabric.object_store: {error}") from None
-    if not is_atomic:
-        raise ConfigError(
-            f"fabric.object_store: {address} lets two processes create the same object (it ignores "
-            "If-None-Match), so two clusters could both become the leader; use another store"
-        )
 
 
 def clear_store(address: str) -> None:
     """Delete a fleet's folder from the object store. All of the fleet's processes must have exited."""
-    StoreClient(address, "").clear("")
+    try:
+        with _closing(StoreClient(address, "")) as client:
+            client.clear("")
+    except (StoreError, ConnectionError) as error:
+        log.warning("could not delete the run's messages (%s); delete %s yourself", error, address)
 
 
 def is_fleet_training_in_store(address: str, heartbeat_timeout_s: float) -> bool:
@@ -238,6 +260,7 @@ class _HostedCoordinator:
     def close(self) -> None:
         """Mark this term as ended in the store and shut down the coordinator."""
         self._ended.set()
-        self._client.write(self._name, b"")
+        with contextlib.suppress(ConnectionError):  # the members then wait for a heartbeat timeout
+            self._client.write(self._name, b"")
         self.coordinator.close()
         self._endpoint.close(_STORE_TIMEOUT_S)

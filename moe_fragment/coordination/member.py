@@ -222,7 +222,7 @@ class Member:
     @property
     def is_evicted(self) -> bool:
         """Whether the coordinator has removed this cluster from the fleet or refused to admit it."""
-        return bool(self._rejection)
+        return bool(self._rejection) and self._rejection != self._transport.failure
 
     @property
     def has_pending_joiner(self) -> bool:
@@ -254,6 +254,8 @@ class Member:
             raise FleetError(
                 f"the coordinator at {self.address} has not answered for {format_duration(patience_s)}"
             ) from None
+        if self._transport.failure:  # a coordinator in this process would blame the other clusters
+            raise FleetError(self._transport.failure)
         if "refused" in reply:
             raise FleetError(reply["refused"])
         return reply
@@ -328,6 +330,8 @@ class Member:
         next_beat_s, last_seen_s = time.monotonic(), self._transport.now()
         while True:
             try:
+                if self._transport.failure:  # a coordinator in this process would keep answering
+                    raise ConnectionError(self._transport.failure)
                 if time.monotonic() >= next_beat_s:
                     self._heartbeat()
                     next_beat_s = time.monotonic() + self._beat_s
@@ -352,6 +356,8 @@ class Member:
                     self._reconnect()
                 except FleetError as refused:
                     self._reject(str(refused))
+                    if self._transport.failure:
+                        self._on_lost(self._cluster, str(refused))
                     return
                 next_beat_s, last_seen_s = time.monotonic(), self._transport.now()
 

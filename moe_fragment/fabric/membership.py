@@ -71,7 +71,10 @@ class Membership:
         self._election: LeaderElection | None = None
         if is_store(coordinator):
             self._election = LeaderElection(
-                coordinator, clusters=len(names), heartbeat_timeout_s=config.heartbeat_timeout_s
+                coordinator,
+                clusters=len(names),
+                heartbeat_timeout_s=config.heartbeat_timeout_s,
+                refusal_timeout_s=config.quorum_timeout_s,
             )
             self._listener = Listener("", config.heartbeat_timeout_s, self._election.endpoint)
             advertised = self._election.endpoint.address

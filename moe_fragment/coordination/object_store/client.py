@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import logging
+import secrets
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -19,30 +20,39 @@ from moe_fragment.coordination.object_store.fsspec_store import FsspecStore
 from moe_fragment.coordination.object_store.s3 import S3Store
 from moe_fragment.coordination.object_store.store import Store, StoreError
 from moe_fragment.coordination.secret import SECRET, SECRET_FILE, AuthenticationError
+from moe_fragment.units import format_duration
 
 log = logging.getLogger(__name__)
 
 _HASH_BYTES = 32
 _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.2, 5.0
 """The initial and maximum backoff between retries."""
-_PERMANENT_ERRORS = (PermissionError, NotADirectoryError, FileNotFoundError)
-"""Errors that are treated as permanent if no request to the store has succeeded yet."""
+_REFUSALS = (StoreError, PermissionError, NotADirectoryError, FileNotFoundError)
+"""Errors that last until somebody intervenes, for example by renewing the credentials."""
+REFUSAL_TIMEOUT_S = 600.0
 T = TypeVar("T")
 
 
 class ClosedError(ConnectionError):
-    """Raised when the client is closed while it is retrying a request."""
+    """Raised when the client is closed while it is retrying a request, or has given up on the store."""
 
 
 class StoreClient:
-    """Thread-safe access to the fleet's folder at `address`. Requests are retried until they succeed.
+    """Thread-safe access to the fleet's folder at `address`.
+
+    Requests are retried throughout an outage. If the store refuses one for `refusal_timeout_s`, the client gives up:
+    it sets `failure`, and all requests raise `ClosedError`.
 
     Raises:
         StoreError: the store does not exist, or denies the first request.
     """
 
-    def __init__(self, address: str, secret: str) -> None:
+    def __init__(self, address: str, secret: str, refusal_timeout_s: float = REFUSAL_TIMEOUT_S) -> None:
         self.address = address.rstrip("/")
+        self.failure = ""
+        """Why the client has given up on the store; empty if it has not."""
+        self._refusal_timeout_s = refusal_timeout_s
+        self._is_checking = False
         self._store = open_store(self.address)
         self._key = hashlib.sha256(secret.encode()).digest()
         self._closed = threading.Event()
@@ -51,7 +61,36 @@ class StoreClient:
         """When the current store outage began; None while the store is responding."""
         self._total_outage_s = 0.0
         self._has_succeeded = False
-        """Whether any request has succeeded. After that, all errors are treated as transient."""
+        """Whether any request has succeeded. After that, refused requests are retried too."""
+
+    def check_access(self) -> None:
+        """Try every operation that a fleet needs. Call this before other threads use the client.
+
+        Raises:
+            StoreError: the store refuses an operation, or lacks atomic create-if-absent.
+        """
+        folder = f"try-{secrets.token_hex(8)}"
+        name = f"{folder}/it"
+        self.names(folder)
+        self._is_checking, operation = True, "write"
+        try:
+            is_created = self.create(name, b"one")
+            operation = "read"  # `create` reads an object that already exists
+            is_atomic = is_created and not self.create(name, b"other")
+            operation = "delete"
+            self.remove([name])
+            self.clear(folder)
+        except StoreError as error:
+            raise StoreError(
+                f"cannot {operation} objects: {error}; a fleet needs permission to list, read, write and delete"
+            ) from None
+        finally:
+            self._is_checking = False
+        if not is_atomic:
+            raise StoreError(
+                f"{self.address} lets two processes create the same object (it ignores If-None-Match), so two "
+                "clusters could both become the leader; use another store, or gs:// for Google Cloud Storage"
+            )
 
     def now(self) -> float:
         """Return a monotonic time in seconds that pauses during store outages, so that outages cause no timeouts."""
@@ -110,17 +149,17 @@ class StoreClient:
 
     def _retry(self, request: Callable[[], T]) -> T:
         wait_s = _FIRST_WAIT_S
-        while True:
+        refused_at_s: float | None = None
+        while not self.failure:
             began_s = time.monotonic()
             try:
                 result = request()
             except (OSError, StoreError) as error:
-                if not self._has_succeeded and isinstance(error, StoreError):
-                    raise
-                if not self._has_succeeded and isinstance(error, _PERMANENT_ERRORS):
-                    raise StoreError(f"{self.address} cannot be used: {_describe(error)}") from None
+                if isinstance(error, _REFUSALS):
+                    refused_at_s = refused_at_s or time.monotonic()
+                    self._check_refusal(error, time.monotonic() - refused_at_s)
                 self._record_failure(began_s, error)
-                if self._closed.wait(wait_s):
+                if self._closed.wait(wait_s) and not self.failure:
                     raise ClosedError(
                         f"object store {self.address} does not answer: {_describe(error)}"
                     ) from None
@@ -128,6 +167,20 @@ class StoreClient:
             else:
                 self._record_success()
                 return result
+        raise ClosedError(self.failure)
+
+    def _check_refusal(self, error: Exception, refused_s: float) -> None:
+        """Raise StoreError at startup. Later, give up once a request has been refused for too long."""
+        if self._is_checking or not self._has_succeeded:
+            if isinstance(error, StoreError):
+                raise error
+            raise StoreError(f"{self.address} cannot be used: {_describe(error)}") from None
+        if refused_s >= self._refusal_timeout_s:
+            self.failure = (
+                f"the object store has refused requests for {format_duration(self._refusal_timeout_s)} "
+                f"(fabric.quorum_timeout): {_describe(error)}; restore access to {self.address} and repeat the command"
+            )
+            self._closed.set()
 
     def _record_failure(self, began_s: float, error: Exception) -> None:
         with self._lock:

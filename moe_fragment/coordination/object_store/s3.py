@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import threading
+import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from moe_fragment.coordination.object_store.store import StoreError
@@ -11,6 +15,14 @@ from moe_fragment.coordination.object_store.store import StoreError
 _CONNECTIONS = 32
 _TIMEOUT_S = 20.0
 """The connect and read timeout of an S3 request."""
+_RELOAD_S = 5.0
+"""The minimum interval between two lookups of the credentials while requests are refused."""
+_CHECKSUM_DEFAULTS = {
+    name: (name, f"AWS_{name.upper()}", "when_required", None)
+    for name in ("request_checksum_calculation", "response_checksum_validation")
+}
+"""Defaults that the user's AWS settings override. Several S3 services reject boto3's optional checksums (boto3 issue
+4400), and `StoreClient` signs every object anyway."""
 _PERMANENT_ERRORS = {
     "AccessDenied": "access is denied",
     "AllAccessDisabled": "access is denied",
@@ -18,10 +30,12 @@ _PERMANENT_ERRORS = {
     "ExpiredToken": "the credentials have expired",
     "InvalidAccessKeyId": "the access key is unknown",
     "InvalidBucketName": "the bucket name is invalid",
+    "InvalidToken": "the session token is invalid",
     "NoSuchBucket": "there is no such bucket",
     "NotImplemented": "the server does not support conditional writes (If-None-Match)",
     "PermanentRedirect": "the bucket is in another region; set AWS_DEFAULT_REGION",
     "SignatureDoesNotMatch": "the secret access key is wrong",
+    "TokenRefreshRequired": "the credentials have expired",
 }
 """The S3 error codes that a retry cannot fix, each with a message for the user."""
 _ALREADY_EXISTS = {"PreconditionFailed", "412"}
@@ -31,31 +45,11 @@ class S3Store:
     """A `Store` at `bucket/prefix` in S3. Raises StoreError if boto3 or the credentials are missing."""
 
     def __init__(self, location: str) -> None:
-        try:
-            import boto3
-            from botocore.config import Config
-            from botocore.exceptions import BotoCoreError, ClientError
-        except ImportError:
-            raise StoreError("boto3 is not installed; run `pip install boto3`") from None
         self._bucket, _, prefix = location.partition("/")
         self._prefix = f"{prefix.strip('/')}/" if prefix.strip("/") else ""
-        self._client_error, self._core_error = ClientError, BotoCoreError
-        config = Config(
-            connect_timeout=_TIMEOUT_S,
-            read_timeout=_TIMEOUT_S,
-            retries={"total_max_attempts": 1},  # StoreClient retries and tracks the outage
-            max_pool_connections=_CONNECTIONS,
-        )
-        try:
-            session = boto3.session.Session()
-            if session.get_credentials() is None:
-                raise StoreError(
-                    "there are no credentials for S3; run `aws configure`, or set AWS_ACCESS_KEY_ID and "
-                    "AWS_SECRET_ACCESS_KEY"
-                )
-            self._client: Any = session.client("s3", config=config)
-        except BotoCoreError as error:
-            raise StoreError(str(error)) from None
+        self._client, self._credentials = _connect()
+        self._reload_lock = threading.Lock()
+        self._reloaded_at_s = -math.inf
 
     def names(self, folder: str) -> list[str]:
         prefix = f"{self._prefix}{folder}/"
@@ -76,8 +70,10 @@ class S3Store:
                 response = self._client.get_object(Bucket=self._bucket, Key=self._prefix + name)
                 data: bytes = response["Body"].read()
                 return data
-            except self._client.exceptions.NoSuchKey:
-                return None
+            except Exception as error:
+                if _code(error) == "NoSuchKey":
+                    return None
+                raise
 
     def write(self, name: str, data: bytes | bytearray) -> None:
         with self._translate_errors():
@@ -89,7 +85,7 @@ class S3Store:
                 self._client.put_object(
                     Bucket=self._bucket, Key=self._prefix + name, Body=data, IfNoneMatch="*"
                 )
-            except self._client_error as error:
+            except Exception as error:
                 if _code(error) in _ALREADY_EXISTS:
                     return False
                 raise
@@ -101,26 +97,82 @@ class S3Store:
                 self._client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
 
     def clear(self, folder: str) -> None:
+        # Bulk deletion requires a checksum that several services reject, and reports refusals inside HTTP 200.
         pages = self._client.get_paginator("list_objects_v2")
         prefix = f"{self._prefix}{folder}/" if folder else self._prefix
         with self._translate_errors():
-            for page in pages.paginate(Bucket=self._bucket, Prefix=prefix):
-                if keys := [{"Key": entry["Key"]} for entry in page.get("Contents", ())]:
-                    self._client.delete_objects(Bucket=self._bucket, Delete={"Objects": keys, "Quiet": True})
+            names = [
+                entry["Key"].removeprefix(self._prefix)
+                for page in pages.paginate(Bucket=self._bucket, Prefix=prefix)
+                for entry in page.get("Contents", ())
+            ]
+        if threading.main_thread().is_alive():
+            with ThreadPoolExecutor(_CONNECTIONS // 2) as threads:
+                list(threads.map(lambda name: self.remove([name]), names))
+        else:  # executors accept no work in atexit handlers
+            self.remove(names)
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
-        """Convert permanent S3 errors to StoreError and transient ones to ConnectionError."""
+        """Convert refusals to StoreError and all other failures to ConnectionError."""
+        try:
+            self._credentials.get_frozen_credentials()  # refreshes those of a role, SSO or `credential_process`
+        except Exception as error:
+            self._reload_credentials()
+            raise StoreError(f"s3://{self._bucket}: the credentials cannot be renewed ({error})") from None
         try:
             yield
-        except self._client_error as error:
-            if reason := _PERMANENT_ERRORS.get(_code(error)):
-                raise StoreError(f"s3://{self._bucket}: {reason}") from None
-            raise ConnectionError(str(error)) from None
-        except self._core_error as error:
-            raise ConnectionError(str(error)) from None
+        except (
+            Exception
+        ) as error:  # botocore does not wrap all of urllib3's errors, such as TLS errors in a body
+            status = _response(error).get("ResponseMetadata", {}).get("HTTPStatusCode")
+            if _code(error) not in _PERMANENT_ERRORS and status not in (401, 403):
+                raise ConnectionError(str(error)) from None
+            self._reload_credentials()
+            raise StoreError(f"s3://{self._bucket}: {_PERMANENT_ERRORS.get(_code(error), error)}") from None
+
+    def _reload_credentials(self) -> None:
+        """Look up the credentials again for the next request, because a boto3 session reads their file only once."""
+        with self._reload_lock:
+            if time.monotonic() - self._reloaded_at_s >= _RELOAD_S:
+                with contextlib.suppress(StoreError):  # the file may be half written
+                    self._client, self._credentials = _connect()
+                self._reloaded_at_s = time.monotonic()
 
 
-def _code(error: Any) -> str:
-    """Return the S3 error code of a botocore exception."""
-    return str(error.response.get("Error", {}).get("Code", ""))
+def _connect() -> tuple[Any, Any]:
+    """Return an S3 client and its credentials from the current AWS settings, or raise StoreError."""
+    try:
+        import boto3
+        from botocore.config import Config
+        from botocore.exceptions import BotoCoreError
+        from botocore.session import Session
+    except ImportError:
+        raise StoreError("boto3 is not installed; run `pip install boto3`") from None
+    config = Config(
+        connect_timeout=_TIMEOUT_S,
+        read_timeout=_TIMEOUT_S,
+        retries={"total_max_attempts": 1},  # StoreClient retries and tracks the outage
+        max_pool_connections=_CONNECTIONS,
+    )
+    try:
+        session = boto3.session.Session(botocore_session=Session(_CHECKSUM_DEFAULTS))
+        if (credentials := session.get_credentials()) is None:
+            raise StoreError(
+                "there are no credentials for S3; run `aws configure`, or set AWS_ACCESS_KEY_ID and "
+                "AWS_SECRET_ACCESS_KEY"
+            )
+        return session.client("s3", config=config), credentials
+    except (BotoCoreError, ValueError) as error:
+        raise StoreError(str(error)) from None
+
+
+def _response(error: Exception) -> dict[str, Any]:
+    """Return the parsed S3 response that caused an exception; empty if there was none."""
+    response = getattr(error, "response", None)
+    return response if isinstance(response, dict) else {}
+
+
+def _code(error: Exception) -> str:
+    """Return the S3 error code of an exception; empty if it has none."""
+    return str(_response(error).get("Error", {}).get("Code", ""))

@@ -13,8 +13,9 @@ import pytest
 from moe_fragment.coordination import is_fleet_training_in_store
 from moe_fragment.coordination.object_store import open_store
 from moe_fragment.observe import RunLog
+from moe_fragment.run_directory import saved_steps
 from moe_fragment.runtime.process_group import free_port
-from tests.fleet.commands import PRETRAIN, Command, no_leaked_processes
+from tests.fleet.commands import PRETRAIN, Command, no_leaked_processes, start_single_rank
 from tests.fleet.launch.test_launch import losses, write
 from tests.fleet.recovery.test_cluster_loss import events, signal_cluster
 from tests.fleet.recovery.test_join import wait
@@ -167,3 +168,21 @@ def test_dead_leader_is_replaced_and_rejoins(home: Path) -> None:
     assert "(it has left)" in events(home, "lost", "gone")[-1]["message"]
     bob.process.send_signal(signal.SIGTERM)
     assert bob.wait() == 0, bob.output
+
+
+@pytest.mark.timeout(LIMIT_S)
+def test_clusters_save_and_exit_when_their_credentials_expire(home: Path, server: S3) -> None:
+    fabric = {**limits(heartbeat=4, exchange=8, quorum=10, join=120), "through": f"s3://{BUCKET}"}
+    train = {"steps": 100_000, "eval_every": 0, "checkpoint_every": 100_000, "shares": None, "batch": 4}
+    sections = {**EVERYWHERE, "sync": DILOCO}
+    path = write(home, "expired", sizes=(1, 1), model="qwen3", fabric=fabric, sections=sections, **train)
+    clusters = {
+        name: start_single_rank(home, path, name, f"s3://{BUCKET}/expired") for name in ("ada", "bob")
+    }
+    wait(lambda: len(losses(home, "expired").get("bob", [])) > 5, *clusters.values())
+    server.error_for = lambda _: "ExpiredToken"
+    for name, command in clusters.items():
+        assert command.wait() == 1, command.output
+        assert "the credentials have expired; restore access" in command.err.read_text().splitlines()[-1]
+        assert "Traceback" not in command.output
+        assert saved_steps(home / "expired" / name) == [len(losses(home, "expired")[name])]
