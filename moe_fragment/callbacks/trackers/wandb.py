@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+import re
+import secrets
 from collections.abc import Mapping
+from pathlib import Path
 
 from moe_fragment.callbacks.trackers.tensorboard import sent_bytes, tag
 from moe_fragment.callbacks.trackers.tracker import TrackerContext
@@ -11,6 +15,9 @@ from moe_fragment.observe.writer import WanBytes
 from moe_fragment.schema import parse_yaml
 
 _STEP = "step"
+_ID_FILE = "wandb_id"
+_FINISH_TIMEOUT_S = 20.0
+"""The default limit on the final upload. It is shorter than the default grace period of a preempted cluster."""
 
 
 class WandbTracker:
@@ -20,15 +27,18 @@ class WandbTracker:
         import wandb
 
         config, directory = context.config, context.directory.absolute()
+        self._timeout_s = wandb.setup().settings.finish_timeout or _FINISH_TIMEOUT_S
         self._run = wandb.init(
             project=config.train.trackers.wandb,
-            id=hashlib.blake2b(str(directory).encode(), digest_size=8).hexdigest(),
+            id=_run_id(directory, resumes=context.resumed is not None),
             resume="allow",
             group=config.name,
             name=f"{config.name} {context.cluster}",
             config=parse_yaml(config.dump()),
             dir=str(directory),
-            settings=wandb.Settings(silent=True, console="off"),
+            settings=wandb.Settings(
+                silent=True, console="off", finish_timeout=self._timeout_s, finish_timeout_raises=True
+            ),
         )
         # A resumed run logs some steps again, which W&B's own counter does not allow.
         self._run.define_metric(_STEP, hidden=True)
@@ -45,5 +55,28 @@ class WandbTracker:
         self._run.log({_STEP: step, "eval/loss": loss})
 
     def close(self) -> None:
-        """Finish the W&B run."""
-        self._run.finish()
+        """Finish the W&B run. Raise TimeoutError if its metrics could not be uploaded in time."""
+        files = Path(self._run.dir).parent
+        try:
+            self._run.finish()
+        except TimeoutError:
+            raise TimeoutError(
+                f"the upload did not finish within {self._timeout_s:g} s (WANDB_FINISH_TIMEOUT); complete it with "
+                f"`wandb sync {files}`"
+            ) from None
+
+
+def _run_id(directory: Path, *, resumes: bool) -> str:
+    """Return the id of the W&B run to resume. If there is none, store a new id in the cluster's run directory."""
+    if resumes:
+        with contextlib.suppress(FileNotFoundError):
+            if re.fullmatch(rb"[0-9a-f]{16}", stored := (directory / _ID_FILE).read_bytes().strip()):
+                return stored.decode()
+        # Release 0.1 derived the id from the path.
+        derived = hashlib.blake2b(str(directory).encode(), digest_size=8).hexdigest()
+        if any(directory.glob(f"wandb/*run-*-{derived}")):
+            return derived
+    run_id = secrets.token_hex(8)
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / _ID_FILE).write_text(run_id, encoding="ascii")
+    return run_id
