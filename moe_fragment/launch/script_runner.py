@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from moe_fragment.coordination import FleetError
+from moe_fragment.launch.exit_codes import input_error_code
 from moe_fragment.launch.processes import ERROR_PREFIX
 from moe_fragment.launch.startup_phases import PHASES, reached_phases, write_log
 from moe_fragment.run_directory import mark_script_finished
@@ -71,7 +72,7 @@ def main() -> NoReturn:
         _exit(1, str(error))
     except Exception as error:
         if isinstance(error, ValueError) and type(error).__module__.startswith("moe_fragment."):
-            _exit(2, str(error))
+            _exit(input_error_code(error), str(error))
         lines = [
             frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == script
         ]

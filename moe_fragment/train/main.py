@@ -12,6 +12,7 @@ import warnings
 
 from moe_fragment import ConfigError, FleetError, Recipe, World, init_world
 from moe_fragment.import_speedup import heavy_imports
+from moe_fragment.launch.exit_codes import input_error_code
 from moe_fragment.launch.startup_phases import announce_phase, write_log
 
 _PEER_EXIT_S = 1.0
@@ -54,7 +55,8 @@ def main(argv: list[str] | None = None) -> None:
         train_recipe(recipe, world)
         world.leave()
     except ConfigError as error:
-        _exit(f"moe-fragment: {error}", 2, world, on_every_rank=getattr(error, "is_rank_specific", False))
+        code = input_error_code(error)
+        _exit(f"moe-fragment: {error}", code, world, on_every_rank=getattr(error, "is_rank_specific", False))
     except FleetError as error:
         _exit(f"moe-fragment: {error}", 1, world)
     except KeyboardInterrupt:

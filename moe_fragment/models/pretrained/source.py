@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from huggingface_hub import file_exists, is_offline_mode
 from transformers import PreTrainedConfig
 from transformers.utils import (
     CONFIG_NAME,
@@ -61,7 +62,8 @@ class Source:
     def weight_files(self, *, download: bool = True) -> list[Path]:
         """Return the weight files that transformers would load. Without `download`, files may be missing."""
         explicit = self.read_config().get("transformers_weights")
-        for name in [explicit] if explicit else _WEIGHT_FILES:
+        names = [explicit] if explicit else _WEIGHT_FILES
+        for name in names:
             if (path := self.find(name, download=download)) is None:
                 continue
             if path.suffix != ".json":
@@ -71,6 +73,9 @@ class Source:
                 cached_files(self.name, shards, revision=self.revision)
             return [self.directory / shard for shard in shards]
         if download:
+            on_hub = (file_exists(self.name, name, revision=self.revision) for name in names)
+            if self.revision and not is_offline_mode() and any(on_hub):  # `find` hides outages
+                raise ConnectionError("the Hub did not deliver the weights; try again")
             raise FileNotFoundError(
                 f"the model has no weight file: found neither {SAFE_WEIGHTS_NAME} nor {WEIGHTS_NAME}"
             )

@@ -1,0 +1,27 @@
+"""Tell invalid input, which ends a cluster for good, from an outage, after which the launcher restarts it."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+
+from moe_fragment.launch.restart_policy import BAD_INPUT
+
+
+def input_error_code(error: BaseException) -> int:
+    """Return the exit code of a rank that cannot load its input: 1 for a network or Hub outage, otherwise 2."""
+    from huggingface_hub.errors import HfHubHTTPError, XetDownloadError
+    from huggingface_hub.utils import httpx
+
+    causes = [error]
+    while (cause := causes[-1].__cause__ or causes[-1].__context__) is not None and cause not in causes:
+        causes.append(cause)
+    for cause in reversed(causes):  # the root cause decides, because libraries wrap it in generic errors
+        if "OfflineModeIsEnabled" in repr(cause):  # `datasets` keeps only the name of this error
+            return BAD_INPUT
+        if isinstance(cause, (HfHubHTTPError, httpx.HTTPStatusError)):
+            is_busy = cause.response.status_code in (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
+            if is_busy or cause.response.is_server_error:
+                return 1
+        elif isinstance(cause, (httpx.TransportError, XetDownloadError, ConnectionError, TimeoutError)):
+            return 1
+    return BAD_INPUT
