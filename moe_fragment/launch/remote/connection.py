@@ -57,7 +57,7 @@ class AgentConnection:
         self._listener = threading.Thread(target=self._read_stderr, name="stderr", daemon=True)
         self._listener.start()
         self.send(json.dumps(request).encode() + b"\n")
-        if not any(line == READY for line in iter(lambda: self.stdout.readline(1 << 16), b"")):
+        if not any(line.endswith(READY) for line in iter(lambda: self.stdout.readline(1 << 16), b"")):
             code = self._process.wait()
             python = "" if code == _UNREACHABLE else f"; start.python is {(cluster.start or Start()).python}"
             raise LaunchError(

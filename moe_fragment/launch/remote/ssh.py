@@ -31,9 +31,11 @@ def python_command(cluster: Cluster, module: str) -> list[str]:
     """Return the command that runs a Python module on the cluster's host, using its `start` directory and setup."""
     host, start = host_of(cluster), cluster.start or Start()
     python = sys.executable if host is None and start.python == Start().python else start.python
-    lines = [f"cd {_quoted(start.directory)}"] if start.directory else []
-    lines += [start.setup] if start.setup.strip() else []
-    script = " || exit\n".join([*lines, f"exec {_quoted(python)} -m {module}"])
+    lines = [f"cd {_quoted(start.directory)} || exit"] if start.directory else []
+    if start.setup.strip():
+        # The setup must not consume the request on stdin. `eval ... || exit` would disable a `set -e` inside it.
+        lines += [f"eval {shlex.quote(start.setup)} </dev/null", "(exit $?) || exit"]
+    script = "\n".join([*lines, f"exec {_quoted(python)} -m {module}"])
     if host is None:
         return ["bash", "-c", script]
     # On many clusters, `module load` only works in a login shell.

@@ -59,3 +59,27 @@ def test_ssh_host_selection() -> None:
         "-c",
         f"exec {sys.executable} -m this",
     ]
+
+
+@pytest.mark.parametrize(
+    ("setup", "code"),
+    [
+        ("X=a\nexport X\n", 0),
+        ("if true; then\n  export X=a\nfi\n\n# it's done\n", 0),
+        ("export X; read X <<END\na\nEND", 0),
+        ("export X=a; cat;", 0),
+        ("export X=a\n(exit 3) # fails\n", 3),
+        ("set -e\nfalse\nexport X=a\n", 1),
+    ],
+)
+def test_setup_runs_like_a_shell_script(tmp_path: Path, setup: str, code: int) -> None:
+    (tmp_path / "show.py").write_text("import os; print(os.environ['X'], input())")
+    result = subprocess.run(
+        ["sh", "-c", python_command(cluster(directory="~", python=sys.executable, setup=setup), "show")[-1]],
+        input="request\n",
+        env={**os.environ, "HOME": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert (result.returncode, result.stdout) == (code, "" if code else "a request\n"), result.stderr
