@@ -44,15 +44,16 @@ def join(
         ),
     ] = None,
     notice: Annotated[
-        str,
+        str | None,
         typer.Option(
             "--grace-period",
             "--notice",
             metavar="DURATION",
             help="Time that the cluster has after SIGTERM, SIGHUP or Ctrl-C to finish its step, save a "
-            "checkpoint and exit. Keep it within your scheduler's preemption notice.",
+            "checkpoint and exit. Keep it within your scheduler's preemption notice. Default: the "
+            "cluster's grace_period in the topology, or 30 s.",
         ),
-    ] = "30 s",
+    ] = None,
     as_json: Json = False,
     quiet: Quiet = False,
     script: Script = None,
@@ -78,7 +79,7 @@ def join(
         with_script(overrides, script),
         coordinator=coordinator,
         hostfile=hostfile,
-        notice_s=parse_duration(notice),
+        notice_s=None if notice is None else parse_duration(notice),
         quiet=quiet,
     )
     if as_json:

@@ -34,6 +34,7 @@ from moe_fragment.launch.processes import (
 )
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.restart_policy import RestartPolicy
+from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.observe.follow import is_waiting
 from moe_fragment.run_directory import (
     LockHeldError,
@@ -50,6 +51,7 @@ from moe_fragment.settings.epochs import files_changed
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe, load_config
 from moe_fragment.topology import Topology
+from moe_fragment.units import format_duration
 
 _POLL_S = 0.5
 _LAUNCHED_CONFIG = ".launched.yaml"
@@ -219,6 +221,11 @@ def _preempt_all(launchers: Sequence[Launcher]) -> None:
             launcher.process.send_signal(signal.SIGINT)
 
 
+def _saving_clusters(launchers: Sequence[Launcher]) -> list[str]:
+    """Return the clusters that a stop must wait for. Those that are starting, queued or suspended will not save."""
+    return [launcher.cluster for launcher in launchers if launcher.is_training and not launcher.is_frozen()]
+
+
 def _start_message(config: FleetConfig, topology: Topology) -> str:
     ranks = " and ".join(f"{n} ({size})" for n, size in zip(topology.names, topology.sizes, strict=True))
     links = ", joined by emulated links" if config.fabric.emulate else ""
@@ -283,9 +290,14 @@ def _run_attempt(
             script=script,
         )
         monitor = RunMonitor(run, topology.names, progress) if progress else None
-        failed, stop_announced = None, False
+        stop_timeout_s = config.fabric.quorum_timeout_s + max(
+            spec.grace_period_s for spec in topology.clusters
+        )
+        failed, has_begun, stop_announced = None, False, False
         while failed is None and any(launcher.process.poll() is None for launcher in launchers):
             if coordinator is not None and (event := coordinator.check()):
+                if shutdown.requested_at_s is not None:
+                    coordinator.stop()  # the request died with the previous coordinator
                 for launcher in launchers:
                     launcher.note(event)
                 if progress is not None:
@@ -295,11 +307,19 @@ def _run_attempt(
             time.sleep(_POLL_S)
             if shutdown.requested_at_s is None:
                 failed = policy.poll()
-                if policy.has_begun and (coordinator is not None or not topology.is_local):
+                has_begun = has_begun or any(launcher.started_training for launcher in launchers)
+                if has_begun and (coordinator is not None or not topology.is_local):
                     shutdown.graceful_stop = (
                         coordinator.stop if coordinator else partial(_preempt_all, launchers)
                     )
-            elif time.monotonic() - shutdown.requested_at_s > config.fabric.quorum_timeout_s:
+            elif not (saving := _saving_clusters(launchers)):
+                break
+            elif time.monotonic() - shutdown.requested_at_s > stop_timeout_s:
+                report = progress.note if progress else write_log
+                report(
+                    f"killing cluster {' and '.join(saving)}, which has not saved after "
+                    f"{format_duration(stop_timeout_s)}; raise its grace_period in the topology"
+                )
                 raise KeyboardInterrupt
             elif progress is not None and not stop_announced:
                 progress.note(

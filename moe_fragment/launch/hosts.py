@@ -12,10 +12,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from moe_fragment.coordination.network import address_in, address_towards
-from moe_fragment.launch.processes import free_port, local_launcher_command, world_info
+from moe_fragment.launch.processes import LAUNCHER, free_port, local_launcher_command, world_info
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Cluster, Host
 from moe_fragment.topology.hostfile import HostfileError, read_hostfile
+from moe_fragment.topology.remote_launch import Slurm, Start
 
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
 
@@ -47,10 +48,8 @@ def launcher_command_factory(cluster: Cluster, hosts: Sequence[Host]) -> Callabl
     Raises:
         ConfigError: fewer GPUs are visible than the cluster has ranks.
     """
-    if cluster.start is not None and cluster.start.slurm is not None and cluster.start.slurm.nodes > 1:
-        return lambda: _srun_command(cluster)
     if not hosts:
-        devices = _devices(cluster)
+        devices = _devices(cluster, cluster.size)
         return lambda: local_launcher_command(devices)
     with_hosts = cluster.model_copy(update={"hosts": tuple(hosts), "processes": None})
     return lambda: [
@@ -60,6 +59,27 @@ def launcher_command_factory(cluster: Cluster, hosts: Sequence[Host]) -> Callabl
         "moe_fragment.launch.remote.multinode",
         json.dumps(with_hosts.write()),
     ]
+
+
+def node_launcher_command(cluster: Cluster, node: int) -> list[str]:
+    """Return the deepspeed launcher command of one node. Call it on that node, whose visible GPUs it uses.
+
+    Raises:
+        ConfigError: fewer GPUs are visible than the node has ranks.
+    """
+    ranks = cluster.ranks_per_host
+    slots = [host.slots for host in cluster.hosts] or [ranks] * (cluster.size // ranks)
+    # The launcher overwrites CUDA_VISIBLE_DEVICES with its own node's entry, and only counts those of other nodes.
+    world: dict[str, Sequence[int | str]] = {
+        f"node{index}": range(count) for index, count in enumerate(slots)
+    }
+    world[f"node{node}"] = _devices(cluster, slots[node])
+    return [*LAUNCHER, world_info(world), f"--node_rank={node}"]
+
+
+def gpu_selection() -> dict[str, str]:
+    """Return this host's `CUDA_VISIBLE_DEVICES` setting, or an empty dict if it is unset."""
+    return {_VISIBLE: os.environ[_VISIBLE]} if visible_gpus() else {}
 
 
 def visible_gpus() -> list[str]:
@@ -74,28 +94,37 @@ def gpu_environment(cluster: Cluster, devices: Sequence[int | str]) -> dict[str,
     return {_VISIBLE: ",".join(map(str, devices))} if uses_local_gpus else {}
 
 
-def _devices(cluster: Cluster) -> list[int | str]:
-    """Return one local device per rank, taken from `CUDA_VISIBLE_DEVICES` if that is set."""
+def _devices(cluster: Cluster, ranks: int) -> list[int | str]:
+    """Return one device for each rank on this host, taken from `CUDA_VISIBLE_DEVICES` if that is set."""
     visible = visible_gpus()
     if cluster.accelerator == "cpu" or not visible:
-        return list(range(cluster.size))
-    if len(visible) < cluster.size:
+        return list(range(ranks))
+    if len(visible) < ranks:
         raise ConfigError(
-            f"{_VISIBLE}: cluster {cluster.name} needs {cluster.size} GPUs, got {len(visible)} ({','.join(visible)})"
+            f"{_VISIBLE}: cluster {cluster.name} needs {ranks} GPUs, got {len(visible)} ({','.join(visible)}) on "
+            f"{socket.gethostname()}; provide one GPU per rank"
         )
-    return [*visible[: cluster.size]]
+    return [*visible[:ranks]]
 
 
-def _srun_command(cluster: Cluster) -> list[str]:
-    """Return the srun command that starts a deepspeed launcher on every node of the current job."""
-    assert cluster.start is not None
-    assert cluster.start.slurm is not None
-    nodes = cluster.start.slurm.nodes
-    world = {f"node{number}": range(cluster.ranks_per_host) for number in range(nodes)}
+def uses_srun(cluster: Cluster) -> bool:
+    """Return whether to start the ranks as a Slurm job step. Even one node needs a step to be warned of preemption."""
+    in_batch_script = "SLURM_JOB_ID" in os.environ and "SLURM_STEP_ID" not in os.environ
+    return bool(cluster.start and cluster.start.slurm) and (cluster.is_multinode or in_batch_script)
+
+
+def srun_command(cluster: Cluster, directory: Path) -> list[str]:
+    """Return the srun command that runs `remote.slurm_node` on every node. `directory` is the cluster's."""
+    nodes = cluster.size // cluster.ranks_per_host
+    cpus = os.environ.get("SLURM_CPUS_PER_TASK")  # srun 22.05 does not inherit this from sbatch
+    master = _master_address(cluster) if nodes > 1 else "127.0.0.1"
+    # Other users can read command lines, and `start.setup` may export tokens.
+    public = cluster.model_copy(update={"start": Start(slurm=Slurm(nodes=nodes))})
     return [
         *("srun", f"--nodes={nodes}", f"--ntasks={nodes}", "--ntasks-per-node=1", "--kill-on-bad-exit=1"),
-        *(sys.executable, "-u", "-m", "moe_fragment.launch.remote.slurm_node", world_info(world)),
-        *(f"--master_addr={_master_address(cluster)}", f"--master_port={free_port()}"),
+        *("--export=ALL", f"--cpus-per-task={cpus}" if cpus else "--cpu-bind=none"),
+        *(sys.executable, "-u", "-m", "moe_fragment.launch.remote.slurm_node", json.dumps(public.write())),
+        *(str(directory.absolute()), f"--master_addr={master}", f"--master_port={free_port()}"),
     ]
 
 

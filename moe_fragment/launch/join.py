@@ -11,6 +11,7 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,8 @@ from moe_fragment.coordination import FleetError, check_store, is_fleet_training
 from moe_fragment.coordination.object_store import is_store
 from moe_fragment.doctor import before_start
 from moe_fragment.launch.completion import ScriptAttempt, has_finished, total_steps
-from moe_fragment.launch.hosts import hosts_of, launcher_command_factory
+from moe_fragment.launch.hosts import hosts_of, launcher_command_factory, srun_command, uses_srun
+from moe_fragment.launch.job_step import ABORTED, PREEMPTED, JobStepState
 from moe_fragment.launch.monitor import RunMonitor
 from moe_fragment.launch.preemption import AFTER_OUTER_STEP, NOW, STAY, PreemptionNotice
 from moe_fragment.launch.preflight import LaunchError
@@ -26,6 +28,7 @@ from moe_fragment.launch.processes import (
     Launcher,
     ShutdownHandler,
     environment,
+    mark_not_training,
     rank_arguments,
     stop,
     stop_on_signals,
@@ -43,6 +46,8 @@ from moe_fragment.units import format_duration
 _POLL_S = 0.5
 _KILL_S, _MULTINODE_KILL_S = 1.0, 10.0
 """Seconds of the grace period reserved for killing remaining processes, on one host and on several hosts."""
+_SLURM_OUTER_STEP_WAIT_S = 15.0
+"""Longest wait for an outer step once Slurm preempts the job. By default, Slurm kills the job 30 s later."""
 
 
 def join(
@@ -52,7 +57,7 @@ def join(
     *,
     coordinator: str | None = None,
     hostfile: Path | None = None,
-    notice_s: float = 30.0,
+    notice_s: float | None = None,
     quiet: bool = False,
 ) -> dict[str, Any]:
     """Run one cluster until the run is complete or the cluster is preempted.
@@ -62,7 +67,8 @@ def join(
         overrides: config changes of the form `section.field=value`.
         coordinator: `host:port` of the coordinator; defaults to the one in the topology.
         hostfile: the cluster's hosts; defaults to those in the topology.
-        notice_s: grace period between a termination signal and the exit of all processes.
+        notice_s: grace period between a termination signal and the exit of all processes; defaults to the
+            cluster's `grace_period`.
 
     Returns:
         `run_dir`, `cluster`, `step` (of the latest checkpoint) and `complete`.
@@ -92,6 +98,7 @@ def join(
     except ValueError as error:
         raise ConfigError(f"--coordinator: {error}") from None
     hosts = hosts_of(spec, hostfile)
+    notice_s = spec.grace_period_s if notice_s is None else notice_s
     reserve_s = _MULTINODE_KILL_S if hosts else _KILL_S
     if notice_s <= reserve_s:
         raise ConfigError(
@@ -101,10 +108,15 @@ def join(
     directory = config.run_directory / cluster
     check_cluster_list(config.run_directory, topology.names)
     RunLock(directory).release()  # fail now if it is already running, before writing to its log
-    launcher = launcher_command_factory(spec, hosts)
+    is_job_step = uses_srun(spec)
+    launcher = (
+        partial(srun_command, spec, directory) if is_job_step else launcher_command_factory(spec, hosts)
+    )
     arguments = rank_arguments(recipe_path, overrides, cluster, address, bool(config.script))
 
     def start_cluster(_name: str) -> Launcher:
+        if is_job_step:
+            JobStepState(directory).begin()
         with termination_signals_blocked():
             return Launcher.run([*launcher(), *arguments], directory, cluster, spec.size, environment())
 
@@ -118,6 +130,7 @@ def join(
         had_recipe_file = recipe_path.is_file()
         try:
             while supervisor.run(start_cluster, shutdown):
+                mark_not_training(directory)
                 supervisor.wait_for_fleet_exit()
         except ConfigError:
             if had_recipe_file and not recipe_path.exists():
@@ -156,6 +169,8 @@ class _ClusterSupervisor:
         self._progress, self._notice_s, self._multinode = progress, notice_s, multinode
         self._directory = config.run_directory / cluster
         self._notice, self._request = PreemptionNotice(self._directory), STAY
+        self._job_step = JobStepState(self._directory)
+        self._job_step.write(ABORTED)  # a killed job may have left `PREEMPTED`
 
     @property
     def is_complete(self) -> bool:
@@ -187,27 +202,35 @@ class _ClusterSupervisor:
         )
         monitor = RunMonitor(config.run_directory, (name,), self._progress) if self._progress else None
         ended = None
+        preempted_at_s: float | None = None
         try:
             while launchers[0].process.poll() != 0:
                 time.sleep(_POLL_S)
                 if monitor is not None:
                     monitor.refresh(launchers)
                 launcher = launchers[0]
-                if shutdown.requested_at_s is not None:
-                    self._preempt(launcher, time.monotonic() - shutdown.requested_at_s)
+                preempted_at_s = preempted_at_s or shutdown.requested_at_s
+                # This does not count as a signal, so that Slurm's later SIGTERM to this process does not kill a save.
+                if preempted_at_s is None and self._job_step.read() == PREEMPTED:
+                    if not launcher.is_training:
+                        return False
+                    preempted_at_s, shutdown.graceful_stop = time.monotonic(), lambda: None
+                if preempted_at_s is not None:
+                    self._preempt(launcher, time.monotonic() - preempted_at_s)
                     continue
                 if launcher.process.poll() and launcher is not ended:
                     ended = launcher
                     if (script and script.failed_after_training(launcher)) or not self._is_fleet_running():
                         raise _failure(launcher)
+                    mark_not_training(self._directory)
                 if (failed := policy.poll()) is not None:
                     raise _failure(failed)
                 # Before its first step there is nothing to save.
-                shutdown.graceful_stop = (lambda: None) if _is_training(launchers[0]) else None
+                shutdown.graceful_stop = (lambda: None) if launchers[0].is_training else None
         finally:
             shutdown.graceful_stop = None
             self._terminate(launchers[0])
-        if shutdown.requested_at_s is None and not (self.is_complete or config.train.is_diagnostic):
+        if not (preempted_at_s or shutdown.requested_at_s or self.is_complete or config.train.is_diagnostic):
             if reason := pop_restart_request(self._directory):
                 self._report(f"{reason}; restarting all clusters")
                 return True
@@ -244,9 +267,12 @@ class _ClusterSupervisor:
         if elapsed_s > self._notice_s - (_MULTINODE_KILL_S if self._multinode else _KILL_S):
             raise LaunchError(
                 f"cluster {self._cluster} had not saved after {format_duration(elapsed_s)} and was killed; it will "
-                "resume from its last checkpoint. Raise --grace-period to give it more time"
+                "resume from its last checkpoint. Raise its grace_period in the topology, or --grace-period"
             )
-        request = NOW if elapsed_s > self._notice_s / 2 else AFTER_OUTER_STEP
+        wait_s = self._notice_s / 2
+        if self._job_step.read() == PREEMPTED:
+            wait_s = min(wait_s, _SLURM_OUTER_STEP_WAIT_S)
+        request = NOW if elapsed_s > wait_s else AFTER_OUTER_STEP
         if request == self._request:
             return
         try:
@@ -263,6 +289,7 @@ class _ClusterSupervisor:
 
     def _terminate(self, launcher: Launcher) -> None:
         """Kill the cluster's remaining processes."""
+        self._job_step.write(ABORTED)
         if self._multinode and launcher.process.poll() is None:
             launcher.process.send_signal(signal.SIGINT)  # stops the ranks on all hosts
             with contextlib.suppress(subprocess.TimeoutExpired):
@@ -275,10 +302,6 @@ class _ClusterSupervisor:
     def _report(self, message: str) -> None:
         if self._progress is not None:
             self._progress.note(message)
-
-
-def _is_training(launcher: Launcher) -> bool:
-    return launcher.process.poll() is None and launcher.started_training
 
 
 def _failure(launcher: Launcher) -> Exception:

@@ -33,6 +33,7 @@ _MAX_ERROR_LINES = 3
 ERROR_PREFIX = "moe-fragment: "
 """Prefix of the one-line error messages that ranks write to the launcher log."""
 _MAX_CAUSE_CHARS = 160
+_NOT_TRAINING = "launch: waiting to start the cluster\n"
 _DEBOUNCE_S = 1.0
 """Signals within this many seconds of the first are treated as one, as a shutdown sends both SIGTERM and SIGHUP."""
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -139,6 +140,14 @@ class Launcher:
         """Whether the ranks have started training, even if they have exited since."""
         return self.phase == len(PHASES) - 1
 
+    @property
+    def is_training(self) -> bool:
+        """Whether the ranks are training or saving now. A remote cluster may be restarting or queued instead."""
+        if self.process.poll() is not None or not self.started_training:
+            return False
+        _, marker, since = self.output().rpartition(_NOT_TRAINING)
+        return not marker or phase_of(since) == len(PHASES) - 1
+
     def failure_report(self) -> str:
         """Describe how the cluster failed, quoting its error messages or the end of its log."""
         lines = self.output().splitlines()
@@ -170,6 +179,12 @@ class Launcher:
         if not 0 < number < 128 or number not in set(signal.Signals):
             return ""
         return f"{'its rank 0' if self.ranks == 1 else 'a rank'} was killed ({signal.Signals(number).name})"
+
+
+def mark_not_training(directory: Path) -> None:
+    """Record in a cluster's log, which `launch` mirrors, that the cluster has nothing to save until it trains again."""
+    with contextlib.suppress(OSError), (directory / "launcher.log").open("a", encoding="utf-8") as log:
+        log.write(_NOT_TRAINING)
 
 
 def local_launcher_command(devices: Sequence[int | str]) -> list[str]:

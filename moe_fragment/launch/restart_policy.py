@@ -66,15 +66,6 @@ class RestartPolicy:
         self._trains_since_s: dict[int, float] = {}
         """When each launcher, keyed by PID, was first seen training."""
 
-    @property
-    def has_begun(self) -> bool:
-        """Whether every required cluster has started training."""
-        return all(
-            self._has_trained(launcher)
-            for launcher in self._launchers
-            if launcher.cluster not in self._optional
-        )
-
     def poll(self) -> Launcher | None:
         """Restart the clusters that are due. Return the launcher whose failure ends the run, if there is one."""
         running = [launcher for launcher in self._launchers if launcher.process.poll() is None]

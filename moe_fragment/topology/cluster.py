@@ -18,6 +18,7 @@ from moe_fragment.topology.remote_launch import Start
 from moe_fragment.units import exact_duration, parse_duration
 
 MAX_RANKS = 1_000_000
+_GRACE_PERIOD_S, _MIN_GRACE_PERIOD_S = 30.0, 10.0
 _WITHOUT_BF16 = re.compile(
     r"(?<![a-z0-9])(?:tesla)?(?:[vp]100|t4|p40?|k80|m[46]0|(?:rtx)?20[678]0)(?!\d)|gtx|titan|quadro",
     re.IGNORECASE,
@@ -73,6 +74,8 @@ class Cluster(UnitSection):
     """One-way latency between two ranks of the cluster; None if unspecified."""
     start: Start | None = None
     """The ssh or Slurm settings for ``launch``. By default it starts local processes, or uses ssh to the first host."""
+    grace_period_s: Annotated[float, duration_as("grace_period")] = _GRACE_PERIOD_S
+    """Time to finish a step, save and exit after a preemption, a lost ssh connection or a stop request."""
     address: str = ""
     """Address at which other clusters reach this cluster's gateways. Defaults to the first host, or localhost."""
     inner_network: NetworkName | None = None
@@ -161,6 +164,16 @@ class Cluster(UnitSection):
 
     def _check_start(self) -> None:
         slurm = self.start and self.start.slurm
+        if not _MIN_GRACE_PERIOD_S < self.grace_period_s < math.inf:
+            raise FieldError(
+                "grace_period", f"expected more than {_MIN_GRACE_PERIOD_S:g} s, got {self.grace_period_s:g} s"
+            )
+        if slurm and slurm.time_s and self.grace_period_s > max(slurm.time_s / 2, _GRACE_PERIOD_S):
+            raise FieldError(
+                "grace_period",
+                f"expected at most half of start.slurm.time, because each job stops training that long before its "
+                f"limit, got {exact_duration(self.grace_period_s)}",
+            )
         if slurm and self.hosts:
             raise FieldError(
                 "start.slurm", "Slurm chooses the machines; replace `hosts` with `processes` (a rank count)"

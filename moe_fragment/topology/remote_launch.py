@@ -26,7 +26,7 @@ class Slurm(UnitSection):
     time_s: Annotated[float | None, duration_as("time")] = None
     """Time limit of a job, after which a new job resumes training. Defaults to the scheduler's limit."""
     options: tuple[Annotated[str, AfterValidator(_check_option)], ...] = ()
-    """Additional sbatch options, such as ``[--partition=gpu, --gres=gpu:8]``."""
+    """Additional sbatch options, such as ``[--partition=gpu, --mem=500G]``. They replace the default resources."""
 
 
 class Start(UnitSection):

@@ -42,7 +42,7 @@ def test_slurm_submits_jobs_until_one_has_derived_the_steps(tmp_path, monkeypatc
             merged.add(steps)
         return states.pop(0)
 
-    monkeypatch.setattr(slurm, "_run_slurm", lambda _: "1")
+    monkeypatch.setattr(slurm, "submit", lambda *_: "1")
     monkeypatch.setattr(slurm, "_state", state)
     monkeypatch.setattr(slurm.subprocess, "run", lambda *_, **__: None)
     monkeypatch.setattr("moe_fragment.launch.completion.is_final_checkpoint", lambda _, step: step in merged)

@@ -301,6 +301,7 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
             "clusters[0].inner_network: applies only to a cluster with several hosts; remove it",
         ),
         # Remote launch settings.
+        ("clusters.0.grace_period", "5 s", "clusters[0].grace_period: expected more than 10 s, got 5 s"),
         (
             "clusters.0.start",
             {"python": "python"},

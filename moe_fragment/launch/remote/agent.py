@@ -21,9 +21,9 @@ from typing import IO, Any
 
 from moe_fragment.coordination import SECRET, SECRET_FILE, Coordinator, FleetError
 from moe_fragment.coordination.network import address_in, address_towards
+from moe_fragment.launch.hosts import gpu_selection, node_launcher_command
 from moe_fragment.launch.join import join
 from moe_fragment.launch.processes import (
-    LAUNCHER,
     Launcher,
     environment,
     free_port,
@@ -78,7 +78,7 @@ def run_cluster(request: dict[str, Any], output: IO[bytes]) -> None:
         streamer.start()
     threading.Thread(target=_watch_stdin, name="lifeline", daemon=True).start()
     try:
-        _wait_for_previous_attempt(directory)
+        _wait_for_previous_attempt(directory, request["notice_s"])
         address = None if config.object_store_path else request["coordinator"]
         start = config.fleet().clusters[config.fleet().index(cluster)].start
         if start is not None and start.slurm is not None:
@@ -111,19 +111,22 @@ def run_node(request: dict[str, Any], output: IO[bytes]) -> None:
     Host 0 writes the master address to `output`, choosing the interface that routes to `request["towards"]`. Every
     host then reads that address from stdin.
     """
-    os.environ.update(request["environment"])
+    os.environ.update({**request["environment"], **gpu_selection()})
+    cluster = Cluster.read(request["cluster"])
     if request["host"] == 0:
-        address = address_in(Cluster.read(request["cluster"]), "inner_network") or address_towards(
-            request["towards"]
-        )
+        address = address_in(cluster, "inner_network") or address_towards(request["towards"])
         output.write(f"{address}:{free_port()}\n".encode())
         output.flush()
     master, _, port = _read_line().decode().strip().rpartition(":")
-    node_arguments = (f"--node_rank={request['host']}", f"--master_addr={master}", f"--master_port={port}")
+    launcher = (
+        *node_launcher_command(cluster, request["host"]),
+        f"--master_addr={master}",
+        f"--master_port={port}",
+    )
     with stop_on_signals():
         threading.Thread(target=_watch_stdin, name="lifeline", daemon=True).start()
         process = subprocess.Popen(
-            [*LAUNCHER, request["world"], *node_arguments, *request["words"]],
+            [*launcher, *request["words"]],
             stdin=subprocess.DEVNULL,
             env=environment(),
             start_new_session=True,
@@ -131,7 +134,7 @@ def run_node(request: dict[str, Any], output: IO[bytes]) -> None:
         try:
             sys.exit(process.wait())
         finally:
-            stop([Launcher(request["cluster"]["name"], 0, process, Path(os.devnull), 0)])
+            stop([Launcher(cluster.name, 0, process, Path(os.devnull), 0)])
 
 
 def run_coordinator(request: dict[str, Any], _pieces: IO[bytes]) -> None:
@@ -160,9 +163,9 @@ def run_coordinator(request: dict[str, Any], _pieces: IO[bytes]) -> None:
     coordinator.close()
 
 
-def _wait_for_previous_attempt(directory: Path) -> None:
-    """Wait until the run directory is unlocked. An earlier agent may hold the lock until it notices its disconnect."""
-    deadline_s = time.monotonic() + 2 * _HEARTBEAT_TIMEOUT_S
+def _wait_for_previous_attempt(directory: Path, notice_s: float) -> None:
+    """Wait until the run directory is unlocked. An earlier agent must first notice its disconnect and save."""
+    deadline_s = time.monotonic() + 2 * _HEARTBEAT_TIMEOUT_S + notice_s
     while True:
         try:
             RunLock(directory).release()

@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
 from moe_fragment.launch.preflight import LaunchError
-from moe_fragment.launch.processes import world_info
 from moe_fragment.launch.remote.agent import END, RANKS
 from moe_fragment.launch.remote.connection import AgentConnection, forward_output
 from moe_fragment.launch.remote.ssh import resolve_ssh_alias
@@ -30,7 +29,6 @@ def run_on_hosts(cluster: Cluster, arguments: Sequence[str]) -> int:
         "do": RANKS,
         "cluster": cluster.write(),
         "towards": resolve_ssh_alias(cluster.hosts[1].host),
-        "world": world_info({host.host: range(host.slots) for host in cluster.hosts}),
         "words": arguments,
         "environment": {name: value for name, value in os.environ.items() if not name.startswith("SSH_")},
     }

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import shlex
-import socket
 import subprocess
 import sys
 import time
@@ -16,10 +15,10 @@ from pathlib import Path
 
 from moe_fragment.launch.completion import has_finished
 from moe_fragment.launch.preflight import LaunchError
-from moe_fragment.launch.processes import stop_on_signals
+from moe_fragment.launch.processes import mark_not_training, stop_on_signals
+from moe_fragment.launch.remote.sbatch import default_resources, submit
 from moe_fragment.launch.remote.secret_file import secret_in_file
 from moe_fragment.run_directory import reset_script_state
-from moe_fragment.schema import ConfigError
 from moe_fragment.settings.epochs import recorded_at_ns
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Cluster
@@ -71,16 +70,22 @@ def run_jobs(
     held_jobs = 0
     with secret_in_file(directory), stop_on_signals() as shutdown:
         while not is_complete():
-            job = _run_slurm(["sbatch", "--parsable", str(script)]).partition(";")[0].strip()
+            mark_not_training(directory)
+            job, was_pending = submit(script, default_resources(spec)), True
             sys.stderr.write(f"submitted Slurm job {job} for cluster {cluster}\n")
             sys.stderr.flush()
             try:
                 shutdown.graceful_stop = lambda job=job: _preempt_job(job)
                 while (state := _state(job)).partition(" ")[0] in _ACTIVE_STATES:
-                    time.sleep(_POLL_S)
-                    requested_s = shutdown.requested_at_s
+                    requested_s, is_pending = shutdown.requested_at_s, state.startswith("PENDING")
+                    if is_pending and requested_s is not None:
+                        return
+                    if is_pending and not was_pending:  # Slurm has requeued the job
+                        mark_not_training(directory)
+                    was_pending = is_pending
                     if requested_s is not None and time.monotonic() - requested_s > notice_s + _GRACE_S:
                         raise LaunchError(f"Slurm job {job} exceeded its grace period and was cancelled")
+                    time.sleep(_POLL_S)
             finally:
                 shutdown.graceful_stop = None
                 subprocess.run(["scancel", job], capture_output=True, check=False)
@@ -132,17 +137,6 @@ def job_script(
             "",
         ]
     )
-
-
-def _run_slurm(command: list[str]) -> str:
-    try:
-        result = subprocess.run(command, capture_output=True, text=True, check=False)
-    except FileNotFoundError:
-        raise ConfigError(f"there is no Slurm on {socket.gethostname()}: no command {command[0]}") from None
-    if result.returncode:
-        lines = result.stderr.strip().splitlines() or [f"code {result.returncode}"]
-        raise ConfigError(f"{command[0]} refuses the job: {lines[0]}")
-    return result.stdout
 
 
 def _state(job: str) -> str:

@@ -1,15 +1,61 @@
-"""The program that srun starts on each node. It executes the deepspeed launcher with the node's rank."""
+"""The program that srun starts on each node. Arguments: `CLUSTER_JSON CLUSTER_DIRECTORY LAUNCHER_ARGS`.
+
+It runs the deepspeed launcher on the GPUs that Slurm allocated on this node. On preemption it keeps the ranks alive and
+notifies `join`, which makes the cluster save and leave (see `job_step`).
+"""
 
 from __future__ import annotations
 
+import json
 import os
+import signal
+import subprocess
 import sys
+from collections.abc import Sequence
+from pathlib import Path
 
-from moe_fragment.launch.parent_watch import LAUNCH_PID
-from moe_fragment.launch.processes import LAUNCHER
+from moe_fragment.launch.hosts import node_launcher_command
+from moe_fragment.launch.job_step import ABORTED, PREEMPTED, JobStepState
+from moe_fragment.launch.processes import ERROR_PREFIX, Launcher, environment, termination_signals_blocked
+from moe_fragment.launch.restart_policy import BAD_INPUT
+from moe_fragment.launch.startup_phases import write_log
+from moe_fragment.schema import ConfigError
+from moe_fragment.topology import Cluster
+
+
+def run_ranks(cluster: Cluster, state: JobStepState, arguments: Sequence[str]) -> int:
+    """Run this node's ranks and return their launcher's exit code."""
+
+    def on_sigterm(*_: object) -> None:
+        if state.read() == ABORTED:
+            sys.exit(1)
+        state.write(PREEMPTED)
+
+    signal.signal(signal.SIGTERM, on_sigterm)
+    command = node_launcher_command(cluster, int(os.environ["SLURM_NODEID"]))
+    with termination_signals_blocked():
+        # `environment` makes the ranks watch this process, because the PID of `join` means nothing on other nodes.
+        process = subprocess.Popen([*command, *arguments], env=environment(), start_new_session=True)
+    try:
+        return process.wait()
+    finally:
+        Launcher(cluster.name, 0, process, Path(os.devnull), 0).kill()
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Run the node given on the command line and return the exit code."""
+    cluster, directory, *launcher_arguments = arguments
+    state, code = JobStepState(Path(directory)), 1
+    try:
+        code = run_ranks(Cluster.read(json.loads(cluster)), state, launcher_arguments)
+    except ConfigError as error:
+        write_log(f"{ERROR_PREFIX}{error}")
+        code = BAD_INPUT
+    finally:
+        if code:
+            state.write(ABORTED)
+    return code
+
 
 if __name__ == "__main__":
-    # srun copies the first node's environment, whose process ids mean nothing here. Ranks watch this node's launcher
-    # instead, and Slurm ends that launcher with the job.
-    os.environ[LAUNCH_PID] = str(os.getpid())
-    os.execv(sys.executable, [*LAUNCHER, f"--node_rank={os.environ['SLURM_NODEID']}", *sys.argv[1:]])
+    sys.exit(main(sys.argv[1:]))

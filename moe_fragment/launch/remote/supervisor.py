@@ -22,12 +22,11 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import load_config
 
-_NOTICE_S = 30.0
-
 
 def supervise(config: FleetConfig, cluster: str, coordinator: str) -> int:
     """Run a cluster through its remote agent and return the exit code, as defined by `moe-fragment join`."""
     topology = config.fleet()
+    spec = topology.clusters[topology.index(cluster)]
     directory = config.run_directory / cluster
     request = {
         "do": RUN,
@@ -37,10 +36,10 @@ def supervise(config: FleetConfig, cluster: str, coordinator: str) -> int:
         "coordinator": coordinator,
         "secret": fleet_secret(),
         "token": write_token(directory),
-        "notice_s": _NOTICE_S,
+        "notice_s": spec.grace_period_s,
         "held": inventory(directory, log_files),
     }
-    with AgentConnection(topology.clusters[topology.index(cluster)], request, forward_output) as connection:
+    with AgentConnection(spec, request, forward_output) as connection:
         signal.signal(signal.SIGINT, lambda *_: connection.send(LEAVE))
         signal.signal(signal.SIGTERM, lambda *_: connection.send(END))
         while (received := receive(connection.stdout)) is not None:

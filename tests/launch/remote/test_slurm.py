@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import itertools
-import os
-import runpy
 import shlex
 from pathlib import Path
 
 import pytest
 
-from moe_fragment.launch.parent_watch import LAUNCH_PID
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.remote import slurm
 from tests.train.runs import load, recipe_for
@@ -55,15 +52,6 @@ def test_a_job_that_could_not_be_started_is_submitted_again(
 def test_resubmission_of_held_jobs_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(LaunchError, match="could not start 3 jobs on their nodes; see slurmd.log"):
         run(tmp_path, monkeypatch, HELD, HELD, HELD, HELD)
-
-
-def test_ranks_watch_a_process_on_their_own_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    watched = []
-    monkeypatch.setenv("SLURM_NODEID", "1")
-    monkeypatch.setenv(LAUNCH_PID, "999999999")
-    monkeypatch.setattr(os, "execv", lambda *_: watched.append(os.environ[LAUNCH_PID]))
-    runpy.run_path(str(Path(slurm.__file__).with_name("slurm_node.py")), run_name="__main__")
-    assert watched == [str(os.getpid())]
 
 
 def test_paths_in_the_job_script_are_quoted(tmp_path: Path) -> None:
