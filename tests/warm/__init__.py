@@ -2,7 +2,7 @@
 
 A launch starts many processes that each spend seconds on the same imports. With the environment from
 `warm()`, `site/sitecustomize.py` hands this package's commands, DeepSpeed's commands and notebook kernels to
-the fork server. The fork inherits the arguments, directory, environment, streams and network namespace of the
+the fork server. The fork inherits the arguments, directory, environment, streams and namespaces of the
 original process, which remains as a proxy: it forwards signals, returns the exit code, and takes the fork
 down if it is killed. The two have different PIDs and command lines.
 

@@ -57,13 +57,20 @@ def _settled(environment: Mapping[str, str]) -> dict[str, str]:
 
 def _supervise(client: socket.socket, settled: Mapping[str, str]) -> None:
     """Fork the requested process, report its exit code, and kill it if the client disconnects."""
-    head, (*streams, network), _, _ = socket.recv_fds(client, 8, 4)
+    head, (*streams, network, pids, mounts), _, _ = socket.recv_fds(client, 8, 6)
     request = json.loads(client.makefile("rb").read(int.from_bytes(head, "big")))
     if _settled(request["environment"]) != settled:
         client.sendall(b"0\n")
         os._exit(0)
+    is_other_host = not os.path.samestat(os.fstat(pids), os.stat("/proc/self/ns/pid"))
+    for namespace in (pids, mounts):
+        if is_other_host and ctypes.CDLL(None).setns(namespace, 0):
+            client.sendall(b"0\n")
+            os._exit(0)
+        os.close(namespace)
     pid = os.fork()
     if pid == 0:
+        client.sendall(f"{os.getpid()}\n".encode())  # as seen in the client's PID namespace
         client.close()
         os.setsid()
         ctypes.CDLL(None).setns(network, _NETWORK)  # only root can be in another namespace
@@ -75,7 +82,6 @@ def _supervise(client: socket.socket, settled: Mapping[str, str]) -> None:
         _run_command(request["words"], request["environment"])
     for stream in (*streams, network):
         os.close(stream)
-    client.sendall(f"{pid}\n".encode())
     ended = os.pidfd_open(pid)
     ready, _, _ = select.select([client, ended], [], [])
     if ended not in ready:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 from collections.abc import Iterator
@@ -15,8 +16,16 @@ from moe_fragment.run_directory import saved_steps
 from moe_fragment.runtime.process_group import free_port
 from tests.fleet.commands import Command, no_leaked_processes, processes_in
 from tests.fleet.launch.test_launch import losses, write
-from tests.fleet.recovery.test_cluster_loss import events, wait_for
-from tests.fleet.servers import SshServer, setup, slurm, ssh_server  # noqa: F401 (fixtures)
+from tests.fleet.recovery.test_cluster_loss import events, signal_cluster, wait_for
+from tests.fleet.servers import (  # noqa: F401 (fixtures)
+    SlurmServer,
+    SshServer,
+    can_isolate,
+    separate_site,
+    setup,
+    slurm,
+    ssh_server,
+)
 
 STEPS = 6
 REMOTE_ADDRESS = "127.0.0.7"
@@ -24,10 +33,11 @@ REMOTE_ADDRESS = "127.0.0.7"
 
 
 @pytest.fixture(scope="module")
-def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+def home(tmp_path_factory: pytest.TempPathFactory, ssh_server: SshServer) -> Iterator[Path]:  # noqa: F811
     """Provide the launch directory. Remote clusters work in the separate directory `there`."""
     home = tmp_path_factory.mktemp("across")
     (home / "there").mkdir()
+    separate_site(ssh_server.hosts, home)
     with no_leaked_processes(home), no_leaked_processes(home / "there"):
         yield home
 
@@ -54,8 +64,32 @@ def recipe(home: Path, name: str, elsewhere: dict[str, Any] | None, **train: Any
 
 
 def by_ssh(home: Path) -> dict[str, Any]:
-    start = {"directory": str(home / "there"), "python": sys.executable, "setup": setup()}
+    start = {
+        "directory": str(home / "there"),
+        "python": sys.executable,
+        "setup": f"{setup()}\nprintf ready # no newline\n",
+    }
     return {"hosts": [{"host": "oregon", "slots": 1}], "start": start}
+
+
+def by_slurm(home: Path, slurm: SlurmServer, nodes: int) -> dict[str, Any]:  # noqa: F811
+    separate_site(slurm.hosts, home)
+    start = {"directory": str(home / "there"), "slurm": {"nodes": nodes}, "setup": setup()}
+    return {"processes": nodes, "start": start}
+
+
+def test_simulated_hosts_are_isolated(home: Path, ssh_server: SshServer) -> None:  # noqa: F811
+    """This must also hold for warm processes, which a server outside the hosts forks."""
+    if not can_isolate():
+        pytest.skip("this machine does not allow PID namespaces")
+    file, namespaces = recipe(home, "private", None), {os.readlink("/proc/self/ns/pid")}
+    script = f"readlink /proc/self/ns/pid; {setup()}; {sys.executable} -m moe_fragment.cli join {file} ada"
+    for host in ("oregon-1", "oregon-2"):
+        command = Command(home, "/usr/bin/env", "ssh", host, script, PATH=ssh_server.path)
+        assert command.wait() == 2
+        assert f"{file}: no such" in command.output
+        namespaces.add(command.out.read_text().strip())
+    assert len(namespaces) == 3
 
 
 @pytest.mark.timeout(180)
@@ -115,7 +149,7 @@ def test_two_ssh_hosts_match_two_local_ranks(
     """The cluster's first host starts the ranks on both hosts."""
     bob = by_ssh(home)
     bob["hosts"] = [{"host": name, "slots": 1} for name in ("oregon-1", "oregon-2")]
-    bob["start"]["setup"] += f"; export PATH={ssh_server.path}"
+    bob["start"]["setup"] += f"export PATH={ssh_server.path}"
     file = recipe(home, "two", {**bob, "inner_network": "lo"})
     command = Command(home, "moe-fragment", "launch", file, "--json", PATH=ssh_server.path)
     assert command.wait() == 0, command.output
@@ -127,30 +161,61 @@ def test_two_ssh_hosts_match_two_local_ranks(
 def test_slurm_runs_a_cluster_on_nodes_with_separate_process_ids(
     home: Path,
     local: dict[str, list[float]],
-    slurm: tuple[str, ...],  # noqa: F811
+    slurm: SlurmServer,  # noqa: F811
 ) -> None:
-    """Processes start cold, because warm ones would be forked outside their node's PID namespace."""
-    start = {
-        "slurm": {"nodes": 2, "options": ["--partition=all"]},
-        "setup": f"{setup()}; unset TESTS_WARM_SERVER",
-    }
-    file = recipe(home, "queued", {"processes": 2, "start": start})
-    command = Command(home, *slurm, "moe-fragment", "launch", file, "--json")
+    file = recipe(home, "queued", by_slurm(home, slurm, 2))
+    command = Command(home, *slurm.prefix, "moe-fragment", "launch", file, "--json")
     assert command.wait() == 0, command.output
     assert losses(home, "queued")["bob"] == pytest.approx(local["bob"], rel=1e-4)
 
 
 @pytest.mark.timeout(180)
-def test_slurm_resubmits_a_preempted_cluster(home: Path, slurm: tuple[str, ...]) -> None:  # noqa: F811
-    start = {"slurm": {}, "setup": setup()}
-    file = recipe(home, "again", {"processes": 1, "start": start}, steps=100_000, eval_every=0)
-    command = Command(home, *slurm, "moe-fragment", "launch", file)
+def test_slurm_resubmits_a_preempted_cluster(home: Path, slurm: SlurmServer) -> None:  # noqa: F811
+    file = recipe(home, "again", by_slurm(home, slurm, 1), steps=100_000, eval_every=0)
+    command = Command(home, *slurm.prefix, "moe-fragment", "launch", file)
     wait_for(
         command, lambda: len(losses(home, "again").get("bob", [])) > 50
     )  # its supervisor has seen progress
-    away = Command(home, *slurm, "scancel", "--batch", "--signal=TERM", "--name=again-bob")
-    assert away.wait() == 0, away.output
+    slurm.run("scancel", "--batch", "--signal=TERM", "--name=again-bob")
     wait_for(command, lambda: events(home, "again", "joined"))
     command.process.send_signal(signal.SIGINT)
     assert command.wait() == 130, command.output
     assert events(home, "again", "left")
+
+
+@pytest.mark.timeout(300)
+def test_preempted_multi_node_job_saves_and_leaves(home: Path, slurm: SlurmServer) -> None:  # noqa: F811
+    """Processes start cold, so that Slurm's signal reaches all of them."""
+    bob = {**by_slurm(home, slurm, 2), "grace_period": "5 min"}
+    bob["start"]["setup"] += "; unset TESTS_WARM_SERVER"
+    file = recipe(home, "evicted", bob, steps=100_000, eval_every=0)
+    command = Command(home, *slurm.prefix, "moe-fragment", "launch", file)
+    wait_for(command, lambda: losses(home, "evicted").get("bob"))
+    slurm.preempt()
+    wait_for(command, lambda: slurm.run("squeue", "--noheader", "--name=evicted-bob", "--states=PENDING"))
+    command.process.send_signal(signal.SIGINT)
+    assert command.wait() == 130, command.output
+    assert saved_steps(home / "there" / "evicted" / "bob") == [len(losses(home, "evicted")["bob"])]
+    assert events(home, "evicted", "left")
+    assert "restarts" not in command.output
+    assert not slurm.run("squeue", "--noheader", "--name=evicted-bob")
+
+
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("name", ["killed-here", "killed-there"])
+def test_ctrl_c_during_a_restart_saves_the_survivor(home: Path, ssh_server: SshServer, name: str) -> None:  # noqa: F811
+    is_remote = name == "killed-there"
+    site = home / "there" if is_remote else home
+    file = recipe(home, name, by_ssh(home) if is_remote else None, steps=100_000, eval_every=0)
+    form = yaml.safe_load(file.read_text())
+    form["topology"]["clusters"][1]["grace_period"] = "1 h"
+    file.write_text(yaml.safe_dump(form))
+    command = Command(home, "moe-fragment", "launch", file, PATH=ssh_server.path)
+    wait_for(command, lambda: len(losses(home, name).get("bob", [])) > 3)
+    signal_cluster(site, "bob", signal.SIGKILL)
+    log = site / name / "bob" / "launcher.log"
+    wait_for(command, lambda: log.read_text().count("--world_info") > 1)
+    command.process.send_signal(signal.SIGINT)
+    assert command.wait() == 130, command.output
+    assert saved_steps(home / name / "ada")[-1] == len(losses(home, name)["ada"])
+    assert not processes_in(site)

@@ -8,7 +8,7 @@ import yaml
 from moe_fragment.run_directory import saved_steps
 from tests.fleet.commands import Command, no_leaked_processes, until
 from tests.fleet.launch.test_remote import by_ssh
-from tests.fleet.servers import ssh_server  # noqa: F401 (fixture)
+from tests.fleet.servers import separate_site, ssh_server  # noqa: F401 (fixture)
 from tests.train.runs import ROOT
 
 
@@ -17,7 +17,9 @@ from tests.train.runs import ROOT
 def test_script_is_stopped_resumed_and_rerun(tmp_path, ssh_server):  # noqa: F811
     remote = tmp_path / "there"
     remote.mkdir()
-    shutil.copytree(ROOT / "recipes" / "examples", tmp_path / "code")
+    separate_site(ssh_server.hosts, tmp_path)
+    for site in (tmp_path, remote):
+        shutil.copytree(ROOT / "recipes" / "examples", site / "code")
     topology = {
         "clusters": [{"name": "ada", "processes": 1}, {"name": "bob", **by_ssh(tmp_path)}],
         "links": [{"between": "all", "bandwidth": "10 Gbit/s", "rtt": "1 ms"}],

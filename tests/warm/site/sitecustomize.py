@@ -22,12 +22,15 @@ def _proxy(words: list[str]) -> None:
     import signal
     import socket
 
-    with socket.socket(socket.AF_UNIX) as server, open("/proc/self/ns/net") as network:
+    with socket.socket(socket.AF_UNIX) as server:
         server.connect(os.environ["TESTS_WARM_SERVER"])
         request = json.dumps(
             {"words": words, "directory": os.getcwd(), "environment": dict(os.environ)}
         ).encode()
-        socket.send_fds(server, [len(request).to_bytes(8, "big")], [0, 1, 2, network.fileno()])
+        namespaces = [os.open(f"/proc/self/ns/{kind}", os.O_RDONLY) for kind in ("net", "pid", "mnt")]
+        socket.send_fds(server, [len(request).to_bytes(8, "big")], [0, 1, 2, *namespaces])
+        for namespace in namespaces:
+            os.close(namespace)
         server.sendall(request)
         answers = server.makefile()
         pid = int(answers.readline() or os._exit(1))  # the server has exited
