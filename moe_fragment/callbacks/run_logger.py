@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -13,8 +14,9 @@ from moe_fragment.callbacks.integrity import IntegrityMonitor
 from moe_fragment.callbacks.log_writer import LogWriter
 from moe_fragment.callbacks.metrics import measure
 from moe_fragment.callbacks.trackers import TrackerContext, Trackers
-from moe_fragment.observe.layout import WEIGHTS_CHANGED
+from moe_fragment.observe.layout import COORDINATOR_OUTAGE, WEIGHTS_CHANGED
 from moe_fragment.sync import SyncReport
+from moe_fragment.units import format_duration
 
 if TYPE_CHECKING:
     from moe_fragment.replicas.policy import ReplicaPolicy
@@ -28,6 +30,7 @@ class RunLogger(Callback):
 
     def __init__(self, fleet: FleetManager, executor: StepExecutor, replicas: ReplicaPolicy) -> None:
         self.fleet, self._executor, self._replicas = fleet, executor, replicas
+        self._step = 0
         self.integrity = IntegrityMonitor(executor, fleet.fabric)
         self._writer = LogWriter(fleet.directory, fleet.rank.cluster, fleet.topology.names)
         self._placement = placement = executor.engine.fragmented.placement
@@ -41,6 +44,7 @@ class RunLogger(Callback):
         fleet, config = self.fleet, self.fleet.config
         if not fleet.rank.is_first:
             return
+        self._step = resumed_step or 0
         self._writer.close()  # still open after a rollback
         context = TrackerContext(config, fleet.rank.cluster, fleet.directory, resumed_step)
         self._writer.open(
@@ -78,7 +82,8 @@ class RunLogger(Callback):
             fleet.log_event(WEIGHTS_CHANGED, message, number, **change)
         absent = [name for index, name in enumerate(names) if index not in fleet.fabric.present]
         self._writer.step(number, step.report, metrics, step.learning_rate, absent)
-        step.metrics = metrics.scalars
+        step.metrics, self._step = metrics.scalars, number
+        self._log_coordinator_outages()
 
     def post_sync(self, reports: Sequence[SyncReport]) -> None:
         self._writer.syncs(reports, self.fleet.progress.step)
@@ -97,7 +102,14 @@ class RunLogger(Callback):
         self._writer.event(kind, message, step, **fields)
 
     def close(self) -> None:
+        with suppress(OSError):  # the disk may be full
+            self._log_coordinator_outages(ongoing=True)
         self._writer.close()
+
+    def _log_coordinator_outages(self, *, ongoing: bool = False) -> None:
+        for seconds in self.fleet.fabric.take_coordinator_outages(ongoing=ongoing):
+            message = f"the coordinator was unreachable for {format_duration(seconds)}"
+            self._writer.event(COORDINATOR_OUTAGE, message, self._step, seconds=seconds)
 
     def _config_files(self) -> dict[str, str]:
         return {

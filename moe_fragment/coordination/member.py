@@ -123,6 +123,8 @@ class Member:
         self._last_request = 0
         self._rejection = ""
         self._left = False
+        self._lost_at_s: float | None = None
+        self._outages_s: list[float] = []
         self._secret = fleet_secret()
         self._channel = self._connect(patience_s)
         self._activity.send_heartbeat = self._try_heartbeat
@@ -228,6 +230,17 @@ class Member:
     def has_pending_joiner(self) -> bool:
         """Whether a cluster is waiting to be admitted at the next rendezvous."""
         return bool(self._waiting)
+
+    def take_outages(self, *, ongoing: bool = False) -> list[float]:
+        """Return the seconds of each coordinator outage that has ended since the last call.
+
+        Outages shorter than the heartbeat timeout are left out. `ongoing` includes one that has not ended.
+        """
+        with self._lock:
+            outages_s, self._outages_s = self._outages_s, []
+            if ongoing and self._lost_at_s is not None:
+                outages_s.append(time.monotonic() - self._lost_at_s)
+        return [seconds for seconds in outages_s if seconds > self._heartbeat_s]
 
     def _request(self, message: Message, timeout_s: float) -> Message:
         request = _Request(message, time.monotonic(), timeout_s, Future())
@@ -352,6 +365,7 @@ class Member:
                 log.warning(
                     "lost the connection to the coordinator at %s (%s); reconnecting", self.address, error
                 )
+                self._lost_at_s = time.monotonic() - (self._transport.now() - last_seen_s)
                 try:
                     self._reconnect()
                 except FleetError as refused:
@@ -401,7 +415,9 @@ class Member:
     def _reconnect(self) -> None:
         channel = self._connect(float("inf"))
         with self._lock:
-            self._channel = channel
+            if self._lost_at_s is not None:
+                self._outages_s.append(time.monotonic() - self._lost_at_s)
+            self._channel, self._lost_at_s = channel, None
             if self._left:  # `leave` was called while reconnecting
                 channel.hang_up()
             requests = dict(self._requests)

@@ -300,6 +300,10 @@ class Fabric(CommitVoter):
         """Broadcast a (host, port) pair from local rank 0 to all ranks of this cluster."""
         return self.cluster_broadcast(address)
 
+    def take_coordinator_outages(self, *, ongoing: bool = False) -> list[float]:
+        """Return the result of `Member.take_outages` on a gateway, and an empty list on other ranks."""
+        return [] if self._member is None else self._member.client.take_outages(ongoing=ongoing)
+
     def close(self) -> None:
         """Wait for pending transfers, leave the fleet and close all links."""
         self._thread.shutdown(wait=True)

@@ -84,6 +84,8 @@ class PeerRestore:
         self._inboxes: list[Inbox] = []
         self.experts_step: int | None = None
         """The step from which this cluster's experts were restored, if they are older than the trunk."""
+        self.peer_steps: dict[int, int] = {}
+        """The `experts_step` of each other receiver that has one."""
 
     def run(self) -> str:
         """Rebuild the checkpoints and return a log message, which is empty on donors. Collective over the fleet.
@@ -115,6 +117,9 @@ class PeerRestore:
                 self._abort()
             self._raise_root_cause(errors)
             self._promote()
+        for donation in sorted(donations, key=lambda donation: -donation.step):
+            if donation.receiver != self._fabric.cluster and donation.step < self._step:
+                self.peer_steps[donation.receiver] = donation.step
         return self._describe(incoming, "layers" if chain else "experts") if self._is_receiver else ""
 
     def _promote(self) -> None:

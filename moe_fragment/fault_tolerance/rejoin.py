@@ -88,6 +88,7 @@ class Rejoin(Restorer):
     def admit(self, step: int, newcomers: Sequence[int], progress: Progress) -> None:
         """Send the rejoining clusters the state they need to join after `step`. Raise `FleetError` if they cannot."""
         if self._start_catch_up(step, newcomers, progress):
+            self._log_peer_restores(step)
             return
         is_donor = step == progress.step  # an asynchronous cluster may have passed that step
         if is_donor and step not in saved_steps(self._directory):
@@ -95,6 +96,7 @@ class Rejoin(Restorer):
                 self._checkpointer.save(progress, scheduled=False)
         self._restore_from_peers(step, newcomers, is_donor=is_donor)
         self._confirm_start()
+        self._log_peer_restores(step)
 
     def _preload(self) -> int | None:
         """Before joining the fleet, load the newest intact local checkpoint, if any, and return its step.
@@ -143,6 +145,13 @@ class Rejoin(Restorer):
         offers = self._all_gather("rejoin", offer, None)
         if not all(offers[cluster] for cluster in newcomers):
             return False
+        self._peer_steps = {
+            cluster: step - offers[cluster]["age"]
+            for cluster in newcomers
+            if cluster != this
+            and offers[cluster]["age"] > 0
+            and self._state.placement.is_sole_holder(cluster)
+        }
         if not self._may_be_ahead:
             ages = {cluster: offers[cluster]["age"] for cluster in newcomers}
             self.rollback_reason = self._staleness_violation(ages, self._config.fabric.stale_experts)

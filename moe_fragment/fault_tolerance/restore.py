@@ -13,6 +13,7 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fault_tolerance.peer_restore import PeerRestore
 from moe_fragment.fault_tolerance.start_agreement import CheckpointTransaction, try_on_cluster, vote
+from moe_fragment.observe.layout import PEER_RESTORED
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
@@ -43,6 +44,8 @@ class Restorer:
         self._events: list[tuple[str, str]] = []
         """The (kind, message) pairs to log once the run log is open."""
         self._experts_step: int | None = None
+        self._peer_steps: dict[int, int] = {}
+        """The older step from which each other cluster has just restored its experts."""
         self._verified: Checkpoint | None = None
         """The checkpoint that was verified last, kept so that its files are not hashed again."""
 
@@ -82,6 +85,7 @@ class Restorer:
         if message := restore.run():
             self._events.append(("healed", message))
         self._experts_step, self._verified = restore.experts_step, None
+        self._peer_steps = restore.peer_steps
 
     def _start_from(self, step: int | None, rebuild: CheckpointTransaction | None = None) -> Progress:
         """Load the checkpoint of `step`, confirm that all clusters can start, and return the training progress.
@@ -134,8 +138,16 @@ class Restorer:
                 f"{self._config.train.steps}; raise train.steps, or use a new run name"
             )
 
+    def _log_peer_restores(self, step: int) -> None:
+        """Record the stale experts of other clusters, whose logs this site may never see."""
+        for cluster, restored in self._peer_steps.items():
+            name = self._clusters[cluster]
+            message = f"cluster {name} continues after step {step} with experts from step {restored}"
+            self._listener.log_event(PEER_RESTORED, message, step, cluster=name, experts_step=restored)
+
     def _log_events(self) -> None:
         step = self._progress.step
+        self._log_peer_restores(step)
         stale = {} if self._experts_step is None else {"experts_step": self._experts_step}
         for kind, message in self._events:
             self._listener.log_event(kind, message, step, **(stale if kind == "healed" else {}))

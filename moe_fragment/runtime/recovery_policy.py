@@ -14,7 +14,7 @@ from moe_fragment.checkpoint.retention import delete_after
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.rejoin import Rejoin
 from moe_fragment.fault_tolerance.resume import PipelineResume, Resume
-from moe_fragment.observe.layout import WAITING
+from moe_fragment.observe.layout import GONE, WAITING
 from moe_fragment.run_directory import read_failed_over, write_failed_over
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.runtime.step import Step
@@ -80,7 +80,21 @@ class RecoveryPolicy(ABC):
 
     def _report_lost(self, name: str, consequence: str, step: int) -> None:
         cause = self._fabric.lost_clusters.get(name, "it missed the rendezvous")
-        self._fleet.log_event("gone", f"cluster {name} is gone ({cause}); {consequence}", step)
+        state, experts = self._loop.state, self._fleet.config.experts
+        has_lost_experts = not state.info.pipeline_layers and any(
+            set(held[self._fabric.names.index(name)]).difference(
+                *(held[peer] for peer in self._fabric.present)
+            )
+            for held in state.placement.layers.values()
+        )
+        self._fleet.log_event(
+            GONE,
+            f"cluster {name} is gone ({cause}); {consequence}",
+            step,
+            cluster=name,
+            masked=has_lost_experts and (experts.exchange == "local" or experts.on_cluster_loss == "mask"),
+            stale=has_lost_experts and not state.info.frozen_experts,
+        )
         self._report_membership(lost=[name])
 
     def _report_membership(self, joined: Sequence[str] = (), lost: Sequence[str] = ()) -> None:

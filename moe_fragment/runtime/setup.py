@@ -159,6 +159,7 @@ def build_replica_policy(fleet: FleetManager, state: TrainState, report: Report)
             MASKED,
             f"warning: {experts.local_routing_setting} masks the pretrained experts of other clusters; "
             f"{MASKING_COST}. Use experts.exchange: replicas instead",
+            setting=experts.local_routing_setting,
         )
     if experts.exchange == "replicas":
         return ReplicaRefresh(config, store, sources, report, state.shards)
