@@ -3,7 +3,7 @@
 Three fleets train concurrently, so that other load on the machine affects them equally. The first has no failures. In
 the other two, clusters are killed and restarted on the same schedule. The second fleet continues without them (the
 default); the third stops and resumes from a checkpoint (`fabric.min_clusters` = all). Goodput is the number of tokens
-trained on relative to the first fleet.
+trained on relative to the first fleet. Steps with masked experts do not count; steps on frozen replicas do.
 
 Failures are Poisson-distributed or follow a GPU availability trace in the format of github.com/eth-easl/sailor
 (`sailor/Controller/trace_based`): a JSON list of {"Time": seconds, "GPUs": count}. The trace is scaled to the
@@ -115,6 +115,9 @@ COLUMNS = {
     "on failure": "{then}",
     "outages": "{times}",
     "start, s": "{start_s:.1f}",
+    "replica steps": "{replica_steps}",
+    "masked steps": "{masked_steps}",
+    "waited, s": "{waited_s:.1f}",
     "**goodput**": "**{goodput:.2f}**",
     "simulated": "{simulated:.2f}",
     "formula": "{formula:.2f}",
@@ -144,6 +147,9 @@ def rows_of(
             "times": len(record.absences),
             "start_s": statistics.median(record.starts_s) if record.starts_s else 0.0,
             "step_s": safe.step_s,
+            "replica_steps": record.replica_steps,
+            "masked_steps": record.masked_steps,
+            "waited_s": record.waited_s,
             "goodput": record.tokens / safe.tokens,
             "simulated": simulated(asked),
             "formula": formula(asked),
@@ -168,7 +174,7 @@ def main(words: Sequence[str] | None = None) -> None:
         __doc__,
         """  outages    the number of outages
   start      the median time from the end of an outage until the cluster reads data again
-  goodput    the tokens trained on, relative to the fleet without outages
+  goodput    the tokens trained on without masking, relative to the fleet without outages
   simulated  the goodput that `moe_fragment.planning.replay` predicts for the same outages
   formula    the planner's closed-form prediction from the same failure rates""",
     )

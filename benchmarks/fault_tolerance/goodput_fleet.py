@@ -27,6 +27,8 @@ from benchmarks.fault_tolerance.fault_fleets import Setting, recipe_of
 from moe_fragment.coordination import SECRET
 from moe_fragment.launch.preflight import CoordinatorProcess
 from moe_fragment.launch.processes import free_port
+from moe_fragment.observe import RunLog
+from moe_fragment.observe.outages import absent_experts, masked_steps, waits
 from moe_fragment.settings.fabric import FabricConfig
 
 PATIENCE_S = 180.0
@@ -53,7 +55,12 @@ class Record:
     """The measurements of one fleet under an outage schedule."""
 
     tokens: int
-    """The tokens trained on, excluding lost and repeated steps."""
+    """The tokens trained on, excluding lost and repeated steps, and steps with masked experts."""
+    masked_steps: int
+    replica_steps: int
+    """The steps in which frozen replicas served the experts of a lost cluster."""
+    waited_s: float
+    """The total length of the finished pauses for a lost cluster."""
     step_s: float
     """The median step time while all clusters were present."""
     absences: tuple[Away, ...]
@@ -150,6 +157,8 @@ class PreemptibleFleet:
         end_s = self._begun_s + seconds
         goes_back = self._stops and not all(map(self._trains, self.names))
         tokens, steps_s, starts_s = 0, list[float](), dict[Away, float]()
+        log, measured = RunLog(self._directory), set[int]()
+        masked, absent = set(masked_steps(log)), absent_experts(log)
         for cluster, name in enumerate(self.names):
             steps = self._steps(name)
             rows = [row for row in steps if self._begun_s <= row["time"] < end_s]
@@ -168,7 +177,8 @@ class PreemptibleFleet:
                     taken.pop(step, None)
                 again = (row["time"] for row in rows if row["time"] > back_s and row["tokens"])
                 starts_s[away] = next(again, math.inf) - back_s
-            tokens += sum(row["tokens"] for row in taken.values())
+            tokens += sum(row["tokens"] for step, row in taken.items() if step not in masked)
+            measured.update(taken)
             steps_s += [
                 later["time"] - earlier["time"]
                 for earlier, later in itertools.pairwise(rows)
@@ -176,6 +186,9 @@ class PreemptibleFleet:
             ]
         return Record(
             tokens=tokens,
+            masked_steps=len(measured & masked),
+            replica_steps=len(measured.intersection(absent.loc[absent["replicas"], "step"])),
+            waited_s=sum(wait.seconds or 0.0 for wait in waits(log)),
             step_s=statistics.median(steps_s),
             absences=tuple(self._happened),
             starts_s=tuple(starts_s[away] for away in self._happened),

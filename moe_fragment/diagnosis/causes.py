@@ -11,7 +11,7 @@ _NUMERICAL: tuple[Kind, ...] = ("loss", "norm", "drift", "not_finite", "starving
 
 @dataclass(frozen=True)
 class Cause:
-    """A root cause: its display title, the anomaly kinds it can explain, and the recommended remedy."""
+    """A root cause: its display title, the anomaly kinds it can explain, and a remedy that suits every run."""
 
     title: str
     explains: tuple[Kind, ...]
@@ -32,12 +32,17 @@ CAUSES = {
     "lost_cluster": Cause(
         "Cluster outage",
         ("loss", "norm", "drift", "starving", "little", "slow"),
-        "Check the cluster's launcher.log. Replicating its experts on other clusters limits the loss increase.",
+        "Check the cluster's launcher.log.",
+    ),
+    "lost_coordinator": Cause(
+        "Coordinator outage",
+        ("slow",),
+        "Check the coordinator's process and its network. Steps that need a rendezvous wait for it.",
     ),
     "bad_data": Cause(
         "Out-of-distribution data",
         ("loss", "norm", "drift", "not_finite"),
-        "Inspect the cluster's batches in those steps. Use --replay with --how elsewhere to rule out the host.",
+        "Inspect the cluster's batches in those steps.",
     ),
     "wrong_arithmetic": Cause(
         "Faulty arithmetic on a host",
@@ -52,22 +57,27 @@ CAUSES = {
     "stale_merge": Cause(
         "Stale asynchronous update",
         ("loss", "norm", "drift", "little"),
-        "Check the cluster's link and speed. Set sync.scale_interval_by_speed or raise sync.quorum.",
+        "Check the cluster's link and speed.",
     ),
     "coarse_codec": Cause(
         "Excessive compression error",
         ("loss", "norm", "drift", "starving"),
-        "Give sync.codec more bits or set sync.error_feedback. Use --replay with --how uncompressed to compare.",
+        "Give sync.codec more bits.",
     ),
     "harmful_merge": Cause(
         "Unstable outer steps",
         ("loss", "norm", "drift", "starving"),
-        "Lower sync.outer.learning_rate or the outer momentum, set sync.outer.auto_scale, or lower sync.every.",
+        "Lower sync.every, so that the trunk replicas drift less between outer steps.",
     ),
     "overflow": Cause(
         "Numerical overflow",
         ("not_finite", "loss", "norm"),
-        "Replay the step. If it overflows again, lower the learning rate; otherwise suspect the hardware.",
+        "If it recurs, lower the learning rate.",
+    ),
+    "masked_experts": Cause(
+        "Masked pretrained experts",
+        ("loss", "norm", "drift", "starving"),
+        "Train again with experts.exchange=replicas and without experts.exchange_every.",
     ),
     "starved_expert": Cause(
         "Expert starvation",
@@ -88,22 +98,22 @@ CAUSES = {
     "slow_link": Cause(
         "Slow link",
         ("slow",),
-        "Measure the link with `moe-fragment profile`. A codec or a longer sync interval reduces traffic.",
+        "Measure the link with `moe-fragment profile`.",
     ),
     "slow_host": Cause(
         "Straggler cluster",
         ("slow", "little"),
-        "Look for throttled devices or competing jobs. Set train.shares: auto to give the cluster smaller "
-        "batches.",
+        "Look for throttled devices or competing jobs.",
     ),
     "unknown": Cause(
         "Unknown cause",
         (),
-        "Replay the first step. An anomaly that recurs is due to the model, data or learning rate, not the "
-        "hardware.",
+        "Check each cluster's launcher.log and batches around the first step.",
     ),
 }
 """Causes by name, most direct evidence first. If two causes could explain an anomaly, the earlier one wins."""
+RESPONSES = {"masked": "experts masked", "replicas": "served by frozen replicas", "waited": "training paused"}
+"""Display text for each way in which the fleet can respond to the loss of a cluster's experts or layers."""
 
 
 @dataclass(frozen=True)
@@ -116,6 +126,7 @@ class Suspect:
         standalone: whether to report the cause even if it explains no anomaly.
         anomalies: the anomalies attributed to the cause.
         lost_s: training time lost, in seconds.
+        response: for a lost cluster, a key of `RESPONSES`, or empty if the fleet did not depend on it.
     """
 
     cause: str
@@ -127,3 +138,4 @@ class Suspect:
     standalone: bool = True
     anomalies: tuple[Anomaly, ...] = ()
     lost_s: float = 0.0
+    response: str = ""

@@ -25,6 +25,7 @@ from moe_fragment.diagnosis.evidence import (
     trailing_median,
     true_steps,
 )
+from moe_fragment.diagnosis.outages import find_outages
 from moe_fragment.observe import STEP_DISCARDED, SYNC_FAILED, SYNC_REFUSED
 from moe_fragment.observe.layout import WEIGHTS_CHANGED
 
@@ -47,7 +48,18 @@ _RATE_JUMP = 2.5
 
 def find_suspects(evidence: Evidence) -> list[Suspect]:
     """Run all detectors and return the candidate causes that they find."""
-    detectors = (_memory, _rates, _outages, _data, _arithmetic, _lr_jump, _stale, _codec, _outer, _failures)
+    detectors = (
+        _memory,
+        _rates,
+        find_outages,
+        _data,
+        _arithmetic,
+        _lr_jump,
+        _stale,
+        _codec,
+        _outer,
+        _failures,
+    )
     return [suspect for detect in detectors for suspect in detect(evidence)]
 
 
@@ -91,19 +103,6 @@ def _rates(evidence: Evidence) -> Iterator[Suspect]:
             if len(ratio):
                 detail.append(f"its pseudo-gradient norm was {ratio.median():.2g} times that of its peers")
             yield _cluster_suspect(cluster, "wrong_rate", first, steps[-1], *detail)
-
-
-def _outages(evidence: Evidence) -> Iterator[Suspect]:
-    gone = evidence.events("gone")
-    for cluster, absences in evidence.log.absent.groupby("cluster", observed=True):
-        for first, last in step_ranges(absences["step"], gap=1):
-            messages = [
-                event.message
-                for event in gone
-                if abs(event.step - first) <= 1 and f" {cluster} " in event.message
-            ]
-            detail = messages[0] if messages else f"the cluster missed {last - first + 1} steps"
-            yield _cluster_suspect(str(cluster), "lost_cluster", first, last, detail)
 
 
 def _data(evidence: Evidence) -> Iterator[Suspect]:

@@ -16,6 +16,8 @@ import pandas as pd
 
 from moe_fragment.observe import RunLog, RunLogError
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.recipe import load_config
 from moe_fragment.topology import Topology
 
 
@@ -51,6 +53,7 @@ class Evidence:
             self._columns.get_indexer(rows["cluster"].astype(str)),
         )
         self._tables: dict[str, pd.DataFrame] = {}
+        self._configs: dict[tuple[str, ...], FleetConfig | None] = {}
 
     def has(self, scalar: str) -> bool:
         """Return whether the metric was recorded in any step."""
@@ -92,6 +95,15 @@ class Evidence:
             if topology.names == self.log.clusters:
                 return topology
         return None
+
+    def config(self, *overrides: str) -> FleetConfig | None:
+        """Return the run's settings with the given overrides, or None if they are missing or invalid."""
+        if overrides not in self._configs:
+            try:
+                self._configs[overrides] = load_config(self.log.directories[0] / "recipe.yaml", overrides)
+            except ConfigError:
+                self._configs[overrides] = None
+        return self._configs[overrides]
 
     def rank(self, cluster: str, rank: int) -> str:
         """Format a rank for display, including its host if the topology lists one."""

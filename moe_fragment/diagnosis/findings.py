@@ -12,12 +12,14 @@ from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from moe_fragment.diagnosis.advice import advise
 from moe_fragment.diagnosis.anomalies import Anomaly, find_anomalies, is_benign_spike
-from moe_fragment.diagnosis.causes import CAUSES, Suspect
+from moe_fragment.diagnosis.causes import CAUSES, RESPONSES, Suspect
 from moe_fragment.diagnosis.detectors import find_suspects, recomputations
 from moe_fragment.diagnosis.evidence import Evidence, join_names
 from moe_fragment.diagnosis.stragglers import find_stragglers
 from moe_fragment.observe import RunLog
+from moe_fragment.observe.run_warnings import log_warnings
 
 _AFTERMATH_STEPS = 12
 _PERSISTENT_CAUSES = ("flipped_bit", "wrong_rate")
@@ -35,6 +37,7 @@ class Finding:
         evidence: observations that support this cause.
         ruled_out: observations that exclude other causes.
         lost_s: training time lost in seconds, for causes that only slow the run down.
+        response: how the fleet handled a lost cluster: `masked`, `replicas`, `waited`, or empty.
     """
 
     cause: str
@@ -48,6 +51,7 @@ class Finding:
     ruled_out: tuple[str, ...]
     lost_s: float
     advice: str
+    response: str = ""
 
 
 @dataclass(frozen=True)
@@ -59,6 +63,8 @@ class Diagnosis:
     emulated: bool
     findings: tuple[Finding, ...]
     unseen: tuple[str, ...]
+    warnings: tuple[str, ...] = ()
+    """Warnings about untrained, stale or masked experts, as in the run's summary."""
 
     def to_dict(self) -> dict[str, Any]:
         """Return the diagnosis in the format of `diagnose --json`."""
@@ -88,7 +94,12 @@ def diagnose(run: RunLog | str | Path | Sequence[str | Path]) -> Diagnosis:
     reported = sorted((item for item in candidates if _should_report(evidence, item)), key=_severity)
     findings = tuple(_finding(evidence, suspect, candidates) for suspect in reported)
     return Diagnosis(
-        evidence.log.name, evidence.last, evidence.log.emulated, findings, (*_limitations(evidence),)
+        evidence.log.name,
+        evidence.last,
+        evidence.log.emulated,
+        findings,
+        (*_limitations(evidence),),
+        (*log_warnings(evidence.log),),
     )
 
 
@@ -101,7 +112,7 @@ def _should_report(evidence: Evidence, suspect: Suspect) -> bool:
 def _explains(suspect: Suspect, anomaly: Anomaly) -> bool:
     if anomaly.kind not in CAUSES[suspect.cause].explains:
         return suspect.cause == "unknown" and _follows(suspect, anomaly)
-    if anomaly.kind == "slow" and suspect.lost_s:
+    if anomaly.kind == "slow" and suspect.lost_s and not suspect.response:
         return False  # straggler suspects already list their slow steps
     if anomaly.kind == "little" and not set(anomaly.clusters) & set(suspect.clusters):
         return False
@@ -127,17 +138,17 @@ def _severity(suspect: Suspect) -> tuple[int, float]:
     kinds = {anomaly.kind for anomaly in suspect.anomalies}
     if suspect.cause == "unknown" and kinds <= {"norm", "slow"}:
         return 3, suspect.first_step
-    if suspect.lost_s or suspect.cause == "failing_link":
+    if suspect.lost_s or suspect.cause in ("failing_link", "lost_coordinator"):
         return 2, -suspect.lost_s
     began = min((anomaly.first_step for anomaly in suspect.anomalies), default=suspect.last_step)
     return int(suspect.cause in ("unknown", "starved_expert")), began
 
 
 def _finding(evidence: Evidence, suspect: Suspect, candidates: Sequence[Suspect]) -> Finding:
-    cause = CAUSES[suspect.cause]
+    title = CAUSES[suspect.cause].title + (f" ({RESPONSES[suspect.response]})" if suspect.response else "")
     fields = {name: value for name, value in vars(suspect).items() if name != "standalone"}
     ruled_out = tuple(_ruled_out(evidence, suspect, candidates))
-    return Finding(**fields, title=cause.title, ruled_out=ruled_out, advice=cause.advice)
+    return Finding(**fields, title=title, ruled_out=ruled_out, advice=advise(evidence, suspect))
 
 
 def _ruled_out(evidence: Evidence, suspect: Suspect, candidates: Sequence[Suspect]) -> Iterator[str]:

@@ -58,6 +58,8 @@ def print_diagnosis(diagnosis: Diagnosis) -> None:
         console.print(table)
     if diagnosis.unseen:
         console.print(Text("\n" * bool(count) + _sanitize(" ".join(diagnosis.unseen))))
+    for warning in diagnosis.warnings:
+        console.print(Text(f"Warning: {_sanitize(warning)}", style="yellow"))
 
 
 def print_replay(replayed: ReplayResult) -> None:

@@ -1,7 +1,8 @@
 """Finds experts that missed training steps because they were restored from an older checkpoint.
 
 The check reads the event log, which the launching host receives even if checkpoints stay on the clusters. A `healed`
-event has `experts_step` only if trainable parameters were restored, so frozen experts are never reported.
+event has `experts_step` only if trainable parameters were restored, so frozen experts are never reported. Peers log
+the same fact as `peer_restored`, so every site can warn, and the record survives the loss of a run directory.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.observe.layout import EVENTS_FILE
+from moe_fragment.observe.layout import EVENTS_FILE, PEER_RESTORED
 
 _NEGLIGIBLE_FRACTION = 0.01
 """Experts that missed less than this fraction of the run's steps, and have been trained since, are not reported."""
@@ -24,20 +25,27 @@ def stale_expert_warnings(run: Path, step: int) -> list[str]:
     Args:
         run: the run directory, which contains one directory per cluster.
     """
-    paths = sorted(run.glob(f"*/{EVENTS_FILE}"))
-    return [text for path in paths if (text := cluster_warning(path.parent.name, _read_events(path), step))]
+    return staleness_warnings(read_events(run), step)
 
 
-def cluster_warning(cluster: str, events: Iterable[Mapping[str, Any]], step: int) -> str | None:
-    """Return a warning if the cluster has untrained or stale experts at `step`. `events` must be in log order."""
-    gaps: list[tuple[int, int]] = []
-    for event in events:
-        if event["kind"] == "resumed":  # after a rollback, later steps are trained again
-            gaps = [(start, end) for start, end in gaps if end <= event["step"]]
-        elif event["kind"] == "healed":
-            restored = event["fields"].get("experts_step")
-            if isinstance(restored, int) and restored < event["step"] <= step:
-                gaps.append((restored, event["step"]))
+def staleness_warnings(logs: Mapping[str, Iterable[Mapping[str, Any]]], step: int) -> list[str]:
+    """Return the warnings of `stale_expert_warnings`, given each cluster's events in log order."""
+    gaps: dict[str, list[tuple[int, int]]] = {}
+    for cluster, events in logs.items():
+        restores: list[tuple[str, int, int]] = []
+        for event in events:
+            if event["kind"] == "resumed":  # after a rollback, later steps are trained again
+                restores = [restore for restore in restores if restore[2] <= event["step"]]
+            elif event["kind"] in ("healed", PEER_RESTORED):
+                restored = event["fields"].get("experts_step")
+                if isinstance(restored, int) and restored < event["step"] <= step:
+                    restores.append((str(event["fields"].get("cluster", cluster)), restored, event["step"]))
+        for owner, start, end in restores:
+            gaps.setdefault(owner, []).append((start, end))
+    return [text for owner in sorted(gaps) if (text := _warning(owner, gaps[owner], step))]
+
+
+def _warning(cluster: str, gaps: Iterable[tuple[int, int]], step: int) -> str | None:
     missed = last = 0
     for start, end in sorted(gaps):
         missed += max(0, end - max(start, last))
@@ -54,6 +62,11 @@ def cluster_warning(cluster: str, events: Iterable[Mapping[str, Any]], step: int
         f"Cluster {cluster} holds stale experts: they missed {missed:,} of {step:,} steps, and were last restored from "
         f"an older checkpoint at step {last:,}. {advice}"
     )
+
+
+def read_events(run: Path) -> dict[str, list[dict[str, Any]]]:
+    """Return the `kind`, `step` and `fields` of each cluster's events, in log order."""
+    return {path.parent.name: [*_read_events(path)] for path in sorted(run.glob(f"*/{EVENTS_FILE}"))}
 
 
 def _read_events(path: Path) -> Iterator[dict[str, Any]]:

@@ -31,7 +31,7 @@ def print_report(summary: Mapping[str, Any], console: Console | None = None) -> 
 
 def render(summary: Mapping[str, Any]) -> RenderableType:
     """Render a run summary as rich tables. Figures that depend on emulated links are labelled as such."""
-    builders = (tables.overview, tables.absences, tables.time_breakdown, tables.stages)
+    builders = (tables.overview, tables.absences, tables.interruptions, tables.time_breakdown, tables.stages)
     built = [table(summary) for table in builders]
     parts: list[RenderableType] = [_to_rich(table) for table in built if table.rows]
     if missing := tables.missing(summary):

@@ -4,13 +4,24 @@ from __future__ import annotations
 
 import math
 import re
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import pandas as pd
 
-from moe_fragment.observe.expert_age import cluster_warning
-from moe_fragment.observe.layout import STEP_DISCARDED, STEP_SKIPPED, SYNC_FAILED, SYNC_REFUSED, RunLogError
+from moe_fragment.observe.layout import (
+    FAILOVER_REPLICAS,
+    REPLICA_AGE,
+    REPLICA_BYTES,
+    STEP_DISCARDED,
+    STEP_SKIPPED,
+    SYNC_FAILED,
+    SYNC_REFUSED,
+    RunLogError,
+)
+from moe_fragment.observe.outages import absent_experts, coordinator_outages, masked_steps, waits
+from moe_fragment.observe.run_warnings import log_warnings
 
 if TYPE_CHECKING:
     from moe_fragment.observe.runlog import RunLog
@@ -29,8 +40,10 @@ def summarise(log: RunLog) -> dict[str, Any]:
         `wan_bytes` (sent, by channel), `remote_fraction`, `exchange_every` (steps between cross-cluster dispatches;
         None if always or never), `dedup_ratio`, `merges`, `failed_merges` and `refused_merges` (outer step counts),
         mean `trunk_distance`, `codec_error` and `error_feedback_norm`, `per_cluster` (seconds and tokens; for pipelines
-        also `bubble`, `bubble_expected` and `stages`), `absences`, `events`, `discarded_steps`, `skipped_steps` and
-        `warnings` (about untrained or stale experts).
+        also `bubble`, `bubble_expected` and `stages`), `absences`, `events`, `discarded_steps`, `skipped_steps`,
+        `masked_steps`, `replica_steps` (in which frozen replicas stood in for a lost cluster), the largest
+        `replica_bytes` and `replica_age` of any cluster, `replica_exchange` (whether that mode was used), `waits` and
+        `coordinator_outages` (see `observe.outages`), and `warnings` (about untrained, stale or masked experts).
         Each absence has `cluster`, `first_step`, `last_step`, `back` (whether the cluster rejoined) and `experts_step`
         (the step from which its experts were restored).
 
@@ -46,7 +59,7 @@ def summarise(log: RunLog) -> dict[str, Any]:
     remote, local, rows = (_total(steps, name) for name in ("remote_pairs", "local_pairs", "remote_rows"))
     elapsed = steps.groupby("step")["step_s"].max().sum() if "step_s" in steps else math.nan
     fleet = steps.drop_duplicates("step")  # fleet-wide metrics are identical on all clusters
-    absences = _absences(log)
+    absences, absent = _absences(log), absent_experts(log)
     tokens = int(steps["tokens"].sum())
     sent_K = log.wan_bytes()[..., 0].sum(axis=(0, 1, 2))
     return {
@@ -83,14 +96,25 @@ def summarise(log: RunLog) -> dict[str, Any]:
         "events": len(log.events),
         "discarded_steps": _fleet_count(log.events, STEP_DISCARDED, absences),
         "skipped_steps": _fleet_count(log.events, STEP_SKIPPED, absences),
-        "warnings": _warnings(log),
+        "masked_steps": len(masked_steps(log)),
+        "replica_steps": int(absent.loc[absent["replicas"], "step"].nunique()),
+        **{
+            name: _or_none(steps[name].max()) if name in steps else None
+            for name in (REPLICA_BYTES, REPLICA_AGE)
+        },
+        "replica_exchange": has_replica_exchange(log),
+        "waits": [{**asdict(wait), "clusters": [*wait.clusters]} for wait in waits(log)],
+        "coordinator_outages": [
+            {**asdict(outage), "clusters": [*outage.clusters]} for outage in coordinator_outages(log)
+        ],
+        "warnings": log_warnings(log),
     }
 
 
-def _warnings(log: RunLog) -> list[str]:
-    step, clusters = int(log.step_numbers[-1]), log.events.groupby("cluster", observed=True)
-    warnings = (cluster_warning(str(name), events.to_dict("records"), step) for name, events in clusters)
-    return [warning for warning in warnings if warning]
+def has_replica_exchange(log: RunLog) -> bool:
+    """Return whether any step used `experts.exchange: replicas`, which keeps frozen replicas without an outage."""
+    rows = log.steps.reindex(columns=[REPLICA_BYTES, FAILOVER_REPLICAS])
+    return bool(((rows[REPLICA_BYTES] > 0) & rows[FAILOVER_REPLICAS].isna()).any())
 
 
 def _absences(log: RunLog) -> list[dict[str, Any]]:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from moe_fragment.units import format_size
+from moe_fragment.units import format_duration, format_size
 
 TIMES = {
     "compute_s": "compute (s)",
@@ -15,6 +15,12 @@ TIMES = {
     "wan_hidden_s": "overlap (s)",
 }
 """Column heading for each per-cluster timing field of a run summary."""
+_OPTIONAL_ROWS: dict[str, tuple[str, Callable[[float], str]]] = {
+    "replica_bytes": ("memory of frozen replicas per cluster (peak)", format_size),
+    "replica_age": ("age of frozen replicas in steps (peak)", "{:,.0f}".format),
+    "replica_steps": ("outage steps served by frozen replicas", "{:,}".format),
+    "masked_steps": ("steps with masked experts", "{:,}".format),
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -47,6 +53,8 @@ def overview(summary: Mapping[str, Any]) -> TextTable:
     codec = [("relative codec error", format_number(summary["codec_error"], "{:.4f}"))]
     every = summary.get("exchange_every")  # missing from older summaries
     residual = format_number(summary["error_feedback_norm"], "{:.3f}")
+    if summary.get("replica_exchange"):
+        wan = {"trunk and frozen replicas" if name == "trunk" else name: sent for name, sent in wan.items()}
     rows = [
         ("clusters", ", ".join(summary["clusters"])),
         ("steps", f"{summary['steps']:,}"),
@@ -62,6 +70,7 @@ def overview(summary: Mapping[str, Any]) -> TextTable:
         *(outer_steps if summary["merges"] or summary["failed_merges"] else []),
         *(codec if summary["codec_error"] else []),
         *([("relative error-feedback residual", residual)] if summary["error_feedback_norm"] else []),
+        *((label, form(summary[key])) for key, (label, form) in _OPTIONAL_ROWS.items() if summary.get(key)),
         ("steps discarded / skipped", f"{summary['discarded_steps']} / {summary['skipped_steps']}"),
         ("events", str(summary["events"])),
     ]
@@ -112,6 +121,26 @@ def absences(summary: Mapping[str, Any]) -> TextTable:
         headings=("cluster", "from step", "to step", "experts at rejoin"),
         rows=tuple(rows),
     )
+
+
+def interruptions(summary: Mapping[str, Any]) -> TextTable:
+    """Build the table of pauses for lost clusters and of periods without a coordinator."""
+    rows = []
+    for wait in summary.get("waits", ()):
+        step, continued = wait["step"], wait["continued_from"]
+        text = f"waited for {' and '.join(wait['clusters']) or 'a pipeline stage'}"
+        if continued is None:
+            text += ", and has not continued"
+        elif continued < step:
+            text += f", then rolled back to step {continued:,}"
+        rows.append(
+            (text, f"{step:,}", "unknown" if wait["seconds"] is None else format_duration(wait["seconds"]))
+        )
+    rows += [
+        ("coordinator unreachable", f"{outage['first_step']:,}", format_duration(outage["seconds"]))
+        for outage in summary.get("coordinator_outages", ())
+    ]
+    return TextTable(caption="Interruptions", headings=("event", "step", "duration"), rows=tuple(rows))
 
 
 def missing(summary: Mapping[str, Any]) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from moe_fragment.observe import RunLog, RunLogError
+from moe_fragment.observe.summary import has_replica_exchange
 from moe_fragment.observe.tables import emulated_suffix
 from moe_fragment.placement import Placement, PlacementError
 from moe_fragment.schema import ConfigError, FieldError, load_yaml
@@ -72,6 +74,21 @@ class Run:
             return to_internal(load_yaml(path))
         except (ConfigError, FieldError) as error:
             raise RunLogError(f"{error} (the run's saved recipe is damaged or half-written)") from None
+
+    @property
+    def is_pipeline(self) -> bool:
+        """Whether the clusters are the stages of a cross-cluster pipeline."""
+        with suppress(RunLogError):  # a live view may find the recipe half-written
+            if self.recipe.get("chain") is not None:
+                return True
+        return bool(self.log.events["kind"].eq("chain").any())
+
+    @property
+    def channel_labels(self) -> dict[str, str]:
+        """What the traffic channels carry in this run, where that differs from their usual content."""
+        if self.is_pipeline:
+            return {"dispatch": "activations and their gradients", "trunk": "gradients of tied weights"}
+        return {"trunk": "trunk sync and frozen replica updates"} if has_replica_exchange(self.log) else {}
 
     @cached_property
     def layer_names(self) -> tuple[str, ...]:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from moe_fragment.observe import RunWriter
+from moe_fragment.settings.recipe import Recipe
 
 NAMES = ("ada", "bob", "cyd")
 Change = Callable[[int, str, dict[str, Any], RunWriter], None]
@@ -71,3 +72,22 @@ def event(at: int, only: str | None, kind: str, message: str = "", **fields: Any
             writer.event(kind, message, step=step, **fields)
 
     return change
+
+
+def outage(first: int, last: int, cluster: str, response: str) -> list[Change]:
+    """Return the changes for an outage of a cluster with trainable experts, which are `masked` or have `replicas`."""
+    masked = response == "masked"
+    replicas = {} if masked else {"failover_replicas": 2, "replica_age": 30, "replica_bytes": 4000}
+    return [
+        event(
+            first - 1, None, "gone", f"cluster {cluster} is gone", cluster=cluster, masked=masked, stale=True
+        ),
+        during(first, last, absent=(cluster,), **replicas),
+    ]
+
+
+def write_demo_log(home: Path, *changes: Change, overrides: Sequence[str] = ()) -> Path:
+    """Write a log of the clusters alpha and beta, with the demo recipe and the given overrides."""
+    write_log(home, *changes, names=("alpha", "beta"))
+    (home / "alpha" / "recipe.yaml").write_text(Recipe.load("demo", overrides).dump())
+    return home

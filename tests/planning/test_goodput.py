@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import math
 import random
 from pathlib import Path
 from typing import Any
@@ -12,8 +13,9 @@ import pytest
 
 from benchmarks.fault_tolerance.fault_fleets import BATCH
 from benchmarks.fault_tolerance.goodput import by_chance, by_trace, settings
-from benchmarks.fault_tolerance.goodput_fleet import SAVE_EVERY, Away, counted
+from benchmarks.fault_tolerance.goodput_fleet import SAVE_EVERY, Away, PreemptibleFleet, counted
 from benchmarks.fault_tolerance.goodput_predicted import Asked, formula, simulated
+from tests.diagnosis.synthetic_logs import NAMES, outage, write_log
 
 
 def trace(path: Path, *rows: tuple[float, int]) -> Path:
@@ -53,6 +55,17 @@ def test_steps_that_are_repeated_count_once() -> None:
         for step in steps
     ]
     assert {step: row["life"] for step, row in counted(rows).items()} == {3: 0, 4: 1, 5: 1, 9: 2}
+
+
+@pytest.mark.parametrize(
+    ("response", "expected"), [("masked", (240_000, 20, 0)), ("replicas", (280_000, 0, 20))]
+)
+def test_masked_steps_are_no_goodput(tmp_path: Path, response: str, expected: tuple[int, ...]) -> None:
+    fleet = object.__new__(PreemptibleFleet)  # without processes
+    run = write_log(tmp_path, *outage(41, 60, "cyd", response))
+    vars(fleet).update(names=NAMES, _directory=run, _begun_s=0.0, _stops=False, _happened=[])
+    record = fleet.record(math.inf)
+    assert (record.tokens, record.masked_steps, record.replica_steps) == expected
 
 
 def test_random_failure_schedule() -> None:

@@ -73,7 +73,7 @@ def savings(path: str | Path) -> Savings:
     runs = [
         Saving(
             name=name,
-            means=next((label for field, label in METHODS.items() if differs.at[name, field]), "other"),
+            means=_method(settings.loc[name, differs.loc[name]]),
             bytes_per_token=float(traffic[name]),
             loss=loss,
         )
@@ -81,3 +81,11 @@ def savings(path: str | Path) -> Savings:
     ]
     runs.sort(key=lambda run: -run.bytes_per_token)
     return Savings(first=str(traffic.index[0]), bytes_per_token=float(traffic.iloc[0]), runs=tuple(runs))
+
+
+def _method(changes: pd.Series) -> str:
+    """Label a run, given the values of the fields in which it differs from the baseline."""
+    exchanges = {"replicas": "frozen replicas", "weights": "weight gathering", "tokens": "token dispatch"}
+    return exchanges.get(changes.get("experts.exchange")) or next(
+        map(METHODS.__getitem__, changes.index), "other"
+    )

@@ -39,6 +39,8 @@ _CAUSE_METRICS = {
     "stale_merge": "trunk_behind",
     "harmful_merge": "trunk_distance",
     "lost_cluster": "tokens",
+    "lost_coordinator": "step_s",
+    "masked_experts": "loss",
     "slow_disk": "read_s",
     "slow_host": "compute_s",
     "failing_link": "step_s",

@@ -8,6 +8,7 @@ import numpy as np
 import pandas as pd
 
 from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED, SYNC_FAILED, SYNC_POISONED, SYNC_REFUSED
+from moe_fragment.observe.layout import COORDINATOR_OUTAGE, GONE, MASKED, PEER_RESTORED, REPLICAS, WAITING
 from moe_fragment.observe.tables import emulated_suffix
 from moe_fragment.units import format_duration, format_size
 from moe_fragment.viz.charts import Axis, Bars, Floats, Line, Lines, Mark, Span, TableChart, floats
@@ -16,8 +17,19 @@ from moe_fragment.viz.render import palette
 
 LOSS = "loss (nats per token)"
 _ROUTINE = ("checkpoint", "evaluation", "stages")
-_FAILURES = (STEP_DISCARDED, STEP_SKIPPED, SYNC_FAILED, SYNC_POISONED, SYNC_REFUSED, "gone", "not_joined")
-_RECOVERY = ("resumed", "healed", "joined")
+_FAILURES = (
+    STEP_DISCARDED,
+    STEP_SKIPPED,
+    SYNC_FAILED,
+    SYNC_POISONED,
+    SYNC_REFUSED,
+    GONE,
+    MASKED,
+    WAITING,
+    COORDINATOR_OUTAGE,
+    "not_joined",
+)
+_RECOVERY = ("resumed", "healed", "joined", PEER_RESTORED, REPLICAS)
 _MAX_MARKS = 40
 """Maximum number of event markers; more would hide the curves."""
 _MAX_ROWS = 8
@@ -157,12 +169,12 @@ def throughput(progress: Progress, spans: Sequence[Span] = (), *, emulated: bool
     )
 
 
-def sent(progress: Progress, channels: Sequence[str]) -> Lines:
-    """Plot cross-cluster traffic per step, stacked by channel."""
+def sent(progress: Progress, channels: Sequence[str], labels: Mapping[str, str] | None = None) -> Lines:
+    """Plot cross-cluster traffic per step, stacked by channel. `labels` overrides what a channel carries."""
     per_step_nK = ratio(progress.sent, np.broadcast_to(progress.count[:, None], progress.sent.shape)) / 1e6
     return Lines(
         title="Cross-cluster traffic",
-        caption=_traffic_caption(progress, channels),
+        caption=_traffic_caption(progress, channels, {**_CHANNEL_LABELS, **(labels or {})}),
         x=Axis(label="step"),
         y=Axis(label="payload per step (MB)"),
         lines=tuple(
@@ -180,12 +192,12 @@ def sent(progress: Progress, channels: Sequence[str]) -> Lines:
     )
 
 
-def _traffic_caption(progress: Progress, channels: Sequence[str]) -> str:
+def _traffic_caption(progress: Progress, channels: Sequence[str], labels: Mapping[str, str]) -> str:
     sent = progress.sent.sum(axis=0)
     if not sent.any():
         return ""
     largest = int(sent.argmax())
-    label = _CHANNEL_LABELS.get(channels[largest], channels[largest])
+    label = labels.get(channels[largest], channels[largest])
     return (
         f"{format_size(float(sent.sum() / progress.count.sum()))} per step on average, "
         f"{sent[largest] / sent.sum():.0%} of it {label}."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
+from moe_fragment.observe.summary import has_replica_exchange
 from moe_fragment.viz.charts import Chart
 from moe_fragment.viz.data import traffic as traffic_data
 from moe_fragment.viz.figures import traffic as figures
@@ -42,7 +43,9 @@ def traffic_charts(
         "matrix": figures.token_matrix(clusters, traffic, name),
         "loads": figures.expert_loads(traffic_data.loads(log, steps), names, run.owners, clusters),
         "experts": experts,
-        "flow": figures.token_flow(flows.reshape(len(clusters), -1), owners, clusters, name),
+        "flow": figures.token_flow(
+            flows.reshape(len(clusters), -1), owners, clusters, name, replicas=has_replica_exchange(log)
+        ),
         "remote": figures.remote_fraction(history, marked_step),
         "links": figures.link_bytes(history, clusters, marked_step),
     }

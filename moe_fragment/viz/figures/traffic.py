@@ -199,11 +199,14 @@ def _by_owner(owners: Owners, clusters: Sequence[str], experts: int) -> list[tup
     return [*series, ("several clusters", palette.GREY, np.array([len(holders) > 1 for holders in owners]))]
 
 
-def token_flow(flows_CE: Floats, owners: Owners, clusters: Sequence[str], layer: str | None) -> Flow:
+def token_flow(
+    flows_CE: Floats, owners: Owners, clusters: Sequence[str], layer: str | None, *, replicas: bool = False
+) -> Flow:
     """Plot the flow of tokens from their source cluster to the clusters that hold their experts.
 
     A replicated expert counts as local if the source has a replica, and under "several clusters" otherwise. `flows_CE`
     holds tokens per step by [source cluster, expert]. If `layer` is None, the experts of all layers are concatenated.
+    Set `replicas` if the run computes remote experts from frozen replicas.
     """
     count = len(clusters)
     groups = [*clusters, "several clusters"]
@@ -218,9 +221,10 @@ def token_flow(flows_CE: Floats, owners: Owners, clusters: Sequence[str], layer:
         *(palette.cluster(g) if g < count else palette.GREY for g in used),
     ]
     total = float(amounts_CG.sum())
+    remote = "use frozen replicas in their own cluster" if replicas else "leave their cluster"
     return Flow(
         title=f"Token flow in {'all layers' if layer is None else f'layer {layer}'}",
-        caption=f"{1 - float(np.trace(amounts_CG)) / total:.0%} of the (token, expert) pairs leave their cluster."
+        caption=f"{1 - float(np.trace(amounts_CG)) / total:.0%} of the (token, expert) pairs {remote}."
         if total
         else "",
         names=tuple(names),

@@ -49,11 +49,18 @@ def setup(run: Run) -> TextTable:
     experts = f"{run.log.layers} MoE layers of {run.log.experts} experts"
     if per_token := (model.get("config") or {}).get("num_experts_per_tok"):
         experts += f", {per_token} per token"
+    distribution = [
+        ("placement and exchange", _format_sections(recipe, "placement", "experts")),
+        ("trunk sync", _format_sections(recipe, "sync") or "all-reduce in every step"),
+    ]
+    if run.is_pipeline:
+        distribution = [
+            ("cross-cluster pipeline", "each cluster trains its own layers and passes activations on")
+        ]
     rows = [
         ("model", model.get("pretrained") or model.get("architecture") or ""),
         ("experts", experts),
-        ("placement and exchange", _format_sections(recipe, "placement", "experts")),
-        ("trunk sync", _format_sections(recipe, "sync") or "all-reduce in every step"),
+        *distribution,
         ("global batch size", str(train.get("batch") or "")),
         ("sequence length", str(data.get("sequence_length") or "")),
         ("links", _link_range(run)),

@@ -75,7 +75,7 @@ def progress(run: Run) -> dict[str, Figure]:
         "loss": Figure("loss", figures.loss(shown, clusters, indices, log.evaluations, marks, spans), _WIDE),
         "time": Figure("time", figures.step_times(shown, clusters, indices, emulated=log.emulated)),
         "speed": Figure("speed", figures.throughput(shown, spans, emulated=log.emulated)),
-        "sent": Figure("sent", figures.sent(shown, log.channels)),
+        "sent": Figure("sent", figures.sent(shown, log.channels, run.channel_labels)),
     }
 
 

@@ -71,6 +71,7 @@ def render(run: Run) -> str:
         recipe=dump_yaml(to_standard(run.recipe), unicode=True) if run.recipe else "",
         overview=tables.overview(summary),
         absences=tables.absences(summary),
+        interruptions=tables.interruptions(summary),
         seconds=tables.time_breakdown(summary),
         stages=tables.stages(summary),
         links=facts.links(run),

@@ -78,13 +78,14 @@ class LiveView(View):
         emulated = log is not None and log.emulated
         events = figures.notable(_NO_EVENTS if log is None else log.events)
         evaluations = _NO_EVALUATIONS if log is None else log.evaluations
+        labels = None if self.run.run is None else self.run.run.channel_labels
         exact = self._shown(1)
         spans = figures.absences(exact, names)
         return {
             "loss": figures.loss(shown, names, chosen, evaluations, figures.marks(events), spans),
             "time": figures.step_times(exact, names, chosen, emulated=emulated),
             "speed": figures.throughput(shown, spans, emulated=emulated),
-            "sent": figures.sent(shown, () if log is None else log.channels),
+            "sent": figures.sent(shown, () if log is None else log.channels, labels),
             "events": figures.event_table(events),
         }
 

@@ -1,0 +1,69 @@
+"""Detectors for lost clusters, pauses of the fleet, an unreachable coordinator and masked experts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from moe_fragment.diagnosis.causes import Suspect
+from moe_fragment.diagnosis.evidence import Evidence, format_steps, join_names, step_ranges
+from moe_fragment.observe import outages
+from moe_fragment.observe.layout import GONE, REPLICA_AGE
+from moe_fragment.settings.experts import MASKING_COST
+from moe_fragment.units import format_duration
+
+if TYPE_CHECKING:
+    import pandas as pd
+
+
+def find_outages(evidence: Evidence) -> Iterator[Suspect]:
+    """Yield one candidate cause per outage, and one per range of steps whose pretrained experts were masked."""
+    for cluster, rows in outages.absent_experts(evidence.log).groupby("cluster", observed=True):
+        for first, last in step_ranges(rows["step"], gap=1):
+            yield _absence(evidence, str(cluster), rows[rows["step"].between(first, last)])
+    yield from map(_wait, outages.waits(evidence.log))
+    for outage in outages.coordinator_outages(evidence.log):
+        detail = f"{join_names(outage.clusters)} could not reach the coordinator for {format_duration(outage.seconds)}"
+        yield Suspect("lost_coordinator", outage.first_step, outage.last_step, (detail,))
+    for first, last in step_ranges(outages.locally_routed_steps(evidence.log)):
+        detail = "local routing masked the pretrained experts of other clusters"
+        yield Suspect("masked_experts", first, last, (detail, MASKING_COST))
+
+
+def _absence(evidence: Evidence, cluster: str, rows: pd.DataFrame) -> Suspect:
+    """Describe one outage, given its rows of `outages.absent_experts`."""
+    first, last, response = int(rows["step"].min()), int(rows["step"].max()), ""
+    details = [
+        event.message
+        for event in evidence.events(GONE)
+        if abs(event.step - first) <= 1 and event.message.startswith(f"cluster {cluster} ")
+    ][:1] or [f"the cluster missed {len(rows)} steps"]
+    if served := int(rows["replicas"].sum()):
+        response, age = "replicas", evidence.table(REPLICA_AGE).loc[first:last].max().max()
+        details.append(f"frozen replicas served its experts in {served} steps")
+        details += [f"the replicas were up to {age:.0f} steps old"] if age > 0 else []
+    if masked := int(rows["masked"].sum()):
+        response = "masked"
+        details += [f"its experts were masked in {masked} steps", MASKING_COST]
+    return Suspect(
+        "lost_cluster", first, last, (*details,), f"cluster {cluster}", (cluster,), response=response
+    )
+
+
+def _wait(wait: outages.Wait) -> Suspect:
+    details, first = [wait.reason], wait.step + 1
+    if wait.continued_from is None:
+        details.append("training has not continued since")
+    elif wait.continued_from < wait.step:
+        first = wait.continued_from + 1
+        details.append(f"the rollback repeated {format_steps(first, wait.step)}")
+    return Suspect(
+        "lost_cluster",
+        first,
+        wait.step + 1,
+        (*details,),
+        f"cluster {join_names(wait.clusters)}" if wait.clusters else "",
+        wait.clusters,
+        lost_s=wait.seconds or 0.0,
+        response="waited",
+    )

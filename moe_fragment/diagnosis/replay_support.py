@@ -1,0 +1,80 @@
+"""Which steps of a run can be replayed. The advice of `diagnose` and the replay itself share these rules."""
+
+from __future__ import annotations
+
+import json
+
+from moe_fragment.diagnosis.replay_comparison import ReplayMode
+from moe_fragment.observe import RunLog
+from moe_fragment.observe.layout import REPLICA_AGE
+from moe_fragment.run_directory import saved_steps
+from moe_fragment.settings.codecs import read_codec
+from moe_fragment.settings.fleet import FleetConfig
+
+
+def uncompressed_overrides(recipe: FleetConfig) -> list[str]:
+    """Return overrides that turn off all lossy compression in the recipe."""
+    overrides = ["experts.rows=exact"] * (recipe.experts.rows != "exact")
+    if recipe.chain is not None and recipe.chain.rows != "exact":
+        overrides.append("chain.rows=exact")
+    if not read_codec(recipe.sync.codec).lossless:
+        excluded = {"preset", "codec", "error_feedback", "divide_by"}
+        sync = recipe.sync.model_dump(mode="json", include=recipe.sync.model_fields_set - excluded)
+        overrides.append(f"sync={json.dumps(sync)}")
+    return overrides
+
+
+def replay_refusal(recipe: FleetConfig, log: RunLog, step: int, how: ReplayMode) -> str:
+    """Return the reason why `step` cannot be replayed in this mode, or an empty string if it can."""
+    if recipe.script:
+        return f"--replay: run {log.name} was trained by a script; only the built-in trainer can replay steps"
+    if step not in log.step_numbers:
+        return f"--replay: expected a step of run {log.name}, up to {log.last_complete_step}, got {step}"
+    if recipe.sync.is_asynchronous:
+        return (
+            f"--replay: steps of sync.strategy {recipe.sync.strategy} cannot be reproduced, because its outer steps "
+            "depend on the order in which clusters arrive"
+        )
+    if reason := _unreproducible_state(recipe, log, step):
+        return f"--replay: step {step} cannot be reproduced, because {reason}"
+    if how == "uncompressed" and not uncompressed_overrides(recipe):
+        return f"--how uncompressed: run {log.name} compresses nothing (sync.codec, experts.dispatch_quantization)"
+    if how != "elsewhere":
+        return ""
+    if len(log.clusters) == 1:
+        return f"--how elsewhere: run {log.name} has only one cluster"
+    if recipe.chain is not None:
+        return f"--how elsewhere: run {log.name} is a cross-cluster pipeline, in which only one cluster has each layer"
+    experts = recipe.experts
+    replicated = recipe.placement.policy == "replicated"
+    if experts.exchange == "replicas" and experts.replica_quantization != "none" and not replicated:
+        return f"--how elsewhere: each cluster of run {log.name} computes different experts from quantized replicas"
+    if (
+        not recipe.sync.is_gradient
+        or experts.is_limited
+        or experts.home_bias
+        or (experts.local_routing_setting and not replicated)
+    ):
+        return (
+            f"--how elsewhere: the clusters of run {log.name} do not compute the same model, as they take local steps "
+            "or prefer local experts; rely on evaluation, which compares ranks that have the same trunk"
+        )
+    return ""
+
+
+def _unreproducible_state(recipe: FleetConfig, log: RunLog, step: int) -> str:
+    """Name what the replayed steps depended on that no checkpoint holds, or return an empty string."""
+    # Replicas of frozen experts have no age, and are the same at every start.
+    if recipe.experts.exchange == "replicas" and REPLICA_AGE in log.steps and log.steps[REPLICA_AGE].any():
+        return "checkpoints do not hold the frozen replicas of experts.exchange: replicas"
+    saved = [number for directory in log.directories for number in saved_steps(directory)]
+    if not recipe.fleet().is_local:
+        saved += log.events.loc[log.events["kind"] == "checkpoint", "step"].tolist()
+    start = max((number for number in saved if number < step), default=0)
+    absent = log.absent[log.absent["step"].between(start + 1, step + 1)]
+    if absent.empty or recipe.chain is not None:
+        return ""
+    return (
+        f"the replay would include step {absent['step'].iloc[0]}, which ran without cluster "
+        f"{absent['cluster'].iloc[0]}; outages and their frozen replicas are not replayed"
+    )

@@ -1,0 +1,171 @@
+"""What the fleet did during outages: it masked a lost cluster's experts, served them from replicas, or waited."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import pandas as pd
+
+from moe_fragment.observe.layout import COORDINATOR_OUTAGE, FAILOVER_REPLICAS, GONE, MASKED, REPLICAS, WAITING
+
+if TYPE_CHECKING:
+    from moe_fragment.observe.runlog import RunLog
+
+_AWAITED = {
+    WAITING: re.compile(r"waiting for cluster (.+?), because"),
+    GONE: re.compile(r"^cluster (\S+) is gone .*; the pipeline waits for it$", re.DOTALL),
+}
+_PIPELINE_RESUMED = re.compile(r"the pipeline that paused at step (\d+)")
+_CONTINUED, _STOPPED = ("joined", "resumed", REPLICAS), ("stopped", "left")
+
+
+@dataclass(frozen=True)
+class Wait:
+    """A pause of the whole fleet after `step`, until lost clusters returned.
+
+    Attributes:
+        clusters: empty if a pipeline stage restarted before its peers had noticed the loss.
+        seconds: None if the end of the pause is not in the log.
+        continued_from: the step after which training went on; lower than `step` after a rollback, and None if it has
+            not gone on yet.
+    """
+
+    clusters: tuple[str, ...]
+    step: int
+    seconds: float | None
+    continued_from: int | None
+    reason: str
+
+
+@dataclass(frozen=True)
+class CoordinatorOutage:
+    """A period in which `clusters` could not reach the coordinator, and the steps that overlap it."""
+
+    clusters: tuple[str, ...]
+    first_step: int
+    last_step: int
+    seconds: float
+
+
+def absent_experts(log: RunLog) -> pd.DataFrame:
+    """Return `log.absent` with three flags about the absent cluster's experts that no present cluster holds.
+
+    They were `masked`, or served by frozen `replicas`; `stale` means that they are trainable and missed the update.
+    All flags are False if there were no such experts.
+    """
+    frame, rows = log.absent.assign(masked=False, replicas=False, stale=False), log.steps
+    if frame.empty:
+        return frame
+    frame["masked"] = _had_unique_experts(log)  # earlier versions always masked, and logged no details
+    seen = set()
+    for event in _events(log, GONE):
+        if isinstance(name := event.fields.get("cluster"), str):
+            # Later events take precedence, as after a failover or a restart with other settings.
+            since = (frame["cluster"] == name) & (frame["step"] > (event.step if name in seen else 0))
+            seen.add(name)
+            for flag in ("masked", "stale"):
+                frame.loc[since, flag] = event.fields.get(flag) is True
+    if FAILOVER_REPLICAS in rows:
+        frame["replicas"] = frame["step"].isin(rows.loc[rows[FAILOVER_REPLICAS] > 0, "step"])
+    return frame.assign(masked=frame["masked"] & ~frame["replicas"])
+
+
+def _had_unique_experts(log: RunLog) -> pd.Series:
+    """Return, for each row of `log.absent`, whether the latest placement has experts that only that cluster holds."""
+    for directory in log.directories if not _events(log, "chain") else ():
+        with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+            placement, owners = json.loads((directory / "placement.json").read_bytes()), set()
+            for layer in placement["layers"].values():
+                copies = Counter(expert for held in layer for expert in held)
+                for name, held in zip(placement["clusters"], layer, strict=True):
+                    if any(copies[expert] == 1 for expert in held):
+                        owners.add(name)
+            return log.absent["cluster"].isin(owners)
+    return pd.Series(False, log.absent.index)
+
+
+def locally_routed_steps(log: RunLog) -> list[int]:
+    """Return the steps in which `experts.exchange: local` or `exchange_every` masked pretrained experts."""
+    steps, masked = log.step_numbers, set()
+    for _, events in log.events.groupby("cluster", observed=True):
+        active = np.zeros(len(steps), dtype=bool)
+        for event in events[events["kind"].isin((MASKED, "resumed"))].itertuples():
+            if event.kind == "resumed" or "setting" in event.fields:  # every start repeats the warning
+                active[steps > event.step] = event.kind == MASKED
+        if active.any():
+            rows = log.steps[(log.steps["cluster"] == event.cluster) & log.steps["step"].isin(steps[active])]
+            dispatched = rows.reindex(columns=["remote_pairs"])["remote_pairs"] > 0
+            masked.update(rows.loc[~dispatched, "step"].tolist())
+    return sorted(masked)
+
+
+def masked_steps(log: RunLog) -> list[int]:
+    """Return the steps that lacked a lost cluster's experts, or in which local routing masked pretrained experts."""
+    absent = absent_experts(log)
+    return sorted({*absent.loc[absent["masked"], "step"].tolist(), *locally_routed_steps(log)})
+
+
+def waits(log: RunLog) -> list[Wait]:
+    """Return the fleet's pauses in step order, including those whose steps were rolled back afterwards."""
+    merged: dict[tuple[Any, ...], Wait] = {}
+    events = _events(log, *_AWAITED, *_CONTINUED, *_STOPPED)
+    for cluster in log.present:  # durations come from one cluster's clock
+        repeats: Counter[tuple[Any, ...]] = Counter()
+        for wait in _waits_of([event for event in events if event.cluster == cluster]):
+            repeats[wait.clusters, wait.step] += 1
+            key = wait.clusters, wait.step, repeats[wait.clusters, wait.step]
+            if key not in merged or merged[key].continued_from is None:
+                merged[key] = wait
+    for event in events:
+        if match := _PIPELINE_RESUMED.match(event.message):
+            step = int(match[1])
+            if not any(abs(wait.step - step) <= 1 for wait in merged.values()):
+                merged[(), step] = Wait((), step, None, int(event.step), "a pipeline stage restarted")
+    return sorted(merged.values(), key=lambda wait: wait.step)
+
+
+def _waits_of(events: list[Any]) -> Iterator[Wait]:
+    awaited: dict[str, None] = {}
+    start = stop = None
+    for event in [*events, None]:
+        if event and event.kind in _AWAITED and (match := _AWAITED[event.kind].search(event.message)):
+            awaited |= dict.fromkeys(match[1].split(" and "))
+            start = start or event
+        elif start and event and event.kind in _STOPPED:
+            stop = stop or event
+        elif start and (event is None or event.kind in _CONTINUED):
+            end = stop or event
+            seconds = max(0.0, float(end.time - start.time)) if end else None
+            yield Wait(
+                (*awaited,), int(start.step), seconds, int(event.step) if event else None, start.message
+            )
+            awaited, start, stop = {}, None, None
+
+
+def coordinator_outages(log: RunLog) -> list[CoordinatorOutage]:
+    """Return the periods without a coordinator in step order. Overlapping reports of several clusters count once."""
+    outages: list[CoordinatorOutage] = []
+    for event in sorted(_events(log, COORDINATOR_OUTAGE), key=lambda event: event.step):
+        seconds, rows = event.fields.get("seconds"), log.steps
+        if type(seconds) not in (int, float) or not 0 <= seconds < 1e9:
+            continue
+        during = (rows["cluster"] == event.cluster) & rows["time"].between(event.time - seconds, event.time)
+        first, clusters = int(min([event.step, *rows.loc[during, "step"]])), [event.cluster]
+        if outages and first <= outages[-1].last_step + 1:
+            earlier = outages.pop()
+            first, seconds = min(first, earlier.first_step), max(seconds, earlier.seconds)
+            clusters += earlier.clusters
+        names = tuple(name for name in log.clusters if name in clusters)
+        outages.append(CoordinatorOutage(names, first, int(event.step), float(seconds)))
+    return outages
+
+
+def _events(log: RunLog, *kinds: str) -> list[Any]:
+    return list(log.events[log.events["kind"].isin(kinds)].itertuples())
