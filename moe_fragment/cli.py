@@ -16,6 +16,7 @@ from moe_fragment.commands import (
     Quiet,
     Run,
     print_json,
+    print_warnings,
     shipped_or_file,
 )
 from moe_fragment.commands.collect import collect
@@ -115,6 +116,7 @@ def sweep(
         print_json(to_json(loaded, table))
     else:
         print_table(loaded, table)
+    print_warnings(table.warnings)
     if failed:
         names = ", ".join(job.label for job in failed)
         raise SweepError(
@@ -195,6 +197,7 @@ def report(
     summary = summarise(run if len(run) > 1 else run[0])
     if as_json:
         print_json(summary)
+        print_warnings(summary["warnings"])
     else:
         print_report(summary)
 
@@ -208,6 +211,8 @@ for _command in _COMMANDS:
 
 
 def _write_html(run: list[Path], target: Path | None, *, as_json: bool) -> None:
+    from moe_fragment.observe import RunLog
+    from moe_fragment.observe.run_warnings import log_warnings
     from moe_fragment.units import format_size
     from moe_fragment.viz.errors import ViewError
 
@@ -216,11 +221,12 @@ def _write_html(run: list[Path], target: Path | None, *, as_json: bool) -> None:
     except ImportError as error:  # the message names the missing library
         raise ViewError(str(error)) from None
     path = write_page(run, target)
-    size = path.stat().st_size
+    size, warnings = path.stat().st_size, log_warnings(RunLog(run))
     if as_json:
-        print_json({"path": path, "size_bytes": size})
+        print_json({"path": path, "size_bytes": size, **({"warnings": warnings} if warnings else {})})
     else:
         print(f"wrote {path} ({format_size(size)}); open it in a browser")
+    print_warnings(warnings)
 
 
 def _print_error(error: Exception) -> None:

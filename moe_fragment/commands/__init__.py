@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -31,6 +32,13 @@ Quiet = Annotated[bool, typer.Option("--quiet", help="Do not show progress.")]
 def print_json(value: Any) -> None:
     """Print a command's result as JSON on standard output."""
     print(json.dumps(value, indent=2, default=str), flush=True)
+
+
+def print_warnings(warnings: Iterable[str]) -> None:
+    """Print warnings on standard error, after all standard output. Call this last, also with --json or --quiet."""
+    sys.stdout.flush()
+    for warning in warnings:
+        print(f"warning: {warning}", file=sys.stderr)
 
 
 def shipped_or_file(kind: Kind) -> Callable[[str], list[str]]:

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from moe_fragment.commands import Json, Overrides, Quiet, print_json, shipped_or_file
+from moe_fragment.commands import Json, Overrides, Quiet, print_json, print_warnings, shipped_or_file
 from moe_fragment.commands.export import export_command
 from moe_fragment.commands.script import Script, with_script
 
@@ -45,10 +45,11 @@ def collect(
     outcome = start(config, step=step, quiet=quiet)
     if as_json:
         print_json(outcome)
-        return
-    run = outcome["run_dir"]
-    print(f"copied {format_size(outcome['bytes'])} of {len(outcome['clusters'])} clusters to {run}")
-    if not outcome["step"]:
-        print("the clusters have no checkpoint in common yet")
-    elif not config.script:
-        print(f"next: {export_command(run)}")
+    else:
+        run = outcome["run_dir"]
+        print(f"copied {format_size(outcome['bytes'])} of {len(outcome['clusters'])} clusters to {run}")
+        if not outcome["step"]:
+            print("the clusters have no checkpoint in common yet")
+        elif not config.script:
+            print(f"next: {export_command(run)}")
+    print_warnings(outcome["warnings"])

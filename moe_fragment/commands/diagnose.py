@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from moe_fragment.commands import Json, Quiet, Run, print_json
+from moe_fragment.commands import Json, Quiet, Run, print_json, print_warnings
 
 
 class ReplayChoice(StrEnum):
@@ -65,6 +65,7 @@ def diagnose(
         result = diagnosis.diagnose(log)
         if as_json:
             print_json(result.to_dict())
+            print_warnings(result.warnings)
         else:
             print_diagnosis(result)
         return

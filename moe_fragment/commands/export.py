@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import shlex
-import sys
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
 
-from moe_fragment.commands import Json, print_json, run_directories
+from moe_fragment.commands import Json, print_json, print_warnings, run_directories
 from moe_fragment.import_speedup import heavy_imports
 
 
@@ -79,17 +78,16 @@ def export(
         Dtype.bf16: torch.bfloat16,
     }
     exported = write(run, out, step=step, dtype=dtypes[dtype], adapter=adapter, base=base)
-    for warning in exported.warnings:
-        print(f"warning: {warning}", file=sys.stderr)
     if as_json:
         print_json(summary(exported))
-        return
-    usage = "peft can load the adapter onto {}" if adapter else "transformers can load the model as {}"
-    print(f"wrote step {exported.step} to {exported.path}; {usage.format(exported.architecture)}")
-    if exported.needs_moe_fragment:
-        print(f"  after `import moe_fragment`: {exported.why}")
-    for omission in exported.left_out:
-        print(f"left out: {omission}")
+    else:
+        usage = "peft can load the adapter onto {}" if adapter else "transformers can load the model as {}"
+        print(f"wrote step {exported.step} to {exported.path}; {usage.format(exported.architecture)}")
+        if exported.needs_moe_fragment:
+            print(f"  after `import moe_fragment`: {exported.why}")
+        for omission in exported.left_out:
+            print(f"left out: {omission}")
+    print_warnings(exported.warnings)
 
 
 def export_command(run: str | Path) -> str:

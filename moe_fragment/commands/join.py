@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from moe_fragment.commands import Json, Overrides, Quiet, print_json, shipped_or_file
+from moe_fragment.commands import Json, Overrides, Quiet, print_json, print_warnings, shipped_or_file
 from moe_fragment.commands.script import Script, with_script
 
 
@@ -71,6 +71,7 @@ def join(
       moe-fragment join fleet.yaml oregon --script train.py -- --lr 3e-4
     """
     from moe_fragment.launch.join import join as start
+    from moe_fragment.observe.run_warnings import run_warnings
     from moe_fragment.units import parse_duration
 
     outcome = start(
@@ -82,6 +83,7 @@ def join(
         notice_s=None if notice is None else parse_duration(notice),
         quiet=quiet,
     )
+    outcome["warnings"] = run_warnings(Path(outcome["run_dir"]))
     if as_json:
         print_json(outcome)
     elif outcome["complete"]:
@@ -91,3 +93,4 @@ def join(
             f"its newest checkpoint is of step {outcome['step']}" if outcome["step"] else "nothing was saved"
         )
         print(f"cluster {cluster} has left; {saved}; rerun the command to rejoin")
+    print_warnings(outcome["warnings"])

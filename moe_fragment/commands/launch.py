@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -15,6 +15,7 @@ from moe_fragment.commands import (
     ParentPid,
     Quiet,
     print_json,
+    print_warnings,
     shipped_or_file,
 )
 from moe_fragment.commands.export import export_command, path_argument
@@ -82,6 +83,7 @@ def launch(
       moe-fragment launch recipe.yaml topology=fleet.yaml
       moe-fragment launch fleet.yaml --script train.py -- --lr 3e-4
     """
+    from moe_fragment.observe.run_warnings import run_warnings
     from moe_fragment.settings.recipe import load_config
 
     overrides = with_script(overrides, script)
@@ -115,15 +117,22 @@ def launch(
         outcome = start(recipe, overrides, quiet=quiet)
     except DetachInterrupt as interrupt:
         sys.stderr.write(f"{interrupt}\n")
+        print_warnings(run_warnings(config.run_directory))
         return
     if as_json:
         print_json(outcome)
-        return
+    else:
+        _print_outcome(recipe, config, overrides, outcome)
+    print_warnings(outcome.get("warnings", ()))
+
+
+def _print_outcome(recipe: Path, config: FleetConfig, overrides: list[str], outcome: dict[str, Any]) -> None:
+    """Print the report of a complete run without its warnings, and the command to run next."""
     from moe_fragment.observe.report import print_report
     from moe_fragment.observe.report import report as summarise
 
     run = outcome["run_dir"]
-    print_report(summarise(run))
+    print_report({**summarise(run), "warnings": []})
     if outcome["elsewhere"]:
         print(f"next: moe-fragment collect {shlex.join([path_argument(recipe), *overrides])}")
     elif not config.script:
@@ -160,17 +169,23 @@ def _detach_or_stop(
 ) -> None:
     """Start a launcher in the background, or stop a running one."""
     from moe_fragment.launch import attach
+    from moe_fragment.observe.run_warnings import run_warnings
 
+    outcome: dict[str, Any] = {"run_dir": config.run_directory}
     if stop:
         attach.stop(config, quiet=quiet or as_json)
-        if as_json:
-            print_json({"run_dir": config.run_directory})
-        else:
-            print(f"run {config.name} has stopped; rerun the command without --stop to resume")
-        return
-    process, log = attach.detach(recipe, config, overrides)
+        text = f"run {config.name} has stopped; rerun the command without --stop to resume"
+    else:
+        process, log = attach.detach(recipe, config, overrides)
+        outcome |= {"process": process, "log": log}
+        text = (
+            f"run {config.name} is running as process {process}; its log is {log}\n"
+            "rerun without --detach to see its progress, or with --stop to save and stop it"
+        )
+    if warnings := run_warnings(config.run_directory):
+        outcome["warnings"] = warnings
     if as_json:
-        print_json({"run_dir": config.run_directory, "process": process, "log": log})
-        return
-    print(f"run {config.name} is running as process {process}; its log is {log}")
-    print("rerun without --detach to see its progress, or with --stop to save and stop it")
+        print_json(outcome)
+    else:
+        print(text)
+    print_warnings(warnings)

@@ -27,7 +27,8 @@ from moe_fragment.export.result import Exported
 from moe_fragment.export.script_runs import is_script_run, unsaved_parameters
 from moe_fragment.export.standalone import write_standalone
 from moe_fragment.models.pretrained.loading import Pretrained
-from moe_fragment.observe.expert_age import stale_expert_warnings
+from moe_fragment.observe.run_warnings import later_step_warnings, run_warnings
+from moe_fragment.run_directory import saved_steps
 
 __all__ = ["Exported", "export", "open_checkpoints", "summary", "whole_state"]
 
@@ -46,7 +47,7 @@ def export(
     Args:
         run: the run directory, with one directory per cluster.
         out: the directory to write; it must be empty or absent.
-        step: the checkpoint; default the latest that all clusters have.
+        step: the checkpoint; default the latest that is complete.
         dtype: of the written weights. "auto" keeps the base model's, and is fp32 without a base or for an adapter.
         adapter: write only the LoRA adapter, in peft's format.
         base: directory or hub name of the base model, if it has moved since training. For a script with frozen
@@ -94,8 +95,10 @@ def export(
                 f"{len(unsaved)} frozen parameters come from the base model; the run has no fingerprint of them, so "
                 "make sure that the script trained with these same weights"
             )
-        exported.warnings.extend(stale_expert_warnings(run, manifest.step))
+        exported.warnings.extend(run_warnings(run, manifest.step))
         write_model_card(exported, manifest, pretrained, cluster_directory)
+    saved = {name: saved_steps(run / name) for name in checkpoints}
+    exported.warnings.extend(later_step_warnings(run, manifest.step, saved))  # not for the card's readers
     return exported
 
 

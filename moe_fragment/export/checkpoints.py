@@ -9,11 +9,14 @@ from pathlib import Path
 import torch
 
 from moe_fragment.checkpoint.consolidate import ConsolidatedModel
-from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, checkpoint_path, saved_steps
+from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, Manifest, checkpoint_path, saved_steps
 
 
 def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint]:
-    """Open every cluster's checkpoint at `step`, by default the latest common one, or raise `CheckpointError`."""
+    """Open the clusters' checkpoints of `step`, by default the latest complete one, or raise `CheckpointError`.
+
+    A step is complete without a cluster that was absent from it, unless only that cluster holds some trained weights.
+    """
     directories = sorted(path.parent for path in run.glob("*/checkpoints"))
     if not directories:
         raise CheckpointError(
@@ -21,9 +24,8 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
         )
     steps = {directory.name: saved_steps(directory) for directory in directories}
     steps = {name: saved for name, saved in steps.items() if saved} or steps
-    for name in _dropped_clusters(run, steps, step):
-        steps.pop(name, None)
-    common = set.intersection(*map(set, steps.values()))
+    holders = {number: _needed_clusters(run, steps, number) for number in set().union(*steps.values())}
+    common = {number for number, names in holders.items() if all(number in steps[name] for name in names)}
     if step is None and not common:
         raise CheckpointError(f"{run}: there is no step that all clusters saved; saved steps: {steps}")
     chosen = max(common) if step is None else step
@@ -31,10 +33,10 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
         raise CheckpointError(
             f"{run}: step {chosen} was not saved by all clusters; they share {sorted(common)}"
         )
-    opened = {name: Checkpoint(checkpoint_path(run / name, chosen)) for name in steps}
+    opened = {name: Checkpoint(checkpoint_path(run / name, chosen)) for name in holders[chosen]}
     for name, checkpoint in opened.items():
         absent = set(checkpoint.manifest.chain or checkpoint.manifest.placement.clusters) - set(opened)
-        if absent:
+        if absent and not _is_complete_without(checkpoint.manifest, absent):
             raise CheckpointError(
                 f"{run}: cluster {name} shares its experts with {', '.join(sorted(absent))}, whose directory is not "
                 f"here; copy the run directories of all clusters together first"
@@ -42,17 +44,31 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
     return opened
 
 
-def _dropped_clusters(run: Path, steps: Mapping[str, Sequence[int]], step: int | None) -> Sequence[str]:
-    """Return the clusters that had left a cross-cluster pipeline at `step`, and whose layers had been reassigned."""
-    saved = [
-        (number, name) for name, numbers in steps.items() for number in numbers if step in (None, number)
-    ]
-    if saved:
-        number, name = max(saved)
-        with suppress(CheckpointError):  # The caller reports the damage if it needs this checkpoint.
-            manifest = Checkpoint(checkpoint_path(run / name, number)).manifest
-            return manifest.absent if manifest.chain else ()
-    return ()
+def _needed_clusters(run: Path, steps: Mapping[str, Sequence[int]], step: int) -> list[str]:
+    """Return the clusters whose checkpoints make up the model at `step`, given each cluster's saved steps."""
+    lacking = {name for name, saved in steps.items() if step not in saved}
+    # The caller reports a damaged checkpoint if it needs this step.
+    with suppress(CheckpointError):
+        manifest = Checkpoint(checkpoint_path(run / max(steps.keys() - lacking), step)).manifest
+        if manifest.chain:  # the layers of absent clusters have been reassigned
+            return [name for name in steps if name not in manifest.absent]
+        if lacking and _is_complete_without(manifest, lacking):
+            return [name for name in steps if name not in lacking]
+    return [*steps]
+
+
+def _is_complete_without(manifest: Manifest, clusters: set[str]) -> bool:
+    """Return whether `clusters` were absent, and their experts are frozen or held by other clusters too."""
+    placement = manifest.placement
+    if manifest.chain or not clusters <= set(manifest.absent):
+        return False
+    layers = [dict(zip(placement.clusters, held, strict=True)) for held in placement.layers.values()]
+    if all(layer[manifest.cluster] for layer in layers) and not any("#" in name for name in manifest.sizes):
+        return True  # this cluster has experts in every layer and saved none, so they are frozen
+    return all(
+        len({expert for name in layer.keys() - clusters for expert in layer[name]}) == placement.num_experts
+        for layer in layers
+    )
 
 
 def whole_state(checkpoints: Mapping[str, Checkpoint]) -> dict[str, torch.Tensor]:

@@ -77,6 +77,7 @@ def as_json(sweep: Sweep, table: SweepTable) -> dict[str, Any]:
             name: {"pairs": len(result.by_seed), "percent": result.mean, "interval": [*result.interval]}
             for name, result in paired(table.rows).items()
         },
+        "warnings": [*table.warnings],
     }
 
 

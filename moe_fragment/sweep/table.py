@@ -21,6 +21,7 @@ from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, checkpoi
 from moe_fragment.launch import is_complete
 from moe_fragment.observe import STEP_SKIPPED, SYNC_FAILED, RunLog
 from moe_fragment.observe.curves import OUTER_STEP_COLUMNS, loss_curve, outer_steps
+from moe_fragment.observe.run_warnings import log_warnings
 from moe_fragment.schema import dump_yaml
 from moe_fragment.settings.epochs import total_steps
 from moe_fragment.sweep.config import Sweep, SweepJob, resolved
@@ -46,11 +47,13 @@ class SweepTable:
             `refused` for each outer step of a complete run. They give the relative distance between trunk replicas,
             the mean cosine of their updates, the compression error and residual relative to the update, and whether
             the update was rejected. Trunk fragments whose sync finishes in the same step share a row.
+        warnings: about untrained, stale or masked experts of complete runs.
     """
 
     rows: pd.DataFrame
     curves: pd.DataFrame
     merges: pd.DataFrame
+    warnings: tuple[str, ...] = ()
 
     def write(self, directory: Path) -> None:
         """Write `table.csv` (one row per run and seed), `curves.csv` (evaluations) and `merges.csv` (outer steps)."""
@@ -87,6 +90,7 @@ def build_table(sweep: Sweep) -> SweepTable:
         table[[name for name in table.columns if name not in last] + last],
         _stacked(complete, curves, _CURVE),
         _stacked(complete, syncs, OUTER_STEP_COLUMNS),
+        tuple(f"run {label}: {warning}" for label, log in logs.items() for warning in log_warnings(log)),
     )
 
 

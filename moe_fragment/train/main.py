@@ -14,6 +14,7 @@ from moe_fragment import ConfigError, FleetError, Recipe, World, init_world
 from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.launch.exit_codes import input_error_code
 from moe_fragment.launch.startup_phases import announce_phase, write_log
+from moe_fragment.observe.run_warnings import run_warnings
 
 _PEER_EXIT_S = 1.0
 """Time to wait for a failing rank to exit after its connections have closed."""
@@ -54,6 +55,10 @@ def main(argv: list[str] | None = None) -> None:
         announce_phase("loading the data")
         train_recipe(recipe, world)
         world.leave()
+        # One rank per launcher reports. Only a launcher of the whole fleet has a store.
+        if world.local_rank == 0 and (world.store is None or world.cluster == recipe.fleet().names[0]):
+            for warning in run_warnings(recipe.run_directory):
+                write_log(f"warning: {warning}")
     except ConfigError as error:
         code = input_error_code(error)
         _exit(f"moe-fragment: {error}", code, world, on_every_rank=getattr(error, "is_rank_specific", False))

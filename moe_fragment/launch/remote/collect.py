@@ -14,7 +14,9 @@ from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.remote.agent import COPY, LOG
 from moe_fragment.launch.remote.connection import AgentConnection
 from moe_fragment.launch.remote.file_sync import all_files, inventory, receive, write, write_token
-from moe_fragment.run_directory import saved_steps
+from moe_fragment.observe.follow import Follower
+from moe_fragment.observe.run_warnings import later_step_warnings, run_warnings
+from moe_fragment.run_directory import read_failed_over, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 
@@ -25,15 +27,17 @@ def collect(config: FleetConfig, *, step: int | None = None, quiet: bool = False
     Existing data is not sent again, so an interrupted transfer resumes.
 
     Returns:
-        `run_dir`, `step` (0 if there is no common checkpoint), `bytes` and `clusters`.
+        `run_dir`, `step` (0 if there is no common checkpoint), `bytes`, `clusters` and `warnings`.
 
     Raises:
         ConfigError: a cluster has no checkpoint of `step`.
         LaunchError: a cluster is unreachable.
     """
     run, topology = config.run_directory, config.fleet()
-    remote = {cluster.name: cluster for cluster in topology.clusters if not cluster.is_local}
-    local = {name: saved_steps(run / name) for name in topology.names if name not in remote}
+    skipped = _replaced_clusters(config) if step is None else set()
+    clusters = [cluster for cluster in topology.clusters if cluster.name not in skipped]
+    remote = {cluster.name: cluster for cluster in clusters if not cluster.is_local}
+    local = {cluster.name: saved_steps(run / cluster.name) for cluster in clusters if cluster.is_local}
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(max(1, len(remote))) as threads:
 
         def connect(name: str) -> tuple[AgentConnection, list[int]]:
@@ -62,7 +66,25 @@ def collect(config: FleetConfig, *, step: int | None = None, quiet: bool = False
         total = sum(int(connection.stdout.readline()) for connection in connections.values())
         with tqdm(desc="collecting", total=total, unit="B", unit_scale=True, disable=quiet or None) as bar:
             sizes = list(threads.map(lambda name: _download(connections[name], run / name, bar), connections))
-    return {"run_dir": str(run), "step": step, "bytes": sum(sizes), "clusters": [*remote]}
+    warnings = [*run_warnings(run, step), *later_step_warnings(run, step, saved)]
+    return {
+        "run_dir": str(run),
+        "step": step,
+        "bytes": sum(sizes),
+        "clusters": [*remote],
+        "warnings": warnings,
+    }
+
+
+def _replaced_clusters(config: FleetConfig) -> set[str]:
+    """Return the clusters that have failed over and not returned. An export does not need them."""
+    run, names = config.run_directory, config.fleet().names
+    failed_over = {
+        *config.placement.adopted,
+        *(lost for name in names for lost in read_failed_over(run / name)),
+    }
+    status = Follower(run, names, 0.0).latest_status()
+    return failed_over.intersection(status.missing if status else ())
 
 
 def _download(connection: AgentConnection, directory: Path, bar: tqdm) -> int:

@@ -148,6 +148,7 @@ def test_untrained_experts_are_reported(
     assert report(run)["warnings"] == stale_expert_warnings(run, 2)
     print_report(report(run))
     assert "Warning: Cluster bob holds untrained experts" in capsys.readouterr().out
+    assert report(run / "ada")["warnings"] == report(run)["warnings"], "sites share no logs"
 
 
 def test_frozen_experts_cause_no_warning_and_no_rollback(fleets: Fleets, tmp_path: Path) -> None:

@@ -11,8 +11,10 @@ from typing import Any
 import pytest
 
 from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.diagnosis import diagnose
+from moe_fragment.export import export
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
-from moe_fragment.observe import STEP_DISCARDED
+from moe_fragment.observe import STEP_DISCARDED, report
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from tests.fleet.commands import RUN_S, Command, address_of, no_leaked_processes, processes_in, until
 from tests.fleet.launch.test_launch import losses, write
@@ -79,12 +81,17 @@ def test_preempted_cluster_leaves_and_rejoins(home: Path) -> None:
         "cluster bob is gone (it has left); training continues without it",
     )
     assert not events(home, "joined", STEP_DISCARDED)
+    summary = report(home / "joined" / "ada")
+    assert summary["replica_steps"] > summary["masked_steps"] == 0
+    assert "Cluster bob has been absent" in summary["warnings"][-1]
 
     bob = join(home, recipe, "bob", address)
     wait(lambda: events(home, "joined", "joined"), ada, bob)
     before = steps("bob")
     wait(lambda: steps("bob") > before + 1, ada, bob)
+    assert "Cluster bob holds stale experts" in report(home / "joined" / "ada")["warnings"][0]
     last = leaves(ada, "ada")
+    assert ada.json["warnings"]
     wait(lambda: events(home, "joined", "gone")[1:], bob)
     bob.process.send_signal(signal.SIGTERM)
     assert bob.wait() == 0, bob.output
@@ -107,6 +114,7 @@ def test_survivor_restarts_without_the_lost_cluster(home: Path) -> None:
         sizes=(1, 1),
         steps=100_000,
         checkpoint_every=5,
+        keep_checkpoints=1000,  # none is deleted during the export
         eval_every=0,
         fabric={**slow, "copy_share": 1.0, "adopt_after": "1 s"},
     )
@@ -130,6 +138,7 @@ def test_survivor_restarts_without_the_lost_cluster(home: Path) -> None:
     assert held.absent == ["bob"]
     (healed,) = events(home, "without", "healed")
     assert f"the experts of bob are from step {copy.manifest.step}" in healed["message"]
+    assert export(runs, home / "exported").step > began
 
     bob = join(home, recipe, "bob", address, timeouts)
     wait(lambda: events(home, "without", "joined"), ada, bob)
@@ -138,3 +147,27 @@ def test_survivor_restarts_without_the_lost_cluster(home: Path) -> None:
         assert command.wait() == 0, command.output
     coordinator.process.terminate()
     assert coordinator.wait(10.0) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(LIMIT_S)
+def test_coordinator_outage_is_diagnosed(home: Path) -> None:
+    fabric = limits(heartbeat=2)
+    recipe = write(home, "cut", sizes=(1, 1), steps=100_000, eval_every=0, fabric=fabric)
+    words = ("coordinator", "--clusters", 2, "--heartbeat-timeout", fabric["heartbeat_timeout"], "--json")
+    coordinator = Command(home, "moe-fragment", *words)
+    address = address_of(coordinator)
+    clusters = [join(home, recipe, name, address) for name in ("ada", "bob")]
+    wait(lambda: len(losses(home, "cut").get("bob", [])) > 3, *clusters)
+    coordinator.process.send_signal(signal.SIGSTOP)
+    logs = [*home.glob("cut/*/launcher.log")]
+    wait(lambda: all("lost the connection to the coordinator" in log.read_text() for log in logs), *clusters)
+    coordinator.process.kill()
+    coordinator.wait()
+    coordinator = Command(home, "moe-fragment", *words, "--port", address.rpartition(":")[2])
+    wait(lambda: len(events(home, "cut", "coordinator_outage")) == 2, *clusters)
+    (finding,) = (item for item in diagnose(home / "cut").findings if item.cause == "lost_coordinator")
+    assert finding.evidence[0].startswith("ada and bob could not reach the coordinator")
+    for command in (*clusters, coordinator):
+        command.process.terminate()
+        assert command.wait() == 0, command.output

@@ -13,6 +13,7 @@ import pytest
 import yaml
 
 from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.diagnosis import diagnose
 from moe_fragment.export import export
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.run_directory import checkpoint_path, read_failed_over, saved_steps
@@ -81,6 +82,8 @@ def test_survivors_wait_and_roll_back(home: Path) -> None:
     assert f"its own layers are from step {healed['step']} (backup on cluster ada)" in healed["message"]
     assert "cluster bob is gone" in command.output
     assert "cluster ada restarts" not in command.output
+    paused = [item.clusters for item in diagnose(home / "run").findings if item.response == "waited"]
+    assert sorted(paused) == [("bob",), ("cyd",)]
     assert_losses_of_one_process(home, recipe, healed["step"] + 5)
 
 
