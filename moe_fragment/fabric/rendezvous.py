@@ -391,6 +391,11 @@ class RendezvousClient(ClusterGroup):
         if self._replica_mailbox is not None:
             self._replica_mailbox.hang_up(None if cluster == self.cluster else cluster, why)
 
+    def force_reconnect(self, cluster: int, why: str) -> None:
+        """Close this gateway's per-step link to `cluster`, so that the next exchange fails and all links reopen."""
+        if self._rail is not None and self._rail.is_intact:
+            self._rail.hang_up(cluster, why)
+
     def _fail(self, error: ExchangeError, *, lost: bool = True) -> None:
         """Record the step's first communication error, and close the links so that peers stop waiting.
 

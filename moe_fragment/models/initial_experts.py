@@ -30,8 +30,10 @@ class InitialExperts:
     def __init__(
         self, model: Any, weights: Weights | None, *, is_pretrained: bool, keep: bool = True
     ) -> None:
-        self._weights, self.is_pretrained = weights, is_pretrained
-        self._tensors = {name: stack for name, stack in _stacks(model).items() if keep and not stack.is_meta}
+        self._weights, self._is_pretrained = weights, is_pretrained
+        self._tensors = {
+            name: stack.cpu() for name, stack in _stacks(model).items() if keep and not stack.is_meta
+        }
 
     @staticmethod
     def of_loaded(model: Any, *, keep: bool) -> InitialExperts:
@@ -43,9 +45,22 @@ class InitialExperts:
         return InitialExperts(model, weights, is_pretrained=weights is not None, keep=keep)
 
     @property
+    def is_pretrained(self) -> bool:
+        """Whether the initial expert weights come from the readable files of a trained model."""
+        return self._is_pretrained and self._can_load
+
+    @property
+    def _can_load(self) -> bool:
+        return (
+            self._weights.is_readable()
+            if isinstance(self._weights, _ReopenedWeights)
+            else self._weights is not None
+        )
+
+    @property
     def is_available(self) -> bool:
         """Whether the initial expert weights are in memory or can be loaded."""
-        return self._weights is not None or bool(self._tensors)
+        return bool(self._tensors) or self._can_load
 
     def read(self, name: str, experts: Sequence[int]) -> torch.Tensor:
         """Return the given experts of a stacked parameter. Raise `ConfigError` if they cannot be read."""
@@ -76,6 +91,13 @@ class _ReopenedWeights:
         if base.source.needs_download:
             raise ConfigError(f"the weights of {self._name} are not in this machine's Hugging Face cache")
         return base.open_weights()
+
+    def is_readable(self) -> bool:
+        """Return whether the files hold the model's weights. A new model may have taken only their configuration."""
+        try:
+            return any(self.read(name, [0]) is not None for name in self._samples)
+        except ConfigError:
+            return False
 
     def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
         values, sample = self._files.read(name, rows), self._samples.get(name)

@@ -105,7 +105,12 @@ class ReplicaFailover(ReplicaPolicy):
         self._present: tuple[int, ...] = ()
         """The membership to which the replicas were last adapted; empty if they must be adapted again."""
         self._found: dict[int, Source] = {}
+        self._loaded: tuple[Servers, dict[int, Source]] | None = None
+        """The assignment and the sources of the replicas in memory."""
         self._count = self._calls = 0
+
+    def after_step(self, step: int) -> None:
+        self._store.record_peak_memory()
 
     def admit(self, step: int, newcomers: Sequence[int]) -> None:
         self._present = ()  # a cluster may have restarted without ever being seen as absent
@@ -121,7 +126,7 @@ class ReplicaFailover(ReplicaPolicy):
             try:
                 self._adapt(progress)
             except NoReplicaError as error:
-                self.problem, self._found = str(error), {}
+                self.problem = str(error)
                 self._drop()
             except _VoteFailedError:
                 self._present, failures = (), failures + 1
@@ -163,17 +168,21 @@ class ReplicaFailover(ReplicaPolicy):
     def _serve(self, step: int, lost: Sequence[int]) -> None:
         found = [self._found[cluster].step if cluster in self._found else _NO_SOURCE for cluster in lost]
         offers = self._all_gather(step, [self._store.capacity(), *found])
-        servers, oldest = assign_servers(
-            self._store.placement,
-            {cluster: dict(zip(lost, offer[1:], strict=True)) for cluster, offer in offers.items()},
-            {cluster: offer[0] for cluster, offer in offers.items()},
-        )
+        steps = {cluster: dict(zip(lost, offer[1:], strict=True)) for cluster, offer in offers.items()}
+        capacities, failure = {cluster: offer[0] for cluster, offer in offers.items()}, ""
+        while True:  # each round excludes the clusters that failed to load in the previous one
+            try:
+                servers, oldest = assign_servers(self._store.placement, steps, capacities)
+            except NoReplicaError as refusal:
+                raise NoReplicaError(failure or str(refusal)) from None
+            error = self._load(servers)
+            results = self._all_gather(step, [bool(error), min(oldest, self._store.oldest_step)])
+            if not (failed := [cluster for cluster, (flag, _) in results.items() if flag]):
+                break
+            failure = f"cluster {self._names(failed)} cannot load frozen replicas: {error or 'see its log'}"
+            capacities |= dict.fromkeys(failed, 0)
         self._count = sum(map(len, servers.values()))
-        error = self._load(servers)
-        if failed := [cluster for cluster, (flag,) in self._all_gather(step, [bool(error)]).items() if flag]:
-            raise NoReplicaError(
-                f"cluster {self._names(failed)} cannot load frozen replicas: {error or 'see its log'}"
-            )
+        oldest = min(loaded for _, loaded in results.values())  # a backup may lack some experts
         serving = sorted({server for layer in servers.values() for server in layer.values()})
         self._report(
             REPLICAS,
@@ -183,6 +192,8 @@ class ReplicaFailover(ReplicaPolicy):
 
     def _load(self, servers: Servers) -> str:
         """Load this cluster's replicas, and return the first error of any of its ranks or an empty string."""
+        if self._loaded == (servers, self._found):
+            return ""
         message = ""
         with self._fabric.busy(self._config.fabric.load_timeout_s, loading=True):
             try:
@@ -191,10 +202,13 @@ class ReplicaFailover(ReplicaPolicy):
             except (ConfigError, OSError, torch.OutOfMemoryError) as error:
                 message = str(error).partition("\n")[0]
             self._store.measure()
-        return next(filter(None, self._fabric.cluster_gather(message)), "")
+        if message := next(filter(None, self._fabric.cluster_gather(message)), ""):
+            self._found = {}  # a source may have been deleted or damaged
+        self._loaded = None if message else (servers, dict(self._found))
+        return message
 
     def _drop(self) -> None:
-        self._count = 0
+        self._count, self._loaded = 0, None
         self._store.allocate({})
         self._store.measure()
 

@@ -31,6 +31,9 @@ class ReplicaPolicy:
         Running clusters call this while the `newcomers` call `start`. `newcomers` is empty if the rejoin failed.
         """
 
+    def wait_until_ready(self, newcomers: Sequence[int]) -> None:
+        """Wait until the joining clusters have their replicas, because another rendezvous would abort the transfer."""
+
     def update(self, progress: Progress) -> None:
         """Adapt the replicas to the clusters now in the fleet. Call before each attempt at a step or an evaluation.
 

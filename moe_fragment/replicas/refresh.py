@@ -98,6 +98,13 @@ class ReplicaRefresh(ReplicaPolicy):
             fabric.run_on_all_ranks(self._wait_for_initial_transfer)
             self._install(step)
             self._load_remaining(progress)
+        self._channel.announce_ready(step)
+        self.wait_until_ready(newcomers or fabric.present)
+
+    def wait_until_ready(self, newcomers: Sequence[int]) -> None:
+        self._fabric.run_on_all_ranks(
+            self._channel.wait_until_ready, newcomers, self._config.fabric.load_timeout_s
+        )
 
     def _wait_for_initial_transfer(self) -> None:
         fabric = self._fabric
@@ -116,18 +123,20 @@ class ReplicaRefresh(ReplicaPolicy):
             for name in store.names()
             if name not in store.steps and name.partition("#")[0] in store.trainable
         ]
-        owners = {self._placement.holders(*locate(name))[0] for name in unsent}.difference(fabric.present)
-        for owner in sorted(set().union(*fabric.cluster_gather(owners))):
-            name = fabric.names[owner]
-            if (source := self._sources.find(owner, progress)) is None:
+        holder_sets = {self._placement.holders(*locate(name)) for name in unsent}
+        for holders in sorted(set().union(*fabric.cluster_gather(holder_sets))):
+            names = " or ".join(fabric.names[holder] for holder in holders)
+            for holder in holders:
+                if holder not in found and (source := self._sources.find(holder, progress)):
+                    found[holder] = source
+            if not (steps := [found[holder].step for holder in holders if holder in found]):
                 raise FleetError(
-                    f"cluster {name} is absent, and this cluster has no backup or checkpoint of its experts to load "
-                    f"frozen replicas from; start {name} as well"
+                    f"cluster {names} did not send its experts, and this cluster has no backup or checkpoint from "
+                    f"which to load frozen replicas of them; make sure that {names} is running"
                 )
-            found[owner] = source
+            weights = self._sources.describe(max(steps))
             self._report(
-                REPLICAS,
-                f"the frozen replicas of absent cluster {name} have {self._sources.describe(source.step)}",
+                REPLICAS, f"cluster {names} did not send its experts; their frozen replicas have {weights}"
             )
         fabric.run_on_all_ranks(self._sources.load, found)
         self._sources.release()
@@ -155,6 +164,8 @@ class ReplicaRefresh(ReplicaPolicy):
         if not self._sources.trains_experts or step == self._config.train.steps:
             return
         self._publish(step, self._snapshot(self._by_phase[step % self._interval], step), fabric.present)
+        for peer in self._channel.broken:
+            fabric.force_reconnect(peer, "its link for replica updates has closed")
         due = step - math.ceil(self._interval / 4)
         with fabric.busy(timeouts.join_timeout_s):
             if not self._is_asynchronous and fabric.cluster in fabric.contributing:

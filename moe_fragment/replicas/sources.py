@@ -31,8 +31,12 @@ class ReplicaSources:
     def __init__(self, store: ReplicaStore, directory: Path, info: ModelInfo) -> None:
         self._store, self._fabric, self._directory = store, store.fabric, directory
         self._initial = info.initial_experts
-        self.is_pretrained = self._initial is not None and self._initial.is_pretrained
         self.trains_experts = any(self._fabric.cluster_gather(bool(store.trainable)))
+
+    @property
+    def is_pretrained(self) -> bool:
+        """Whether the run started from a trained model whose weights this cluster can read."""
+        return self._initial is not None and self._initial.is_pretrained
 
     def find(self, cluster: int, progress: Progress) -> Source | None:
         """Find the newest usable backup, checkpoint or initial weights of an absent cluster's experts.
@@ -50,7 +54,7 @@ class ReplicaSources:
         if self._initial is None or not self._initial.is_available:
             return None
         # Random initial weights are usable only if the owner has nothing better to return with.
-        has_saved = progress.consumed_by.get(name) is not None and any(saved_steps(self._directory))
+        has_saved = progress.consumed_by.get(name) and any(saved_steps(self._directory))
         return Source() if self.is_pretrained or not self.trains_experts or not has_saved else None
 
     def describe(self, step: int) -> str:

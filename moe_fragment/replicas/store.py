@@ -57,7 +57,10 @@ class ReplicaStore:
         self.steps: dict[str, int] = {}
         """The training step from which each replica on this rank stems, by canonical name."""
         self._layers: dict[int, LayerReplicas] = {}
-        self._oldest_step, self._cluster_bytes = _NEVER, 0
+        self.oldest_step = _NEVER
+        """The step of the cluster's oldest replica of a trainable parameter, or a huge number if it has none."""
+        self._cluster_bytes = self._largest_bytes = 0
+        self._peak_bytes: int | None = None
 
     def allocate(self, servers: Servers, *, complete: bool = False) -> None:
         """Replace all replicas with empty ones, and route tokens to them. Collective over the cluster.
@@ -131,12 +134,17 @@ class ReplicaStore:
                 psutil.virtual_memory().available // int(os.environ.get("LOCAL_SIZE", 1)) + self._rank_bytes
             )
         free, _ = torch.accelerator.get_memory_info(self._device)
-        return free + torch.accelerator.memory_reserved(self._device) - self._peak_bytes
+        usable = free + torch.accelerator.memory_reserved(self._device)
+        if self._peak_bytes is not None:
+            return usable - self._peak_bytes
+        # No step has shown yet what activations and optimizer state need, so most of the memory is left to them.
+        return (usable - torch.accelerator.memory_allocated(self._device) + self._rank_bytes) // 4
 
-    @cached_property
-    def _peak_bytes(self) -> int:
-        """The peak device memory of training. It is read only once, because later peaks include replicas."""
-        return torch.accelerator.max_memory_allocated(self._device)
+    def record_peak_memory(self) -> None:
+        """Record after a step how much device memory training needs, excluding the largest replicas held so far."""
+        if self._device.type != "cpu":
+            peak = torch.accelerator.max_memory_allocated(self._device) - self._largest_bytes
+            self._peak_bytes = max(peak, self._peak_bytes or 0)
 
     @property
     def _rank_bytes(self) -> int:
@@ -148,13 +156,14 @@ class ReplicaStore:
         steps, sizes = zip(
             *self.fabric.cluster_gather((min(trained, default=_NEVER), self._rank_bytes)), strict=True
         )
-        self._oldest_step, self._cluster_bytes = min(steps), sum(sizes)
+        self._largest_bytes = max(self._largest_bytes, self._rank_bytes)
+        self.oldest_step, self._cluster_bytes = min(steps), sum(sizes)
 
     def scalars(self, step: int) -> dict[str, float]:
         """Return metrics of the cluster's replicas, if it has any: their total bytes and maximum age in steps."""
         if not self._cluster_bytes:
             return {}
-        return {REPLICA_BYTES: self._cluster_bytes, REPLICA_AGE: max(0, step - self._oldest_step)}
+        return {REPLICA_BYTES: self._cluster_bytes, REPLICA_AGE: max(0, step - self.oldest_step)}
 
 
 def _attribute(name: str) -> str:

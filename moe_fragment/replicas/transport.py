@@ -30,6 +30,8 @@ _MESSAGE_BYTES = 16 * 2**20
 _SENT_UP_TO = "sent up to"
 _COMPLETE = "complete"
 """The name of an empty snapshot that follows the last one of an initial transfer."""
+_READY = "ready"
+"""The name of an empty snapshot with which a starting cluster reports that it has all its replicas."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -100,6 +102,9 @@ class ReplicaChannel:
         self._responsive: set[int] = set()
         """The peers that are worth waiting for: connected, and not silent since a time-out."""
         self._complete: set[int] = set()
+        self._ready: set[int] = set()
+        self.broken: frozenset[int] = frozenset()
+        """The peers whose current link has closed."""
         self._heard_at_s = 0.0
 
     def connect(self, mailbox: Mailbox | None) -> None:
@@ -111,7 +116,7 @@ class ReplicaChannel:
         with self._changed:
             previous, self._mailbox = self._mailbox, mailbox
             self._outboxes = {peer: self._outboxes.get(peer, {}) for peer in peers}
-            self._responsive = set(peers)
+            self._responsive, self._ready, self.broken = set(peers), set(), frozenset()
             self._changed.notify_all()
         if previous is not None:
             previous.hang_up()
@@ -141,6 +146,14 @@ class ReplicaChannel:
     def wait_for_initial_transfer(self, peers: Collection[int], timeout_s: float) -> list[int]:
         """Wait until `peers` have sent all their experts, and return those that disconnected or fell silent instead."""
         return self._wait(peers, self._complete.__contains__, timeout_s)
+
+    def announce_ready(self, step: int) -> None:
+        """Tell all peers that this cluster, which starts after `step`, has all its replicas."""
+        self.publish(step, {peer: [Snapshot(_READY, step, torch.zeros(1))] for peer in self._outboxes})
+
+    def wait_until_ready(self, peers: Collection[int], timeout_s: float) -> None:
+        """Wait until each of `peers` has called `announce_ready` or has disconnected, or until the timeout."""
+        self._wait(peers, self._ready.__contains__, timeout_s)
 
     def wait_for_step(self, step: int, peers: Collection[int], timeout_s: float) -> None:
         """Wait for the snapshots of `peers` up to `step`, unless nothing arrives for `timeout_s`."""
@@ -208,6 +221,8 @@ class ReplicaChannel:
                     for item in snapshots:
                         if item.name == _SENT_UP_TO:
                             self._received[peer] = max(item.step, self._received[peer])
+                        elif item.name == _READY:
+                            self._ready.add(peer)
                         elif item.name == _COMPLETE:
                             self._complete.add(peer)
                         else:
@@ -224,6 +239,7 @@ class ReplicaChannel:
         with self._changed:
             if self._mailbox is mailbox:
                 self._responsive.discard(peer)
+                self.broken |= {peer}
             self._changed.notify_all()
 
 

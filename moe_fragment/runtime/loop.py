@@ -327,6 +327,7 @@ class TrainLoop:
             self.save_once(scheduled=self.executor.lockstep)
             self._stop("stopped", f"stopped after step {step}, as requested")
         if self._should_leave():
+            self.fleet.world.watchdog.exit_if_evicted(None)  # saving may take long
             self._fabric.leave()  # first, so that the peers train on while this cluster saves
             self.save_once(scheduled=False)
             self._stop("left", f"left after step {step}, as requested")

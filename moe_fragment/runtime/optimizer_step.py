@@ -264,10 +264,12 @@ class StepExecutor:
         )
 
     def _update_membership(self) -> None:
+        self.engine.fragmented.set_present_clusters(
+            self.fabric.present
+        )  # an evaluation may have changed them
         if self._present == self.fabric.present:
             return
         self._present = self.fabric.present
-        self.engine.fragmented.set_present_clusters(self._present)
         first = {
             name
             for name, holders in self._holders.items()

@@ -161,29 +161,34 @@ class ContinuePolicy(RecoveryPolicy):
         if self._can_admit:
             is_asynchronous = self._fleet.config.sync.is_asynchronous
             step, joining = fabric.rendezvous(progress.step, apart=is_asynchronous)
-            if joining:
-                self._send_state(joining, step)
+            has_joined = bool(joining) and self._send_state(joining, step)
             if is_asynchronous and fabric.has_new_quorum:
                 sync.start(progress.step)
                 self.record_lost_clusters(progress.step)
+            if has_joined:
+                self._loop.replicas.wait_until_ready(joining)
         return self._rejoin.rollback_reason
 
-    def _send_state(self, joining: Sequence[int], step: int) -> None:
-        """Send rejoining clusters the training state for `step`. With asynchronous sync, the sender may be ahead."""
+    def _send_state(self, joining: Sequence[int], step: int) -> bool:
+        """Send rejoining clusters the training state for `step`, and return whether they have joined.
+
+        With asynchronous sync, the sender may be ahead of that step.
+        """
         loop, names = self._loop, [self._fabric.names[cluster] for cluster in joining]
         subject = f"cluster {' and '.join(names)}"
+        self._present = tuple(sorted({*self._present, *joining}))
+        loop.merge_failures.reset()
         try:
             self._rejoin.admit(step, joining, loop.progress)
         except FleetError as error:
             self._fabric.request_rendezvous()
             loop.replicas.admit(step, ())
             self.log_event("not_joined", f"{subject} could not rejoin: {error}", step)
-        else:
-            loop.replicas.admit(step, joining)
-            self.log_event("joined", f"{subject} joined at step {step + 1}", step)
-            self._report_membership(joined=names)
-        self._present = tuple(sorted({*self._present, *joining}))
-        loop.merge_failures.reset()
+            return False
+        loop.replicas.admit(step, joining)
+        self.log_event("joined", f"{subject} joined at step {step + 1}", step)
+        self._report_membership(joined=names)
+        return True
 
 
 class RollbackPolicy(RecoveryPolicy):

@@ -154,7 +154,7 @@ def build_replica_policy(fleet: FleetManager, state: TrainState, report: Report)
         return ReplicaPolicy()
     store = ReplicaStore(state.shards.engine, fleet.fabric, experts.replica_quantization, fleet.rank.stages)
     sources = ReplicaSources(store, fleet.directory, state.info)
-    if sources.is_pretrained and experts.local_routing_setting:
+    if experts.local_routing_setting and sources.is_pretrained:
         fleet.log_event(
             MASKED,
             f"warning: {experts.local_routing_setting} masks the pretrained experts of other clusters; "

@@ -164,3 +164,29 @@ def test_masking_a_pretrained_model_warns(fleets, tmp_path):
     )
     warnings = RunLog(tmp_path / "run").events.query("kind == 'masked'")["message"]
     assert warnings.str.contains("from 2.50 to 4.20").tolist() == [True, True]
+
+
+def train_with_broken_replica_links(rank, recipe):
+    with run_on(rank, recipe) as run:
+        if rank.fabric.is_gateway:
+            rank.fabric._replica_mailbox.hang_up()
+        run.train()
+
+
+@slow
+def test_broken_replica_links_are_reopened(fleets, tmp_path):
+    fleets(2, 1).run(train_with_broken_replica_links, replica_recipe(tmp_path, steps=15))
+    assert RunLog(tmp_path / "run").steps.query("step == 14")["replica_age"].tolist() == [6, 6]
+
+
+def step_after_partial_evaluation(rank, recipe):
+    with run_on(rank, recipe) as run:
+        run.step()
+        run.fleet.backend.fragmented.set_present_clusters((rank.place.cluster,))
+        run.step()
+
+
+@slow
+def test_cluster_that_missed_only_an_evaluation_is_not_masked(fleets, tmp_path):
+    fleets(2, 1).run(step_after_partial_evaluation, recipe_for(tmp_path, model="qwen3"))
+    assert RunLog(tmp_path / "run").steps["dropped_pairs"].tolist() == [0] * 4
