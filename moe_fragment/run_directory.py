@@ -112,10 +112,10 @@ def read_manifest(checkpoint: Path) -> tuple[dict[str, Any], str]:
         raise DamagedError(f"{path}: damaged")
     if fields["version"] != VERSION:
         raise CheckpointError(
-            f"{path}: version {fields['version']}, but this package reads version {VERSION}"
+            f"{path}: checkpoint format version {fields['version']}, but this package reads version {VERSION}"
         )
     if _CHECKSUM in fields and fields.pop(_CHECKSUM) != _hash(fields):
-        raise DamagedError(f"{path}: damaged since it was written")
+        raise DamagedError(f"{path}: damaged since it was written: checksum mismatch")
     return fields, hashlib.blake2b(text, digest_size=16).hexdigest()
 
 

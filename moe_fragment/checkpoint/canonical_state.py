@@ -2,7 +2,7 @@
 
 A canonical parameter is a trunk parameter or one expert's slice of a stacked parameter. Each has flat fp32 weights,
 optimizer moments (two for AdamW, one for Muon) and a step count. A rank saves the ranges that it owns and loads ranges
-by name, so the rank count, ZeRO stage and placement may change between saving and loading.
+by name, so the rank count, ZeRO stage and expert placement may change between saving and loading.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ KINDS = (WEIGHT, *MOMENTS)
 
 
 def owned_ranges(shards: ShardedState) -> Iterator[tuple[str, Shard, torch.Tensor]]:
-    """Yield (kind, shard, fp32 values) for this rank's weights and, after the first step, its optimizer moments."""
+    """Yield (kind, shard, fp32 values) for this rank's weights and, after the first step, its optimizer moments.
+
+    `kind` is `weight` or the name of the moment.
+    """
     masters = shards.masters()
     for shard in shards.shards:
         end = shard.position + shard.size

@@ -120,7 +120,8 @@ class Checkpointer:
     ) -> tuple[Progress, list[tuple[str, str]]]:
         """Load this rank's state, and return the saved progress and the (kind, message) warnings to log.
 
-        Not collective: call `publish_masters` once all ranks have succeeded. `residuals=False` resets error feedback.
+        Not collective: once all ranks have succeeded, call `publish_masters` to copy the weights into the model.
+        `residuals=False` resets error feedback.
 
         Raises:
             ConfigError: the checkpoint is corrupt or does not match the run.
@@ -147,7 +148,7 @@ class Checkpointer:
         return manifest.progress(), events
 
     def validate(self, checkpoint: Checkpoint, *, any_placement: bool = False) -> None:
-        """Raise `CheckpointError` if a checkpoint belongs to another cluster, model or placement."""
+        """Raise `CheckpointError` if a checkpoint belongs to another cluster, model or expert placement."""
         state, placement = self.state, None if any_placement else self.state.placement
         check_compatible(checkpoint, self._name, placement, state.shards.canonical_sizes, state.info.config)
 

@@ -1,4 +1,4 @@
-"""Checks that a checkpoint matches the cluster, placement and model that load it."""
+"""Checks that a checkpoint matches the cluster, expert placement and model that load it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def check_compatible(
     sizes: Mapping[str, int],
     model: Mapping[str, Any],
 ) -> None:
-    """Raise `CheckpointError` if a checkpoint belongs to another cluster, placement or model.
+    """Raise `CheckpointError` if a checkpoint belongs to another cluster, expert placement or model.
 
     `sizes` gives the model's element counts by parameter, and `model` its transformers configuration. With
     `placement=None`, any placement is accepted and only parameters in both checkpoint and model are compared.

@@ -29,7 +29,7 @@ class _Replica:
 
 
 class ConsolidatedModel:
-    """Reads the complete model from the clusters' checkpoints of one step, keyed by cluster name.
+    """Reads the complete model from `checkpoints`, which maps each cluster's name to its checkpoint of one step.
 
     Under DiLoCo it returns the global weights of the last outer step, which the Streaming DiLoCo paper finds better
     than any single replica. Under gossip averaging it returns the mean of the replicas.
@@ -45,7 +45,7 @@ class ConsolidatedModel:
         ):
             raise CheckpointError(
                 f"{first.path}: the clusters' trunks diverged too far to be averaged (sync.guard.refuse); "
-                f"raise sync.guard.refuse and train.steps, then resume the run to average them"
+                "increase that limit, increase train.steps so that another outer step runs, and resume the run"
             )
         served = {
             name: checkpoint

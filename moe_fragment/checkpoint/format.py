@@ -330,7 +330,7 @@ class Checkpoint:
             except (OSError, ValueError) as error:
                 raise DamagedError(f"{path}: cannot be read ({error})") from None
             if not is_intact:
-                raise DamagedError(f"{path}: damaged since it was written")
+                raise DamagedError(f"{path}: damaged since it was written: checksum mismatch")
         return self._files[file]
 
     def read(self, kind: str, name: str, offset: int, size: int) -> torch.Tensor:
@@ -366,7 +366,7 @@ class Checkpoint:
         return None
 
     def tensors(self, kind: str) -> dict[str, torch.Tensor]:
-        """Return all stored tensors of one kind by their full keys."""
+        """Return all stored tensors of one kind, such as `weight` or `buffer`, by their full keys."""
         pieces = [piece for name in self.names(kind) for piece in self._pieces[kind, name]]
         return {key: self._open_verified(file)[key].read() for _, file, key in pieces}
 
@@ -376,11 +376,11 @@ class Checkpoint:
         return {kind for kind, _ in self._pieces}
 
     def holds(self, kind: str, name: str) -> bool:
-        """Return whether the checkpoint has a tensor of this kind for parameter `name`."""
+        """Return whether the checkpoint has a tensor of this kind, such as `weight`, for parameter `name`."""
         return (kind, name) in self._pieces
 
     def names(self, kind: str) -> list[str]:
-        """Return the sorted names of all tensors of this kind."""
+        """Return the sorted names of all tensors of one kind, such as `weight` or `buffer`."""
         return sorted(name for stored, name in self._pieces if stored == kind)
 
 

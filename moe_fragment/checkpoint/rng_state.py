@@ -22,7 +22,7 @@ def seed_everything(seed: int, cluster: int, rank: int) -> None:
 
 
 def random_state() -> dict[str, torch.Tensor]:
-    """Return the states of this rank's CPU and accelerator generators, by checkpoint tensor kind."""
+    """Return the states of this rank's CPU and accelerator generators, keyed by their names in a checkpoint."""
     states = {CPU: torch.get_rng_state()}
     if torch.cuda.is_available():
         states[ACCELERATOR] = torch.cuda.get_rng_state()

@@ -1,9 +1,9 @@
 """Decides after which steps a cluster writes a checkpoint.
 
 Clocks and disks differ between sites, but clusters must save the same step. Each cluster therefore adds one bit to the
-commit vote, set once its own timer has expired, and the fleet saves after a vote in which all bits are set. Clusters
-that only communicate at outer steps save at an outer step. Asynchronous clusters share neither votes nor a step
-counter, so each follows its own timer.
+vote on whether to apply a step, set once its own timer has expired, and the fleet saves after a vote in which all bits
+are set. Clusters that only communicate at outer steps save at an outer step. Asynchronous clusters share neither votes
+nor a step counter, so each follows its own timer.
 """
 
 from __future__ import annotations

@@ -63,7 +63,10 @@ def serialize(name: str, stateful: Stateful) -> list[torch.Tensor]:
 def collect_user_state(
     objects: Mapping[str, Stateful], fabric: Fabric, step: int
 ) -> tuple[dict[str, Any], dict[str, torch.Tensor]]:
-    """Return the manifest's `user_state` and the tensors that this rank writes. Collective over the cluster."""
+    """Serialize the objects that the user registered for checkpointing. Collective over the cluster.
+
+    Return the manifest's `user_state` entry and the tensors that this rank writes.
+    """
     records, tensors, rank = {}, dict[str, torch.Tensor](), fabric.local_rank
     serialized: dict[str, list[torch.Tensor]] = {}
     fabric.run_on_all_ranks(

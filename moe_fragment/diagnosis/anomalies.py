@@ -41,7 +41,8 @@ class Anomaly:
 
     Attributes:
         kind: `loss` or `norm` (a loss or gradient norm spike), `drift` (trunk replicas differ), `not_finite` (NaN or
-            inf), `starving` (an almost unused expert), `little` (a cluster contributes little) or `slow` (slow steps).
+            inf), `starving` (an almost unused expert), `slow` (slow steps) or `little` (a cluster is absent, trains on
+            few tokens or barely updates its trunk).
         clusters: the affected clusters; empty for the whole fleet.
         text: a description with the measured values.
     """
@@ -90,7 +91,7 @@ def _norm(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def is_benign_spike(evidence: Evidence, anomaly: Anomaly) -> bool:
-    """Return whether the anomaly is a brief gradient norm spike of at most 100x, which healthy runs also have."""
+    """Return whether this is a brief gradient norm spike of at most 100x the recent median, as healthy runs have."""
     if anomaly.kind != "norm":
         return False
     table, first = evidence.table("grad_norm"), anomaly.first_step
@@ -122,7 +123,11 @@ def _drift(evidence: Evidence) -> Iterator[Anomaly]:
 def _peaks(
     kind: Kind, name: str, table: pd.DataFrame, baseline: pd.DataFrame, high: pd.DataFrame
 ) -> Iterator[Anomaly]:
-    """Yield one spike anomaly per range of steps in which the mask `high` flags the metric `table` on any cluster."""
+    """Yield one anomaly for each range of steps in which the metric `name` spikes on any cluster.
+
+    All tables are steps by clusters: `table` holds the metric, `baseline` its normal level, and `high` marks the
+    spikes.
+    """
     for first, last in step_ranges(true_steps(high.any(axis=1)), gap=5):
         part = table.loc[first:last].where(high.loc[first:last])
         clusters = tuple(part.columns[part.notna().any()])

@@ -20,7 +20,7 @@ def find_base(manifest: Manifest, given: str | Path | None) -> tuple[Pretrained 
     A full fine-tune has all its weights in the checkpoint, so it stays exportable after its base is gone.
 
     Returns:
-        The base model and an empty list, or None and descriptions of anything that the export therefore omits.
+        (base model, []) if the base was opened. Otherwise (None, descriptions of what the export omits without it).
 
     Raises:
         CheckpointError: a base that is given or required is unavailable, or is not the one used in training.
@@ -58,7 +58,7 @@ def find_script_base(manifest: Manifest, given: str | Path | None, unsaved: Sequ
         problem = f"checkpoints omit frozen parameters such as {unsaved[0]}, and {problem}"
     raise CheckpointError(
         f"{problem}. Pass the model that training started from with --base; if the script builds or modifies that "
-        "model, save it with save_pretrained() before fragmenting it."
+        "model, save it with save_pretrained() before passing it to moe_fragment."
     )
 
 
@@ -81,7 +81,9 @@ def _open(manifest: Manifest, name: str) -> Pretrained:
     )
     for key in _changed_fields(manifest, base.config):
         value = base.config.to_dict()[key]
-        raise ConfigError(f"{name!r} has {key} {value!r}, but training used {manifest.model[key]!r}")
+        raise ConfigError(
+            f"{name!r} has {key}={value!r} in its config, but training used {manifest.model[key]!r}"
+        )
     if record and base.fingerprint != record.fingerprint:
         raise ConfigError(
             f"{name!r} has different weights (fingerprint {base.fingerprint}) than training used ({record.fingerprint})"

@@ -31,15 +31,15 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
     chosen = max(common) if step is None else step
     if chosen not in common:
         raise CheckpointError(
-            f"{run}: step {chosen} was not saved by all clusters; they share {sorted(common)}"
+            f"{run}: step {chosen} was not saved by all clusters; all of them saved steps {sorted(common)}"
         )
     opened = {name: Checkpoint(checkpoint_path(run / name, chosen)) for name in holders[chosen]}
     for name, checkpoint in opened.items():
         absent = set(checkpoint.manifest.chain or checkpoint.manifest.placement.clusters) - set(opened)
         if absent and not _is_complete_without(checkpoint.manifest, absent):
             raise CheckpointError(
-                f"{run}: cluster {name} shares its experts with {', '.join(sorted(absent))}, whose directory is not "
-                f"here; copy the run directories of all clusters together first"
+                f"{run}: no checkpoints found for {', '.join(sorted(absent))}, with which cluster {name} shares the "
+                "model; copy the run directories of all clusters into this directory"
             )
     return opened
 
@@ -86,5 +86,6 @@ def check_tensors(
     wrong += sorted(name for name, tensor in saved.items() if tensor.shape != shapes.get(name))
     if wrong:
         raise CheckpointError(
-            f"{path}: the checkpoint does not fit {type(model).__name__}; missing or mismatched: {wrong[:3]}"
+            f"{path}: the checkpoint does not fit {type(model).__name__}; tensors that are missing, unexpected "
+            f"or of the wrong shape include {wrong[:3]}"
         )

@@ -36,7 +36,10 @@ def copy_run_files(cluster_directory: Path, out: Path) -> None:
 
 
 def copy_base_files(source: Source, out: Path) -> list[str]:
-    """Copy the base model's files to `out` after `copy_run_files`, and return descriptions of the omitted files."""
+    """Copy the base model's files, except weights and `config.json`, to `out`. Call this after `copy_run_files`.
+
+    Return descriptions of any other files left out, such as unreadable ones or a tokenizer that training did not use.
+    """
     left_out = []
     names = set(_list_files(source.directory, source.directory, out.resolve()))
     if source.revision is not None:

@@ -61,7 +61,7 @@ class FineTunedModel:
                 del self._trained[name]
 
     def read_saved(self, name: str) -> torch.Tensor:
-        """Read one of the tensors in `saved` from the checkpoints."""
+        """Read a parameter or buffer as stored in the checkpoints. `name` must be a key of `self.saved`."""
         return self._joined.read(self._saved_names[name])
 
     def is_changed(self, name: str) -> bool:

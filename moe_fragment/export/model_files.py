@@ -112,7 +112,10 @@ def write_weights(stored: StateDict, parts: Iterable[StateDict], out: Path) -> N
 
 
 def write_config(content: Json, dtype: torch.dtype, out: Path) -> None:
-    """Write `config.json` for transformers 4 and 5. Write the weights first, so a partial export is not loadable."""
+    """Write a `config.json` that transformers 4 and 5 can read.
+
+    Call this after writing the weights, so that a partial export is not loadable.
+    """
     content, name = deepcopy(content), str(dtype).removeprefix("torch.")
     content.pop("transformers_weights", None)  # the name of the base's weight file
     add_version_4_keys(content)

@@ -27,7 +27,7 @@ def is_script_run(cluster_directory: Path) -> bool:
 
 
 def canonical_name(name: str) -> str:
-    """Remove peft's `modules_to_save` wrapper from a saved name, and rename its adapter to `default`."""
+    """Normalize a saved parameter name: drop peft's `modules_to_save` part and use `default` as the adapter name."""
     name = re.sub(r"\.modules_to_save\.[^.]+", "", name)
     return re.sub(r"(\.lora_[AB])\.[^.]+", r"\1.default", name)
 

@@ -20,8 +20,8 @@ class CatchUp:
 
     This base class does nothing: the fleet pauses instead while the cluster restores a checkpoint from its peers.
 
-    Methods are collective over the fleet unless noted. They raise `FleetError` if no donor is left, transfers keep
-    failing, or the received weights fail their checksum.
+    Methods are collective over the fleet unless noted. They raise `FleetError` if no up-to-date cluster is left,
+    transfers keep failing, or the received weights fail their checksum.
     """
 
     is_live = False
@@ -42,7 +42,11 @@ class CatchUp:
         """Start the transfers to rejoining clusters that run during `step`. Called again if the step is retried."""
 
     def vote(self, meeting: CommitScope, outcome: int, values: Sequence[float]) -> VoteResult:
-        """Vote across clusters on whether to apply this step, sending any catch-up progress along with `values`."""
+        """Vote across clusters on whether to apply this step, sending any catch-up progress along with `values`.
+
+        `outcome` is this rank's `OK`, `OVERFLOW` or `FAILED`. `values`, such as metrics, are all-gathered with the
+        vote.
+        """
         return meeting.vote(outcome, values)
 
     def after_step(self, step: int, *, synced: bool) -> None:
@@ -60,7 +64,8 @@ class CatchUp:
     def _donor(self, cluster: int, group: int) -> int | None:
         """Choose the up-to-date cluster that sends replica group `group` to the rejoining `cluster`, if there is one.
 
-        Taking the next one in ring order spreads the load when several clusters rejoin.
+        A replica group is the set of parameters that are replicated on the same clusters. Choosing the next cluster in
+        ring order spreads the load when several clusters rejoin.
         """
         holders = set(self._fabric.filter_present(self._layout.groups[group].among)) - self._pending.keys()
         return min(holders, key=lambda holder: (holder - cluster) % self._fabric.clusters, default=None)

@@ -1,10 +1,11 @@
 """Live catch-up under gradient all-reduce: a rejoining cluster receives the trunk while the fleet trains.
 
-The newcomer serves its experts from its first step, because they do not depend on the trunk. It reads no data yet, so
-its stale trunk affects nothing, but it applies every optimizer step with the fleet's summed gradients. In each step a
-donor sends it one window of weights and moments from before that step. The newcomer's own updates then keep that window
-bitwise equal to the donor's, so nothing is sent twice. Windows are sized to fit in a step and never split a matrix that
-Muon updates as a whole. Replicated experts are transferred the same way.
+The newcomer runs its experts on other clusters' tokens from its first step, because they do not depend on the trunk. It
+reads no data yet, so its stale trunk affects nothing, but it applies every optimizer step with the fleet's summed
+gradients. In each step an up-to-date cluster (the donor) sends it one contiguous range (window) of weights and moments
+from before that step. The newcomer's own updates then keep that window bitwise equal to the donor's, so nothing is sent
+twice. Windows are sized to fit in a step and never split a matrix that Muon updates as a whole. Replicated experts are
+transferred the same way.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ They are the replica group, start and size of the next parameter range to transf
 
 @dataclass(frozen=True)
 class _Window:
-    """A range of one replica group's flattened parameters."""
+    """A range of the flattened parameters of one replica group (parameters replicated on the same clusters)."""
 
     group: int
     start: int
@@ -69,7 +70,7 @@ class AllReduceCatchUp(CatchUp):
         self._began_s = 0.0
 
     def metadata(self) -> float:
-        """Return the optimizer's step count for the trunk."""
+        """Return the optimizer's step count for the trunk, which rejoining clusters need."""
         counts = [count for name, count in step_counts(self._shards).items() if not is_expert(name)]
         return float(max(self._fabric.cluster_gather(max(counts, default=0.0))))
 
@@ -140,7 +141,10 @@ class AllReduceCatchUp(CatchUp):
         return verdict
 
     def _record_progress(self, verdict: VoteResult) -> None:
-        """Update every cluster's catch-up progress from a commit vote, and verify checksums. Not collective."""
+        """Record the catch-up progress that each cluster sent with its vote on a step, and verify trunk checksums.
+
+        Not collective.
+        """
         if verdict.outcome == FAILED:
             return
         votes = {cluster: verdict.values_CV[cluster][-_VOTE_VALUES:] for cluster in verdict.present}
@@ -173,7 +177,10 @@ class AllReduceCatchUp(CatchUp):
             self._shards.publish_masters()
 
     def _first_window(self, group: int) -> _Window:
-        """Return the first parameter range to request from replica group `group`, or from the next non-empty group."""
+        """Return the first parameter range to request from replica group `group`, or from the next non-empty group.
+
+        A replica group is the set of parameters that are replicated on the same clusters.
+        """
         for index, size in enumerate(self._sizes[group:], start=group):
             if size:
                 return self._window(index, 0, min(math.ceil(size / _FIRST_PARTS), _FIRST_ELEMENTS))
@@ -200,7 +207,10 @@ class AllReduceCatchUp(CatchUp):
             self._incoming = vector, values, transfer
 
     def _flats(self) -> list[list[torch.Tensor]]:
-        """Return this rank's flat weights and moments, with zeros for moments that the optimizer does not keep."""
+        """Return this rank's flattened master weight buffers, followed by a matching list for each optimizer moment.
+
+        Moments that the optimizer does not keep are zeros.
+        """
         masters = self._shards.masters()
         buffers = [(self._moments(flat), master) for flat, master in enumerate(masters)]
         return [masters] + [
@@ -209,7 +219,7 @@ class AllReduceCatchUp(CatchUp):
         ]
 
     def _moments(self, flat: int) -> dict[str, torch.Tensor]:
-        """Return the optimizer's moments for a flat buffer, or zeros before its first step."""
+        """Return the optimizer moments of the flattened weight buffer at index `flat`; zeros before the first step."""
         held, master = self._shards.moments(flat), self._shards.masters()[flat]
         return (
             {**held} if held else {kind: torch.zeros_like(master) for kind in self._shards.moment_kinds(flat)}
@@ -219,7 +229,7 @@ class AllReduceCatchUp(CatchUp):
 def _timed_transfer(
     rail: Rail, cluster: int, clusters: int, values: torch.Tensor, donor: int, receiver: int
 ) -> float:
-    """Send `values` from the donor to the receiver and return the duration in seconds."""
+    """Send `values` from cluster `donor` to cluster `receiver` and return the duration in seconds."""
     began_s = time.monotonic()
     send_recv(rail, cluster, clusters, values, "heal", donor, receiver)
     return time.monotonic() - began_s

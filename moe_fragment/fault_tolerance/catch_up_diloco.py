@@ -1,12 +1,13 @@
 """Live catch-up under DiLoCo: a rejoining cluster receives the global weights while the fleet trains.
 
-Global weights and outer momentum are constant between outer steps, so a donor streams them in chunks from a background
-thread and pauses for each outer step. The newcomer applies every outer step without contributing, which keeps the
-received chunks bitwise equal to the donor's. Once it has everything, it adopts the global weights and starts reading
-data. The fleet pauses briefly at first, so that a small model arrives at once and the newcomer need not idle until the
-next outer step.
+Global weights and outer momentum are constant between outer steps, so an up-to-date cluster (the donor) streams them in
+chunks from a background thread and pauses for each outer step. The newcomer applies every outer step without
+contributing, which keeps the received chunks bitwise equal to the donor's. Once it has everything, it adopts the global
+weights and starts reading data. The fleet pauses briefly at first, so that a small model arrives at once and the
+newcomer need not idle until the next outer step.
 
-During catch-up the newcomer serves its experts. With local routing it takes no steps and only tracks its donor's step.
+During catch-up the newcomer runs its experts on other clusters' tokens. If no tokens cross clusters, it takes no steps
+and only tracks its donor's step.
 """
 
 from __future__ import annotations
@@ -94,7 +95,9 @@ class DiLoCoCatchUp(CatchUp):
             self._changed.wait_for(lambda: self._ended or self._step >= step)
             broken = self._broken
         if not self._fabric.cluster_min(int(not broken)):
-            raise FleetError("the donor cluster was lost during catch-up; restart this cluster to rejoin")
+            raise FleetError(
+                "lost the peer that was sending this cluster the current weights; restart this cluster to rejoin"
+            )
 
     def finish(self, step: int, retries: int) -> None:
         while self._pending:
@@ -202,7 +205,10 @@ class DiLoCoCatchUp(CatchUp):
             )
 
     def _next_available(self, cluster: int, group: int) -> int:
-        """Return the first replica group index, at least `group`, that an up-to-date peer can send to `cluster`."""
+        """Return the first replica group index, at least `group`, that an up-to-date peer can send to `cluster`.
+
+        A replica group is the set of parameters that are replicated on the same clusters.
+        """
         return next((i for i in range(group, self._end) if self._donor(cluster, i) is not None), self._end)
 
     def _send_chunks(self, mailbox: Mailbox, cluster: int) -> None:
@@ -260,7 +266,11 @@ class DiLoCoCatchUp(CatchUp):
         self._changed.notify_all()
 
     def _normalize_cursor(self, group: int, index: int, offset: int) -> tuple[int, int, int]:
-        """If a position is at the end of a fragment or replica group, move it to the start of the next one."""
+        """Advance a transfer position that is at the end of a Streaming DiLoCo fragment to the start of the next.
+
+        The position is element `offset` of fragment `index` in replica group `group` (parameters replicated on the same
+        clusters). The next fragment may be in a later group.
+        """
         while group < self._end:
             fragments = self._sync.syncs[group].fragments
             if index == len(fragments):

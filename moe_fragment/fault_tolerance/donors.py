@@ -14,7 +14,7 @@ from moe_fragment.fabric import FleetError
 
 @dataclass(frozen=True)
 class Donation:
-    """A set of parameters that a donor sends to a receiver. The two may be the same cluster."""
+    """A set of parameters that cluster `donor` supplies to cluster `receiver`. The two may be the same cluster."""
 
     receiver: int
     donor: int
@@ -56,7 +56,7 @@ class Inventory:
 
     @staticmethod
     def from_json(data: Mapping[str, Any]) -> Inventory:
-        """Deserialize an inventory received from another cluster."""
+        """Deserialize another cluster's list of the parameters that it needs and the checkpoints that it offers."""
 
         def decode(entry: Any) -> Contents:
             return Contents(entry[0], frozenset(entry[1]))
@@ -75,7 +75,7 @@ def plan_donations(
     *,
     chain: bool = False,
 ) -> list[Donation]:
-    """Choose a donor for every parameter that the `receivers` need in order to continue from `step`.
+    """Choose a donor (sending cluster) for every parameter that the `receivers` need to continue from `step`.
 
     Each receiver prefers the next cluster in ring order, which spreads the load over donors. `chain` marks a
     cross-cluster pipeline, where the first donor of layers also supplies the manifest.

@@ -57,7 +57,7 @@ def _directory(directory: Path, cluster: str) -> Path:
 
 
 def _source_hash(backups: Path) -> bytes:
-    """Return the hash of the checkpoint from which a backup was made, or `none` if the backup is incomplete."""
+    """Return the hash of the checkpoint from which a backup was made, or `b"none"` if the backup is incomplete."""
     try:
         source = (backups / _SOURCE).read_bytes()
         Checkpoint(checkpoint_path(backups, max(saved_steps(backups))))
@@ -67,7 +67,7 @@ def _source_hash(backups: Path) -> bytes:
 
 
 class ExpertBackup:
-    """Sends this cluster's expert backups and stores those of its partners. Runs on the cluster's rank 0.
+    """Sends this cluster's expert backups and stores those of other clusters. Runs on the cluster's rank 0.
 
     `rates` limits the bytes per second sent to each cluster, by index.
     """
@@ -86,7 +86,10 @@ class ExpertBackup:
             self._changed.notify_all()
 
     def meet(self, mailbox: Mailbox | None, partners: Sequence[int] = ()) -> None:
-        """Restart backup transfers over `mailbox` after a rendezvous. `partners[0]` stores this cluster's backup."""
+        """Restart backup transfers over the new connection `mailbox` after the clusters have reconnected.
+
+        `partners` are the indices of the clusters to exchange backups with; the first stores this cluster's backup.
+        """
         with self._changed:
             previous, self._mailbox = self._mailbox, mailbox
             self._changed.notify_all()
@@ -151,7 +154,10 @@ class ExpertBackup:
             mailbox.send(partner, _END_OF_STREAM)
 
     def _wait_for_checkpoint(self, mailbox: Mailbox, sent: Path | None) -> Path | None:
-        """Wait for and return a checkpoint newer than `sent`. Return None if a rendezvous replaces `mailbox` first."""
+        """Wait for a checkpoint newer than `sent` and return its path.
+
+        Return None if the connection `mailbox` is replaced first, which happens when the clusters reconnect.
+        """
         with self._changed:
             self._changed.wait_for(lambda: self._mailbox is not mailbox or self._saved != sent)
             return self._saved if self._mailbox is mailbox else None

@@ -1,7 +1,7 @@
 """Failover: the surviving clusters take over the experts of a cluster that stays away (`fabric.failover_after`).
 
-The placement is fixed for the lifetime of a process. The survivors therefore agree on the failover, save and exit, and
-their launchers restart them with the new placement. This takes about as long as a rejoin.
+The expert placement is fixed for the lifetime of a process. The survivors therefore agree on the failover, save and
+exit, and their launchers restart them with the new placement. This takes about as long as a rejoin.
 """
 
 from __future__ import annotations
@@ -46,7 +46,10 @@ class Failover:
         fabric.can_fail_over = lambda: bool(self._ready)
 
     def agreed(self) -> Sequence[str]:
-        """Name the lost clusters whose experts to take over now. Collective over the fleet if there are any."""
+        """Return the names of the lost clusters whose experts the remaining clusters should take over now.
+
+        Collective over the fleet once a failover has been requested.
+        """
         if self._after_s is None:
             return ()
         if self._fabric.local_rank == 0:

@@ -1,4 +1,4 @@
-"""Encodes a model's persistent buffers, such as router biases, as JSON for a cluster that rejoins live."""
+"""Encodes a model's persistent buffers, such as router biases, as JSON for a cluster that rejoins during training."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ def pack_buffers(model: nn.Module, fabric: Fabric) -> dict[str, str]:
 
 @torch.no_grad()
 def unpack_buffers(packed: Mapping[str, str], model: nn.Module) -> None:
-    """Copy a donor's packed buffers into `model`. Raise `ValueError` if their sizes do not match."""
+    """Copy another cluster's `pack_buffers` result into `model`. Raise `ValueError` if the sizes do not match."""
     for name, buffer in saved_buffers(model).items():
         data = bytearray(base64.b64decode(packed.get(name, "")))
         if len(data) != buffer.nbytes:
             raise ValueError(
-                f"buffer {name} has {buffer.nbytes} bytes, but the donor sent {len(data)}; use the same model and "
-                "dtype on all clusters"
+                f"buffer {name} has {buffer.nbytes} bytes on this cluster, but {len(data)} on the cluster that sent "
+                "it; use the same model and dtype on all clusters"
             )
         if data:
             buffer.copy_(torch.frombuffer(data, dtype=buffer.dtype).view(buffer.shape))

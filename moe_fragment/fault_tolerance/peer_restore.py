@@ -1,15 +1,16 @@
-"""Rebuilds a cluster's checkpoint from its peers after a lost disk, an absence or a change of placement.
+"""Rebuilds a cluster's checkpoint from its peers after a lost disk, an absence or a change of expert placement.
 
-The receiver gets an ordinary checkpoint, so the rank layouts of donor and receiver may differ. It holds weights,
-optimizer state, buffers and sync state. Under DiLoCo the receiver starts from the global weights with a token count of
-zero. Its error-feedback residual is reset, it keeps its own RNG seed, and its data loader skips to the expected
-position. Parameters that no peer holds, such as pinned experts, come from its own older checkpoint or an expert backup.
+The receiver gets an ordinary checkpoint, so the sending cluster may be sharded differently. The checkpoint holds
+weights, optimizer state, buffers and sync state. Under DiLoCo the receiver starts from the global weights with a token
+count of zero. Its error-feedback residual is reset, it keeps its own RNG seed, and its data loader skips to the
+expected position. Parameters that no peer holds, such as unreplicated experts, come from its own older checkpoint or an
+expert backup.
 
 When experts move, one cluster may need what another gives up. No old checkpoint is therefore replaced before all new
 ones are complete, or deleted before all clusters accept the start (`start_agreement.py`). After an interruption, all
 clusters can use either the old checkpoints or the new ones. Clusters that had none commit last, as they cannot go back.
 
-The transfer is JSON and safetensors on the first rail's `heal` channel.
+The transfer is JSON and safetensors on the first rail, counted as `heal` traffic.
 """
 
 from __future__ import annotations
@@ -57,7 +58,8 @@ class PeerRestore:
     Peers wait up to `fabric.load_timeout` while a cluster verifies or assembles files. Transfers have no time limit.
 
     Args:
-        earlier: a receiver's checkpoint of an earlier step or placement, for its pinned experts and registered state.
+        earlier: a receiver's checkpoint of an earlier step or expert placement. It supplies the experts that no
+            other cluster holds and the objects that the user registered for checkpointing.
         is_donor: whether this cluster has saved `step`, which asynchronous sync does not ensure. Ignored on receivers.
     """
 
@@ -88,7 +90,7 @@ class PeerRestore:
         """The `experts_step` of each other receiver that has one."""
 
     def run(self) -> str:
-        """Rebuild the checkpoints and return a log message, which is empty on donors. Collective over the fleet.
+        """Rebuild the checkpoints and return a log message (empty if only sending). Collective over the fleet.
 
         Raises:
             FleetError: no cluster has a required parameter, or a transfer failed.
@@ -123,7 +125,10 @@ class PeerRestore:
         return self._describe(incoming, "layers" if chain else "experts") if self._is_receiver else ""
 
     def _promote(self) -> None:
-        """Rename the rebuilt checkpoints to their final paths. Clusters with an old one to roll back to go first."""
+        """Rename the rebuilt checkpoints to their final paths.
+
+        Clusters that already have a checkpoint of this step go first, because only they can undo the rename.
+        """
         can_roll_back = self._earlier_path is not None and step_of(self._earlier_path) == self._step
         for phase in (True, False):
             error = None
@@ -205,7 +210,7 @@ class PeerRestore:
                     self._backups[name] = backup
 
     def _transfer(self, donation: Donation) -> str | None:
-        """Send the checkpoint files for `donation` from its donor to its receiver; return an error message or None.
+        """Send the checkpoint files that one cluster supplies to another; return an error message or None.
 
         The cluster's ranks synchronize after each file, so that none times out during a long transfer.
         """
@@ -279,7 +284,10 @@ class PeerRestore:
         seal(self._directory, manifest, paths)
 
     def _merge_manifests(self) -> Manifest:
-        """Combine the donors' manifests into this cluster's. The first donor supplies the progress and sync state."""
+        """Build this cluster's checkpoint manifest from those of the clusters that supplied its parameters.
+
+        The training progress and sync state come from the first of them.
+        """
         parts = [
             Manifest.from_json(inbox.header["manifest"], f"from {inbox.name}") for inbox in self._inboxes
         ]
@@ -327,7 +335,7 @@ def _stream_file(
     chunks: Iterator[torch.Tensor] | None,
     inbox: Inbox | None,
 ) -> bool:
-    """Send one file from donor to receiver and return False for the empty file that ends the stream.
+    """Send one file from cluster `donor` to cluster `receiver`. Return False for the empty file that ends the stream.
 
     The other clusters receive one byte per chunk, so that all stay in lockstep.
     """

@@ -1,7 +1,7 @@
 """Elastic rejoin: adds a cluster to a fleet that is training.
 
-A newcomer with a usable checkpoint of its own joins at once and catches up live. Otherwise the running clusters save a
-checkpoint and wait while the newcomer restores from it.
+A cluster with a usable checkpoint of its own joins at once and receives the current weights while the fleet trains.
+Otherwise the running clusters save a checkpoint and wait while the newcomer restores from it.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _CATCH_UPS: dict[type, type[CatchUp]] = {
 
 
 def build_catch_up(sync: SyncStrategy) -> CatchUp:
-    """Return the live catch-up for a sync strategy, or the no-op base class if it has none."""
+    """Return the `CatchUp` that updates rejoining clusters during training, or a no-op if `sync` supports none."""
     is_pipeline = sync.layout.shards.engine.shared is not None
     return CatchUp(sync) if is_pipeline else _CATCH_UPS.get(type(sync), CatchUp)(sync)
 
@@ -126,7 +126,7 @@ class Rejoin(Restorer):
     ) -> bool:
         """Start sending weights to the rejoining clusters while the fleet trains, and return whether that is possible.
 
-        It is not if the sync strategy lacks live catch-up or one of the `newcomers` has no usable checkpoint.
+        Return False if the sync strategy does not support this, or if one of the `newcomers` has no usable checkpoint.
         """
         if not self._catch_up.is_live:
             return False

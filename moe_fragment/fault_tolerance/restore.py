@@ -1,4 +1,4 @@
-"""The steps that resume and rejoin share: rebuild a checkpoint from peers, load it, and vote on the result."""
+"""The steps that resume and rejoin share: rebuild a checkpoint from peers, load it, and vote on whether to start."""
 
 from __future__ import annotations
 
@@ -80,7 +80,10 @@ class Restorer:
     def _restore_from_peers(
         self, step: int, receivers: Sequence[int], earlier: Path | None = None, *, is_donor: bool = True
     ) -> None:
-        """Rebuild the checkpoint of `step` on the `receivers` from their peers, and queue a log entry about it."""
+        """Rebuild the checkpoint of `step` on the `receivers` from their peers, and queue a log entry about it.
+
+        `earlier` is a receiver's own older checkpoint, if any. `is_donor` says whether this cluster has saved `step`.
+        """
         restore = PeerRestore(self._config, self._checkpointer, step, receivers, earlier, is_donor=is_donor)
         if message := restore.run():
             self._events.append(("healed", message))

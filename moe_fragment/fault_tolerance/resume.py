@@ -131,7 +131,7 @@ class Resume(Restorer):
         return self._all_gather(f"damage of step {step}", local, None)
 
     def _changed_placements(self, step: int) -> list[int]:
-        """Return the clusters whose checkpoint of `step` has a different placement than this run.
+        """Return the clusters whose checkpoint of `step` has a different expert placement than this run.
 
         If the previous attempt was interrupted while moving experts, only some clusters have their new checkpoint.
         Those first go back to the old one, so that all checkpoints are consistent.

@@ -22,9 +22,10 @@ def try_on_cluster(fabric: Fabric, function: Callable[..., None], *arguments: An
 
 
 def vote(fabric: Fabric, key: str, error: Exception | None, state: Mapping[str, Any]) -> Exception | None:
-    """Return the reason to refuse the start, on all clusters or on none. Collective over the fleet.
+    """Vote on whether to start training. Collective over the fleet.
 
-    The start is refused if any cluster passes an `error`, or if `state` differs between clusters.
+    Return None if the start is accepted. All clusters return an exception instead if any cluster passes an `error`, or
+    if `state` differs between clusters.
 
     Raises:
         FleetError: the vote did not complete. Other clusters may have accepted, so nothing may be rolled back.

@@ -134,7 +134,7 @@ class Follower:
                     self._resume_steps[name] = row["resume_step"]
 
     def _complete_rows(self, step: int, lost: Collection[str]) -> dict[str, dict[str, Any]]:
-        """Return the rows of `step` by participating cluster, or an empty dict while any row is missing."""
+        """Return each participating cluster's metrics for `step`, or an empty dict until all have logged that step."""
         written = {name: rows[step] for name, rows in self._rows.items() if step in rows}
         absent = {name for row in written.values() for name in row.get(ABSENT) or ()}
         began_later = {name for name, first in self._resume_steps.items() if step <= first}

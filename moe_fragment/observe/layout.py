@@ -5,14 +5,14 @@ directory of append-only files. Scalars are JSON lines; arrays are fixed-size bi
 `wan.bin`, `chosen.bin`) described by `schema.json`. A step exists once its line in `metrics.jsonl` is complete; its
 binary records are written first. Readers ignore an incomplete last line or record.
 
-Later attempts supersede earlier ones, in file order. A resumed writer appends `{"resume_step": s}`, which invalidates
-earlier rows after step s, and a row for step t invalidates earlier rows from step t on. Data that a reader may hold is
-never rewritten, and events are never invalidated.
+Rows written after a resume supersede earlier ones, in file order. A resumed writer appends `{"resume_step": s}`, which
+invalidates earlier rows after step s, and a row for step t invalidates earlier rows from step t on. Data that a reader
+may hold is never rewritten, and events are never invalidated.
 
 A row's optional `absent` list names the clusters that missed the step. It takes precedence over a row that an absent
 cluster wrote for the same step just before it failed.
 
-Shapes: L MoE layers, C clusters, E experts, K channels. In `chosen.bin`: S tokens, K experts per token.
+Shapes: L MoE layers, C clusters, E experts, K WAN traffic categories. In `chosen.bin`: S tokens, K experts per token.
 """
 
 from __future__ import annotations
@@ -165,7 +165,7 @@ class Schema:
         for field, value in fields.items():
             if (stored := getattr(self, field)) != value:
                 raise ValueError(
-                    f"{directory}: cannot resume, the log there has {field} {stored}, not {value}"
+                    f"{directory}: cannot resume, the existing log has {field}={stored}, but this run has {value}"
                 )
 
     def write(self, directory: Path) -> None:

@@ -26,12 +26,12 @@ class PairedLoss:
 
     @property
     def mean(self) -> float:
-        """The mean loss increase over seeds, in percent."""
+        """The loss increase over the baseline run in percent, averaged over seeds."""
         return statistics.fmean(self.by_seed.values())
 
     @property
     def interval(self) -> tuple[float, float]:
-        """The 95 % confidence interval of the mean loss increase, in percent."""
+        """The 95 % confidence interval of the mean loss increase over the baseline run, in percent."""
         dof = len(self.by_seed) - 1
         t = _T[dof - 1] if dof <= len(_T) else 1.96 + 2.372 / dof + 2.823 / dof**2 + 2.556 / dof**3
         half = t * statistics.stdev(self.by_seed.values()) / math.sqrt(dof + 1)

@@ -42,7 +42,7 @@ _NO_ABSENCES: _Absences = (np.zeros(0, dtype=np.int64), np.zeros(0, dtype=object
 
 
 class ClusterLog:
-    """The log in one cluster's directory, excluding rows that a later attempt superseded.
+    """The log in one cluster's directory, excluding steps that were rolled back when the run resumed.
 
     Raises:
         RunLogError: if `schema.json` is missing, corrupt or of an unknown version.
@@ -85,7 +85,7 @@ class ClusterLog:
 
     @property
     def absent(self) -> _Absences:
-        """The absences that this cluster recorded, as parallel arrays of step numbers and cluster names."""
+        """The steps that other clusters missed according to this log, as parallel arrays of steps and cluster names."""
         return self._metrics.absent()
 
     @property
@@ -205,14 +205,14 @@ class _StepRows:
         return True
 
     def _parse(self, data: bytes) -> tuple[dict[str, npt.NDArray[Any]], _Absences]:
-        """Parse JSON lines into numeric columns and absences, skipping corrupt lines."""
+        """Parse JSON lines into numeric columns and the clusters absent from each step, skipping corrupt lines."""
         try:
             return self._columns(data)
         except ValueError:
             return self._columns(_valid_lines(self._tail, data))
 
     def _columns(self, data: bytes) -> tuple[dict[str, npt.NDArray[Any]], _Absences]:
-        """Parse JSON lines into numeric columns and absences, raising ValueError if any line is corrupt."""
+        """Parse JSON lines into numeric columns and the clusters absent from each step; raise ValueError if corrupt."""
         if not data:
             return {
                 "step": np.zeros(0, dtype=np.int64),
@@ -231,7 +231,7 @@ class _StepRows:
                 raise ValueError("a step number is fractional or too large")
             columns[name] = column.astype(np.int64)
         if ((columns["step"] < 0) & (columns["resume_step"] < 0)).any():
-            raise ValueError("a row has no step")
+            raise ValueError("a line of the log has no step number")
         return columns, absent or _NO_ABSENCES
 
 
@@ -258,7 +258,7 @@ class _Events:
             try:
                 row = json.loads(line)
                 if not all(isinstance(row[key], kind) for key, kind in _EVENT_FIELDS.items()):
-                    raise ValueError("a field has the wrong type")
+                    raise ValueError("a field of a logged event has the wrong type")
                 self._rows.append({key: row[key] for key in _EVENT_FIELDS})
             except (ValueError, KeyError, TypeError, RecursionError):
                 log.warning("%s: skipping corrupt line %d", self._tail.path, self._tail.lines_read)

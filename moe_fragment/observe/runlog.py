@@ -1,8 +1,8 @@
 """The combined logs of all clusters of a run, as pandas DataFrames and numpy arrays.
 
 Array axes: steps (`step_numbers`, the union over clusters), C clusters in topology order, L MoE layers, E experts, K
-channels. A step that a cluster missed is zero in arrays and omitted from DataFrames, even if the cluster logged it just
-before failing.
+channels (categories of WAN traffic). A step that a cluster missed is zero in arrays and omitted from DataFrames, even
+if the cluster logged it just before failing.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class RunLog:
 
     @property
     def clusters(self) -> tuple[str, ...]:
-        """All clusters of the fleet in topology order: the C axis."""
+        """The names of all clusters in topology order, which is also their order in this log's arrays."""
         return self._schema.clusters
 
     @property
@@ -72,12 +72,12 @@ class RunLog:
 
     @property
     def experts(self) -> int:
-        """Experts in each MoE layer, E."""
+        """The number of experts in each MoE layer."""
         return self._schema.experts
 
     @property
     def channels(self) -> tuple[str, ...]:
-        """The traffic categories under which WAN bytes are counted: the K axis."""
+        """The traffic categories under which WAN bytes are counted, such as `dispatch`, in array order."""
         return self._schema.channels
 
     @property
@@ -128,7 +128,7 @@ class RunLog:
     def wan(self) -> pd.DataFrame:
         """WAN traffic in long format: `step`, `cluster`, `peer`, `channel`, `sent_bytes`, `received_bytes`.
 
-        One row per recorded step, cluster, peer and channel, for the channels that carried anything.
+        One row per recorded step, cluster, peer and channel (traffic category), for the channels that carried anything.
         """
         return self._cached("wan", self._wan_frame)
 
@@ -138,29 +138,33 @@ class RunLog:
         return self._cached("step_numbers", lambda: np.unique(self.steps["step"].to_numpy()))
 
     def traffic(self, layer: int | None = None, steps: StepSelection = None) -> npt.NDArray[np.int64]:
-        """Return dispatched token counts as [steps, L, C source, C target], without the L axis if `layer` is given.
+        """Return dispatched token counts as [steps, MoE layers, source clusters, target clusters].
 
         Args:
+            layer: selects one MoE layer and drops that axis.
             steps: step numbers, a slice of `step_numbers`, or None for all steps.
         """
         by_source = self._array("traffic.bin", steps, np.int64, self._layer(layer))
         return np.moveaxis(by_source, 1, -2)
 
     def load(self, layer: int | None = None, steps: StepSelection = None) -> npt.NDArray[np.int32]:
-        """Return tokens routed to each expert per cluster as [steps, C, L, E], without L if `layer` is given."""
+        """Return how many of each cluster's tokens were routed to each expert.
+
+        The shape is [steps, clusters, MoE layers, experts], without the layer axis if `layer` is given.
+        """
         return self._array("load.bin", steps, np.int32, self._layer(layer))
 
     def chosen(self, layer: int, steps: StepSelection = None) -> npt.NDArray[np.int64]:
-        """Return the top-K expert ids of S sampled tokens per cluster as [steps, C, S, K], with -1 in unused slots.
+        """Return the ids of the experts chosen for sampled tokens as [steps, clusters, tokens, top-k], padded with -1.
 
-        S and K are 0 if expert choices were not logged.
+        The last two axes have size 0 if expert choices were not logged.
         """
         if not any(log.schema.top_k for log in self._logs.values()):
             return np.zeros((len(self._select_steps(steps)), len(self.clusters), 0, 0), dtype=np.int64)
         return self._array("chosen.bin", steps, np.int64, self._layer(layer)) - 1
 
     def wan_bytes(self, steps: StepSelection = None) -> npt.NDArray[np.int64]:
-        """Return WAN payload bytes as [steps, C, C peer, K channels, 2]. The last axis is (sent, received)."""
+        """Return WAN payload bytes as [steps, clusters, peer clusters, traffic categories, (sent, received)]."""
         return self._array("wan.bin", steps, np.int64, ...)
 
     def refresh(self) -> bool:
@@ -213,14 +217,16 @@ class RunLog:
             )
         if name in self._logs:
             raise RunLogError(
-                f"{log.directory}: cluster {name!r} was already read from {self._logs[name].directory}"
+                f"{log.directory}: cluster {name!r} was already read from {self._logs[name].directory}; "
+                "pass only one log directory per cluster"
             )
         for other in self._logs.values():
             for field in ("clusters", "layers", "experts", "channels"):
                 ours, theirs = getattr(log.schema, field), getattr(other.schema, field)
                 if ours != theirs:
                     raise RunLogError(
-                        f"{log.directory}: {field} {ours} differs from {theirs} in {other.directory}"
+                        f"{log.directory}: this log has {field}={ours}, but the log in {other.directory} has "
+                        f"{field}={theirs}; pass directories of the same run"
                     )
         self._logs[name] = log
 
@@ -306,7 +312,9 @@ class RunLog:
         if layer is None:
             return ...
         if not 0 <= layer < self.layers:
-            raise ValueError(f"layer: {layer} is not between 0 and {self.layers - 1}")
+            raise ValueError(
+                f"layer: expected an MoE layer index between 0 and {self.layers - 1}, got {layer}"
+            )
         return layer
 
     def _wan_frame(self) -> pd.DataFrame:

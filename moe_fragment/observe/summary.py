@@ -46,6 +46,8 @@ def summarise(log: RunLog) -> dict[str, Any]:
         `coordinator_outages` (see `observe.outages`), and `warnings` (about untrained, stale or masked experts).
         Each absence has `cluster`, `first_step`, `last_step`, `back` (whether the cluster rejoined) and `experts_step`
         (the step from which its experts were restored).
+        `remote_fraction` is the share of (token, expert) pairs served by another cluster, and `dedup_ratio` the number
+        of such pairs per token vector sent.
 
     Raises:
         RunLogError: if no step has been recorded yet.

@@ -106,12 +106,13 @@ class RunWriter:
         absent: Sequence[str] = (),
         chosen_LSK: npt.ArrayLike | None = None,
     ) -> None:
-        """Record one committed step.
+        """Record one completed training step.
 
         Args:
             step: must be greater than the previously recorded step.
             scalars: metrics by name, including `loss` and `tokens`. Non-finite values are recorded as null.
-            wan_bytes: payload bytes by peer, channel and direction; omitted entries are zero.
+            wan_bytes: payload bytes by peer cluster, channel (traffic category) and direction (`sent` or
+                `received`); omitted entries are zero.
             traffic_LC: [L, C] integers, tokens sent from this cluster to each cluster, by MoE layer.
             load_LE: [L, E] integers, tokens of this cluster routed to each expert, by MoE layer.
             absent: the clusters that missed this step.
@@ -194,7 +195,7 @@ class RunWriter:
     def _line(self, step: int, scalars: Mapping[str, float]) -> dict[str, Any]:
         for name in ("loss", "tokens"):
             if name not in scalars:
-                raise KeyError(f"scalars: {name!r} is missing")
+                raise KeyError(f"scalars: the required metric {name!r} is missing")
         line: dict[str, Any] = {"step": int(step), "time": time.time()}
         for name, value in scalars.items():
             if name in ("step", "time", "resume_step", "cluster", ABSENT):
@@ -216,7 +217,9 @@ class RunWriter:
                 if channel not in channels:
                     raise KeyError(f"wan_bytes: channel {channel!r} is not one of {list(channels)}")
                 if unknown := set(directions) - {"sent", "received"}:
-                    raise KeyError(f"wan_bytes: {sorted(unknown)} given, 'sent' and 'received' expected")
+                    raise KeyError(
+                        f"wan_bytes: unknown direction keys {sorted(unknown)}; use 'sent' or 'received'"
+                    )
                 array[peers[peer], channels[channel]] = (
                     directions.get("sent", 0),
                     directions.get("received", 0),
@@ -226,7 +229,9 @@ class RunWriter:
     def _peer(self, name: str, argument: str) -> str:
         if name not in self.schema.clusters or name == self.schema.cluster:
             peers = list(self.schema.clusters)
-            raise KeyError(f"{argument}: {name!r} is not a peer of {self.schema.cluster!r} in {peers}")
+            raise KeyError(
+                f"{argument}: {name!r} is not a peer of {self.schema.cluster!r}; expected another cluster in {peers}"
+            )
         return name
 
     def _pack(self, name: str, step: int, values: npt.ArrayLike, argument: str) -> bytes:
@@ -234,9 +239,9 @@ class RunWriter:
         wanted = record_type["values"]
         array = np.asarray(values)
         if array.shape != wanted.shape:
-            raise ValueError(f"{argument}: shape {array.shape}, expected {wanted.shape}")
+            raise ValueError(f"{argument}: expected shape {wanted.shape}, got {array.shape}")
         if array.dtype.kind not in "iu":
-            raise ValueError(f"{argument}: {array.dtype} values, expected integers")
+            raise ValueError(f"{argument}: expected an integer dtype, got {array.dtype}")
         if array.size and (array.min() < 0 or array.max() > np.iinfo(wanted.base).max):
             raise ValueError(f"{argument}: a count is negative or above {np.iinfo(wanted.base).max}")
         record = np.zeros((), dtype=record_type)

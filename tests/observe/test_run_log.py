@@ -276,18 +276,18 @@ def test_writer_rejects_invalid_input(tmp_path: Path) -> None:
             writer.step(4, scalars, {"berlin": {}}, *good)
         with pytest.raises(KeyError, match="channel 'telegraph' is not one of"):
             writer.step(4, scalars, {"oslo": {"telegraph": {"sent": 1}}}, *good)
-        with pytest.raises(KeyError, match="'sent' and 'received' expected"):
+        with pytest.raises(KeyError, match="use 'sent' or 'received'"):
             writer.step(4, scalars, {"oslo": {"trunk": {"lost": 1}}}, *good)
-        with pytest.raises(ValueError, match=r"traffic_LC: shape \(4, 2\), expected \(2, 3\)"):
+        with pytest.raises(ValueError, match=r"traffic_LC: expected shape \(2, 3\), got \(4, 2\)"):
             writer.step(4, scalars, {}, good[1].T, good[1])
-        with pytest.raises(ValueError, match="load_LE: float64 values, expected integers"):
+        with pytest.raises(ValueError, match="load_LE: expected an integer dtype, got float64"):
             writer.step(4, scalars, {}, good[0], good[1] * 0.5)
         with pytest.raises(ValueError, match="a count is negative or above 2147483647"):
             writer.step(4, scalars, {}, good[0], good[1] + 2**31)
     assert RunLog(tmp_path).steps["step"].tolist() == [3], "a refused step leaves nothing behind"
     with pytest.raises(ValueError, match="already holds a run log"):
         open_writer(tmp_path)
-    with pytest.raises(ValueError, match="cannot resume, the log there has experts 4, not 8"):
+    with pytest.raises(ValueError, match="cannot resume, the existing log has experts=4, but this run has 8"):
         open_writer(tmp_path, resume_step=3, experts=8)
     with pytest.raises(ValueError, match="'rome' is not among the clusters"):
         open_writer(tmp_path, "rome")
@@ -320,7 +320,7 @@ def test_reader_rejects_invalid_directories(tmp_path: Path) -> None:
         RunLog(schema)
     with open_writer(tmp_path, "oslo", layers=3):
         pass
-    with pytest.raises(RunLogError, match="layers 3 differs from 2"):
+    with pytest.raises(RunLogError, match=r"layers=3, but the log in .* has layers=2"):
         RunLog(tmp_path)
     with pytest.raises(RunLogError, match="'berlin' was already read"):
         RunLog([tmp_path / "berlin", tmp_path / "oslo" / ".." / "berlin"])

@@ -123,7 +123,7 @@ def test_export_requires_the_same_base(base: Path, tmp_path: Path) -> None:
     change_one_expert(moved)
     refuse("has different weights", base=moved)
     edit_config(moved, rms_norm_eps=0.1)
-    refuse("has rms_norm_eps 0.1, but training used 1e-06", base=moved)
+    refuse("has rms_norm_eps=0.1 in its config, but training used 1e-06", base=moved)
 
 
 def test_checkpoint_without_a_base_record(base: Path, tmp_path: Path) -> None:

@@ -150,7 +150,10 @@ def test_unrecoverable_state_is_reported(fleets: Fleets, tmp_path: Path) -> None
     for ranks in fleet.run(refused, whole, timeout_s=60.0):
         for answer in ranks:
             assert answer.startswith("FleetError: cluster ada: ")
-            assert f"{part.name}: damaged since it was written; run damaged has no other checkpoint" in answer
+            assert (
+                f"{part.name}: damaged since it was written: checksum mismatch; run damaged has no other checkpoint"
+                in answer
+            )
     assert not (tmp_path / "damaged" / "bob" / "checkpoints").exists()
 
 

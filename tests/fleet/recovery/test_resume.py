@@ -173,7 +173,7 @@ def damage(path: Path, how: str) -> None:
 
 DAMAGES = {
     "truncated": "rank-00000.safetensors: the file has [0-9]+ bytes, expected [0-9]+",
-    "altered": "rank-00000.safetensors: damaged since it was written",
+    "altered": "rank-00000.safetensors: damaged since it was written: checksum mismatch",
     "missing": "rank-00000.safetensors: missing from the checkpoint",
     "half a manifest": "manifest.json: damaged",
     "not a manifest": "manifest.json: damaged",
@@ -182,7 +182,7 @@ DAMAGES = {
     ),
 }
 UNUSABLE = {
-    '{"version": 99}': "manifest.json: version 99, but this package reads version 1",
+    '{"version": 99}': "manifest.json: checkpoint format version 99, but this package reads version 1",
     '{"files": []}': r"step-00000002: holds 0 of [0-9]+ elements of \S+ \(weight\)",
     '{"cluster": "cyd"}': "step-00000002: was written by cluster cyd, not ada",
 }
@@ -222,7 +222,8 @@ def test_unusable_checkpoint_is_refused_everywhere(fleets: Fleets, tmp_path: Pat
         (tmp_path / "whole" / "bob" / "schema.json").read_text()
     )
     refusals(
-        recipe, f"{tmp_path}/whole/ada: cannot resume, the log there has cluster bob, not ada; choose another"
+        recipe,
+        f"{tmp_path}/whole/ada: cannot resume, the existing log has cluster=bob, but this run has ada; choose another",
     )
 
 
