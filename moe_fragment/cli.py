@@ -125,7 +125,7 @@ def sweep(
 
 
 def coordinator(
-    clusters: Annotated[int, typer.Option(min=1, help="Number of clusters in the fleet.")],
+    clusters: Annotated[int, typer.Option(min=1, help="Initial number of clusters in the fleet.")],
     port: Annotated[int, typer.Option(min=0, max=65535, help="Port to listen on; 0 takes a free one.")] = 0,
     host: Annotated[
         str,

@@ -29,6 +29,7 @@ _CHECKSUM = "blake2b"
 _LOCK = ".lock"
 _ADOPTED = "adopted.json"
 _RESTART_REQUEST = "again"
+_CHANGE_STOP = "handed_over.json"
 _PROFILE = "profile.json"
 _TOTAL_STEPS = "total_steps"
 _SCRIPT_FINISHED = "script_finished"
@@ -136,25 +137,7 @@ def is_final_checkpoint(run: Path, step: int) -> bool:
         return False
 
 
-def check_cluster_list(run: Path, clusters: Sequence[str]) -> None:
-    """Raise `ConfigError` if clusters were added, removed, renamed or reordered since the run started.
-
-    `run` is the parent of the clusters' directories and need not exist. Nothing is written.
-    """
-    for directory in sorted(run.glob("*/")):
-        stored = _stored_clusters(directory)
-        if directory.name not in stored or stored == [*clusters]:
-            continue
-        changes = [f"adds {name}" for name in clusters if name not in stored]
-        changes += [f"removes {name}" for name in stored if name not in clusters]
-        raise ConfigError(
-            f"topology.clusters: the run in {run} has the clusters {', '.join(stored)}, but the recipe "
-            f"{' and '.join(changes) or 'reorders them to ' + ', '.join(clusters)}. Restore the original list to "
-            f"resume, or choose another name for a new run"
-        )
-
-
-def _stored_clusters(directory: Path) -> list[str]:
+def stored_clusters(directory: Path) -> list[str]:
     """Return the cluster list in a cluster's log or, failing that, in its newest readable checkpoint."""
     with contextlib.suppress(RunLogError):
         return [*Schema.read(directory).clusters]
@@ -164,6 +147,24 @@ def _stored_clusters(directory: Path) -> list[str]:
                 manifest, _ = read_manifest(checkpoint_path(directory, step))
                 return [*map(str, manifest["placement"]["clusters"])]
     return []
+
+
+def member_directories(run: Path, step: int | None = None) -> list[Path]:
+    """Return the cluster directories with checkpoints, without clusters that were retired or not yet added at `step`.
+
+    `run` is the parent of these directories. By default, the run's latest cluster list applies.
+    """
+    directories = sorted(path.parent for path in run.glob("*/checkpoints"))
+    manifests = []
+    for directory in directories:
+        for saved in saved_steps(directory)[-1:] if step is None else [step]:
+            with contextlib.suppress(CheckpointError, KeyError, TypeError):
+                manifest, _ = read_manifest(checkpoint_path(directory, saved))
+                changes = manifest.get("topology_changes", [])
+                # The first checkpoint of a new cluster may be left from a change that was undone.
+                if not changes or changes[-1]["step"] < saved or directory.name in changes[-1]["before"]:
+                    manifests.append((len(changes), saved, manifest["placement"]["clusters"]))
+    return [path for path in directories if not manifests or path.name in max(manifests)[2]]
 
 
 def read_failed_over(run: Path) -> tuple[str, ...]:
@@ -203,6 +204,23 @@ def pop_restart_request(run: Path) -> str:
     except (OSError, UnicodeError):
         return ""
     return reason
+
+
+def write_change_stop(run: Path, handed_over: Sequence[str] | None) -> None:
+    """Record that a cluster has stopped for a topology change, and which clusters handed over their experts.
+
+    None resets the record. The file is overwritten, because deleting it would leave stale copies on other hosts.
+    """
+    if handed_over is not None or (run / _CHANGE_STOP).exists():
+        (run / _CHANGE_STOP).write_text(json.dumps(handed_over), encoding="utf-8")
+
+
+def read_change_stop(run: Path) -> list[str] | None:
+    """Return the clusters that handed over their experts, or None unless this one stopped for a topology change."""
+    try:
+        return [*json.loads((run / _CHANGE_STOP).read_text(encoding="utf-8"))]
+    except (OSError, ValueError, TypeError, RecursionError):
+        return None
 
 
 def write_total_steps(cluster_directory: Path, steps: int) -> None:

@@ -56,11 +56,10 @@ class LogWriter:
                     schema.check_matches(
                         self._directory,
                         cluster=self._cluster,
-                        clusters=self._clusters,
                         layers=layers,
                         experts=experts,
                     )
-                    names += schema.records()
+                    names += map(schema.file, schema.records())
             for name in names:
                 with contextlib.suppress(FileNotFoundError):
                     (self._directory / name).open("r+b").close()

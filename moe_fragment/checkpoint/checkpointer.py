@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import asdict
 from pathlib import Path
+from typing import Any
 
 from moe_fragment.checkpoint.canonical_state import step_counts
 from moe_fragment.checkpoint.compatibility import check_compatible
@@ -29,6 +30,8 @@ class Checkpointer:
         """The newest step that all clusters are known to have saved. Its checkpoint is never deleted."""
         self.restored_steps: dict[str, int] = {}
         """The step from which each registered object was restored, or 0 if it kept its initial state."""
+        self.data_split: dict[str, Any] = {}
+        """How the data is divided among the clusters, if the data source says so."""
         self._first_unconfirmed: int | None = None
         """The first step saved after `common_step` that other clusters may not have saved yet.
 
@@ -84,6 +87,7 @@ class Checkpointer:
             **asdict(progress),
             cluster=self._name,
             data=state.data_fingerprint,
+            data_split=self.data_split,
             placement=state.placement,
             model=state.info.config,
             sizes=state.shards.canonical_sizes,

@@ -31,7 +31,6 @@ from moe_fragment.run_directory import (
     MANIFEST,
     CheckpointError,
     DamagedError,
-    checkpoint_path,
     final_path,
     partial_path,
     read_manifest,
@@ -39,6 +38,7 @@ from moe_fragment.run_directory import (
     step_of,
     write_manifest,
 )
+from moe_fragment.run_directory import checkpoint_path as checkpoint_path
 from moe_fragment.schema import explain
 
 log = logging.getLogger(__name__)
@@ -113,12 +113,17 @@ class Manifest:
     """Configuration of each peft adapter that a user's script added, by adapter name. Export needs it."""
     user_state: dict[str, Any] = field(default_factory=dict)
     """The index of the objects saved through `Checkpointer.register`. The key is omitted if there are none."""
+    data_split: dict[str, Any] = field(default_factory=dict)
+    """How the data source divides its samples among the clusters. The key is omitted if that is unknown."""
+    topology_changes: list[dict[str, Any]] = field(default_factory=list)
+    """See `Progress.topology_changes`. The key is omitted if there are none."""
 
     def progress(self) -> Progress:
         """Return a copy of the training progress that this checkpoint recorded."""
         merged_by = self.consumed_by if self.merged_by is None else self.merged_by
         tables = (self.consumed_by, merged_by, self.paces, self.prices, self.debts)
-        return Progress(self.step, self.consumed, *(dict[str, Any](table) for table in tables))
+        copies: list[Any] = [*(dict[str, Any](table) for table in tables), [*self.topology_changes]]
+        return Progress(self.step, self.consumed, *copies)
 
     @property
     def has_legacy_layout(self) -> bool:
@@ -128,7 +133,7 @@ class Manifest:
     def to_json(self) -> dict[str, Any]:
         """Return the manifest as a JSON-serializable dictionary."""
         base = None if self.base is None else asdict(self.base)
-        fields = {key: value for key, value in vars(self).items() if value or key != "user_state"}
+        fields = {key: value for key, value in vars(self).items() if value or key not in _OPTIONAL_KEYS}
         return {**fields, "placement": self.placement.to_dict(), "base": base}
 
     @staticmethod
@@ -145,6 +150,7 @@ class Manifest:
         raise CheckpointError(f"{where}: invalid checkpoint manifest: {reason}")
 
 
+_OPTIONAL_KEYS = ("user_state", "data_split", "topology_changes")
 _FIELDS = TypeAdapter(Manifest)
 
 
@@ -257,15 +263,6 @@ def _finish(
 def _write_manifest(partial: Path, manifest: Manifest, files: list[dict[str, Any]]) -> None:
     fsync_path(write_manifest(partial, {"files": files, **manifest.to_json()}))
     fsync_path(partial)
-
-
-def absent_at(run: Path, step: int) -> list[str]:
-    """Return the clusters that did not take part in a saved step; empty if its manifest is unreadable."""
-    try:
-        absent = read_manifest(checkpoint_path(run, step))[0].get("absent", [])
-    except CheckpointError:
-        return []
-    return [name for name in absent if isinstance(name, str)] if isinstance(absent, list) else []
 
 
 class Checkpoint:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any
 
 
 @dataclass
@@ -23,6 +24,10 @@ class Progress:
     """Per cluster pair, the score below which token dispatches are dropped to stay within the traffic budget."""
     debts: dict[str, float] = field(default_factory=dict)
     """Accumulated traffic above the token-dispatch budget per cluster pair, in units of one step's budget."""
+    topology_changes: list[dict[str, Any]] = field(default_factory=list)
+    """The changes of the cluster list, oldest first. Each has its `step`, the lists `before` and `after`, the clusters
+    whose checkpoint it replaced (`replaced_on`), the data `positions` of all present and former clusters, and the
+    `data_split` that applied until then."""
 
     def position_of(self, cluster: str, *, share: int, own_share: int) -> int:
         """Return another cluster's data position, or estimate it from this cluster's if it was not recorded.

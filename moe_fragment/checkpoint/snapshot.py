@@ -9,12 +9,12 @@ from __future__ import annotations
 import torch
 from torch import nn
 
-from moe_fragment.checkpoint.canonical_state import owned_ranges, restore
+from moe_fragment.checkpoint.canonical_state import WEIGHT, owned_ranges, restore
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.rng_state import RANDOM_KINDS, random_state, restore_random_state
 from moe_fragment.sync.protocol import SyncStrategy
-from moe_fragment.sync.sharded_state import ShardedState
-from moe_fragment.sync.state import FEEDBACK, LOST, Reader
+from moe_fragment.sync.sharded_state import ShardedState, is_expert
+from moe_fragment.sync.state import FEEDBACK, LOST, OUTER, Reader
 
 
 def rank_tensors(
@@ -55,12 +55,15 @@ def sync_reader(checkpoint: Checkpoint, *, residuals: bool = True) -> Reader:
     """Return a reader for the sync state that gives zeros for missing error-feedback residuals.
 
     Residuals are missing after a restore from peers, or if error feedback was enabled later. With `residuals=False`,
-    stored residuals are ignored too.
+    stored residuals are ignored too. An expert that was pinned until now has no global weights other than its own.
     """
-    zeroed = {FEEDBACK, LOST} - (checkpoint.kinds if residuals else set())
 
     def read(kind: str, name: str, offset: int, size: int) -> torch.Tensor:
-        return torch.zeros(size) if kind in zeroed else checkpoint.read(kind, name, offset, size)
+        if kind in (FEEDBACK, LOST) and not (residuals and checkpoint.holds(kind, name)):
+            return torch.zeros(size)
+        if kind == OUTER and is_expert(name) and not checkpoint.holds(kind, name):
+            kind = WEIGHT
+        return checkpoint.read(kind, name, offset, size)
 
     return read
 

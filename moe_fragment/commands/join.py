@@ -72,6 +72,7 @@ def join(
     """
     from moe_fragment.launch.join import join as start
     from moe_fragment.observe.run_warnings import run_warnings
+    from moe_fragment.run_directory import read_change_stop
     from moe_fragment.units import parse_duration
 
     outcome = start(
@@ -86,6 +87,13 @@ def join(
     outcome["warnings"] = run_warnings(Path(outcome["run_dir"]))
     if as_json:
         print_json(outcome)
+    elif (retired := read_change_stop(Path(outcome["run_dir"], cluster))) is not None:
+        advice = (
+            "it has handed over its experts, so the other clusters can continue without it"
+            if cluster in retired
+            else "repeat the command with the new topology, unless you already have"
+        )
+        print(f"cluster {cluster} stopped after step {outcome['step']} for a topology change; {advice}")
     elif outcome["complete"]:
         print(f"the run is complete; cluster {cluster} wrote {outcome['run_dir']}/{cluster}")
     else:

@@ -133,7 +133,9 @@ def _print_outcome(recipe: Path, config: FleetConfig, overrides: list[str], outc
 
     run = outcome["run_dir"]
     print_report({**summarise(run), "warnings": []})
-    if outcome["elsewhere"]:
+    if retiring := " and ".join(config.placement.hand_over):
+        print(f"next: remove {retiring} from the topology, and launch without placement.hand_over")
+    elif outcome["elsewhere"]:
         print(f"next: moe-fragment collect {shlex.join([path_argument(recipe), *overrides])}")
     elif not config.script:
         print(f"next: {export_command(run)}")

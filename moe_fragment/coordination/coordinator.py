@@ -46,7 +46,7 @@ class Coordinator:
     """Serves one fleet from a background thread. The shared secret is read from the environment.
 
     Args:
-        clusters: the number of clusters in the fleet.
+        clusters: the number of clusters in the fleet, until a gateway reports its topology.
         host: the name or address that clusters connect to. If it is a local address, the server binds only to it.
         port: the TCP port; 0 selects a free one.
         heartbeat_timeout_s: how long a cluster may be silent before it is considered lost.
@@ -80,6 +80,8 @@ class Coordinator:
             self._handshake_timeout_s, grace_s = heartbeat_timeout_s, heartbeat_timeout_s / 2
         self._fleet_id = uuid.uuid4().hex
         self._state = MembershipState(clusters, now, grace_s)
+        self._names: list[str] = []
+        """The cluster list of the connected gateways."""
         self._handshakes = 0
         self._open: set[asyncio.StreamWriter] = set()
         self._handlers: set[asyncio.Task[None]] = set()
@@ -242,12 +244,30 @@ class Coordinator:
         if not hello:  # an empty greeting is a status query
             send({"trains": self._state.is_training, "time_s": time.time()})
             return None
+        connected = self._names if self._state.addresses else []
+        if "change_to" in hello:
+            if hello["change_to"] and hello["change_to"] != connected:
+                self._state.broadcast(
+                    "", {"retiring": [name for name in connected if name not in hello["change_to"]]}
+                )
+            send({"clusters": connected})
+            return None
         gateway = Gateway(
             str(hello["cluster"]), int(hello["rail"]), str(hello["life"]), str(hello["door"]), send
         )
         if await self._is_duplicate(gateway):
             reason = (
                 f"cluster {gateway.cluster} has joined this fleet already: another launcher is running it"
+            )
+            send({"refused": reason})
+            return None
+        names = list(map(str, hello.get("clusters", self._names)))
+        if not self._state.addresses:
+            self._names, self._state.clusters = names, len(names) or self._state.clusters
+        elif names != self._names:
+            reason = (
+                f"the recipe of cluster {gateway.cluster} lists the clusters {', '.join(names)}, but the connected "
+                f"fleet has {', '.join(self._names)}; start every cluster with the same topology"
             )
             send({"refused": reason})
             return None

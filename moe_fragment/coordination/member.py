@@ -106,7 +106,7 @@ class Member:
         """The unique id that the coordinator assigned to this fleet."""
         self._names = names
         self._cluster = cluster
-        self._hello = {"cluster": cluster, "rail": rail, "rails": rails, "life": life}
+        self._hello = {"cluster": cluster, "rail": rail, "rails": rails, "life": life, "clusters": [*names]}
         self._listen_address = door
         self._heartbeat_s = heartbeat_timeout_s
         self._on_lost, self._on_absent = gone, absent
@@ -118,6 +118,8 @@ class Member:
         self._waiting: set[str] = set()
         self.stop_requested = False
         """Whether the fleet has been told to save a checkpoint and exit."""
+        self.retiring: list[str] | None = None
+        """The clusters that a requested topology change removes, or None if no change has been requested."""
         self.is_late = False
         """Whether the fleet had already started, or chosen its initial members, when this process connected."""
         self._last_request = 0
@@ -392,6 +394,8 @@ class Member:
                 cancelled = [self._requests.pop(number) for number in joins]
             for request in cancelled:
                 request.reply.set_result({"refused": _STOPPED})
+        elif "retiring" in message:
+            self.retiring = message["retiring"]
         elif "waits" in message:
             with self._lock:
                 self._waiting.add(message["waits"])

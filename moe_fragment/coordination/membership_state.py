@@ -123,7 +123,7 @@ class MembershipState:
     def __init__(
         self, clusters: int, now: Callable[[], float] = time.monotonic, grace_s: float = RECONNECT_GRACE_S
     ) -> None:
-        self._clusters = clusters
+        self.clusters = clusters
         self._grace_s = grace_s
         self._now = now
         self._states: dict[str, ClusterState] = {}
@@ -351,7 +351,7 @@ class MembershipState:
         awaited = {name for name in members if name not in gone}
         if not awaited:  # the first rendezvous
             members = awaited = set(self._initial_members or self._states)
-            enough = len(self._initial_members or range(self._clusters))
+            enough = len(self._initial_members or range(self.clusters))
             if len(awaited & pending.keys()) < enough:
                 self._fail_rendezvous(gone, members, enough)
                 return

@@ -14,7 +14,7 @@ import copy
 import hashlib
 import itertools
 import random
-from collections.abc import Iterator, Sequence, Sized
+from collections.abc import Iterator, Mapping, Sequence, Sized
 from typing import Any
 
 import numpy as np
@@ -42,6 +42,7 @@ class SeekableLoader:
     Attributes:
         batch_size: Batch size of `loader`.
         fingerprint: Hash of the dataset's length and of the sample order, but not of the contents.
+        split: How the samples are divided among the clusters.
 
     Raises:
         ConfigError: If the dataset is empty or the loader's batches cannot be sharded by sample.
@@ -60,6 +61,8 @@ class SeekableLoader:
         self._share, self._stride, self._offset = (
             (shares[cluster], sum(shares), sum(shares[:cluster])) if shard else (1, 1, 0)
         )
+        self.split: dict[str, Any] = {"shares": [*shares] if shard else []}
+        self._cluster, self._start, self._skipped = cluster, 0, 0
         self._order = (
             _StreamOrder(loader, seed)
             if isinstance(loader.dataset, IterableDataset)
@@ -110,6 +113,20 @@ class SeekableLoader:
         self._last_request, self._last_batches = (start, count, spans), copy.deepcopy(batches)
         return batches
 
+    def continue_after(self, changes: Sequence[Mapping[str, Any]]) -> None:
+        """Continue behind the last block that any cluster had reached at these `Progress.topology_changes`."""
+        if not self.split["shares"]:
+            return
+        starts: Mapping[str, int] = {}
+        self._skipped, self._last_request = 0, None
+        for change in changes:
+            shares = dict(zip(change["before"], change["data_split"]["shares"], strict=False))
+            read = {name: change["positions"][name] - starts.get(name, 0) for name in shares}
+            blocks = max((-(-read[name] // share) for name, share in shares.items() if share), default=0)
+            self._skipped += blocks * sum(shares.values())
+            starts = change["positions"]
+        self._start = starts[changes[-1]["after"][self._cluster]]
+
     def close(self) -> None:
         """Stop the worker processes. A later `read` starts them again."""
         self._batches, self._last_request, self._last_batches = iter(()), None, []
@@ -117,7 +134,8 @@ class SeekableLoader:
             self._order.rewind()
 
     def _global_position(self, index: int) -> int:
-        return index // self._share * self._stride + self._offset + index % self._share
+        block, position = divmod(index - self._start, self._share)
+        return self._skipped + block * self._stride + self._offset + position
 
     def _load(self, positions: Iterator[list[int]], worker_seed: int) -> Iterator[Any]:
         """Return an iterator that loads one batch for each list of positions in the global order."""

@@ -10,27 +10,24 @@ Legend: S sequence length.
 from __future__ import annotations
 
 import copy
-import math
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
-from functools import lru_cache
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 import torch
 from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.data.batch import Batch, Layout
 from moe_fragment.data.chat import default_template
 from moe_fragment.data.corpus import stable_hash
-from moe_fragment.data.domains import ExampleDomain, open_domain, permutation
+from moe_fragment.data.domains import ExampleDomain, open_domain
+from moe_fragment.data.sample_order import SampleOrder, Split, unread_sequences
 from moe_fragment.data.tokenizer import bos_prefix, run_tokenizer, tokenizer_fingerprint
 from moe_fragment.settings.data import DataConfig, DomainRecord
 
 BOS_MARK = "bos-"
 """Prefix of the data fingerprint in checkpoints of runs whose documents start with BOS."""
-_MAX_PERIOD = 10_000  # a schedule is held in memory: finer weights are rounded
 
 
 class HeldOut(NamedTuple):
@@ -50,6 +47,7 @@ class ClusterData:
         readers: the clusters that open each domain (a named dataset in `config.domains`); default `config.readers`.
         rates: sequences per step by domain and cluster. Each domain is divided in proportion, so that all clusters
             finish an epoch together. Default: equal parts, which do not depend on the sizes of the clusters.
+        rates_after_change: replaces `rates` once the run's cluster list has changed.
         add_bos: whether documents start with BOS if the tokenizer prepends it at inference.
         layout: how `collate` arranges sequences in a batch.
 
@@ -66,6 +64,7 @@ class ClusterData:
         tokenizer: PreTrainedTokenizerBase | None = None,
         readers: Mapping[str, Sequence[str]] | None = None,
         rates: Mapping[str, Mapping[str, Fraction]] | None = None,
+        rates_after_change: Mapping[str, Mapping[str, Fraction]] | None = None,
         add_bos: bool = True,
         layout: Layout = "padded",
     ) -> None:
@@ -79,11 +78,8 @@ class ClusterData:
             config.mixtures(clusters),
             config.users(clusters),
         )
-        self._unequal_rates = {
-            name: list(by_cluster.values())
-            for name, by_cluster in (rates or {}).items()
-            if len(set(by_cluster.values())) > 1
-        }
+        self.split = Split(self._mixtures, _unequal(rates or {}), _unequal(rates_after_change or {}))
+        self._changes: Sequence[Mapping[str, Any]] = ()
         self._tokenizer_hash = tokenizer_fingerprint(self.tokenizer)
         cluster = clusters[cluster_index]
         self.opened = {
@@ -115,8 +111,8 @@ class ClusterData:
         """Hash of everything that determines the samples of the fleet. Checkpoints store it."""
         fields = {"sequence_length", "eval_fraction", "eval_sequences", "seed"}
         settings = self.config.model_dump(include=fields | {"packing"} if self.config.packing else fields)
-        if self._unequal_rates:
-            settings["rates"] = {name: list(map(str, rates)) for name, rates in self._unequal_rates.items()}
+        if self.split.rates:
+            settings["rates"] = self.split.rates
         hashes = {name: record.fingerprint for name, record in self.records.items()}
         digest = stable_hash(hashes, self._tokenizer_hash, list(self._mixtures.items()), settings)
         return BOS_MARK + digest if self.add_bos else digest
@@ -129,18 +125,15 @@ class ClusterData:
 
     def _select_cluster(self, cluster: str) -> None:
         self.cluster = cluster
-        self._shares = {name: self._share(name) for name in self.domains if cluster in self._users[name]}
-        if self._shares:
-            self._schedule, self._drawn = mixture_schedule(list(self._mixtures[cluster].values()))
+        self._start = self._changes[-1]["positions"][cluster] if self._changes else 0
+        sizes = {name: domain.train for name, domain in self.opened.items() if cluster in self._users[name]}
+        unread = unread_sequences(self._changes, sizes, self.config.seed)
+        self._order = SampleOrder(self.split, cluster, sizes, self.config.seed, unread, len(self._changes))
 
-    def _share(self, name: str) -> range | npt.NDArray[np.int64]:
-        """Return the indices of this cluster's training sequences in the dataset `name`."""
-        users, size = self._users[name], self.opened[name].train
-        if name in self._unequal_rates:
-            owners, _ = mixture_schedule(self._unequal_rates[name])
-            if len(share := np.flatnonzero(np.resize(owners == users.index(self.cluster), size))):
-                return share
-        return range(users.index(self.cluster), size, len(users))
+    def continue_after(self, changes: Sequence[Mapping[str, Any]]) -> None:
+        """Leave out the sequences that any cluster read before these `Progress.topology_changes`."""
+        self._changes = changes
+        self._select_cluster(self.cluster)
 
     def of(self, cluster: str) -> ClusterData:
         """Return the data of another cluster. This instance must already have opened that cluster's datasets."""
@@ -167,15 +160,7 @@ class ClusterData:
 
     def locate(self, sample: int) -> tuple[str, int]:
         """Return (dataset name, sequence index in that dataset) of this cluster's sample number `sample`."""
-        cycle, phase = divmod(sample, len(self._schedule))
-        domain = int(self._schedule[phase])
-        name = self.domains[domain]
-        share = self._shares[name]
-        epoch, position = divmod(
-            cycle * int(self._drawn[-1, domain]) + int(self._drawn[phase, domain]), len(share)
-        )
-        order = _permutation(self.config.seed, self.cluster, name, epoch, len(share))
-        return name, int(share[int(order[position])])
+        return self._order.locate(sample - self._start)
 
     def evaluation(self, domain: str | None = None) -> torch.Tensor:
         """Return the held-out sequences of the dataset named `domain`, or by default of all this cluster's datasets.
@@ -203,51 +188,5 @@ class ClusterData:
         return torch.from_numpy(np.concatenate([empty, *parts]))
 
 
-def mixture_schedule(
-    weights: Sequence[float | Fraction],
-) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-    """Build a repeating order for sampling D datasets, in which every prefix matches `weights` to within one sample.
-
-    Tijdeman's algorithm ("The chairman assignment problem", 1980), which bounds the deviation of every dataset
-    after every n samples by 1 - 1/(2D - 2). Weights that need a period above 10,000 are rounded.
-
-    Args:
-        weights: one non-negative weight per dataset, not all zero.
-
-    Returns:
-        For a period of P samples: the index of the dataset at each position, shape [P], and each dataset's sample count
-        before each position, shape [P + 1, D].
-    """
-    exact = [Fraction(str(weight)) for weight in weights]
-    total = sum(exact)
-    period = math.lcm(*((weight / total).denominator for weight in exact))
-    if period > _MAX_PERIOD:
-        parts = [max(1, round(weight / total * _MAX_PERIOD)) if weight else 0 for weight in exact]
-        period = sum(parts)
-    else:
-        parts = [int(weight / total * period) for weight in exact]
-    active = [domain for domain, part in enumerate(parts) if part]
-    schedule = np.zeros(period, dtype=np.int64)
-    drawn = np.zeros((period + 1, len(weights)), dtype=np.int64)
-    scale = max(2 * len(active) - 2, 1)
-    counts = [0] * len(weights)
-    for n in range(1, period + 1):
-        # Each domain's lag, in units of 1 / (period * scale). Only lagging domains are eligible, and the one that
-        # would exceed the bound soonest is chosen.
-        behind = {domain: scale * (parts[domain] * n - period * counts[domain]) for domain in active}
-        due = {
-            domain: Fraction(scale * period - period - lag, parts[domain])
-            for domain, lag in behind.items()
-            if lag >= period or len(active) == 1
-        }
-        chosen = min(due, key=lambda domain: (due[domain], domain))
-        counts[chosen] += 1
-        schedule[n - 1] = chosen
-        drawn[n] = counts
-    return schedule, drawn
-
-
-@lru_cache(maxsize=16)
-def _permutation(seed: int, cluster: str, domain: str, epoch: int, size: int) -> npt.NDArray[np.int64]:
-    """Return the shuffled order in which a cluster reads its `size` sequences of a dataset in one epoch."""
-    return permutation(size, seed, cluster, domain, epoch)
+def _unequal(rates: Mapping[str, Mapping[str, Fraction]]) -> dict[str, list[str]]:
+    return {name: [*map(str, row.values())] for name, row in rates.items() if len(set(row.values())) > 1}

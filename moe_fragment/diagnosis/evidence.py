@@ -92,7 +92,7 @@ class Evidence:
                 topology = Topology.load(directory / "topology.yaml")
             except ConfigError:
                 continue
-            if topology.names == self.log.clusters:
+            if topology.names == self.log.members:
                 return topology
         return None
 
@@ -107,7 +107,11 @@ class Evidence:
 
     def rank(self, cluster: str, rank: int) -> str:
         """Format a rank for display, including its host if the topology lists one."""
-        hosts = self.topology.clusters[self.topology.index(cluster)].hosts if self.topology else ()
+        hosts = (
+            self.topology.clusters[self.topology.index(cluster)].hosts
+            if self.topology and cluster in self.topology.names
+            else ()
+        )
         ends = np.cumsum([host.slots for host in hosts])
         on = [f" (host {host.host})" for host, end in zip(hosts, ends, strict=True) if rank < end]
         return f"rank {rank} of cluster {cluster}{on[0] if on else ''}"

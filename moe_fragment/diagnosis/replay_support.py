@@ -30,6 +30,8 @@ def replay_refusal(recipe: FleetConfig, log: RunLog, step: int, how: ReplayMode)
         return f"--replay: run {log.name} was trained by a script; only the built-in trainer can replay steps"
     if step not in log.step_numbers:
         return f"--replay: expected a step of run {log.name}, up to {log.last_complete_step}, got {step}"
+    if len(log.cluster_lists) > 1 and step <= (changed_at := log.cluster_lists[-1][0]):
+        return f"--replay: expected a step after the topology change at step {changed_at}, got {step}"
     if recipe.sync.is_asynchronous:
         return (
             f"--replay: steps of sync.strategy {recipe.sync.strategy} cannot be reproduced, because its outer steps "
@@ -41,7 +43,7 @@ def replay_refusal(recipe: FleetConfig, log: RunLog, step: int, how: ReplayMode)
         return f"--how uncompressed: run {log.name} compresses nothing (sync.codec, experts.dispatch_quantization)"
     if how != "elsewhere":
         return ""
-    if len(log.clusters) == 1:
+    if len(log.members) == 1:
         return f"--how elsewhere: run {log.name} has only one cluster"
     if recipe.chain is not None:
         return f"--how elsewhere: run {log.name} is a cross-cluster pipeline, in which only one cluster has each layer"

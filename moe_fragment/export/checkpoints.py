@@ -10,6 +10,7 @@ import torch
 
 from moe_fragment.checkpoint.consolidate import ConsolidatedModel
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, Manifest, checkpoint_path, saved_steps
+from moe_fragment.run_directory import member_directories
 
 
 def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint]:
@@ -17,7 +18,7 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
 
     A step is complete without a cluster that was absent from it, unless only that cluster holds some trained weights.
     """
-    directories = sorted(path.parent for path in run.glob("*/checkpoints"))
+    directories = member_directories(run, step)
     if not directories:
         raise CheckpointError(
             f"{run}: no checkpoints found; pass the run directory, which has one subdirectory per cluster"

@@ -27,6 +27,8 @@ _FAILOVER = 32
 """Vote flag: the sender can provide the experts of a permanently lost cluster for failover."""
 _CHECKPOINT = 64
 """Vote flag: the sender wants to save a checkpoint."""
+_CHANGE = 128
+"""Vote flag: the fleet has been asked to stop for a topology change."""
 _ABSENT = 3
 """The placeholder outcome of a cluster that is not in the quorum."""
 
@@ -50,6 +52,8 @@ class CommitVoter(RendezvousClient):
     """A callback that returns whether this cluster has been told to leave the fleet. Called on local rank 0."""
     _should_leave = False
     """Whether all ranks of this cluster have agreed to leave the fleet."""
+    change_requested = False
+    """Whether the fleet has been asked to stop for a topology change. Identical on all ranks in the quorum."""
     _should_stop = False
     """Whether the fleet has been told to stop. Identical on all ranks in the quorum."""
 
@@ -114,6 +118,7 @@ class CommitVoter(RendezvousClient):
             self._rendezvous_due = self._rendezvous_due or worst == FAILED or bool(leaving)
             self._joiner_waiting = self._joiner_waiting or any(int(row[0]) & _JOINER for row in rows)
         self._should_stop = self._should_stop or any(int(row[0]) & _STOP for row in rows)
+        self.change_requested = any(int(row[0]) & _CHANGE for row in rows)
         self.failover_requested = any(int(row[0]) & _FAILOVER for row in rows)
         present = tuple(cluster for cluster, outcome in enumerate(outcomes) if outcome != _ABSENT)
         self.checkpoint_agreed = all(int(rows[cluster][0]) & _CHECKPOINT for cluster in present)
@@ -161,6 +166,7 @@ class CommitVoter(RendezvousClient):
             flags += _STOP * (self._member.client.stop_requested or (leaves and not enough)) + _LEAVE * (
                 leaves and enough
             )
+            flags += _CHANGE * (self._member.client.retiring is not None)
             flags += _FAILOVER * self.can_fail_over()
         more = [] if self.sequence_time_s is None else [self.sequence_time_s]
         row = torch.tensor([float(flags), *values, *more], dtype=torch.float64)
@@ -201,6 +207,11 @@ class CommitVoter(RendezvousClient):
         ):
             self._should_stop = True
         return self._should_stop
+
+    @property
+    def retiring(self) -> list[str]:
+        """The clusters that a requested topology change removes, if this rank has received the request."""
+        return [] if self._member is None else self._member.client.retiring or []
 
     def should_leave(self, *, alone: bool) -> bool:
         """Return whether this cluster must save and leave the fleet, as of the last commit vote.

@@ -1,4 +1,4 @@
-"""Resuming a run, rejoining a running fleet, and failover of experts.
+"""Resuming a run, rejoining a running fleet, failover of experts, and changes of the cluster list.
 
 `Resume` starts a fleet, and `Rejoin` adds a cluster to one that is training. State reaches a cluster on two paths:
 

@@ -29,19 +29,26 @@ _CHUNK_BYTES = 4 * 2**20
 
 
 def serialize_checkpoint(
-    checkpoint: Checkpoint, names: Sequence[str], *, buffers: bool, half_moments: bool = False
+    checkpoint: Checkpoint,
+    names: Sequence[str],
+    *,
+    buffers: bool,
+    half_moments: bool = False,
+    local: bool = False,
 ) -> Iterator[bytes]:
     """Yield a JSON header, then safetensors files of bounded size with the parameters `names`.
 
     Args:
         buffers: include the model's buffers. A cross-cluster pipeline always sends just those of the requested layers.
         half_moments: send optimizer moments in bf16.
+        local: the copy stays on this cluster, so keep its residuals, and its local weights beside the global ones.
     """
     manifest, wanted = checkpoint.manifest, set(names)
     fields: dict[str, Any] = manifest.to_json() | {"user_state": {}}
     for field in ("sizes", "steps", "shapes"):
         fields[field] = {name: value for name, value in fields[field].items() if name in wanted}
-    kinds = sorted(checkpoint.kinds - _LOCAL_KINDS - {_BUFFER})
+    omitted = _LOCAL_KINDS - {FEEDBACK, LOST} if local else _LOCAL_KINDS
+    kinds = sorted(checkpoint.kinds - omitted - {_BUFFER})
     held = [(kind, name) for kind in kinds for name in checkpoint.names(kind) if name in wanted]
     size = sum(4 * manifest.sizes[name] for _, name in held)
     yield json.dumps({"manifest": fields, "bytes": size, "source": checkpoint.digest}).encode()
@@ -54,7 +61,7 @@ def serialize_checkpoint(
             part[key] = stored
     room = _PART_ELEMENTS
     for kind, name in held:
-        source = OUTER if kind == WEIGHT and checkpoint.holds(OUTER, name) else kind
+        source = OUTER if kind == WEIGHT and not local and checkpoint.holds(OUTER, name) else kind
         offset, size = 0, manifest.sizes[name]
         while offset < size:
             count = min(room, size - offset)

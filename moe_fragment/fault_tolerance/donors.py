@@ -32,6 +32,7 @@ class Contents:
 
     step: int
     names: frozenset[str]
+    has_rounded_moments: bool = False
 
 
 @dataclass(frozen=True)
@@ -49,7 +50,11 @@ class Inventory:
         """Serialize the inventory for the other clusters."""
 
         def encode(contents: Contents | None) -> list[Any] | None:
-            return [contents.step, sorted(contents.names)] if contents is not None else None
+            return (
+                [contents.step, sorted(contents.names), contents.has_rounded_moments]
+                if contents is not None
+                else None
+            )
 
         backups = {name: encode(contents) for name, contents in self.backups.items()}
         return {"needs": list(self.needs), "checkpoint": encode(self.checkpoint), "backups": backups}
@@ -59,7 +64,7 @@ class Inventory:
         """Deserialize another cluster's list of the parameters that it needs and the checkpoints that it offers."""
 
         def decode(entry: Any) -> Contents:
-            return Contents(entry[0], frozenset(entry[1]))
+            return Contents(entry[0], frozenset(entry[1]), entry[2])
 
         checkpoint = decode(data["checkpoint"]) if data["checkpoint"] is not None else None
         return Inventory(
@@ -121,4 +126,5 @@ def _sources(
         elif checkpoint is not None:
             older.append((donor, checkpoint, None))
         older += [(donor, contents, name) for name, contents in inventories[donor].backups.items()]
-    yield from sorted(older, key=lambda source: -source[1].step)  # ties go to the receiver's own checkpoint
+    # Ties go to the receiver's own checkpoint.
+    yield from sorted(older, key=lambda source: (-source[1].step, source[1].has_rounded_moments))

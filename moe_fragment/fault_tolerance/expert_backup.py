@@ -13,7 +13,7 @@ import re
 import shutil
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 
 import torch
@@ -31,12 +31,14 @@ from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint, split_chunks
 from moe_fragment.models.moe_layers import layer_index
+from moe_fragment.placement import Placement
 from moe_fragment.run_directory import checkpoint_path, partial_path, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.sharded_state import is_expert
 
 log = logging.getLogger(__name__)
 
+BACKUPS, ARRIVING = "copies", "arriving"
 _SOURCE = "source"
 """Name of the file that holds the hash of the checkpoint from which a backup was made."""
 _END_OF_STREAM = torch.empty(0, dtype=torch.uint8)
@@ -53,7 +55,7 @@ def latest_backup(directory: Path, cluster: str, *, gone: bool = False) -> Check
 
 
 def _directory(directory: Path, cluster: str) -> Path:
-    return directory / "copies" / cluster
+    return directory / BACKUPS / cluster
 
 
 def _source_hash(backups: Path) -> bytes:
@@ -172,7 +174,7 @@ class ExpertBackup:
         """Store the backups that `partner` sends until the connection closes."""
         name = self._clusters[partner]
         directory = _directory(self._directory, name)
-        incoming = directory / "arriving"
+        incoming = directory / ARRIVING
         try:
             while True:
                 shutil.rmtree(incoming, ignore_errors=True)
@@ -182,15 +184,8 @@ class ExpertBackup:
                         inbox.take(mailbox.receive(partner))
                 finally:
                     inbox.close()
-                manifest = Manifest.from_json(inbox.header["manifest"], f"from {name}")
+                store_copy(directory, inbox)
                 if inbox.paths:
-                    partial = partial_path(directory, manifest.step)
-                    shutil.rmtree(partial, ignore_errors=True)
-                    partial.parent.mkdir(exist_ok=True)
-                    incoming.rename(partial)
-                    seal(directory, manifest, [partial / path.name for path in inbox.paths])
-                    promote_checkpoint(directory, manifest.step)
-                    keep_only(directory, [manifest.step])
                     with contextlib.suppress(
                         OSError
                     ):  # without this file, the same backup is only sent again
@@ -207,11 +202,31 @@ def unreplicated_parameters(manifest: Manifest) -> list[str]:
     """Return the parameters that only this checkpoint's cluster holds: all of them in a cross-cluster pipeline."""
     if manifest.chain:
         return [*manifest.sizes]
-    placement = manifest.placement
-    only_this = (placement.clusters.index(manifest.cluster),)
+    return held_only_by(manifest.placement, [manifest.cluster], manifest.sizes)
+
+
+def held_only_by(placement: Placement, clusters: Collection[str], names: Iterable[str]) -> list[str]:
+    """Return the expert parameters among `names` that no cluster outside `clusters` holds."""
+    indices = {index for index, cluster in enumerate(placement.clusters) if cluster in clusters}
     return [
         name
-        for name in manifest.sizes
+        for name in names
         if is_expert(name)
-        and placement.holders(layer_index(name.partition("#")[0]), int(name.partition("#")[2])) == only_this
+        and indices.issuperset(
+            placement.holders(layer_index(name.partition("#")[0]), int(name.partition("#")[2]))
+        )
     ]
+
+
+def store_copy(directory: Path, inbox: Inbox) -> None:
+    """Make the files that `inbox` has received, if any, the only checkpoint in `directory`."""
+    manifest = Manifest.from_json(inbox.header["manifest"], f"from {inbox.name}")
+    if not inbox.paths:
+        return
+    partial = partial_path(directory, manifest.step)
+    shutil.rmtree(partial, ignore_errors=True)
+    partial.parent.mkdir(exist_ok=True)
+    inbox.paths[0].parent.rename(partial)
+    seal(directory, manifest, [partial / path.name for path in inbox.paths])
+    promote_checkpoint(directory, manifest.step)
+    keep_only(directory, [manifest.step])

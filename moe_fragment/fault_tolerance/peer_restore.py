@@ -1,10 +1,10 @@
-"""Rebuilds a cluster's checkpoint from its peers after a lost disk, an absence or a change of expert placement.
+"""Rebuilds a cluster's checkpoint from its peers after a lost disk, an absence or a change of placement or topology.
 
 The receiver gets an ordinary checkpoint, so the sending cluster may be sharded differently. The checkpoint holds
 weights, optimizer state, buffers and sync state. Under DiLoCo the receiver starts from the global weights with a token
 count of zero. Its error-feedback residual is reset, it keeps its own RNG seed, and its data loader skips to the
 expected position. Parameters that no peer holds, such as unreplicated experts, come from its own older checkpoint or an
-expert backup.
+expert backup. A receiver that has saved the step itself keeps its inner steps and its residual.
 
 When experts move, one cluster may need what another gives up. No old checkpoint is therefore replaced before all new
 ones are complete, or deleted before all clusters accept the start (`start_agreement.py`). After an interruption, all
@@ -21,9 +21,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-import torch
-from safetensors import SafetensorError
-
 from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import (
@@ -39,17 +36,17 @@ from moe_fragment.checkpoint.retention import promote_checkpoint
 from moe_fragment.checkpoint.safetensors_writer import save_file
 from moe_fragment.checkpoint.user_state import USER
 from moe_fragment.fabric import FleetError
-from moe_fragment.fabric.rails import ExchangeError, Rail
 from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint, split_chunks
 from moe_fragment.fault_tolerance.donors import Contents, Donation, Inventory, plan_donations
-from moe_fragment.fault_tolerance.expert_backup import latest_backup
+from moe_fragment.fault_tolerance.expert_backup import BACKUPS, latest_backup
+from moe_fragment.fault_tolerance.handover import retired_experts
+from moe_fragment.fault_tolerance.rail_transfer import EXPECTED_ERRORS, root_cause, transfer
+from moe_fragment.fault_tolerance.topology_change import TopologyChange
+from moe_fragment.placement import Placement
 from moe_fragment.run_directory import step_of
-from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.sync.saved_state import with_new_expert_groups
 from moe_fragment.sync.strategies import without_local_progress
-
-_EXPECTED_ERRORS = (ConfigError, FleetError, OSError, ValueError, SafetensorError)
-_TRANSFER_ERROR_PREFIX = "the transfer to"
 
 
 class PeerRestore:
@@ -61,6 +58,7 @@ class PeerRestore:
         earlier: a receiver's checkpoint of an earlier step or expert placement. It supplies the experts that no
             other cluster holds and the objects that the user registered for checkpointing.
         is_donor: whether this cluster has saved `step`, which asynchronous sync does not ensure. Ignored on receivers.
+        change: the topology change that the new checkpoints carry out, if any.
     """
 
     def __init__(
@@ -72,7 +70,9 @@ class PeerRestore:
         earlier: Path | None,
         *,
         is_donor: bool,
+        change: TopologyChange | None = None,
     ) -> None:
+        self._change = change
         self._config, self._checkpointer, self._fabric = config, checkpointer, checkpointer.fabric
         self._step, self._receivers, self._earlier_path, self._is_donor = step, receivers, earlier, is_donor
         self._directory, self._partial = checkpointer.directory, partial_path(checkpointer.directory, step)
@@ -105,6 +105,8 @@ class PeerRestore:
         gathered = self._all_gather("heal", [error, inventory.to_json()])
         self._raise_root_cause({cluster: message for cluster, (message, _) in gathered.items()})
         inventories = {cluster: Inventory.from_json(message) for cluster, (_, message) in gathered.items()}
+        if self._change is not None:
+            self._change.check_sources(inventories, self._config.placement.retire_from_backup)
         chain = bool(state.info.pipeline_layers)
         donations = plan_donations(self._receivers, inventories, self._step, self._fabric.names, chain=chain)
         with self._fabric.commit_scope(self._step):
@@ -151,6 +153,8 @@ class PeerRestore:
         if current and current[0].donor == this:
             message = f"was assigned different {unit} at step {self._step}"
             message += f", some of them from cluster {donors}" if donors else ""
+        retired = self._change.retired if self._change is not None else []
+        current += [item for item in donations if item.step == self._step and item.backup_of in retired]
         stale = [donation for donation in donations if donation not in current]
         if stale:
             self.experts_step = min(donation.step for donation in stale)
@@ -174,16 +178,14 @@ class PeerRestore:
         try:
             with self._fabric.busy(self._config.fabric.load_timeout_s, loading=True):
                 function(*arguments)
-        except _EXPECTED_ERRORS as error:
+        except EXPECTED_ERRORS as error:
             return str(error)
         return None
 
     def _raise_root_cause(self, errors: Mapping[int, str | None]) -> None:
         """Raise if any cluster reported an error. Report the original failure, not a transfer that it interrupted."""
-        failures = [(self._fabric.names[cluster], error) for cluster, error in errors.items() if error]
-        if failures:
-            name, error = min(failures, key=lambda row: row[1].startswith(_TRANSFER_ERROR_PREFIX))
-            raise FleetError(f"cluster {name} cannot start: {error}")
+        if cause := root_cause(errors):
+            raise FleetError(f"cluster {self._fabric.names[cause[0]]} cannot start: {cause[1]}")
 
     def _open(self) -> None:
         """Open and verify the local checkpoint and the expert backups that this cluster can contribute."""
@@ -208,12 +210,12 @@ class PeerRestore:
                 backup = latest_backup(self._directory, name, gone=gone)
                 if backup is not None:
                     self._backups[name] = backup
+        for name in self._change.retired if self._change is not None else ():
+            if (backup := retired_experts(self._directory, name, self._step)) is not None:
+                self._backups[name] = backup
 
     def _transfer(self, donation: Donation) -> str | None:
-        """Send the checkpoint files that one cluster supplies to another; return an error message or None.
-
-        The cluster's ranks synchronize after each file, so that none times out during a long transfer.
-        """
+        """Send the checkpoint files that one cluster supplies to another; return an error message or None."""
         receiver, donor = donation.receiver, donation.donor
         files: Iterator[bytes] | None = None
         inbox: Inbox | None = None
@@ -221,45 +223,18 @@ class PeerRestore:
             files = self._serialize(donation)
         elif self._is_rank_zero and self._fabric.cluster == receiver:
             self._inboxes.append(inbox := self._inbox(donation))
-        more = True
-        while more:
-            status: tuple[bool, str | None] = (False, None)
-            if self._is_rank_zero:
-                status = self._transfer_file(receiver, donor, files, inbox)
-            more, error = self._fabric.cluster_gather(status)[0]
-        if inbox is not None:
-            inbox.close()
-        return error
-
-    def _transfer_file(
-        self, receiver: int, donor: int, files: Iterator[bytes] | None, inbox: Inbox | None
-    ) -> tuple[bool, str | None]:
-        """Transfer one file and return (whether more files may follow, error message)."""
-        cause: list[str] = []
-
-        def stream(rail: Rail, cluster: int, clusters: int) -> bool:
-            try:
-                chunks = split_chunks(next(files, b"")) if files is not None else None
-                return _stream_file(rail, clusters, receiver, donor, chunks, inbox)
-            except _EXPECTED_ERRORS as error:
-                cause.append(str(error))
-                raise ExchangeError(str(error)) from None  # closes the rail, which unblocks the peers
-
-        arrived, more = self._fabric.collective(stream).wait()
-        if arrived:
-            return bool(more), None
-        if cause:
-            return False, cause[0]
-        return (
-            False,
-            f"{_TRANSFER_ERROR_PREFIX} {self._fabric.names[receiver]} failed: {self._fabric.failure}; restart it",
-        )
+        return transfer(self._fabric, donor, receiver, files, inbox)
 
     def _serialize(self, donation: Donation) -> Iterator[bytes]:
         owner = donation.backup_of
         source = self._backups[owner] if owner else self._checkpoint or self._earlier
         assert source is not None
-        return serialize_checkpoint(source, donation.names, buffers=donation.first)
+        local = donation.first and self._keeps_inner_steps(donation.donor, donation.receiver)
+        return serialize_checkpoint(source, donation.names, buffers=donation.first, local=local)
+
+    def _keeps_inner_steps(self, donor: int, receiver: int) -> bool:
+        """Return whether the receiver keeps its local weights. Asynchronous ones may be part of an unanswered push."""
+        return donor == receiver and not self._config.sync.is_asynchronous
 
     def _inbox(self, donation: Donation) -> Inbox:
         donor, owner = self._fabric.names[donation.donor], donation.backup_of
@@ -277,6 +252,8 @@ class PeerRestore:
                         inbox.take(chunk)
                 inbox.close()
         manifest, paths = self._merge_manifests(), [path for inbox in self._inboxes for path in inbox.paths]
+        if self._change is not None:
+            manifest = self._change.apply(manifest)
         if self._earlier is not None and self._earlier.manifest.user_state:
             manifest = replace(manifest, user_state=self._earlier.manifest.user_state)
             paths.append(self._partial / "user_state.safetensors")
@@ -299,6 +276,9 @@ class PeerRestore:
             consumed = first.progress().position_of(
                 names[this], share=batches[this], own_share=batches[donor]
             )
+        sync = first.sync if self._keeps_inner_steps(donor, this) else without_local_progress(first.sync)
+        if _replicated(first.placement) != _replicated(state.placement):
+            sync = with_new_expert_groups(sync, len(state.sync.layout.groups) - 1)
         # Parameters that a different optimizer saved start with fresh moments.
         with_moments = [part for part in parts if part.optimizer == first.optimizer]
         return replace(
@@ -311,7 +291,8 @@ class PeerRestore:
             sizes={name: size for part in parts for name, size in part.sizes.items()},
             steps={name: count for part in with_moments for name, count in part.steps.items()},
             shapes={name: shape for part in parts for name, shape in part.shapes.items()},
-            sync=without_local_progress(first.sync),
+            sync=sync,
+            data_split=self._checkpointer.data_split,
             absent=[name for name in names if name not in layers] if layers else first.absent,
             chain=layers,
         )
@@ -324,32 +305,14 @@ class PeerRestore:
 
 
 def _contents(checkpoint: Checkpoint) -> Contents:
-    return Contents(checkpoint.manifest.step, frozenset(checkpoint.names(WEIGHT)))
+    is_backup = checkpoint.path.parent.parent.parent.name == BACKUPS
+    return Contents(checkpoint.manifest.step, frozenset(checkpoint.names(WEIGHT)), is_backup)
 
 
-def _stream_file(
-    rail: Rail,
-    clusters: int,
-    receiver: int,
-    donor: int,
-    chunks: Iterator[torch.Tensor] | None,
-    inbox: Inbox | None,
-) -> bool:
-    """Send one file from cluster `donor` to cluster `receiver`. Return False for the empty file that ends the stream.
-
-    The other clusters receive one byte per chunk, so that all stay in lockstep.
-    """
-    empty = torch.empty(0, dtype=torch.uint8)
-    has_data = False
-    while True:
-        if chunks is not None:
-            chunk = next(chunks)
-            parts = [chunk if peer == receiver else chunk[:1] for peer in range(clusters)]
-            rail.exchange("heal", parts, "heal", source=())
-        else:
-            chunk = rail.exchange("heal", [empty] * clusters, "heal", to=(), source=(donor,))[donor]
-        if inbox is not None:
-            inbox.take(chunk)
-        if not chunk.numel():
-            return has_data
-        has_data = True
+def _replicated(placement: Placement) -> list[list[tuple[int, int]]]:
+    """Return the (layer, expert) pairs in each group of replicated experts, in the order of the sync's groups."""
+    groups: dict[tuple[int, ...], list[tuple[int, int]]] = {}
+    for layer in placement.layers:
+        for expert in range(placement.num_experts):
+            groups.setdefault(placement.holders(layer, expert), []).append((layer, expert))
+    return [groups[holders] for holders in sorted(groups) if len(holders) > 1]

@@ -13,6 +13,7 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fault_tolerance.peer_restore import PeerRestore
 from moe_fragment.fault_tolerance.start_agreement import CheckpointTransaction, try_on_cluster, vote
+from moe_fragment.fault_tolerance.topology_change import TopologyChange
 from moe_fragment.observe.layout import PEER_RESTORED
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from moe_fragment.schema import ConfigError
@@ -78,13 +79,21 @@ class Restorer:
         return checkpoint_path(self._directory, max(steps, default=self._progress.step))
 
     def _restore_from_peers(
-        self, step: int, receivers: Sequence[int], earlier: Path | None = None, *, is_donor: bool = True
+        self,
+        step: int,
+        receivers: Sequence[int],
+        earlier: Path | None = None,
+        *,
+        is_donor: bool = True,
+        change: TopologyChange | None = None,
     ) -> None:
         """Rebuild the checkpoint of `step` on the `receivers` from their peers, and queue a log entry about it.
 
         `earlier` is a receiver's own older checkpoint, if any. `is_donor` says whether this cluster has saved `step`.
         """
-        restore = PeerRestore(self._config, self._checkpointer, step, receivers, earlier, is_donor=is_donor)
+        restore = PeerRestore(
+            self._config, self._checkpointer, step, receivers, earlier, is_donor=is_donor, change=change
+        )
         if message := restore.run():
             self._events.append(("healed", message))
         self._experts_step, self._verified = restore.experts_step, None

@@ -5,24 +5,28 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from moe_fragment.checkpoint.format import (
     Checkpoint,
     CheckpointError,
     DamagedError,
-    absent_at,
 )
 from moe_fragment.checkpoint.progress import Progress
-from moe_fragment.checkpoint.retention import restore_replaced
+from moe_fragment.checkpoint.retention import keep_only, restore_replaced
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.checkpoint_selection import Absent, newest_intact
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
+from moe_fragment.fault_tolerance.handover import delete_obsolete_copies
+from moe_fragment.fault_tolerance.lineage import current_checkpoints
 from moe_fragment.fault_tolerance.restore import Restorer
 from moe_fragment.fault_tolerance.start_agreement import CheckpointTransaction
+from moe_fragment.fault_tolerance.topology_change import TopologyChange
+from moe_fragment.observe.layout import TOPOLOGY_CHANGED
 from moe_fragment.placement import Placement
 from moe_fragment.run_directory import checkpoint_path, replaced_path, saved_steps
+from moe_fragment.settings.cluster_list import describe_change
 
 _MAX_DEFAULT_STALENESS = 200
 """Upper bound on the default of `fabric.stale_experts` at a resume; MoEGambit uses the same value.
@@ -41,21 +45,45 @@ class Resume(Restorer):
             ConfigError: this cluster's run directory or checkpoint does not match the run.
             FleetError: another cluster cannot start, or the clusters have no checkpoint in common.
         """
-        local = {str(step): absent_at(self._directory, step) for step in saved_steps(self._directory)}
-        gathered = self._all_gather("saved", local, {})
-        saved = [list(map(int, steps)) for steps in gathered]
+        current = current_checkpoints(self._fabric, self._directory)
+        entries = [entry for entries in current.values() for entry in entries]
+        saved = [[entry.step for entry in current.get(name, ())] for name in self._clusters]
         absent = {
-            int(step): {self._clusters.index(name) for name in names if name in self._clusters}
-            for steps in gathered
-            for step, names in steps.items()
+            entry.step: {self._clusters.index(name) for name in entry.absent if name in self._clusters}
+            for entry in entries
         }
+        step, missing, errors = self._select(saved, absent)
+        before = next(
+            (entry.clusters for entry in entries if entry.step == step and entry.clusters), self._clusters
+        )
+        progress = (
+            self._start_from(None)
+            if step is None
+            else self._restore(step, missing, absent[step], before, errors)
+        )
+        if self._fabric.local_rank == 0 and step is not None:
+            if progress.topology_changes:  # later steps under a previous cluster list have been rolled back
+                valid = saved[self._fabric.cluster] if [*before] == [*self._clusters] else []
+                keep_only(
+                    self._directory,
+                    [kept for kept in saved_steps(self._directory) if kept <= step or kept in valid],
+                )
+            delete_obsolete_copies(
+                self._directory, self._clusters, [self._clusters[i] for i in self._fabric.present]
+            )
+        return progress
+
+    def _select(
+        self, saved: list[list[int]], absent: dict[int, set[int]]
+    ) -> tuple[int | None, list[int], list[str]]:
+        """Return the step to resume from, the clusters that lack it, and the corruptions found. Updates `absent`."""
         saved = self._usable(saved, absent)
         has_common = any(saved) and bool(set.intersection(*map(set, filter(None, saved))))
         if self._config.sync.is_asynchronous and self._config.train.checkpoints_by_time:
             has_common = False  # each cluster follows its own timer, so a common step may be arbitrarily old
         if not self._state.lockstep and not has_common:
             # The clusters stopped at different steps. The most advanced one resumes, and the rest restore from it.
-            absent = {step: {i for i, steps in enumerate(saved) if step not in steps} for step in absent}
+            absent |= {step: {i for i, steps in enumerate(saved) if step not in steps} for step in absent}
         step, missing, errors = newest_intact(self._config.name, self._clusters, saved, self._verify, absent)
         if (
             has_common
@@ -69,11 +97,25 @@ class Resume(Restorer):
                 step, missing, errors = common, lacking, more
         if errors:
             self._events.append(("went_back", f"resumed from step {step}: {'; '.join(errors)}"))
-        missing = [*self._fabric.filter_present(missing)]  # absent clusters rejoin later
-        moved = self._changed_placements(step) if step is not None else []
+        return step, [*self._fabric.filter_present(missing)], errors  # absent clusters rejoin later
+
+    def _restore(
+        self,
+        step: int,
+        missing: Sequence[int],
+        absent: Collection[int],
+        before: Sequence[str],
+        errors: Sequence[str],
+    ) -> Progress:
+        """Bring all clusters to `step`, at which the run had the clusters `before`."""
+        moved, change = self._changed_placements(step, missing), None
+        if [*before] != [*self._clusters]:
+            moved = [cluster for cluster in self._fabric.present if cluster not in missing]
+            change = TopologyChange.agree(self._config, self._checkpointer, step, before, moved)
+            text = f"the run {describe_change(before, self._clusters)} after step {step}"
+            self._events.append((TOPOLOGY_CHANGED, text))
         if not (missing or moved):
             return self._start_from(step)
-        assert step is not None
         receivers = [*missing, *moved]
         rebuild = CheckpointTransaction(
             self._fabric, self._directory, step, receives=self._fabric.cluster in receivers
@@ -81,10 +123,14 @@ class Resume(Restorer):
         earlier = None
         if self._fabric.cluster in moved:
             earlier = checkpoint_path(self._directory, step)
-        elif self._fabric.cluster in missing and self._fabric.cluster in absent[step]:
+        elif (
+            self._fabric.cluster in missing
+            and self._fabric.cluster in absent
+            and self._clusters[self._fabric.cluster] in before
+        ):
             earlier = self._latest_local(step)
         try:
-            self._restore_from_peers(step, receivers, earlier)
+            self._restore_from_peers(step, receivers, earlier, change=change)
         except FleetError as error:
             rebuild.discard_initial_weights()
             raise FleetError("; without it, ".join([*errors, str(error)])) from None
@@ -130,14 +176,14 @@ class Resume(Restorer):
             self._verified = None
         return self._all_gather(f"damage of step {step}", local, None)
 
-    def _changed_placements(self, step: int) -> list[int]:
+    def _changed_placements(self, step: int, missing: Sequence[int]) -> list[int]:
         """Return the clusters whose checkpoint of `step` has a different expert placement than this run.
 
         If the previous attempt was interrupted while moving experts, only some clusters have their new checkpoint.
         Those first go back to the old one, so that all checkpoints are consistent.
         """
         local: list[str] = []
-        if self._fabric.local_rank == 0 and step in saved_steps(self._directory):
+        if self._fabric.local_rank == 0 and self._fabric.cluster not in missing:
             with contextlib.suppress(CheckpointError):  # loading reports the error
                 local.append(_placement_of(checkpoint_path(self._directory, step)))
                 local.append(_placement_of(replaced_path(self._directory, step)))

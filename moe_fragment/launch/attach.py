@@ -17,11 +17,12 @@ from moe_fragment.launch.processes import stop_on_signals
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.run_directory import lock_holder, lock_status, make_directory
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.cluster_list import check_cluster_list
 from moe_fragment.settings.fleet import FleetConfig
 
 
 class DetachInterrupt(KeyboardInterrupt):
-    """Raised on Ctrl-C while following another launcher's run, which keeps running."""
+    """Raised on Ctrl-C while following another launcher's run, or when another launcher takes the run over."""
 
 
 STARTED, ENDING, COMPLETE = "started", "ending", "complete"
@@ -95,9 +96,10 @@ def detach(recipe_path: Path, config: FleetConfig, overrides: Sequence[str]) -> 
     """
     run = config.run_directory
     make_directory(run)
-    if (holder := lock_holder(run)) is not None:
+    is_change = bool(check_cluster_list(config))
+    if (running := lock_holder(run)) is not None and not is_change:
         raise ConfigError(
-            f"run {config.name} is already running (process {holder.process}); use --stop first"
+            f"run {config.name} is already running (process {running.process}); use --stop first"
         )
     log = run / "launch.log"
     command = [sys.executable, "-m", "moe_fragment.cli", "launch", str(recipe_path), *overrides]
@@ -109,7 +111,10 @@ def detach(recipe_path: Path, config: FleetConfig, overrides: Sequence[str]) -> 
     deadline_s = time.monotonic() + _START_TIMEOUT_S
     holder = None
     while process.poll() is None and time.monotonic() < deadline_s:
-        if (holder := lock_holder(run)) is not None and holder.status == STARTED:
+        holder = lock_holder(run)
+        if holder is not None and running is not None and holder.process == running.process:
+            holder = None  # the previous topology is still running
+        if holder is not None and holder.status == STARTED:
             break
         time.sleep(_POLL_S / 5)
     if process.poll():

@@ -19,7 +19,7 @@ from typing import Any
 from moe_fragment.coordination import check_store
 from moe_fragment.doctor import before_start
 from moe_fragment.launch.address import start_coordinator
-from moe_fragment.launch.attach import COMPLETE, ENDING, STARTED, follow
+from moe_fragment.launch.attach import COMPLETE, ENDING, STARTED, DetachInterrupt, follow
 from moe_fragment.launch.completion import ScriptAttempt, total_steps
 from moe_fragment.launch.hosts import gpu_environment, visible_gpus
 from moe_fragment.launch.monitor import RunMonitor
@@ -35,11 +35,11 @@ from moe_fragment.launch.processes import (
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.restart_policy import RestartPolicy
 from moe_fragment.launch.startup_phases import write_log
+from moe_fragment.launch.topology_change import ChangeRelay, hand_over_if_needed, stop_running_launcher
 from moe_fragment.observe.follow import is_waiting
 from moe_fragment.run_directory import (
     LockHeldError,
     RunLock,
-    check_cluster_list,
     is_final_checkpoint,
     make_directory,
     pop_restart_request,
@@ -47,6 +47,7 @@ from moe_fragment.run_directory import (
     saved_steps,
 )
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.cluster_list import check_cluster_list
 from moe_fragment.settings.epochs import files_changed
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe, load_config
@@ -80,13 +81,13 @@ def launch(
     """
     config = load_config(recipe_path, overrides)
     run = config.run_directory
-    check_cluster_list(run, config.fleet().names)
+    is_change = bool(check_cluster_list(config)) and not config.is_in(run / _LAUNCHED_CONFIG)
     complete = is_complete(config)
     if config.object_store_path is not None and not complete:
         check_store(config.object_store_path)
     while not complete:
         try:
-            if run.is_dir():
+            if run.is_dir() and not is_change:
                 RunLock(run).release()
             _launch(recipe_path, overrides, config, quiet=quiet, accepted=accepted)
             complete = True
@@ -117,20 +118,43 @@ def _launch(
         elif needs_gpus or (local and not (accepted or _was_started_before(config))):
             gpus = validate_recipe(recipe_path, overrides, progress.check if progress else None)
         devices = place_ranks(topology, gpus)
+        report = progress.note if progress else lambda _: None
+        stop_running_launcher(config, report)
         lock = RunLock(run)
         stack.callback(lock.release)
+        relay = ChangeRelay(run)
         shutdown.on_signal = lambda: lock.set_status(ENDING)
         (run / _LAUNCHED_CONFIG).write_text(config.dump(), encoding="utf-8")
         for name in topology.names:
             make_directory(run / name)
         lock.set_status(STARTED)
+
+        def run_previous(path: Path, previous: FleetConfig) -> None:
+            on_gpus = any(spec.is_local and spec.accelerator != "cpu" for spec in previous.fleet().clusters)
+            places = place_ranks(previous.fleet(), count_gpus() if on_gpus else 0)
+            _run_attempt(
+                path, [], previous, places, progress, shutdown, _failed_over_clusters(previous), relay
+            )
+
+        hand_over_if_needed(config, run_previous, report)
         if progress is not None:
             progress.note(_start_message(config, topology))
         attempts = 0
         while attempts < _MAX_ATTEMPTS:
             all_succeeded = _run_attempt(
-                recipe_path, overrides, config, devices, progress, shutdown, _failed_over_clusters(config)
+                recipe_path,
+                overrides,
+                config,
+                devices,
+                progress,
+                shutdown,
+                _failed_over_clusters(config),
+                relay,
             )
+            if relay.is_requested:
+                raise DetachInterrupt(
+                    f"run {config.name} has stopped here; the launch with the new topology continues it"
+                )
             message = (
                 "some clusters missed the final step; restarting all from their latest common checkpoint"
             )
@@ -240,6 +264,7 @@ def _run_attempt(
     progress: ProgressLine | None,
     shutdown: ShutdownHandler,
     optional: Sequence[str],
+    relay: ChangeRelay,
 ) -> bool:
     """Start all clusters and wait for them to exit. No process is left running afterwards.
 
@@ -306,6 +331,7 @@ def _run_attempt(
                 monitor.refresh(launchers)
             time.sleep(_POLL_S)
             if shutdown.requested_at_s is None:
+                relay.poll(address, secret)
                 failed = policy.poll()
                 has_begun = has_begun or any(launcher.started_training for launcher in launchers)
                 if has_begun and (coordinator is not None or not topology.is_local):

@@ -36,8 +36,11 @@ from moe_fragment.launch.processes import (
 )
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.restart_policy import BAD_INPUT, RestartPolicy
-from moe_fragment.run_directory import RunLock, check_cluster_list, pop_restart_request, saved_steps
+from moe_fragment.launch.startup_phases import write_log
+from moe_fragment.launch.topology_change import wait_for_previous_fleet
+from moe_fragment.run_directory import RunLock, pop_restart_request, read_change_stop, saved_steps
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.cluster_list import check_cluster_list
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import load_config
 from moe_fragment.topology.topology import check_address
@@ -106,7 +109,8 @@ def join(
             f"remaining processes, got {format_duration(notice_s)}"
         )
     directory = config.run_directory / cluster
-    check_cluster_list(config.run_directory, topology.names)
+    check_cluster_list(config)
+    wait_for_previous_fleet(config, cluster, address, (lambda _: None) if quiet else write_log)
     RunLock(directory).release()  # fail now if it is already running, before writing to its log
     is_job_step = uses_srun(spec)
     launcher = (
@@ -234,6 +238,8 @@ class _ClusterSupervisor:
             if reason := pop_restart_request(self._directory):
                 self._report(f"{reason}; restarting all clusters")
                 return True
+            if read_change_stop(self._directory) is not None:
+                return False
             raise LaunchError(
                 f"run {config.name} stopped early: another cluster has left, and the fleet cannot continue without "
                 "it; restart every cluster with the same command"

@@ -52,6 +52,6 @@ def replay_launches(log: RunLog, step: int, how: ReplayMode) -> tuple[Path, Path
 
     if how != "uncompressed":
         return path, run.with_name(name), [replaying(elsewhere=how == "elsewhere")]
-    is_saved = step == 1 or all(step - 1 in saved_steps(run / cluster) for cluster in log.clusters)
+    is_saved = step == 1 or all(step - 1 in saved_steps(run / cluster) for cluster in log.members)
     before = [] if is_saved else [replaying(stop_before=True)]
     return path, run.with_name(name), [*before, [*replaying(), *uncompressed_overrides(recipe)]]

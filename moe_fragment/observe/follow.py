@@ -224,10 +224,11 @@ def _sent_bytes(directory: Path, step: int, steps: int) -> float:
     """
     try:
         schema = json.loads((directory / SCHEMA_FILE).read_text(encoding="utf-8"))
-        size = schema["records"]["wan.bin"]["bytes"]
+        (name,) = (name for name in schema["records"] if str(name).startswith("wan"))
+        size = schema["records"][name]["bytes"]
         if size <= 0 or size % 8:
             return 0
-        with (directory / "wan.bin").open("rb") as file:
+        with (directory / name).open("rb") as file:
             records = file.seek(0, 2) // size
             first = max(0, records - _TAIL_BYTES // size)
             file.seek(first * size)

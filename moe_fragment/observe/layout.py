@@ -12,6 +12,9 @@ may hold is never rewritten, and events are never invalidated.
 A row's optional `absent` list names the clusters that missed the step. It takes precedence over a row that an absent
 cluster wrote for the same step just before it failed.
 
+A new cluster list starts a new segment of the log. The records with a cluster axis then continue in new files, such as
+`wan-1.bin`.
+
 Shapes: L MoE layers, C clusters, E experts, K WAN traffic categories. In `chosen.bin`: S tokens, K experts per token.
 """
 
@@ -19,7 +22,7 @@ from __future__ import annotations
 
 import json
 import os
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -33,6 +36,8 @@ METRICS_FILE = "metrics.jsonl"
 EVALUATIONS_FILE = "evaluations.jsonl"
 EVENTS_FILE = "events.jsonl"
 CHANNELS = ("dispatch", "combine", "trunk", "heal")
+CLUSTER_AXES = {"traffic.bin": -1, "wan.bin": -3}
+"""The position of the cluster axis in the records that have one."""
 SAMPLED = 32
 """Number of tokens per cluster, step and layer whose selected experts are logged. At this size, the sample takes about
 as much disk space as the per-expert token counts."""
@@ -69,6 +74,8 @@ WAITING = "waiting"
 MASKED = "masked"
 """Event kind: a warning that experts are masked, with the expected cost. The field `setting` names the recipe
 setting that masks them even without an outage."""
+TOPOLOGY_CHANGED = "topology_changed"
+"""Event kind: clusters were added to the run or retired from it."""
 WEIGHTS_CHANGED = "weights_changed"
 """Event kind: a rank's weights changed outside any update, which indicates memory corruption."""
 
@@ -143,6 +150,26 @@ class Schema:
     """Experts selected per token; 0 if expert choices are not logged."""
     sampled: int = 0
     """Tokens per step and layer whose expert choices are logged."""
+    after_step: int = 0
+    """The step after which this log began to use `clusters`."""
+    earlier: tuple[tuple[int, tuple[str, ...]], ...] = ()
+    """The `after_step` and `clusters` of each previous segment, oldest first."""
+
+    def segments(self) -> list[Schema]:
+        """Return the schema of every segment of the log, ending with this one."""
+        earlier = [
+            replace(self, after_step=step, clusters=clusters, earlier=self.earlier[:number])
+            for number, (step, clusters) in enumerate(self.earlier)
+        ]
+        return [*earlier, self]
+
+    def file(self, record: str) -> str:
+        """Return the name of the file that holds this segment's part of a record such as `wan.bin`."""
+        return (
+            record.replace(".", f"-{len(self.earlier)}.")
+            if self.earlier and record in CLUSTER_AXES
+            else record
+        )
 
     def records(self) -> dict[str, np.dtype[Any]]:
         """Return the little-endian record dtype of each binary file: the step number followed by the values."""
@@ -171,9 +198,13 @@ class Schema:
     def write(self, directory: Path) -> None:
         """Write `schema.json` atomically."""
         document = {
-            **asdict(self),
+            **{
+                key: value
+                for key, value in asdict(self).items()
+                if value or key not in ("after_step", "earlier")
+            },
             "records": {
-                name: {
+                self.file(name): {
                     "dtype": record["values"].base.str,
                     "shape": record["values"].shape,
                     "bytes": record.itemsize,
@@ -214,6 +245,10 @@ class Schema:
                 emulated=bool(document["emulated"]),
                 top_k=int(document.get("top_k", 0)),
                 sampled=int(document.get("sampled", 0)),
+                after_step=int(document.get("after_step", 0)),
+                earlier=tuple(
+                    (int(step), tuple(map(str, names))) for step, names in document.get("earlier", ())
+                ),
             )
             schema.records()
         except (KeyError, TypeError, ValueError, OverflowError) as error:

@@ -6,9 +6,11 @@ reads only the appended data.
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +21,16 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.json
 
-from moe_fragment.observe.layout import ABSENT, EVALUATIONS_FILE, EVENTS_FILE, METRICS_FILE, Schema, surviving
+from moe_fragment.observe.layout import (
+    ABSENT,
+    CLUSTER_AXES,
+    EVALUATIONS_FILE,
+    EVENTS_FILE,
+    METRICS_FILE,
+    RunLogError,
+    Schema,
+    surviving,
+)
 
 log = logging.getLogger(__name__)
 
@@ -60,14 +71,22 @@ class ClusterLog:
         """Read newly appended log data and return whether there was any."""
         before = self._metrics.replaced
         changed = [rows.refresh() for rows in (self._metrics, self._evaluations, self._events)]
-        if self._metrics.replaced != before:
+        schema = self.schema
+        with contextlib.suppress(RunLogError):  # read last: a new segment's schema is written before its rows
+            self.schema = Schema.read(self.directory)
+        changed.append(self.schema != schema)
+        if self._metrics.replaced != before or self.schema != schema:
             self._binary = self._records()
         for records in self._binary.values():
             records.stale = True
         return any(changed)
 
     def _records(self) -> dict[str, _Records]:
-        return {name: _Records(self.directory / name, dtype) for name, dtype in self.schema.records().items()}
+        return {
+            segment.file(name): _Records(self.directory / segment.file(name), dtype)
+            for segment in self.schema.segments()
+            for name, dtype in segment.records().items()
+        }
 
     def forget(self, before: int) -> None:
         """Release the cached metrics of steps earlier than `before`."""
@@ -99,14 +118,57 @@ class ClusterLog:
         return self._events.rows
 
     def values(
-        self, name: str, steps: npt.NDArray[np.int64], out: npt.NDArray[Any], index: Any = ...
+        self,
+        name: str,
+        steps: npt.NDArray[np.int64],
+        out: npt.NDArray[Any],
+        index: Any = ...,
+        clusters: Sequence[str] = (),
     ) -> None:
         """Copy the binary records of `steps` into `out`, leaving the entries of unrecorded steps unchanged.
 
         Args:
             name: the record file, such as `traffic.bin`.
             index: selects part of each record, such as one layer.
+            clusters: the names along the cluster axis of `out`. Default: the log's current cluster list.
         """
+        clusters = tuple(clusters) or self.schema.clusters
+        if name not in CLUSTER_AXES or (clusters == self.schema.clusters and not self.schema.earlier):
+            self._copy(name, steps, out, index)
+            return
+        axis = CLUSTER_AXES[name]
+        for segment, rows in self._by_segment(steps):
+            shape = [len(rows), *out.shape[1:]]
+            shape[axis] = len(segment.clusters)
+            part = np.zeros(shape, dtype=out.dtype)
+            self._copy(segment.file(name), steps[rows], part, index)
+            for peer, values in zip(segment.clusters, np.moveaxis(part, axis, 0), strict=True):
+                if peer in clusters:
+                    np.moveaxis(out, axis, 0)[clusters.index(peer)][rows] = values
+
+    def steps_among(self, clusters: Sequence[str]) -> pd.DataFrame:
+        """Return `steps`, with the peers in the columns `link_<index>_s` numbered as in `clusters`."""
+        if tuple(clusters) == self.schema.clusters and not self.schema.earlier:
+            return self.steps
+        frame = self.steps.drop(columns=self.steps.filter(regex=r"^link_\d+_s$").columns)
+        for segment, rows in self._by_segment(frame["step"].to_numpy()):
+            for index, peer in enumerate(segment.clusters):
+                if len(rows) and peer != segment.cluster and (column := f"link_{index}_s") in self.steps:
+                    frame.loc[rows, f"link_{clusters.index(peer)}_s"] = self.steps[column].iloc[rows]
+        return frame
+
+    def _by_segment(self, steps: npt.NDArray[np.int64]) -> list[tuple[Schema, npt.NDArray[np.intp]]]:
+        """Return each readable segment with the indices of the `steps` that belong to it."""
+        segments, numbers = self.schema.segments(), np.zeros(len(steps), dtype=np.int64)
+        for number, segment in enumerate(segments):
+            numbers[steps > segment.after_step] = number
+        return [
+            (segment, np.flatnonzero(numbers == number))
+            for number, segment in enumerate(segments)
+            if segment.clusters
+        ]
+
+    def _copy(self, name: str, steps: npt.NDArray[np.int64], out: npt.NDArray[Any], index: Any) -> None:
         recorded = self.steps["step"].to_numpy()  # read first: records are written before their row
         records = self._binary[name]
         records.refresh()

@@ -60,7 +60,7 @@ def _ongoing_outages(log: RunLog, last: int) -> Iterator[str]:
     }
     names = absent.loc[absent["stale"] & (absent["step"] == last), "cluster"].tolist()
     for name in names:
-        if name not in restored:
+        if name not in restored and name in log.members:
             missed, first = set(absent.loc[absent["cluster"] == name, "step"]), last
             while first - 1 in missed:
                 first -= 1

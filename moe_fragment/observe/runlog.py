@@ -15,7 +15,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from moe_fragment.observe.layout import METRICS_FILE, SCHEMA_FILE, RunLogError
+from moe_fragment.observe.layout import CLUSTER_AXES, METRICS_FILE, SCHEMA_FILE, RunLogError
 from moe_fragment.observe.reader import ClusterLog
 from moe_fragment.observe.summary import summarise
 
@@ -52,8 +52,18 @@ class RunLog:
 
     @property
     def clusters(self) -> tuple[str, ...]:
-        """The names of all clusters in topology order, which is also their order in this log's arrays."""
-        return self._schema.clusters
+        """The names of all clusters as ordered in this log's arrays: topology order, then any retired clusters."""
+        return self._cached("clusters", self._all_clusters)
+
+    @property
+    def members(self) -> tuple[str, ...]:
+        """The clusters of the current topology, in its order."""
+        return self.cluster_lists[-1][1]
+
+    @property
+    def cluster_lists(self) -> list[tuple[int, tuple[str, ...]]]:
+        """Each cluster list of the run with the step after which it applied, oldest first."""
+        return self._cached("cluster_lists", self._merge_cluster_lists)
 
     @property
     def present(self) -> tuple[str, ...]:
@@ -102,12 +112,17 @@ class RunLog:
         """The last step recorded by every participating cluster whose log is available; 0 if there is none."""
         reported = pd.concat([self.steps[["step", "cluster"]], self.absent])
         lasts = reported.groupby("cluster", observed=False)["step"].max().reindex(self.present)
-        return int(lasts.fillna(0).min())
+        current = [name for name in self.present if name in self.members] or [*self.present]
+        changed_at = self.cluster_lists[-1][0] if len(self.cluster_lists) > 1 else 0
+        return int(lasts[current].fillna(0).clip(lower=changed_at).min())
 
     @property
     def evaluations(self) -> pd.DataFrame:
         """One row per evaluated step and cluster: `step`, `cluster`, `loss`, `tokens`, `time`."""
-        frames = {name: log.evaluations for name, log in self._logs.items()}
+        frames = {
+            name: log.evaluations[self._is_member(name, log.evaluations["step"].to_numpy())]
+            for name, log in self._logs.items()
+        }
         return self._cached(
             "evaluations",
             lambda: self._concat(frames).reindex(columns=["step", "cluster", "loss", "tokens", "time"]),
@@ -221,7 +236,8 @@ class RunLog:
                 "pass only one log directory per cluster"
             )
         for other in self._logs.values():
-            for field in ("clusters", "layers", "experts", "channels"):
+            has_changed = any(schema.after_step or schema.earlier for schema in (log.schema, other.schema))
+            for field in (*(() if has_changed else ("clusters",)), "layers", "experts", "channels"):
                 ours, theirs = getattr(log.schema, field), getattr(other.schema, field)
                 if ours != theirs:
                     raise RunLogError(
@@ -229,6 +245,33 @@ class RunLog:
                         f"{field}={theirs}; pass directories of the same run"
                     )
         self._logs[name] = log
+
+    def _merge_cluster_lists(self) -> list[tuple[int, tuple[str, ...]]]:
+        # A change counts once a previous member has logged it. A new cluster's log may stem from an aborted change.
+        schemas = sorted(
+            (log.schema for log in self._logs.values()), key=lambda one: (one.after_step, len(one.earlier))
+        )
+        known = [segment for schema in schemas for segment in schema.segments() if segment.clusters]
+        first = min(known, key=lambda segment: segment.after_step)
+        lists = [(first.after_step, first.clusters)]
+        for segment in (segment for segment in known if segment.earlier):
+            lists = [entry for entry in lists if entry[0] < segment.after_step]
+            if not lists or lists[-1][1] != segment.clusters:
+                lists.append((segment.after_step, segment.clusters))
+        return lists
+
+    def _all_clusters(self) -> tuple[str, ...]:
+        segments = [segment for log in self._logs.values() for segment in log.schema.segments()]
+        return tuple(
+            dict.fromkeys([*self.members, *(name for segment in segments for name in segment.clusters)])
+        )
+
+    def _is_member(self, cluster: str, steps: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
+        """Return whether the run had the cluster at each step. A retired cluster's log never learns of a rollback."""
+        mask = np.ones(len(steps), dtype=bool)
+        for after_step, clusters in self.cluster_lists[1:]:
+            mask[steps > after_step] = cluster in clusters
+        return mask
 
     @property
     def _schema(self) -> Any:
@@ -255,15 +298,18 @@ class RunLog:
         wanted = self._select_steps(steps)
         written = {cluster: log.schema.records().get(name) for cluster, log in self._logs.items()}
         record = next(candidate for candidate in written.values() if candidate is not None)
-        shape = record["values"].shape
+        shape = [*record["values"].shape]
+        if name in CLUSTER_AXES:
+            shape[CLUSTER_AXES[name]] = len(self.clusters)
         if index is not ...:
             shape = shape[1:]
         array = np.zeros((len(wanted), len(self.clusters), *shape), dtype=dtype)
         for cluster, log in self._logs.items():
-            if written[cluster] != record:  # written by an older version without this file
+            if name not in CLUSTER_AXES and written[cluster] != record:  # an older version lacks this file
                 continue
             target = array[:, self.clusters.index(cluster)]
-            log.values(name, wanted, target, index)
+            log.values(name, wanted, target, index, self.clusters)
+            target[~self._is_member(cluster, wanted)] = 0
             if cluster in self._missed:
                 target[np.isin(wanted, self._missed[cluster])] = 0
         return array
@@ -281,7 +327,9 @@ class RunLog:
 
     def _participated(self, cluster: str) -> pd.DataFrame:
         """Return a cluster's metrics, excluding steps for which its peers reported it absent."""
-        steps, missed = self._logs[cluster].steps, self._missed.get(cluster)
+        steps, missed = self._logs[cluster].steps_among(self.clusters), self._missed.get(cluster)
+        if len(self.cluster_lists) > 1:
+            steps = steps[self._is_member(cluster, steps["step"].to_numpy())]
         return steps if missed is None else steps[~np.isin(steps["step"], missed)]
 
     def _absent_frame(self) -> pd.DataFrame:
@@ -290,7 +338,7 @@ class RunLog:
         for reporter, log in self._logs.items():
             steps, names = log.absent
             for index, name in enumerate(self.clusters):
-                keys = steps[names == name] * count
+                keys = steps[(names == name) & self._is_member(reporter, steps)] * count
                 named.append(keys + index)
                 reporters.append(keys + self.clusters.index(reporter))
         # Ignore reports by a cluster that was itself reported absent: it failed, and its peers retried the step.
@@ -322,7 +370,7 @@ class RunLog:
         for cluster in self.present:
             steps = self._participated(cluster)["step"].to_numpy()
             values = np.zeros((len(steps), len(self.clusters), len(self.channels), 2), dtype=np.int64)
-            self._logs[cluster].values("wan.bin", steps, values)
+            self._logs[cluster].values("wan.bin", steps, values, clusters=self.clusters)
             carried.append((cluster, steps, values))
         used = np.flatnonzero(sum(values.sum(axis=(0, 1, 3)) for _, _, values in carried))
         columns: dict[str, list[npt.NDArray[Any]]] = {

@@ -137,7 +137,7 @@ def _absences(log: RunLog) -> list[dict[str, Any]]:
                     "cluster": str(name),
                     "first_step": first,
                     "last_step": last,
-                    "back": last < int(steps[-1]),
+                    "back": last < int(steps[-1]) and (name in log.members or bool((recorded > last).any())),
                     # Experts restored from live replicas are up to date.
                     "experts_step": rejoins.iloc[-1].get("experts_step", last) if len(rejoins) else None,
                 }

@@ -11,6 +11,7 @@ import json
 import math
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -38,7 +39,7 @@ class RunWriter:
         top_k: experts selected per token; 0 disables logging of expert choices.
 
     Raises:
-        ValueError: if a log exists and either `resume_step` is None or the log belongs to a different fleet.
+        ValueError: if a log exists and either `resume_step` is None or the log belongs to a different cluster or model.
     """
 
     def __init__(
@@ -71,6 +72,7 @@ class RunWriter:
             emulated=emulated,
             top_k=top_k,
             sampled=layout.SAMPLED if top_k else 0,
+            after_step=resume_step or 0,
         )
         self.directory.mkdir(parents=True, exist_ok=True)
         self._schema_error = ""
@@ -84,7 +86,9 @@ class RunWriter:
                 for name in (layout.METRICS_FILE, layout.EVALUATIONS_FILE, layout.EVENTS_FILE)
             )
             self._binary = {
-                name: files.enter_context(_open_records(self.directory / name, dtype.itemsize))
+                name: files.enter_context(
+                    _open_records(self.directory / self.schema.file(name), dtype.itemsize)
+                )
                 for name, dtype in self._records.items()
             }
             self._files = files.pop_all()
@@ -186,9 +190,20 @@ class RunWriter:
             earlier = Schema.read(self.directory)
         except DamagedSchemaError as error:  # resume has already verified that this is the same run
             self._schema_error = str(error)
+            # The cluster lists of previous segments are lost, so their records cannot be read any more.
+            segments = len([*self.directory.glob("wan-*.bin")])
+            self.schema = replace(self.schema, earlier=((0, ()),) * (segments + bool(segments)))
             return
-        fields = ("cluster", "clusters", "layers", "experts", "channels")
+        fields = ("cluster", "layers", "experts", "channels")
         earlier.check_matches(self.directory, **{field: getattr(self.schema, field) for field in fields})
+        if earlier.clusters == self.schema.clusters:
+            self.schema = replace(
+                self.schema, after_step=min(earlier.after_step, resume_step), earlier=earlier.earlier
+            )
+        else:
+            self.schema = replace(
+                self.schema, earlier=(*earlier.earlier, (earlier.after_step, earlier.clusters))
+            )
         if (earlier.top_k, earlier.sampled) != (self.schema.top_k, self.schema.sampled):
             (self.directory / "chosen.bin").unlink(missing_ok=True)  # the record size changed
 

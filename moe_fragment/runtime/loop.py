@@ -39,6 +39,7 @@ from moe_fragment.runtime.outer_steps import OuterSteps
 from moe_fragment.runtime.recovery_policy import ContinuePolicy, RollbackPolicy
 from moe_fragment.runtime.setup import build_replica_policy
 from moe_fragment.runtime.step import BatchSource, Ranges, Step
+from moe_fragment.runtime.topology_change import TopologyChanges
 from moe_fragment.runtime.traffic_budget import TrafficBudget
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync import SyncReport
@@ -83,6 +84,7 @@ class TrainLoop:
         self.outer = OuterSteps(fleet, executor, self.replicas, self.policy.admit)
         self.save_requested = self.has_open_step = self._is_running = False
         self._skipped_in_a_row = 0
+        self._changes = TopologyChanges(self, data)
         self._route_for_training()
 
     def start(self, cleanup: ExitStack) -> None:
@@ -99,6 +101,7 @@ class TrainLoop:
             self.executor.budget = TrafficBudget(
                 config.experts, fleet.topology, fabric, fragmented, self.progress
             )
+        self._changes.start()
         self._preemption = PreemptionNotice(fleet.directory)
         if self._rank.is_first:
             self._preemption.begin()
@@ -145,6 +148,7 @@ class TrainLoop:
             self._evaluate()
             self.save()
         while self.progress.step < train.steps:
+            self.stop_for_change(can_train=True)
             self.admit()
             self._schedule.before_step()
             yield from self.attempts()
@@ -159,6 +163,7 @@ class TrainLoop:
                 self.save()
             if not is_last:
                 self.stop_if_requested()
+        self.stop_for_change(can_train=False)
 
     def attempts(self) -> Iterator[Step]:
         """Yield attempts at the next step until one is applied or skipped."""
@@ -336,6 +341,11 @@ class TrainLoop:
                 write_failed_over(self.fleet.directory, [*self._config.placement.adopted, *lost])
             part = "experts" if self._config.chain is None else "layers"
             self.restart(f"the remaining clusters take over the {part} of cluster {' and '.join(lost)}")
+
+    def stop_for_change(self, *, can_train: bool) -> None:
+        """Save and raise `TrainingStopped` if the fleet is ready for a requested topology change."""
+        if message := self._changes.prepare_if_due(can_train=can_train):
+            self._stop("stopped", message)
 
     def _should_leave(self) -> bool:
         """Return whether this preempted cluster should leave now; collective over the cluster only.

@@ -27,7 +27,6 @@ from moe_fragment.models.placement import place_model
 from moe_fragment.models.router import routers
 from moe_fragment.run_directory import (
     CheckpointError,
-    check_cluster_list,
     make_directory,
     read_failed_over,
     request_restart,
@@ -47,6 +46,7 @@ from moe_fragment.runtime.setup import (
 )
 from moe_fragment.runtime.step import BatchSource, Step
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.cluster_list import check_cluster_list
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.fleet import FleetConfig
 
@@ -97,7 +97,7 @@ class FleetManager:
         self._prepared: TrainLoop | None = None
         self._initial_experts: InitialExperts | None = None
         self._loading, self._cleanup = ExitStack(), ExitStack()
-        check_cluster_list(config.run_directory, names)
+        check_cluster_list(config)
         rates = config.backup_rates(name)
         self._backup = ExpertBackup(self.directory, names, rates) if rates and self.rank.is_first else None
         config = config.with_failover({*config.placement.adopted, *read_failed_over(self.directory)})

@@ -144,6 +144,7 @@ class ContinuePolicy(RecoveryPolicy):
             with fabric.commit_scope(step) as scope:
                 scope.vote()
             loop.stop_if_requested()
+            loop.stop_for_change(can_train=False)
             if fabric.has_waiting_joiner and not self._can_admit:  # only further steps could change that
                 loop.restart("a cluster has returned during an unfinished outer step or catch-up")
             loop.admit()

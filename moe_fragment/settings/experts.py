@@ -36,6 +36,11 @@ class PlacementConfig(RecipeSection):
     """Expert ids by cluster, or one such mapping per layer, for policy `manual`."""
     adopted: list[str] = Field(default_factory=list)
     """Names of clusters that are down for a long time. Their experts fail over to the remaining clusters."""
+    hand_over: list[str] = Field(default_factory=list)
+    """Names of clusters to retire. They copy their experts to a cluster that stays, and the run stops, so that you can
+    remove them from the topology. `launch` does this by itself."""
+    retire_from_backup: list[str] = Field(default_factory=list)
+    """Names of dead clusters that were removed from the topology. Their experts may come from an older backup."""
 
 
 class ExpertsConfig(RecipeSection):

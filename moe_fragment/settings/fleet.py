@@ -133,6 +133,7 @@ class FleetConfig(RecipeSection):
         shares = self.train.shares if isinstance(self.train.shares, dict) else {}
         check_cluster_names("train.shares", shares, topology)
         self._check_fabric(topology)
+        self._check_retirement(topology)
         if self.sync.is_asynchronous:
             self._check_asynchronous()
         batches: Sequence[float] = self.batches(topology)
@@ -175,6 +176,31 @@ class FleetConfig(RecipeSection):
                 "fabric.emulate" if self.fabric.emulate else "topology.coordinator",
                 "has no effect with fabric.object_store, where clusters do not connect to each other; remove it",
             )
+
+    def _check_retirement(self, topology: Topology) -> None:
+        retiring = self.placement.hand_over
+        check_cluster_names("placement.hand_over", retiring, topology)
+        if retiring and self.fixed_clusters_reason:
+            raise FieldError("placement.hand_over", f"{self.fixed_clusters_reason}; remove it")
+        if set(retiring) == set(topology.names):
+            raise FieldError(
+                "placement.hand_over", "lists every cluster, but one must stay to receive the experts"
+            )
+        for name in self.placement.retire_from_backup:
+            if name in topology.names:
+                raise FieldError(
+                    "placement.retire_from_backup",
+                    f"cluster {name} is still in the topology; remove it there",
+                )
+
+    @property
+    def fixed_clusters_reason(self) -> str:
+        """Why this run cannot change its list of clusters, or an empty string if it can."""
+        if self.chain is not None:
+            return "a cross-cluster pipeline cannot change its clusters"
+        if self.sync.is_asynchronous:
+            return f"an asynchronous run (sync.strategy: {self.sync.strategy}) has no common step to change clusters at"
+        return "steps before a topology change cannot be replayed" if self.train.replay is not None else ""
 
     def _check_asynchronous(self) -> None:
         for field, needs_lockstep, advice in (

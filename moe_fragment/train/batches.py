@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import asdict
 
 import torch
 
@@ -16,6 +17,7 @@ class RecipeBatches:
 
     def __init__(self, recipe: Recipe, data: ClusterData, fleet: FleetManager) -> None:
         self.fingerprint = data.fingerprint
+        self.split, self.continue_after = asdict(data.split), data.continue_after
         self._recipe, self._data, self._fleet = recipe, data, fleet
         self._mixtures = [data.of(name) for name in fleet.topology.names] if recipe.chain is not None else []
 

@@ -44,6 +44,7 @@ def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterD
         tokenizer=run_tokenizer(recipe.data, recorded_revisions(recipe, recipe.model)),
         readers=recipe.data_readers(),
         rates=sampling_rates(recipe) if recipe.train.epochs else None,
+        rates_after_change=sampling_rates(recipe),
         add_bos=add_bos and not _began_without_bos(recipe, cluster),
         layout=layout,
     )

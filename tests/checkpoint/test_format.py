@@ -16,10 +16,10 @@ from moe_fragment.checkpoint.format import (
     CheckpointError,
     DamagedError,
     Manifest,
-    absent_at,
     save,
 )
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
+from moe_fragment.fault_tolerance.lineage import _describe
 from moe_fragment.placement import Placement
 from moe_fragment.run_directory import checkpoint_path, is_final_checkpoint, saved_steps
 from tests.damage import DAMAGES, damage, unpickle_markers
@@ -154,7 +154,7 @@ def test_corrupt_file_is_named_and_never_executed(tmp_path: Path, file: str, how
         "zeros",
         "huge numbers",
     )  # sizes are as they were
-    assert absent_at(tmp_path, 2) == []
+    assert _describe(tmp_path, 2).absent == []
     assert not unpickle_markers(tmp_path)
 
 

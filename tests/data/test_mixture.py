@@ -13,7 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
-from moe_fragment.data.mixture import ClusterData, DataConfig, mixture_schedule
+from moe_fragment.data.mixture import ClusterData, DataConfig
+from moe_fragment.data.sample_order import mixture_schedule
 from moe_fragment.schema import explain
 from tests.damage import DAMAGES, damage, unpickle_markers
 
@@ -86,7 +87,7 @@ def test_samples_do_not_depend_on_rank_layout(corpus: Path) -> None:
 
 def test_an_epoch_sees_everything_once_and_the_next_in_another_order(corpus: Path) -> None:
     data = ClusterData(make_config(corpus, mixture={"pune": {"down": 1}}), CLUSTERS, 2)
-    size = len(data._shares["down"])
+    size = len(data._order.shares["down"])
     first, second = rows(data.sequences(0, size)), rows(data.sequences(size, size))
     assert len(set(first)) == size
     assert set(first) == set(second)

@@ -18,7 +18,7 @@ from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import mark_not_training, stop_on_signals
 from moe_fragment.launch.remote.sbatch import default_resources, submit
 from moe_fragment.launch.remote.secret_file import secret_in_file
-from moe_fragment.run_directory import reset_script_state
+from moe_fragment.run_directory import read_change_stop, reset_script_state, write_change_stop
 from moe_fragment.settings.epochs import recorded_at_ns
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Cluster
@@ -57,6 +57,7 @@ def run_jobs(
     directory = config.run_directory / cluster
     script = directory / "job.sh"
     script.write_text(job_script(recipe_path, config, spec, coordinator, notice_s=notice_s), encoding="utf-8")
+    write_change_stop(directory, None)
     previous_record_ns = recorded_at_ns(directory)
     if config.script:
         reset_script_state(directory)
@@ -101,7 +102,8 @@ def run_jobs(
                 )
             if not state.startswith(("COMPLETED", "TIMEOUT", "PREEMPTED", "NODE_FAIL")):
                 raise LaunchError(f"Slurm job {job} ended ({state}); see {directory}/slurm.log")
-            if config.train.is_diagnostic and state.startswith("COMPLETED"):
+            is_last_job = config.train.is_diagnostic or read_change_stop(directory) is not None
+            if is_last_job and state.startswith("COMPLETED"):
                 return
 
 

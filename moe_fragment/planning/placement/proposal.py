@@ -97,7 +97,7 @@ def propose(
     Raises:
         PlacementError: the log is empty or does not match `placement`, or replicas exist but `cost` is None.
     """
-    steps = log.step_numbers
+    steps = log.step_numbers[log.step_numbers > log.cluster_lists[-1][0]]
     complete = steps[~np.isin(steps, log.absent["step"])]  # Routing is distorted while a cluster is absent.
     steps = (complete if len(complete) else steps)[-_RECENT_STEPS:]
     if not len(steps):

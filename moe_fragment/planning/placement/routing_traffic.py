@@ -42,8 +42,8 @@ class RoutingSample:
     @staticmethod
     def of(log: RunLog, layer: int, steps: Ints) -> RoutingSample:
         """Sample the routing decisions of MoE layer `layer` from the given steps of a run log."""
-        load_CE = log.load(layer, steps).mean(axis=0, dtype=np.float64)
-        chosen_CTK = np.moveaxis(log.chosen(layer, steps), 1, 0)
+        load_CE = log.load(layer, steps).mean(axis=0, dtype=np.float64)[: len(log.members)]
+        chosen_CTK = np.moveaxis(log.chosen(layer, steps), 1, 0)[: len(log.members)]
         clusters, experts = load_CE.shape
         top_k = chosen_CTK.shape[-1]
         chosen_CTK = chosen_CTK.reshape(clusters, len(steps) * chosen_CTK.shape[-2], top_k)

@@ -24,7 +24,7 @@ def proposal_for(run: Run, *, budget_bytes: float = 0.0, cost: CopyCost | None =
             f"{where}: experts cannot move in a cross-cluster pipeline, because they stay with their layer; set "
             "cross_cluster_pipeline.layers to move layers"
         )
-    if missing := [name for name in run.clusters if name not in run.log.present]:
+    if missing := [name for name in run.log.members if name not in run.log.present]:
         raise RunLogError(
             f"{where}: the log of {', '.join(missing)} is missing; copy every cluster's output directory "
             "into one run directory"
@@ -43,7 +43,7 @@ def proposal_for(run: Run, *, budget_bytes: float = 0.0, cost: CopyCost | None =
         run.log,
         run.placement,
         sizes=run.topology.sizes,
-        near=[run.topology.near(name) for name in run.clusters],
+        near=[run.topology.near(name) for name in run.log.members],
         budget_bytes=budget_bytes,
         cost=cost,
     )

@@ -19,20 +19,20 @@ from moe_fragment.launch.join import join
 from moe_fragment.observe import print_report, report
 from moe_fragment.observe.expert_age import stale_expert_warnings
 from moe_fragment.run_directory import (
-    check_cluster_list,
     checkpoint_path,
     read_manifest,
     saved_steps,
     write_manifest,
 )
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.cluster_list import check_cluster_list
 from tests.fleet.commands import Command, no_leaked_processes
 from tests.fleet.finetuning import finetune_recipe, save_base
 from tests.fleet.harness import Fleets, Rank
 from tests.fleet.recovery.test_cluster_loss import events, signal_cluster, wait_for
 from tests.fleet.train.test_cross_cluster_pipeline import Case
 from tests.patience import limits
-from tests.train.runs import EVERYWHERE, recipe_for, refused, run_on, train
+from tests.train.runs import EVERYWHERE, load, recipe_for, refused, run_on, train
 
 CHAIN = Case((1, 1), (1, 1), ("zero1",) * 2, accumulation=2)
 DILOCO = {**EVERYWHERE, "sync": {"strategy": "diloco", "every": 2}}
@@ -48,10 +48,13 @@ def test_a_refused_start_changes_nothing(fleets: Fleets, tmp_path: Path) -> None
     before = contents(run)
 
     three = recipe_for(tmp_path, sizes=(2, 1, 1), shares={"ada": 1, "bob": 1, "cyd": 1}, sections=EVERYWHERE)
+    three["sync"] = {"strategy": "decoupled"}
     path = tmp_path / "three.yaml"
     path.write_text(yaml.safe_dump(three))
     for start in (partial(launch, path, []), partial(join, path, "cyd", coordinator="127.0.0.1:1")):
-        with pytest.raises(ConfigError, match="has the clusters ada, bob, but the recipe adds cyd"):
+        with pytest.raises(
+            ConfigError, match="has the clusters ada, bob, but the recipe adds cyd, and an asynchronous run"
+        ):
             start()
     assert not (run / "cyd").exists()
 
@@ -75,13 +78,14 @@ def test_a_refused_start_changes_nothing(fleets: Fleets, tmp_path: Path) -> None
 
     for schema in run.glob("*/schema.json"):
         schema.unlink()
-    for names, message in (
-        ("ada", "removes bob"),
-        ("bob ada", "reorders"),
-        ("x y", "adds y and removes ada"),
+    other = recipe_for(tmp_path, shares=None, sections=EVERYWHERE)
+    assert check_cluster_list(
+        load(other | {"topology": {"clusters": [{"name": "bob", "processes": 1}]}})
+    ) == ["ada", "bob"]
+    with pytest.raises(
+        ConfigError, match="adds x and removes ada and removes bob, and at least one cluster must stay"
     ):
-        with pytest.raises(ConfigError, match=message):
-            check_cluster_list(run, names.split())
+        check_cluster_list(load(other | {"topology": {"clusters": [{"name": "x", "processes": 1}]}}))
 
 
 def train_with_skewed_clocks(rank: Rank, recipe: dict[str, Any]) -> None:

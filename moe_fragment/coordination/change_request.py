@@ -1,0 +1,39 @@
+"""Asks a running fleet to stop for a topology change. As a program, it takes `ADDRESS CLUSTER...`."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Sequence
+
+from moe_fragment.coordination.connect import TcpTransport, Transport
+from moe_fragment.coordination.leader_election import LeaderElection
+from moe_fragment.coordination.object_store import is_store
+from moe_fragment.coordination.protocol import FleetError, MessageSocket
+from moe_fragment.coordination.secret import AuthenticationError, authenticate, fleet_secret
+
+_STORE_TIMEOUT_S = 15.0
+
+
+def running_clusters(address: str, *, change_to: Sequence[str] = ()) -> list[str] | None:
+    """Return the cluster list of the fleet at a coordinator: empty if there is no fleet, None if there is no answer.
+
+    If `change_to` is another list, the fleet saves a common step, the clusters that are not listed hand over their
+    experts, and all exit.
+    """
+    with contextlib.suppress(OSError, FleetError, AuthenticationError), contextlib.ExitStack() as stack:
+        transport: Transport = TcpTransport(address)
+        if is_store(address):
+            election = LeaderElection(address, clusters=0, heartbeat_timeout_s=_STORE_TIMEOUT_S)
+            transport = stack.enter_context(contextlib.closing(election))
+        connection = stack.enter_context(transport.connect(transport.answer_s))
+        authenticate(connection, fleet_secret(), connecting=True)
+        channel = stack.enter_context(contextlib.closing(MessageSocket(connection)))
+        channel.send({"change_to": [*change_to]})
+        if (reply := channel.receive(transport.answer_s)) is not None:
+            return [*reply["clusters"]]
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(running_clusters(sys.argv[1], change_to=sys.argv[2:]) is None)

@@ -1,0 +1,169 @@
+"""The order in which a cluster reads the sequences of a mixture, also after the cluster list has changed.
+
+After a change, the new clusters first divide the sequences that the current epoch has not reached, and then continue
+with whole epochs. The sequences that were read follow from each cluster's data position, so no list of them is stored.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from fractions import Fraction
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from moe_fragment.data.domains import permutation
+
+_MAX_PERIOD = 10_000  # a schedule is held in memory: finer weights are rounded
+Indices = npt.NDArray[np.int64]
+
+
+@dataclass(frozen=True)
+class Split:
+    """How the domains are divided among the clusters. Checkpoints store these fields."""
+
+    mixtures: dict[str, dict[str, float]]
+    """The sampling weights by cluster and domain."""
+    rates: dict[str, list[str]]
+    """For each domain that is not divided equally, the sequences per step of its clusters, as fractions."""
+    rates_after_change: dict[str, list[str]]
+    """Replaces `rates` after a topology change, so that no cluster runs out of unread sequences before the others."""
+
+    def share(self, cluster: str, domain: str, size: int) -> range | Indices:
+        """Return a cluster's part of `size` sequences of a domain that it trains on. It may be empty."""
+        users = [name for name, weights in self.mixtures.items() if weights[domain]]
+        if domain not in self.rates:
+            return range(users.index(cluster), size, len(users))
+        owners, _ = mixture_schedule([*map(Fraction, self.rates[domain])])
+        return np.flatnonzero(np.resize(owners == users.index(cluster), size))
+
+
+class SampleOrder:
+    """The samples of one cluster between two topology changes.
+
+    Args:
+        sizes: the number of training sequences of each domain that is available here.
+        unread: by domain, the sequences that the fleet reads before its next whole epoch.
+        changes: the number of topology changes so far.
+    """
+
+    def __init__(
+        self,
+        split: Split,
+        cluster: str,
+        sizes: Mapping[str, int],
+        seed: int,
+        unread: Mapping[str, Indices],
+        changes: int,
+    ) -> None:
+        split = replace(split, rates=split.rates_after_change) if changes else split
+        weights = split.mixtures[cluster]
+        self._domains, self._seed = [*weights], (seed, cluster, changes) if changes else (seed, cluster)
+        self.shares: dict[str, range | Indices] = {}
+        self._first: dict[str, Indices] = {}
+        for name in filter(weights.get, sizes):
+            share = split.share(cluster, name, sizes[name])
+            self.shares[name] = (
+                share if len(share) else replace(split, rates={}).share(cluster, name, sizes[name])
+            )
+            rest = unread.get(name, np.zeros(0, dtype=np.int64))
+            self._first[name] = rest[_array(split.share(cluster, name, len(rest)))]
+        if self.shares:
+            self._schedule, self._drawn = mixture_schedule([*weights.values()])
+
+    def locate(self, sample: int) -> tuple[str, int]:
+        """Return the domain of a sample and its sequence index there."""
+        name = self._domains[self._schedule[sample % len(self._schedule)]]
+        drawn, first, share = self._drawn_before(sample, name), self._first[name], self.shares[name]
+        if drawn < len(first):
+            return name, int(first[drawn])
+        epoch, position = divmod(drawn - len(first), len(share))
+        return name, int(share[int(_cached_permutation(len(share), *self._seed, name, epoch)[position])])
+
+    def count_reads(self, samples: int, reads: Mapping[str, npt.NDArray[np.int32]]) -> None:
+        """Add to `reads` how often each sequence occurs in the first `samples` samples."""
+        for name, first in self._first.items():
+            drawn, share = self._drawn_before(samples, name), _array(self.shares[name])
+            reads[name][first[:drawn]] += 1
+            if drawn > len(first):
+                epoch, position = divmod(drawn - len(first), len(share))
+                reads[name][share] += epoch
+                reads[name][share[permutation(len(share), *self._seed, name, epoch)[:position]]] += 1
+
+    def _drawn_before(self, sample: int, name: str) -> int:
+        (cycle, phase), domain = divmod(sample, len(self._schedule)), self._domains.index(name)
+        return cycle * int(self._drawn[-1, domain]) + int(self._drawn[phase, domain])
+
+
+def unread_sequences(
+    changes: Sequence[Mapping[str, Any]], sizes: Mapping[str, int], seed: int
+) -> dict[str, Indices]:
+    """Return each domain's sequences that were read less often than others before `changes`, least read first."""
+    reads = {name: np.zeros(size, dtype=np.int32) for name, size in sizes.items()}
+    unread: dict[str, Indices] = {}
+    starts: Mapping[str, int] = {}
+    for number, change in enumerate(changes):
+        for cluster in change["before"]:
+            order = SampleOrder(Split(**change["data_split"]), cluster, sizes, seed, unread, number)
+            order.count_reads(change["positions"][cluster] - starts.get(cluster, 0), reads)
+        starts = change["positions"]
+        for name, counts in reads.items():
+            behind = np.flatnonzero(counts < counts.max())
+            behind = behind[permutation(len(behind), seed, name, "change", number)]
+            unread[name] = behind[np.argsort(counts[behind], kind="stable")]
+    return unread
+
+
+def mixture_schedule(
+    weights: Sequence[float | Fraction],
+) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+    """Build a repeating order for sampling D datasets, in which every prefix matches `weights` to within one sample.
+
+    Tijdeman's algorithm ("The chairman assignment problem", 1980), which bounds the deviation of every dataset
+    after every n samples by 1 - 1/(2D - 2). Weights that need a period above 10,000 are rounded.
+
+    Args:
+        weights: one non-negative weight per dataset, not all zero.
+
+    Returns:
+        For a period of P samples: the index of the dataset at each position, shape [P], and each dataset's sample count
+        before each position, shape [P + 1, D].
+    """
+    exact = [Fraction(str(weight)) for weight in weights]
+    total = sum(exact)
+    period = math.lcm(*((weight / total).denominator for weight in exact))
+    if period > _MAX_PERIOD:
+        parts = [max(1, round(weight / total * _MAX_PERIOD)) if weight else 0 for weight in exact]
+        period = sum(parts)
+    else:
+        parts = [int(weight / total * period) for weight in exact]
+    active = [domain for domain, part in enumerate(parts) if part]
+    schedule = np.zeros(period, dtype=np.int64)
+    drawn = np.zeros((period + 1, len(weights)), dtype=np.int64)
+    scale = max(2 * len(active) - 2, 1)
+    counts = [0] * len(weights)
+    for n in range(1, period + 1):
+        # Each domain's lag, in units of 1 / (period * scale). Only lagging domains are eligible, and the one that
+        # would exceed the bound soonest is chosen.
+        behind = {domain: scale * (parts[domain] * n - period * counts[domain]) for domain in active}
+        due = {
+            domain: Fraction(scale * period - period - lag, parts[domain])
+            for domain, lag in behind.items()
+            if lag >= period or len(active) == 1
+        }
+        chosen = min(due, key=lambda domain: (due[domain], domain))
+        counts[chosen] += 1
+        schedule[n - 1] = chosen
+        drawn[n] = counts
+    return schedule, drawn
+
+
+def _array(share: range | Indices) -> Indices:
+    return np.arange(share.start, share.stop, share.step) if isinstance(share, range) else share
+
+
+_cached_permutation = lru_cache(maxsize=16)(permutation)

@@ -1,0 +1,93 @@
+"""Streams a serialized checkpoint between two clusters on the first rail, while the rest of the fleet waits."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import torch
+from safetensors import SafetensorError
+
+from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.fabric.rails import ExchangeError, Rail
+from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, split_chunks
+from moe_fragment.schema import ConfigError
+
+EXPECTED_ERRORS = (ConfigError, FleetError, OSError, ValueError, SafetensorError)
+_TRANSFER_ERROR_PREFIX = "the transfer to"
+
+
+def transfer(
+    fabric: Fabric, donor: int, receiver: int, files: Iterator[bytes] | None, inbox: Inbox | None
+) -> str | None:
+    """Send `files` from the donor's rank 0 to the `inbox` of the receiver's; return an error message or None.
+
+    Collective over the fleet. A cluster's ranks synchronize after each file, so that none times out.
+    """
+    more = True
+    while more:
+        status: tuple[bool, str | None] = (False, None)
+        if fabric.local_rank == 0:
+            status = _transfer_file(fabric, receiver, donor, files, inbox)
+        more, error = fabric.cluster_gather(status)[0]
+    if inbox is not None:
+        inbox.close()
+    return error
+
+
+def root_cause(errors: Mapping[int, str | None]) -> tuple[int, str] | None:
+    """Return the cluster and message of the original failure, rather than of a transfer that it interrupted."""
+    failures = [(cluster, error) for cluster, error in errors.items() if error]
+    return min(failures, key=lambda row: row[1].startswith(_TRANSFER_ERROR_PREFIX)) if failures else None
+
+
+def _transfer_file(
+    fabric: Fabric, receiver: int, donor: int, files: Iterator[bytes] | None, inbox: Inbox | None
+) -> tuple[bool, str | None]:
+    """Transfer one file and return (whether more files may follow, error message)."""
+    cause: list[str] = []
+
+    def stream(rail: Rail, cluster: int, clusters: int) -> bool:
+        try:
+            chunks = split_chunks(next(files, b"")) if files is not None else None
+            return _stream_file(rail, clusters, receiver, donor, chunks, inbox)
+        except EXPECTED_ERRORS as error:
+            cause.append(str(error))
+            raise ExchangeError(str(error)) from None  # closes the rail, which unblocks the peers
+
+    arrived, more = fabric.collective(stream).wait()
+    if arrived:
+        return bool(more), None
+    if cause:
+        return False, cause[0]
+    return (
+        False,
+        f"{_TRANSFER_ERROR_PREFIX} {fabric.names[receiver]} failed: {fabric.failure}; restart it",
+    )
+
+
+def _stream_file(
+    rail: Rail,
+    clusters: int,
+    receiver: int,
+    donor: int,
+    chunks: Iterator[torch.Tensor] | None,
+    inbox: Inbox | None,
+) -> bool:
+    """Send one file from donor to receiver and return False for the empty file that ends the stream.
+
+    The other clusters receive one byte per chunk, so that all stay in lockstep.
+    """
+    empty = torch.empty(0, dtype=torch.uint8)
+    has_data = False
+    while True:
+        if chunks is not None:
+            chunk = next(chunks)
+            parts = [chunk if peer == receiver else chunk[:1] for peer in range(clusters)]
+            rail.exchange("heal", parts, "heal", source=())
+        else:
+            chunk = rail.exchange("heal", [empty] * clusters, "heal", to=(), source=(donor,))[donor]
+        if inbox is not None:
+            inbox.take(chunk)
+        if not chunk.numel():
+            return has_data
+        has_data = True

@@ -1,0 +1,145 @@
+"""Lets `launch` and `join` take over a run whose recipe has a new cluster list.
+
+Only a command that finds the run directory locked stops a running fleet. A retired or outdated site therefore cannot.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from moe_fragment.coordination.change_request import running_clusters
+from moe_fragment.launch.preflight import LaunchError
+from moe_fragment.launch.processes import environment
+from moe_fragment.placement import Placement
+from moe_fragment.run_directory import lock_holder, read_change_stop, stored_clusters
+from moe_fragment.schema import load_json
+from moe_fragment.settings.cluster_list import check_cluster_list
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.recipe import load_config
+
+_REQUEST = ".change"
+"""The file in the run directory through which a new launcher passes its cluster list to the running one."""
+_POLL_S, _REPEAT_S = 0.5, 5.0
+_MAX_UNANSWERED = 3
+_STOPPING = "the topology has changed; waiting for the running clusters to synchronize, save and exit"
+Report = Callable[[str], object]
+
+
+def stop_running_launcher(config: FleetConfig, report: Report) -> None:
+    """If another launcher runs this run with other clusters, ask it to stop for the change, and wait until it has."""
+    run = config.run_directory
+    if lock_holder(run) is None or not check_cluster_list(config):
+        return
+    report(_STOPPING)
+    try:
+        (run / _REQUEST).write_text(json.dumps(config.fleet().names), encoding="utf-8")
+        while lock_holder(run) is not None:
+            time.sleep(_POLL_S)
+    finally:
+        (run / _REQUEST).unlink(missing_ok=True)
+
+
+class ChangeRelay:
+    """Forwards the request of `stop_running_launcher` to the fleet. Create it while holding the run's lock."""
+
+    def __init__(self, run: Path) -> None:
+        self._path = run / _REQUEST
+        self._path.unlink(missing_ok=True)  # left by a launcher that was killed
+        self._due_s, self._unanswered = 0.0, 0
+        self.is_requested = False
+
+    def poll(self, address: str, secret: str) -> None:
+        """Send a pending request to the coordinator. If this host cannot reach it, stop the run as `--stop` does."""
+        if time.monotonic() < self._due_s:
+            return
+        try:
+            names = json.loads(self._path.read_text(encoding="utf-8"))
+        except (OSError, ValueError):
+            return
+        # A separate process, because the fleet's secret is read from the environment.
+        command = [sys.executable, "-m", "moe_fragment.coordination.change_request", address, *names]
+        failed = subprocess.run(
+            command, env=environment(secret=secret), capture_output=True, check=False
+        ).returncode
+        self.is_requested = self.is_requested or not failed
+        self._due_s, self._unanswered = time.monotonic() + _REPEAT_S, self._unanswered + bool(failed)
+        if not self.is_requested and self._unanswered == _MAX_UNANSWERED:
+            signal.raise_signal(signal.SIGTERM)
+
+
+def hand_over_if_needed(
+    config: FleetConfig, attempt: Callable[[Path, FleetConfig], object], report: Report
+) -> None:
+    """Start the previous topology through `attempt` if clusters that `config` removes still have to hand over experts.
+
+    Raises:
+        LaunchError: the previous topology could not run.
+    """
+    run, names = config.run_directory, config.fleet().names
+    removed = [name for name in check_cluster_list(config) if name not in names]
+    retiring = [name for name in removed if name not in config.placement.retire_from_backup]
+    pending = [name for name in retiring if _has_experts_to_hand_over(run / name, removed)]
+    if not pending:
+        return
+    previous = load_config(run / pending[0] / "recipe.yaml", [f"placement.hand_over={json.dumps(removed)}"])
+    path = run / ".handover.yaml"
+    path.write_text(previous.dump(), encoding="utf-8")
+    if previous.run_directory.resolve() != run.resolve():  # the run was copied or moved
+        return
+    report(f"starting the previous topology, so that {' and '.join(pending)} can hand over its experts")
+    try:
+        attempt(path, previous)
+    except LaunchError as error:
+        raise LaunchError(
+            f"{error}\nThe topology is unchanged. Repeat the command, or add "
+            f"placement.retire_from_backup=[{','.join(removed)}] if that cluster is gone for good"
+        ) from None
+
+
+def _has_experts_to_hand_over(directory: Path, removed: list[str]) -> bool:
+    if directory.name in (read_change_stop(directory) or ()):
+        return False
+    with contextlib.suppress(ValueError):  # without these files, the ranks say what is missing
+        # A cluster that stays knows of a failover, which the removed one has missed.
+        staying = next((name for name in stored_clusters(directory) if name not in removed), directory.name)
+        placement = Placement.from_dict(load_json(directory.with_name(staying) / "placement.json"))
+        return (directory / "recipe.yaml").is_file() and any(
+            all(placement.clusters[holder] in removed for holder in placement.holders(layer, expert))
+            for layer in placement.layers
+            for expert in placement.experts_of(layer, placement.clusters.index(directory.name))
+        )
+    return False
+
+
+def wait_for_previous_fleet(config: FleetConfig, cluster: str, address: str, report: Report) -> None:
+    """Wait until no fleet with other clusters uses the coordinator. If `cluster` is running in it, ask it to stop.
+
+    Raises:
+        LaunchError: nobody stopped that fleet within `fabric.join_timeout`.
+    """
+    directory, names = config.run_directory / cluster, [*config.fleet().names]
+    if lock_holder(directory) is not None:
+        if stored_clusters(directory) in ([], names) or not running_clusters(address, change_to=names):
+            return  # the caller reports the lock
+        report(_STOPPING)
+        while lock_holder(directory) is not None:
+            time.sleep(_POLL_S)
+    deadline_s, reported = time.monotonic() + config.fabric.join_timeout_s, False
+    while (running := running_clusters(address)) and running != names:
+        message = (
+            f"a fleet with the clusters {', '.join(running)} is running; to change it to {', '.join(names)}, repeat "
+            "`join` with the new recipe on the clusters that stay"
+        )
+        if time.monotonic() > deadline_s:
+            raise LaunchError(message)
+        if not reported:
+            report(f"waiting, because {message}")
+        reported = True
+        time.sleep(_POLL_S)

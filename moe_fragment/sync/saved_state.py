@@ -1,0 +1,41 @@
+"""Adapts the saved `state_dict` of a sync strategy to another cluster list or expert placement."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+
+def with_clusters(state: Mapping[str, Any], before: Sequence[str], after: Sequence[str]) -> dict[str, Any]:
+    """Renumber the clusters in the outer steps that are in flight. Their mean pseudo-gradients are already saved."""
+    indices = {before.index(name): index for index, name in enumerate(after) if name in before}
+
+    def renumber(pending: Mapping[str, Any]) -> dict[str, Any] | None:
+        weights = {
+            str(indices[int(old)]): weight
+            for old, weight in pending["weights"].items()
+            if int(old) in indices
+        }
+        if not any(weights.values()):
+            return None
+        return {
+            **pending,
+            "weights": weights,
+            "squares": [pending["squares"][before.index(name)] if name in before else 0.0 for name in after],
+            "poisoned": [indices[old] for old in pending["poisoned"] if old in indices],
+        }
+
+    rounds = [
+        {**group, "in_flight": group["in_flight"] and renumber(group["in_flight"])}
+        for group in state["rounds"]
+    ]
+    return {**state, "rounds": rounds}
+
+
+def with_new_expert_groups(state: Mapping[str, Any], groups: int) -> dict[str, Any]:
+    """Start `groups` groups of replicated experts on the trunk's outer-step schedule, without outer momentum."""
+    if not state["rounds"]:
+        return {**state}
+    trunk = state["rounds"][0]
+    group = {**trunk, "own": [{**fragment, "moved": False} for fragment in trunk["own"]], "in_flight": None}
+    return {**state, "rounds": [trunk, *[group] * groups]}
