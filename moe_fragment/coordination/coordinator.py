@@ -43,7 +43,9 @@ _MAX_HANDSHAKES = 256
 
 
 class Coordinator:
-    """Serves one fleet from a background thread. The shared secret is read from the environment.
+    """The rendezvous and heartbeat server of one fleet. It runs in a background thread.
+
+    Clients must know the fleet's shared secret, which is read from the environment.
 
     Args:
         clusters: the number of clusters in the fleet, until a gateway reports its topology.

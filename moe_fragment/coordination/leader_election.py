@@ -86,7 +86,7 @@ class LeaderElection:
 
     @property
     def failure(self) -> str:
-        """Why this process has given up on the store; empty if it has not."""
+        """The error message if the object store has denied requests for so long that retries stopped; else empty."""
         return self._client.failure
 
     def now(self) -> float:
@@ -122,10 +122,10 @@ class LeaderElection:
             pass
 
     def _claim_term(self, term: int) -> bool:
-        """Try to become the leader for `term`. Return False if another process claimed it first."""
+        """Try to become the leader in election number `term`. Return False if another process won that election."""
         with self._lock:
             if self._closed:
-                raise ConnectionError("cannot become the leader: this process is leaving the fleet")
+                raise ConnectionError("cannot host the coordinator: this process is leaving the fleet")
             hosted = _HostedCoordinator(self._client, term, self._clusters, self.answer_s)
             if hosted.is_elected:
                 self._hosted = hosted
@@ -142,16 +142,18 @@ class LeaderElection:
             self._hosted.coordinator.stop()
 
     def _latest_term(self) -> tuple[int, str]:
-        """Return the latest term and its leader's address, which is empty if that leader has exited."""
+        """Return the number of the latest election and its winner's address, which is empty if the winner exited."""
         terms = self._client.names(_TERMS)
         if not terms:
             return 0, ""
         try:
             leader = self._client.read(f"{_TERMS}/{terms[-1]}")
         except AuthenticationError as error:
-            raise FleetError(f"{error}; delete that object if an earlier run left it behind") from None
+            raise FleetError(
+                f"{error}; if an earlier run left that file in the object store, delete it"
+            ) from None
         if leader is None:
-            raise ConnectionError("the leader's address is not yet readable in the object store")
+            raise ConnectionError("the elected coordinator's address is not yet readable in the object store")
         return int(terms[-1]), leader.decode()
 
     def close(self) -> None:
@@ -258,7 +260,7 @@ class _HostedCoordinator:
                 self._client.clear(f"{FOLDER}/{name}")
 
     def close(self) -> None:
-        """Mark this term as ended in the store and shut down the coordinator."""
+        """Record in the object store that this process is no longer the leader, and shut down its coordinator."""
         self._ended.set()
         with contextlib.suppress(ConnectionError):  # the members then wait for a heartbeat timeout
             self._client.write(self._name, b"")

@@ -75,8 +75,8 @@ class Member:
         heartbeat_timeout_s: how long a gateway may be silent before it is considered lost.
         patience_s: the timeout for the initial connection.
         gone: called with (cluster, reason) when a cluster's heartbeats stop.
-        absent: called with (cluster, reason, quorum number) when a cluster will not connect its links for that
-            quorum.
+        absent: called with (cluster, reason, rendezvous number) when a cluster that took part in that rendezvous will
+            not connect to its peers.
         activity: the progress that heartbeats report and receive.
 
     Raises:
@@ -154,8 +154,8 @@ class Member:
             kept: keep the result, so that late or restarted clusters receive the original values.
             least: the minimum number of clusters needed to proceed after the timeout; 0 requires all.
             spares: optional clusters, which are awaited only briefly.
-            lacks, setting: text for the timeout error: what a missing cluster failed to do, and the recipe field
-                that sets `timeout_s`.
+            lacks: the phrase with which the timeout error says what a missing cluster failed to do.
+            setting: the recipe field that sets `timeout_s`, named in the timeout error.
 
         Raises:
             FleetError: a participant was lost or timed out.
@@ -193,7 +193,7 @@ class Member:
         gives_up: bool = False,
         setting: str = "fabric.quorum_timeout",
     ) -> Quorum:
-        """Form a new quorum with the clusters that are still alive, and exchange `value` with them.
+        """Agree with the live clusters on a new quorum (the clusters that train together), and all-gather `value`.
 
         Args:
             joins: wait to be admitted to a fleet that may already be training.

@@ -99,7 +99,7 @@ class AllGather:
 
 @dataclass
 class RendezvousRequest:
-    """A cluster's request to be part of the next quorum."""
+    """A cluster's request to be among the clusters that train together after the next rendezvous."""
 
     value: Any
     request: Request
@@ -118,7 +118,10 @@ class RendezvousRequest:
 
 
 class MembershipState:
-    """Tracks the membership of a fleet of `clusters` clusters, and replies to requests as soon as they resolve."""
+    """Tracks the membership of a fleet of `clusters` clusters, and answers rendezvous and all-gather requests.
+
+    Each request is answered as soon as it completes, fails or times out.
+    """
 
     def __init__(
         self, clusters: int, now: Callable[[], float] = time.monotonic, grace_s: float = RECONNECT_GRACE_S
@@ -161,7 +164,8 @@ class MembershipState:
     ) -> None:
         """Register a gateway. No gateway from another launch of the same cluster may still be connected.
 
-        `rails` is the cluster's number of gateways. `quorum_id` and `members` describe the gateway's last quorum.
+        `rails` is the cluster's number of gateways. `quorum_id` and `members` are the sequence number and the clusters
+        of the gateway's last rendezvous, from which a restarted coordinator recovers the membership.
         """
         known = self._states.get(gateway.cluster)
         is_new_attempt = not quorum_id and (known is None or known.attempt != gateway.attempt)
@@ -262,8 +266,9 @@ class MembershipState:
     ) -> None:
         """Add a cluster's `value` to the all-gather `topic`, and reply once all clusters in `among` have sent one.
 
-        With `kept`, the first complete result is also served to late clusters. The fleet starts with a subset if
-        `least` clusters are present at the timeout, or after a short wait if only the optional `spares` are missing.
+        With `kept`, the first complete result is also served to late clusters. `least` and `spares` let the all-gather
+        at fleet startup complete without some clusters: at the timeout if `least` clusters are present, or after a
+        short wait if only clusters in `spares` are missing.
         """
         gather = self._topics.setdefault(topic, AllGather(frozenset(among), kept, least))
         if not (gather.kept and gather.among <= gather.submitted.keys()):
@@ -345,7 +350,10 @@ class MembershipState:
         return self._now() >= self._states[name].rejoin_at_s
 
     def _try_form_quorum(self, gone: dict[str, str]) -> None:
-        """Complete the rendezvous once all live members have arrived, or after a timeout if enough of them have."""
+        """Complete the rendezvous once all live members have arrived, or after a timeout if enough of them have.
+
+        `gone` maps each lost cluster to the reason. Those clusters are not awaited.
+        """
         pending = {name: entry for name, entry in self._pending.items() if name not in gone}
         members = {name for name, state in self._states.items() if state.member}
         awaited = {name for name in members if name not in gone}
@@ -428,7 +436,10 @@ class MembershipState:
         return reasons
 
     def _fail_rendezvous(self, gone: dict[str, str], members: Collection[str], least: int) -> None:
-        """Handle a rendezvous with too few clusters: fail it now if members were lost, otherwise when it times out."""
+        """Fail a rendezvous of fewer than `least` clusters: now if any of `members` was lost, otherwise on timeout.
+
+        `gone` maps each lost cluster to the reason.
+        """
         lost = {name: gone[name] for name in sorted(members) if name in gone}
         if not lost:
             self._expire_pending()
@@ -461,7 +472,10 @@ class MembershipState:
         return [name for name, request in requests.items() if self._now() > request.expires_at_s]
 
     def _expired(self, requests: dict[str, Request], submitted: Collection[str]) -> list[str]:
-        """Send a timeout reply to each expired request, and return the names of the requesting clusters."""
+        """Send a timeout reply to each expired request, and return the names of the requesting clusters.
+
+        The reply includes `submitted`, the clusters that did arrive, so that the error can name the missing ones.
+        """
         late = self._late(requests)
         present = sorted(cluster for cluster, state in self._states.items() if state.lost_at_s is None)
         for name in late:

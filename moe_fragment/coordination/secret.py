@@ -53,7 +53,11 @@ def fleet_secret() -> str:
 
 
 def handshake(secret: str, *, connecting: bool) -> Handshake:
-    """Yield the handshake steps, as the client if `connecting`. Raise AuthenticationError if the peer is rejected."""
+    """Run mutual authentication as a generator, as the client if `connecting`. The caller does the socket I/O.
+
+    Each yielded item is either bytes to transmit, or the number of bytes to read and pass to the generator's `send`.
+    Raise AuthenticationError if the peer has a different protocol version or secret.
+    """
     challenge = os.urandom(_CHALLENGE_BYTES)
     if connecting:
         yield _GREETING + challenge

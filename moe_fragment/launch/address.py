@@ -15,8 +15,8 @@ from moe_fragment.topology import Cluster, Topology
 def start_coordinator(config: FleetConfig) -> CoordinatorProcess | None:
     """Start the fleet's coordinator, or return None if the launcher is not responsible for one.
 
-    No coordinator is started if the topology's address is already in use on this machine, if it belongs to a host on
-    which no cluster is started, or if remote clusters use an object store and elect their own coordinator.
+    No coordinator is started if the address `topology.coordinator` is in use on this machine, if it belongs to a host
+    on which no cluster is started, or if remote clusters use an object store and elect their own coordinator.
     """
     topology = config.fleet()
     clusters = len(topology.names)

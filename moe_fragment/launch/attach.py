@@ -119,5 +119,9 @@ def detach(recipe_path: Path, config: FleetConfig, overrides: Sequence[str]) -> 
         time.sleep(_POLL_S / 5)
     if process.poll():
         lines = log.read_bytes()[log_offset:].decode(errors="replace").strip().splitlines()
-        raise LaunchError(lines[-1].removeprefix("moe-fragment: ") if lines else f"code {process.returncode}")
+        raise LaunchError(
+            lines[-1].removeprefix("moe-fragment: ")
+            if lines
+            else f"the background launcher exited with code {process.returncode} and no output"
+        )
     return (holder and holder.process) or process.pid, log

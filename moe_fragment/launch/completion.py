@@ -37,8 +37,8 @@ def has_finished(config: FleetConfig, cluster: str) -> bool:
 class ScriptAttempt:
     """Tracks one execution of a user's training script, to recognize failures that a restart would not fix.
 
-    Create this object before starting `clusters`. The constructor discards the script state that the previous execution
-    recorded, because the script may have changed.
+    Create this object before starting `clusters`. The constructor discards the previous execution's record of how far
+    the script got, because the script may have changed.
     """
 
     def __init__(self, config: FleetConfig, clusters: Iterable[str]) -> None:

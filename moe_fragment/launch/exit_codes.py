@@ -1,4 +1,4 @@
-"""Tell invalid input, which ends a cluster for good, from an outage, after which the launcher restarts it."""
+"""Choose a failed rank's exit code, so that its cluster is restarted after an outage but not after invalid input."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from moe_fragment.launch.restart_policy import BAD_INPUT
 
 
 def input_error_code(error: BaseException) -> int:
-    """Return the exit code of a rank that cannot load its input: 1 for a network or Hub outage, otherwise 2."""
+    """Return the exit code for a rank that failed to load its input with `error`.
+
+    The code is 1 for a network or Hugging Face Hub outage, which a restart may fix, and otherwise 2 (invalid input).
+    """
     from huggingface_hub.errors import HfHubHTTPError, XetDownloadError
     from huggingface_hub.utils import httpx
 

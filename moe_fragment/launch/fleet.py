@@ -168,13 +168,17 @@ def _launch(
             if progress is not None:
                 progress.note(message)
     raise LaunchError(
-        f"run {config.name} reached its final step {_MAX_ATTEMPTS} times with a cluster missing; check "
+        f"run {config.name} is incomplete: in each of {_MAX_ATTEMPTS} attempts, a cluster failed and "
+        "missed the final step; check "
         f"{run}/CLUSTER/launcher.log and launch it again"
     )
 
 
 def result(run: Path) -> dict[str, Any]:
-    """Return the summary of a run that `launch --json` prints. It has `warnings` if experts are untrained or stale."""
+    """Return the summary of a run that `launch --json` prints. The `warnings` key is present only if there are any.
+
+    Warnings report experts whose weights are untrained or out of date.
+    """
     from moe_fragment.observe import RunLog
 
     summary = RunLog(run).summary()
@@ -193,7 +197,8 @@ def _failed_over_clusters(config: FleetConfig) -> list[str]:
 def is_complete(recipe: FleetConfig) -> bool:
     """Return whether this exact recipe has already been trained to its final step, so launching can be skipped.
 
-    Always False for a script: the script, or anything that it imports or reads, may have changed.
+    Always False if the config runs a user's training script, because the script, or anything that it imports or reads,
+    may have changed.
     """
     if not isinstance(recipe, Recipe):
         return False
@@ -227,7 +232,7 @@ def place_ranks(topology: Topology, gpus: int) -> dict[str, list[int | str]]:
     if gpus < needed:
         raise ConfigError(
             f"topology.clusters: {needed} ranks need a GPU each, this machine has {gpus}; use fewer processes, "
-            f"or accelerator: cpu"
+            "or set `accelerator: cpu` on the clusters"
         )
     free: Iterator[int | str] = iter(visible_gpus() or range(gpus))
     return {
@@ -246,7 +251,7 @@ def _preempt_all(launchers: Sequence[Launcher]) -> None:
 
 
 def _saving_clusters(launchers: Sequence[Launcher]) -> list[str]:
-    """Return the clusters that a stop must wait for. Those that are starting, queued or suspended will not save."""
+    """Return the clusters that will save a checkpoint if the run stops now: those training and not suspended."""
     return [launcher.cluster for launcher in launchers if launcher.is_training and not launcher.is_frozen()]
 
 

@@ -34,8 +34,8 @@ def hosts_of(cluster: Cluster, hostfile: Path | None) -> tuple[Host, ...]:
             raise ConfigError(f"--hostfile: {error}") from None
         if (slots := sum(host.slots for host in hosts)) != cluster.size:
             raise ConfigError(
-                f"--hostfile: {hostfile} has {slots} slots, the topology gives cluster {cluster.name} "
-                f"{cluster.size} ranks"
+                f"--hostfile: {hostfile} has {slots} slots, but the topology gives cluster {cluster.name} "
+                f"{cluster.size} ranks; provide exactly one slot per rank"
             )
     return hosts if len(hosts) > 1 else ()
 
@@ -101,20 +101,23 @@ def _devices(cluster: Cluster, ranks: int) -> list[int | str]:
         return list(range(ranks))
     if len(visible) < ranks:
         raise ConfigError(
-            f"{_VISIBLE}: cluster {cluster.name} needs {ranks} GPUs, got {len(visible)} ({','.join(visible)}) on "
-            f"{socket.gethostname()}; provide one GPU per rank"
+            f"{_VISIBLE}: cluster {cluster.name} needs {ranks} GPUs on {socket.gethostname()}, but the variable "
+            f"lists only {len(visible)} (IDs: {','.join(visible)}); provide one GPU per rank"
         )
     return [*visible[:ranks]]
 
 
 def uses_srun(cluster: Cluster) -> bool:
-    """Return whether to start the ranks as a Slurm job step. Even one node needs a step to be warned of preemption."""
+    """Return whether to start the ranks with srun.
+
+    Even a single-node Slurm job needs srun, because Slurm sends its preemption warning only to srun's processes.
+    """
     in_batch_script = "SLURM_JOB_ID" in os.environ and "SLURM_STEP_ID" not in os.environ
     return bool(cluster.start and cluster.start.slurm) and (cluster.is_multinode or in_batch_script)
 
 
 def srun_command(cluster: Cluster, directory: Path) -> list[str]:
-    """Return the srun command that runs `remote.slurm_node` on every node. `directory` is the cluster's."""
+    """Return the srun command that starts the ranks on every node. `directory` is the cluster's run directory."""
     nodes = cluster.size // cluster.ranks_per_host
     cpus = os.environ.get("SLURM_CPUS_PER_TASK")  # srun 22.05 does not inherit this from sbatch
     master = _master_address(cluster) if nodes > 1 else "127.0.0.1"

@@ -1,4 +1,4 @@
-"""The state of the Slurm job step that runs a cluster's ranks, shared between `join` and the step's nodes.
+"""A file through which the nodes of a Slurm job step tell `moe-fragment join` whether they were preempted.
 
 Slurm announces a preemption with SIGTERM to the job's steps, but not to the batch script in which `join` runs. It sends
 the same signal to the remaining nodes when one has failed. This file lets the nodes tell the two apart and notify
@@ -14,7 +14,7 @@ RUNNING, PREEMPTED, ABORTED = b"R", b"P", b"A"
 
 
 class JobStepState:
-    """The file in a cluster's run directory that holds the state of its current job step."""
+    """The file in a cluster's run directory that says whether its Slurm job step is running, preempted or aborted."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / ".job-step"
@@ -26,12 +26,15 @@ class JobStepState:
         self.write(RUNNING)
 
     def write(self, state: bytes) -> None:
-        """Change the state. Does nothing if the file is missing or cannot be written."""
+        """Write `RUNNING`, `PREEMPTED` or `ABORTED` to the state file. Do nothing if it is missing or unwritable."""
         with contextlib.suppress(OSError), self._path.open("r+b") as file:
             file.write(state)
 
     def read(self) -> bytes:
-        """Return the state; `ABORTED` if the file is unreadable, in which case the cluster cannot save either."""
+        """Return the Slurm job step's state: `RUNNING`, `PREEMPTED` or `ABORTED`.
+
+        An unreadable state file counts as `ABORTED`, because the cluster could not save a checkpoint there either.
+        """
         with contextlib.suppress(OSError):
             return self._path.read_bytes() or ABORTED
         return ABORTED

@@ -33,7 +33,7 @@ class PreemptionNotice:
             ) from None
 
     def write(self, request: int) -> None:
-        """Ask the cluster to leave, either now or after the next outer step."""
+        """Ask the cluster to leave the fleet. `request` is `NOW` (after the current step) or `AFTER_OUTER_STEP`."""
         (word,) = (word for word, meaning in _WORDS.items() if meaning == request)
         self._path.write_text(word, encoding="utf-8")
 

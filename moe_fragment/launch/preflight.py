@@ -32,7 +32,7 @@ class LaunchError(RuntimeError):
 
 
 def validate_recipe(recipe: Path, overrides: Sequence[str], on_poll: Callable[[], None] | None = None) -> int:
-    """Validate a recipe's model and placement in a subprocess, and return the number of GPUs on this machine.
+    """Validate a recipe's model and expert placement in a subprocess, and return the number of GPUs on this machine.
 
     This takes a few seconds, during which `on_poll` is called periodically.
 
@@ -60,7 +60,9 @@ def validate_recipe(recipe: Path, overrides: Sequence[str], on_poll: Callable[[]
     if process.returncode == 2 and err.strip():
         raise ConfigError(err.strip().splitlines()[-1])
     if process.returncode:
-        raise LaunchError(f"{recipe} could not be checked (code {process.returncode}):\n{err.strip()}")
+        raise LaunchError(
+            f"the process that validates {recipe} crashed (exit code {process.returncode}):\n{err.strip()}"
+        )
     gpus: int = json.loads(out.splitlines()[-1])["gpus"]
     return gpus
 

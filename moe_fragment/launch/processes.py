@@ -122,7 +122,7 @@ class Launcher:
                 process.kill()
 
     def output(self) -> str:
-        """Return this attempt's output from the log, which the user may have moved or truncated."""
+        """Return what was logged since this launcher started: the whole log if it was truncated, "" if it is gone."""
         with contextlib.suppress(OSError), self.log.open("rb") as file:
             emptied = file.seek(0, os.SEEK_END) < self.start
             file.seek(0 if emptied else self.start)
@@ -182,7 +182,7 @@ class Launcher:
 
 
 def mark_not_training(directory: Path) -> None:
-    """Record in a cluster's log, which `launch` mirrors, that the cluster has nothing to save until it trains again."""
+    """Note in a cluster's launcher.log that it is not training, so that a shutdown does not wait for its checkpoint."""
     with contextlib.suppress(OSError), (directory / "launcher.log").open("a", encoding="utf-8") as log:
         log.write(_NOT_TRAINING)
 

@@ -69,7 +69,7 @@ def _measured_link(link: Link, results: Mapping[str, Any]) -> Link:
 
 
 def _rounded(bytes_per_s: float) -> float:
-    """Round a byte rate to three significant digits in bits per second."""
+    """Return the rate in bytes/s, rounded so that it has three significant digits when shown in bits/s."""
     return float(f"{bytes_per_s * 8:.3g}") / 8
 
 
@@ -111,7 +111,10 @@ def write_into(path: Path, measured: Topology) -> None:
 
 
 def _measured_links(entries: Sequence[Any], measured: Topology) -> list[Any]:
-    """Add measurements to YAML link entries. Links covered by `between: all` get explicit entries."""
+    """Return the entries of a topology file's `links` list, updated with the values from `measured`.
+
+    A default entry for all cluster pairs (`between: all`) is kept, and each link that it covers gets its own entry.
+    """
     explicit = [
         part for entry in entries if not is_for_all(entry) for part in _directed_entries(entry, measured)
     ]

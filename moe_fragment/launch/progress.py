@@ -63,7 +63,10 @@ class ProgressLine:
         missing: Mapping[str, int] | None = None,
         exchange_every: int = 1,
     ) -> None:
-        """Advance the display to `step` committed steps.
+        """Show that `step` training steps are complete, together with the latest metrics.
+
+        `remote_fraction` is the share of token-to-expert assignments that go to another cluster, and `wan_bytes` is the
+        traffic between clusters per step.
 
         `missing` maps each absent cluster to the first step that it missed. If tokens are dispatched across clusters
         only every `exchange_every` steps, `tokens_per_s`, `remote_fraction` and `wan_bytes` are means over that period.

@@ -36,7 +36,10 @@ def replay(log: RunLog, step: int, how: ReplayMode, *, quiet: bool = False) -> P
 
 
 def replay_launches(log: RunLog, step: int, how: ReplayMode) -> tuple[Path, Path, list[list[str]]]:
-    """Return the run's recipe path, the replay's directory, and the overrides for each launch that the replay needs."""
+    """Return the run's recipe path, the replay's directory, and one list of config overrides per launch.
+
+    An uncompressed replay takes two launches if `step - 1` has no checkpoint: the first one trains up to that step.
+    """
     path, run = log.directories[0] / "recipe.yaml", log.directories[0].resolve().parent
     recipe = load_config(path)
     if refusal := replay_refusal(recipe, log, step, how):

@@ -29,8 +29,10 @@ class RestartPolicy:
         optional: clusters that the run can do without if they fail to start.
         needs_all: whether training pauses while a cluster is missing, as in a cross-cluster pipeline. Giving up on a
             cluster then ends the run.
-        is_waiting: returns whether the named running cluster has paused for a lost one, with the same consequence.
-        frozen_s: kill a cluster if one of its processes stays suspended (SIGSTOP) this long; it is evicted by then.
+        is_waiting: returns whether the named running cluster has paused until a lost one returns. While any has,
+            giving up on a cluster also ends the run.
+        frozen_s: kill a cluster if one of its processes stays suspended (SIGSTOP) this long. The coordinator has
+            removed it from the fleet by then.
         report: receives status messages.
         script: identifies the failures of a user's script that a restart would only repeat.
     """

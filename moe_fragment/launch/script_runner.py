@@ -110,7 +110,10 @@ def _exit(code: int, message: str = "") -> NoReturn:
 
 
 def _flush_files(*, close: bool) -> None:
-    """Flush all open files, wrappers first. With `close`, also close wrappers like gzip, which then write a trailer."""
+    """Flush all writable file objects of this process, each before the lower-level file that it writes to.
+
+    With `close`, also close objects such as `GzipFile`, which write their final bytes only when closed.
+    """
     gc.unfreeze()
     # `isinstance` would read `__class__`, which makes lazy proxy objects import modules or warn.
     files = [file for file in gc.get_objects() if issubclass(type(file), io.IOBase)]

@@ -27,7 +27,7 @@ def test_hostfile_must_match_the_cluster_size(tmp_path: Path) -> None:
     file = tmp_path / "hosts"
     file.write_text("four slots=1\nfive slots=2\n")
     assert [host.host for host in hosts_of(TWO, file)] == ["four", "five"]
-    with pytest.raises(ConfigError, match="has 3 slots, the topology gives cluster bob 2 ranks"):
+    with pytest.raises(ConfigError, match="has 3 slots, but the topology gives cluster bob 2 ranks"):
         hosts_of(HERE, file)
     with pytest.raises(ConfigError, match="^--hostfile: .*none: no such hostfile"):
         hosts_of(TWO, tmp_path / "none")
@@ -44,7 +44,10 @@ def test_single_node_uses_the_visible_gpus(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4,5,6")
     assert devices() == ["4", "5"]
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "4")
-    with pytest.raises(ConfigError, match="CUDA_VISIBLE_DEVICES: cluster bob needs 2 GPUs, got 1"):
+    with pytest.raises(
+        ConfigError,
+        match=r"CUDA_VISIBLE_DEVICES: cluster bob needs 2 GPUs on \S+, but the variable lists only 1",
+    ):
         devices()
 
 

@@ -34,14 +34,14 @@ T = TypeVar("T")
 
 
 class ClosedError(ConnectionError):
-    """Raised when the client is closed while it is retrying a request, or has given up on the store."""
+    """Raised when a request is abandoned because the client was closed or the store denied access for too long."""
 
 
 class StoreClient:
     """Thread-safe access to the fleet's folder at `address`.
 
-    Requests are retried throughout an outage. If the store refuses one for `refusal_timeout_s`, the client gives up:
-    it sets `failure`, and all requests raise `ClosedError`.
+    Requests are retried throughout an outage. If the store keeps denying one (because credentials expired, for example)
+    for `refusal_timeout_s`, the client gives up: it sets `failure`, and all requests raise `ClosedError`.
 
     Raises:
         StoreError: the store does not exist, or denies the first request.
@@ -82,14 +82,16 @@ class StoreClient:
             self.clear(folder)
         except StoreError as error:
             raise StoreError(
-                f"cannot {operation} objects: {error}; a fleet needs permission to list, read, write and delete"
+                f"cannot {operation} objects: {error}; a fleet needs permission to list, read, write and delete "
+                "objects in fabric.object_store"
             ) from None
         finally:
             self._is_checking = False
         if not is_atomic:
             raise StoreError(
                 f"{self.address} lets two processes create the same object (it ignores If-None-Match), so two "
-                "clusters could both become the leader; use another store, or gs:// for Google Cloud Storage"
+                "clusters could both be elected coordinator; use another store or, if this is Google Cloud Storage, "
+                "a gs:// URL"
             )
 
     def now(self) -> float:
@@ -109,12 +111,13 @@ class StoreClient:
             return None
         if not hmac.compare_digest(data[:_HASH_BYTES], self._sign(name, memoryview(data)[_HASH_BYTES:])):
             raise AuthenticationError(
-                f"{self.address}/{name} was written with another secret ({SECRET} or {SECRET_FILE})"
+                f"{self.address}/{name} was written with another secret than this process uses; all clusters need "
+                f"the same secret in {SECRET} or {SECRET_FILE}"
             )
         return data[_HASH_BYTES:]
 
     def write(self, name: str, content: bytes | bytearray) -> None:
-        """Sign and write an object, replacing any existing one."""
+        """Write an object with an HMAC keyed by the fleet's secret, replacing any existing object of that name."""
         data = self._sign(name, content) + content
         self._retry(lambda: self._store.write(name, data))
 
@@ -170,7 +173,10 @@ class StoreClient:
         raise ClosedError(self.failure)
 
     def _check_refusal(self, error: Exception, refused_s: float) -> None:
-        """Raise StoreError at startup. Later, give up once a request has been refused for too long."""
+        """Handle a request that the store has been denying for `refused_s` seconds.
+
+        During startup, raise StoreError at once. Later, close the client once `refusal_timeout_s` is reached.
+        """
         if self._is_checking or not self._has_succeeded:
             if isinstance(error, StoreError):
                 raise error

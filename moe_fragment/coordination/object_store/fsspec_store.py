@@ -28,7 +28,7 @@ class FsspecStore:
         if creates is AsyncFileSystem._pipe_file or "mode" not in inspect.signature(creates).parameters:
             raise StoreError(
                 f"{type(files).__name__} lacks atomic create-if-absent, so two clusters could both become "
-                "the leader; use s3://, gs://, abfs:// or a directory"
+                "the coordinator; set fabric.object_store to an s3://, gs:// or abfs:// URL, or a shared directory"
             )
 
     def names(self, folder: str) -> list[str]:

@@ -114,7 +114,7 @@ class S3Store:
 
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
-        """Convert refusals to StoreError and all other failures to ConnectionError."""
+        """Raise StoreError for permanent failures such as denied access, and ConnectionError for all others."""
         try:
             self._credentials.get_frozen_credentials()  # refreshes those of a role, SSO or `credential_process`
         except Exception as error:

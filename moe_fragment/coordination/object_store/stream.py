@@ -66,7 +66,7 @@ class Stream:
         return not any(thread.is_alive() for thread in self._serving)
 
     def notify_listed(self, numbers: Mapping[int, str]) -> None:
-        """Tell the receiver thread that objects with these sequence numbers have appeared in the inbox."""
+        """Tell the receiver thread which incoming objects exist. `numbers` maps sequence numbers to object names."""
         with self._changed:
             self._listed.update(numbers)
             self._changed.notify_all()
@@ -108,7 +108,7 @@ class Stream:
         self._end()
 
     def _next_batch(self) -> bytearray:
-        """Batch the application's next writes into one object, prefixed with the end-of-stream flag."""
+        """Batch the application's next writes into one object, whose first byte says whether it is the last."""
         part = bytearray([_MORE])
         while len(part) <= _OBJECT_BYTES and (len(part) == 1 or readable(self._served, _BATCH_WINDOW_S)):
             try:

@@ -92,7 +92,10 @@ def run_cluster(request: dict[str, Any], output: IO[bytes]) -> None:
 
 
 def send_results(request: dict[str, Any], output: IO[bytes]) -> None:
-    """Write a cluster's checkpoint steps to `output`, read a step from stdin, and send that checkpoint and the logs."""
+    """Send a cluster's logs and one of its checkpoints to `output`, for `moe-fragment collect`.
+
+    First write the step numbers that have a checkpoint, then read the chosen step number from stdin.
+    """
     directory = Path(request["directory"]).expanduser()
     output.write(json.dumps(saved_steps(directory)).encode() + b"\n")
     output.flush()
@@ -108,8 +111,8 @@ def send_results(request: dict[str, Any], output: IO[bytes]) -> None:
 def run_node(request: dict[str, Any], output: IO[bytes]) -> None:
     """Run this host's ranks of a multi-node cluster, as requested by `multinode`.
 
-    Host 0 writes the master address to `output`, choosing the interface that routes to `request["towards"]`. Every
-    host then reads that address from stdin.
+    Host 0 writes the master address to `output`, choosing the interface that routes to the peer host named in
+    `request["towards"]`. Every host then reads that address from stdin.
     """
     os.environ.update({**request["environment"], **gpu_selection()})
     cluster = Cluster.read(request["cluster"])
@@ -164,7 +167,10 @@ def run_coordinator(request: dict[str, Any], _pieces: IO[bytes]) -> None:
 
 
 def _wait_for_previous_attempt(directory: Path, notice_s: float) -> None:
-    """Wait until the run directory is unlocked. An earlier agent must first notice its disconnect and save."""
+    """Wait until an earlier launch of this cluster releases the lock on its run directory.
+
+    That launch must first notice that its launcher is gone, and then has `notice_s` seconds to save a checkpoint.
+    """
     deadline_s = time.monotonic() + 2 * _HEARTBEAT_TIMEOUT_S + notice_s
     while True:
         try:

@@ -22,12 +22,14 @@ from moe_fragment.settings.fleet import FleetConfig
 
 
 def collect(config: FleetConfig, *, step: int | None = None, quiet: bool = False) -> dict[str, Any]:
-    """Copy the clusters' logs and one checkpoint, by default the latest common one, into the local run directory.
+    """Copy the remote clusters' logs and their checkpoint of `step` into the local run directory.
 
-    Existing data is not sent again, so an interrupted transfer resumes.
+    `step` defaults to the latest one that all clusters have saved. Existing data is not sent again, so an interrupted
+    transfer resumes.
 
     Returns:
-        `run_dir`, `step` (0 if there is no common checkpoint), `bytes`, `clusters` and `warnings`.
+        a dict of `run_dir`, `step` (0 if there is no common checkpoint), `bytes` (the amount copied), `clusters` (the
+        names of those copied from) and `warnings`.
 
     Raises:
         ConfigError: a cluster has no checkpoint of `step`.
@@ -77,7 +79,7 @@ def collect(config: FleetConfig, *, step: int | None = None, quiet: bool = False
 
 
 def _replaced_clusters(config: FleetConfig) -> set[str]:
-    """Return the clusters that have failed over and not returned. An export does not need them."""
+    """Return the absent clusters whose experts other clusters have taken over. A model export does not need them."""
     run, names = config.run_directory, config.fleet().names
     failed_over = {
         *config.placement.adopted,
@@ -97,5 +99,7 @@ def _download(connection: AgentConnection, directory: Path, bar: tqdm) -> int:
         bar.update(len(data))
         size += len(data)
     if code := connection.wait():
-        raise LaunchError(f"copying {directory.name} failed (code {code}); rerun the command to resume")
+        raise LaunchError(
+            f"copying the files of cluster {directory.name} failed (exit code {code}); rerun the command to resume"
+        )
     return size

@@ -24,7 +24,9 @@ _UNREACHABLE = 255
 
 
 class AgentConnection:
-    """Starts the agent on a cluster's first host and sends it a request. Leaving the context stops the agent.
+    """Starts the agent (`remote.agent`, which runs the launcher's requests) on a cluster's first host.
+
+    The constructor sends it `request`, and leaving the `with` block stops it.
 
     `on_stderr` receives each line that the agent or ssh writes to stderr.
 
@@ -82,7 +84,7 @@ class AgentConnection:
                 data = data[os.write(self._stdin, data) :]
 
     def wait(self) -> int:
-        """Wait for the agent to exit and return its exit code. Raise `LaunchError` if the connection was lost."""
+        """Wait for the remote process and return its exit code. Raise `LaunchError` if the ssh connection was lost."""
         code = self._process.wait()
         if code in (_UNREACHABLE, -9):
             raise LaunchError(f"the connection to {self._host} is gone: {self._failure_reason(code)}")

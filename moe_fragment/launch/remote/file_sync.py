@@ -54,9 +54,14 @@ class Chunk:
             path = PurePosixPath(chunk.file)
             valid = 0 <= chunk.size <= _CHUNK_BYTES and chunk.at >= 0 and "\0" not in chunk.file
         except (ValueError, TypeError, RecursionError):
-            raise FileSyncError(f"expected a file chunk header, got {line[:80]!r}") from None
+            raise FileSyncError(
+                f"expected a file chunk header (JSON) from the remote host, got {line[:80]!r}"
+            ) from None
         if not valid or path.is_absolute() or ".." in path.parts or not path.name:
-            raise FileSyncError(f"expected a file chunk inside the run directory, got {line[:80]!r}")
+            raise FileSyncError(
+                f"expected a file chunk header with a valid size and offset and a path inside the run directory, "
+                f"but the remote host sent {line[:80]!r}"
+            )
         return chunk
 
 
@@ -68,7 +73,7 @@ def log_files(directory: Path) -> list[Path]:
 
 
 def all_files(directory: Path) -> list[Path]:
-    """List all non-hidden files below a directory, in transfer order."""
+    """List all non-hidden files below a directory. Files that mark others as complete, such as manifests, come last."""
     return _in_order(path for path in directory.rglob("[!.]*") if path.is_file())
 
 
@@ -79,7 +84,7 @@ def write_token(directory: Path) -> str:
     try:
         (directory / _TOKEN).write_text(token, encoding="utf-8")
     except OSError as error:
-        raise ConfigError(f"{directory}: cannot be written ({error.strerror})") from None
+        raise ConfigError(f"{directory}: this run directory cannot be written ({error.strerror})") from None
     return token
 
 

@@ -26,7 +26,10 @@ _TRANSIENT = re.compile(
 
 
 def default_resources(cluster: Cluster) -> list[str]:
-    """Return sbatch options for the resources that `start.slurm.options` leaves open, most important first."""
+    """Return default sbatch options for GPUs, CPUs and memory, in that order of importance.
+
+    A resource is omitted if the cluster's `start.slurm.options` already requests it.
+    """
     assert cluster.start is not None
     assert cluster.start.slurm is not None
     options, ranks = cluster.start.slurm.options, cluster.ranks_per_host
@@ -47,7 +50,7 @@ def default_resources(cluster: Cluster) -> list[str]:
 
 
 def submit(script: Path, resources: Sequence[str]) -> str:
-    """Submit a job and return its ID. An outage is waited out like a queue, without a time limit.
+    """Submit a job and return its ID. While Slurm is unavailable, retry without a time limit.
 
     Some sites have smaller nodes or forbid options such as `--mem`, so `resources` are dropped from the end until Slurm
     accepts the job.
@@ -59,7 +62,8 @@ def submit(script: Path, resources: Sequence[str]) -> str:
         return _submit_with_retries(script.absolute(), resources)
     except FileNotFoundError as error:
         raise ConfigError(
-            f"there is no Slurm on {socket.gethostname()}: no command {error.filename}; set start.ssh to a login node"
+            f"the Slurm command {error.filename} was not found on {socket.gethostname()}; in the topology, set the "
+            "cluster's start.ssh to a Slurm login node"
         ) from None
     except KeyboardInterrupt:
         if jobs := _queued_jobs(script.absolute()):

@@ -85,7 +85,10 @@ def run_jobs(
                         mark_not_training(directory)
                     was_pending = is_pending
                     if requested_s is not None and time.monotonic() - requested_s > notice_s + _GRACE_S:
-                        raise LaunchError(f"Slurm job {job} exceeded its grace period and was cancelled")
+                        raise LaunchError(
+                            f"Slurm job {job} was told to stop, did not exit within the cluster's grace_period, "
+                            "and was cancelled"
+                        )
                     time.sleep(_POLL_S)
             finally:
                 shutdown.graceful_stop = None
@@ -101,7 +104,9 @@ def run_jobs(
                     f"Slurm could not start {held_jobs} jobs on their nodes; see slurmd.log on those nodes"
                 )
             if not state.startswith(("COMPLETED", "TIMEOUT", "PREEMPTED", "NODE_FAIL")):
-                raise LaunchError(f"Slurm job {job} ended ({state}); see {directory}/slurm.log")
+                raise LaunchError(
+                    f"Slurm job {job} did not succeed (state: {state}); see {directory}/slurm.log"
+                )
             is_last_job = config.train.is_diagnostic or read_change_stop(directory) is not None
             if is_last_job and state.startswith("COMPLETED"):
                 return
@@ -110,7 +115,10 @@ def run_jobs(
 def job_script(
     recipe_path: Path, config: FleetConfig, cluster: Cluster, coordinator: str | None, *, notice_s: float
 ) -> str:
-    """Return the sbatch script that runs `moe-fragment join` for the cluster."""
+    """Return the sbatch script that runs `moe-fragment join` for the cluster.
+
+    `notice_s` is the time that the cluster gets to save a checkpoint and exit after SIGTERM.
+    """
     start = cluster.start or Start()
     assert start.slurm is not None
     directory = (config.run_directory / cluster.name).absolute()
@@ -142,7 +150,11 @@ def job_script(
 
 
 def _state(job: str) -> str:
-    """Return a job's state and exit code: `RUNNING` if Slurm does not respond, `HELD` if the job failed to launch."""
+    """Return a Slurm job's state and exit code as text, such as `FAILED with code 1:0`.
+
+    Return just `RUNNING` if Slurm does not respond, `UNKNOWN` if it does not know the job, and `HELD` if the job failed
+    to launch.
+    """
     result = subprocess.run(
         ["scontrol", "show", "job", "--oneliner", job], capture_output=True, text=True, check=False
     )

@@ -1,7 +1,7 @@
 """The program that srun starts on each node. Arguments: `CLUSTER_JSON CLUSTER_DIRECTORY LAUNCHER_ARGS`.
 
 It runs the deepspeed launcher on the GPUs that Slurm allocated on this node. On preemption it keeps the ranks alive and
-notifies `join`, which makes the cluster save and leave (see `job_step`).
+notifies `moe-fragment join`, which makes the cluster save a checkpoint and leave the fleet (see `job_step`).
 """
 
 from __future__ import annotations

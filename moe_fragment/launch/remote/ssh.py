@@ -28,7 +28,10 @@ def resolve_ssh_alias(host: str) -> str:
 
 
 def python_command(cluster: Cluster, module: str) -> list[str]:
-    """Return the command that runs a Python module on the cluster's host, using its `start` directory and setup."""
+    """Return the command that runs a Python module on the cluster's host, over ssh if that host is remote.
+
+    It first changes to `cluster.start.directory` and runs the shell commands in `cluster.start.setup`.
+    """
     host, start = host_of(cluster), cluster.start or Start()
     python = sys.executable if host is None and start.python == Start().python else start.python
     lines = [f"cd {_quoted(start.directory)} || exit"] if start.directory else []
