@@ -212,7 +212,7 @@ for _command in _COMMANDS:
 
 def _write_html(run: list[Path], target: Path | None, *, as_json: bool) -> None:
     from moe_fragment.observe import RunLog
-    from moe_fragment.observe.run_warnings import log_warnings
+    from moe_fragment.observe.log_warnings import log_warnings
     from moe_fragment.units import format_size
     from moe_fragment.viz.errors import ViewError
 

@@ -19,7 +19,7 @@ from moe_fragment.diagnosis.detectors import find_suspects, recomputations
 from moe_fragment.diagnosis.evidence import Evidence, join_names
 from moe_fragment.diagnosis.stragglers import find_stragglers
 from moe_fragment.observe import RunLog
-from moe_fragment.observe.run_warnings import log_warnings
+from moe_fragment.observe.log_warnings import log_warnings
 
 _AFTERMATH_STEPS = 12
 _PERSISTENT_CAUSES = ("flipped_bit", "wrong_rate")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -61,6 +61,13 @@ def _warning(cluster: str, gaps: Iterable[tuple[int, int]], step: int) -> str | 
     return (
         f"Cluster {cluster} holds stale experts: they missed {missed:,} of {step:,} steps, and were last restored from "
         f"an older checkpoint at step {last:,}. {advice}"
+    )
+
+
+def recovery_advice(clusters: Sequence[str]) -> str:
+    """Say how to bring the experts of absent clusters back into training and checkpoints."""
+    return (
+        f"Let {' and '.join(clusters)} rejoin, or launch with placement.failed_over=[{','.join(clusters)}]."
     )
 
 

@@ -20,8 +20,8 @@ from moe_fragment.observe.layout import (
     SYNC_REFUSED,
     RunLogError,
 )
+from moe_fragment.observe.log_warnings import log_warnings
 from moe_fragment.observe.outages import absent_experts, coordinator_outages, masked_steps, waits
-from moe_fragment.observe.run_warnings import log_warnings
 
 if TYPE_CHECKING:
     from moe_fragment.observe.runlog import RunLog

@@ -21,7 +21,7 @@ from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, checkpoi
 from moe_fragment.launch import is_complete
 from moe_fragment.observe import STEP_SKIPPED, SYNC_FAILED, RunLog
 from moe_fragment.observe.curves import OUTER_STEP_COLUMNS, loss_curve, outer_steps
-from moe_fragment.observe.run_warnings import log_warnings
+from moe_fragment.observe.log_warnings import log_warnings
 from moe_fragment.schema import dump_yaml
 from moe_fragment.settings.epochs import total_steps
 from moe_fragment.sweep.config import Sweep, SweepJob, resolved

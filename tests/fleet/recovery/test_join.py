@@ -152,10 +152,10 @@ def test_survivor_restarts_without_the_lost_cluster(home: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(LIMIT_S)
 def test_coordinator_outage_is_diagnosed(home: Path) -> None:
-    fabric = limits(heartbeat=2)
+    fabric = limits(heartbeat=2, exchange=20, quorum=30, join=40)
     recipe = write(home, "cut", sizes=(1, 1), steps=100_000, eval_every=0, fabric=fabric)
     words = ("coordinator", "--clusters", 2, "--heartbeat-timeout", fabric["heartbeat_timeout"], "--json")
-    coordinator = Command(home, "moe-fragment", *words)
+    coordinator = Command(home, "moe-fragment", *words, cold=True)  # a warm start cannot forward SIGSTOP
     address = address_of(coordinator)
     clusters = [join(home, recipe, name, address) for name in ("ada", "bob")]
     wait(lambda: len(losses(home, "cut").get("bob", [])) > 3, *clusters)

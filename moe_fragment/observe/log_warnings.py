@@ -1,0 +1,55 @@
+"""Warnings about untrained, stale or masked experts, computed from an open run log."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from moe_fragment.observe import outages
+from moe_fragment.observe.expert_age import recovery_advice, staleness_warnings
+
+if TYPE_CHECKING:
+    from moe_fragment.observe.runlog import RunLog
+
+
+def log_warnings(log: RunLog, step: int | None = None) -> list[str]:
+    """Return the warnings about the model at `step`; by default at the latest step, and about an ongoing outage."""
+    events = {
+        str(name): part.to_dict("records") for name, part in log.events.groupby("cluster", observed=True)
+    }
+    # A cluster that was restored at the end of the run has no metrics of its last steps.
+    resumed = log.events.loc[log.events["kind"] == "resumed", "step"].tail(1)
+    last = int(max([0, *log.step_numbers[-1:], *resumed])) if step is None else step
+    warnings = staleness_warnings(events, last)
+    if masked := [number for number in outages.masked_steps(log) if number <= last]:
+        warnings.append(
+            f"Experts were masked in {len(masked):,} of {last:,} steps, from step {masked[0]:,} to {masked[-1]:,}. "
+            "Such steps harm a trained model; frozen replicas avoid them (experts.exchange, experts.on_cluster_loss)."
+        )
+    return [*warnings, *(_ongoing_outages(log, last) if step is None else ())]
+
+
+def _ongoing_outages(log: RunLog, last: int) -> Iterator[str]:
+    absent = outages.absent_experts(log)
+    # Any later start or rejoin of the cluster restores its experts, which has its own warning.
+    restored = {
+        str(event.fields.get("cluster", event.cluster))
+        for event in log.events[log.events["step"] >= last].itertuples()
+        if "experts_step" in event.fields
+    }
+    names = absent.loc[absent["stale"] & (absent["step"] == last), "cluster"].tolist()
+    for name in names:
+        if name not in restored and name in log.members:
+            missed, first = set(absent.loc[absent["cluster"] == name, "step"]), last
+            while first - 1 in missed:
+                first -= 1
+            yield (
+                f"Cluster {name} has been absent since step {first:,} of {last:,}, so its experts are stale and an "
+                f"export leaves out all steps after its last checkpoint. {recovery_advice([name])}"
+            )
+    for wait in outages.waits(log):
+        if wait.continued_from is None and wait.step >= last:
+            yield (
+                f"Training paused after step {wait.step:,} to wait for cluster {' and '.join(wait.clusters)}. An "
+                f"export leaves out all steps after its last checkpoint. {recovery_advice(wait.clusters)}"
+            )
