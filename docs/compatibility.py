@@ -33,6 +33,7 @@ OPTIONS = {
     },
     "sync compression": "sync.codec=int8",
     "replicated experts": "placement.policy=replicated",
+    "frozen replicas": "experts.exchange=replicas",
     "local routing": "experts.exchange=local",
     "expert weight gathering": "experts.exchange=weights",
     "dispatch quantization": "experts.dispatch_quantization=int8",
@@ -56,9 +57,9 @@ OPTIONS = {
 """The override that turns on each option."""
 _PREREQUISITES = (
     (),
-    ("experts.exchange=local",),
-    ("experts.exchange=local", "sync.strategy=diloco"),
-    ("experts.exchange=local", "sync.every=8"),
+    ("experts.exchange=replicas",),
+    ("experts.exchange=replicas", "sync.strategy=diloco"),
+    ("experts.exchange=replicas", "sync.every=8"),
 )
 
 

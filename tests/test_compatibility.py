@@ -12,5 +12,7 @@ def test_table_reports_conflicts_and_prerequisites() -> None:
     assert conflicts("automatic overlap") == []
     assert conflicts("expert parallelism") == ["optimizer offload"]
     assert {"ZeRO-3", "local routing", "object store"} <= set(conflicts("interleaving"))
+    assert "interleaving" in conflicts("frozen replicas")
+    assert not {"DiLoCo", "decoupled DiLoCo", "object store", "ZeRO-3"} & set(conflicts("frozen replicas"))
     assert "DiLoCo" not in conflicts("object store")
-    assert "| `sync.strategy=decoupled` | `experts.exchange=local` |" in module["page"]()
+    assert "| `sync.strategy=decoupled` | `experts.exchange=replicas` |" in module["page"]()

@@ -14,6 +14,7 @@ from moe_fragment.commands import Json, Overrides, print_json, shipped_or_file
 from moe_fragment.units import parse_duration, parse_size
 
 if TYPE_CHECKING:
+    from moe_fragment.planning.job import Job
     from moe_fragment.planning.query import PlanQuery
     from moe_fragment.planning.shape import ModelShape
     from moe_fragment.settings.recipe import Recipe
@@ -145,7 +146,7 @@ def plan(
             metavar="MODE",
             help=(
                 "Consider only this way to use remote experts: tokens (dispatch them), weights (fetch the "
-                "experts) or local (skip remote experts). Repeatable."
+                "experts), replicas (frozen local copies) or local (mask them). Repeatable."
             ),
         ),
     ] = None,
@@ -348,6 +349,8 @@ def plan(
         write_recipe(
             result.best_launchable, query.full_topology(), write, loaded, pretrained=query.pretrained
         )
+    if loaded is not None and query.job is not None and model is None and topology is None:
+        result = replace(result, advice=(*result.advice, *_recipe_advice(loaded, query.job)))
     if trace is not None:
         write_trace(result.best, trace)
     if as_json:
@@ -372,6 +375,20 @@ def _apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[P
     job = job_from_recipe(recipe, query.full_topology() if query.topology else None)
     query = query.with_recipe(job, recipe.fleet(), emulated=recipe.fabric.emulate)
     return replace(query, streams=query.streams or recipe.fabric.streams), recipe
+
+
+def _recipe_advice(recipe: Recipe, job: Job) -> list[str]:
+    """Describe how the recipe itself, rather than the best plan, handles a lost cluster."""
+    from moe_fragment.train.preflight.dry_run import recipe_forecast
+
+    try:
+        forecast = recipe_forecast(recipe, job)
+    except ValueError as error:  # The plans replace the recipe's placement and layout, so they remain valid.
+        return [f"The recipe as written cannot run: {error}"]
+    return [
+        *(f"With the recipe as written, {note}" for note in forecast.notes),
+        *(f"Warning: with the recipe as written, {problem}; {fix}" for problem, fix in forecast.warnings),
+    ]
 
 
 def _parsed(parse: Callable[[str], float], text: str | None, option: str) -> float | None:

@@ -7,7 +7,7 @@ import platform
 import shutil
 import socket
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from importlib import metadata
@@ -25,6 +25,7 @@ from moe_fragment.doctor.link_measurement import LinkMeasurement
 from moe_fragment.doctor.probe import Probe
 from moe_fragment.doctor.runner import by_severity, run_checks
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe, load_config
 from moe_fragment.topology import Host
@@ -123,7 +124,7 @@ def diagnose(
         findings.append(_no_cluster_finding(recipe))
     notes = tuple((probe.result("model") or {}).get("notes", ()))
     if recipe is not None and recipe.script:
-        notes = ("the script's model, data and memory use are not checked",)
+        notes = ("the script's model, data and memory use are not checked", *_script_failure_notes(recipe))
     return Diagnosis(
         host=socket.gethostname(),
         clusters=tuple(spec.name for spec in context.clusters),
@@ -164,6 +165,30 @@ def before_start(
     for finding in findings:
         if finding.severity == "warning" and say is not None:
             say(f"warning: {finding.message}; {finding.fix}")
+
+
+def _script_failure_notes(config: FleetConfig) -> Iterator[str]:
+    """Describe what happens to other clusters' experts, as far as that is known without the script's model."""
+    experts, topology = config.experts, config.fleet()
+    if len(topology.names) == 1 or config.placement.policy == "replicated":
+        return
+    if config.min_clusters == len(topology.names):
+        response = "save and stop (fabric.min_clusters)"
+    elif experts.exchange == "replicas":
+        response = "continue with the frozen replicas that they hold"
+    elif experts.exchange == "local" or experts.on_cluster_loss == "mask":
+        response = "continue with its experts masked"
+    elif experts.on_cluster_loss == "wait":
+        response = "save and wait for it (experts.on_cluster_loss)"
+    else:
+        remote = "its expert backup" if config.backup_rates(topology.names[0]) else "any pretrained weights"
+        source = "its checkpoint" if topology.is_local else remote
+        response = (
+            f"serve its experts from frozen replicas of {source} if they fit in memory, and otherwise wait"
+        )
+    yield f"if a cluster is lost, the others {response}"
+    if experts.local_routing_setting or experts.on_cluster_loss == "mask":
+        yield f"these settings mask experts, so do not use them with a pretrained model: {MASKING_COST}"
 
 
 def _no_cluster_finding(recipe: FleetConfig) -> Finding:

@@ -46,7 +46,8 @@ class Candidate:
     early: bool = False
     """Whether the gradient all-reduce overlaps with the last backward pass (`sync.overlap_grad_reduce`)."""
     exchange: ExchangeMode = "tokens"
-    """How remote experts are reached: by dispatching `tokens`, by fetching `weights`, or not at all (`local`)."""
+    """How remote experts are reached: by dispatching `tokens`, by fetching `weights`, through frozen `replicas`, or not
+    at all (`local`)."""
     exchange_every: int = 1
     """Remote experts are used once in this many steps; the other steps route locally."""
     interleave: int = 1
@@ -83,6 +84,22 @@ class Candidate:
     def stages_C(self) -> tuple[int, ...]:
         """The number of pipeline stages in each cluster."""
         return tuple(engine.stages for engine in self.engines) or (self.stages,) * len(self.batches)
+
+    @property
+    def uses_remote_experts(self) -> bool:
+        """Whether forward and backward passes communicate with the clusters that own the selected experts."""
+        return self.exchange in ("tokens", "weights")
+
+    @property
+    def masked_steps(self) -> float:
+        """The fraction of steps in which the experts of other clusters are masked."""
+        if len(self.batches) == 1 or not any(self.pinned):
+            return 0.0
+        return 1.0 if self.exchange == "local" else 1 - 1 / self.exchange_every
+
+    def masks_pretrained(self, job: Job) -> bool:
+        """Return whether any step masks the experts of a pretrained model."""
+        return job.is_pretrained and self.masked_steps > 0
 
     def recomputes(self, job: Job) -> bool:
         """Return whether activation checkpointing is used."""

@@ -10,6 +10,7 @@ from pydantic import Field, field_validator, model_validator
 from moe_fragment.planning.catalogue.models import Shape
 from moe_fragment.schema import Count, FieldError, Positive, Section, Share
 from moe_fragment.settings.dispatch_quantization import RowLevel
+from moe_fragment.settings.replica_formats import ReplicaQuantization
 from moe_fragment.settings.sections import OptimizerName
 from moe_fragment.settings.spelling import VALUES, internal_value
 
@@ -53,6 +54,18 @@ class Job(Section):
     """The model's (`n_group`, `topk_group`) for group-limited routing."""
     checkpoint_every: Count = 100
     """Checkpoint interval in steps. A restart repeats half of it on average."""
+    is_pretrained: bool = False
+    """Whether training starts from pretrained weights, which masking harms far more than new ones."""
+    replica_quantization: ReplicaQuantization = "int8"
+    """Format of frozen replicas (`experts.replica_quantization`)."""
+    replica_refresh_every: Count | None = None
+    """Steps between two updates of a frozen replica (`experts.replica_refresh_every`)."""
+    on_cluster_loss: Literal["replicas", "wait", "mask"] = "replicas"
+    """What the remaining clusters do about a lost cluster's experts (`experts.on_cluster_loss`)."""
+    expert_source: Literal["checkpoint", "backup", "none"] = "backup"
+    """Where they find its trained experts: in its `checkpoint` on a shared file system, or in a partner's `backup`."""
+    min_clusters: Count = 1
+    """Minimum number of clusters that training needs to continue after a failure (`fabric.min_clusters`)."""
 
     @property
     def tokens_per_step(self) -> int:

@@ -52,6 +52,9 @@ METHODS: Mapping[str, Method] = {
     STRATEGIES["streaming_diloco"].label: Method(strategy="streaming_diloco", codec="fp4"),
     "token dispatch (DiLoCo)": Method(strategy="diloco", exchange="tokens", pinned=True),
     "local routing (streaming)": Method(strategy="streaming_diloco", pinned=True, codec="fp4"),
+    "frozen replicas (streaming)": Method(
+        strategy="streaming_diloco", exchange="replicas", pinned=True, codec="fp4"
+    ),
 }
 """The compared methods, by display name."""
 

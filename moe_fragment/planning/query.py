@@ -74,9 +74,12 @@ class PlanQuery:
 
         This also applies to the Hub name of a model whose dimensions are built into the planner.
         """
-        if self.model is None or not _names_weights(self.model) or self.model in models(self.own_models):
+        if self.model is None or not self._is_checkpoint(self.model):
             return self
         return replace(self, pretrained=resolve_pretrained(self.model))
+
+    def _is_checkpoint(self, model: str) -> bool:
+        return _names_weights(model) and model not in models(self.own_models)
 
     def plan(
         self,
@@ -107,6 +110,8 @@ class PlanQuery:
         notes = list[str]()
         job = self._job(notes)
         topology, left_out = self.full_topology(), dict[str, str]()
+        if topology.is_local:
+            job = job.model_copy(update={"expert_source": "checkpoint"})
         lacking = clusters_lacking_dtype(topology, job.dtype, self.own_accelerators)
         supported = [name for name in topology.names if name not in lacking]
         if supported and not together:
@@ -158,6 +163,8 @@ class PlanQuery:
                     "give a hub name or a model directory"
                 )
             given["model"] = self._model(self.model, notes)
+            if self._is_checkpoint(self.model):
+                given["is_pretrained"] = True
         for field in Job.model_fields.keys() - {"model"}:
             if (value := getattr(self, field, None)) is not None:
                 given[field] = value

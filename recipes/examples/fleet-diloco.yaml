@@ -3,5 +3,5 @@
 name: example-diloco
 topology: two-local
 placement: {policy: replicated}
-experts: {exchange: local}
+experts: {exchange: local} # if you pin the experts, use replicas: local would mask those of other clusters
 sync: {strategy: diloco, every: 5, outer: {auto_scale: true}}

@@ -38,7 +38,7 @@ placement:
   policy: even # each expert is on one cluster; replicated puts all experts on every cluster
 
 experts:
-  exchange: tokens # dispatch tokens to remote experts; local routes only within each cluster
+  exchange: tokens # dispatch tokens to remote experts; replicas uses frozen copies and suits slow links
   # dispatch_quantization: int8 # half the token traffic of bf16
 
 sync:

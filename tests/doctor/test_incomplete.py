@@ -59,7 +59,7 @@ def test_resolved_deepspeed_values_are_reported(bed: Bed) -> None:
     bed.recipe["deepspeed"] = {"config": {"bf16": {"enabled": "auto"}, "zero_optimization": zero}}
     diagnosis = bed.diagnose()
     assert diagnosis.can_run
-    (note,) = diagnosis.notes
+    (note,) = (note for note in diagnosis.notes if "is lost" not in note)
     assert "auto selects fp32" in note
     assert "reduce_bucket_size: auto resolves to 1024" in note
 

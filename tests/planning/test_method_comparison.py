@@ -29,7 +29,7 @@ def test_methods_that_do_not_fit_are_left_out() -> None:
     """Methods that replicate all experts are dropped if a cluster cannot hold them."""
     assert list(choose_layouts(JOB, FLEET)) == list(METHODS)
     small = replace(FLEET, sites=tuple(replace(one, memory_bytes=3.5e9) for one in FLEET.sites))
-    assert list(choose_layouts(JOB, small)) == ["token dispatch (DiLoCo)", "local routing (streaming)"]
+    assert list(choose_layouts(JOB, small)) == [name for name, method in METHODS.items() if method.pinned]
 
 
 @pytest.mark.parametrize("every", [1, 2, 5, 30, 500])

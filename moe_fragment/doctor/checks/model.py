@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from moe_fragment.doctor.context import CheckContext
-from moe_fragment.doctor.finding import MORE_TIME, Finding, error, skipped, unknown
+from moe_fragment.doctor.finding import MORE_TIME, Finding, error, skipped, unknown, warning
 from moe_fragment.doctor.registry import check
 
 _FIXES = {
@@ -40,6 +40,13 @@ def model(context: CheckContext) -> Iterator[Finding]:
             (fix for field, fix in _FIXES.items() if field in problem), "correct that field of the recipe"
         )
         yield error(problem, fix)
+
+
+@check()
+def expert_availability(context: CheckContext) -> Iterator[Finding]:
+    """Check that no pretrained expert is masked, and that frozen replicas can stand in for a lost cluster."""
+    for problem, fix in (context.probe("model") or {}).get("warnings", ()) if context.recipe else ():
+        yield warning(problem, fix)
 
 
 @check()

@@ -1,18 +1,24 @@
 """Goodput of a plan whose clusters fail or are preempted.
 
 Besides its downtime, a lost cluster costs failure detection, the discarded step, its progress since the last outer
-step, and catch-up when it rejoins. The simulator uses the same costs.
+step, and catch-up when it rejoins. If the survivors wait for it or mask its experts, its downtime is lost for the
+whole fleet. The simulator uses the same costs.
 
 Interruptions are independent Poisson events that do not occur during downtime; recovery time is constant. Not
-modelled: checkpoint writes, token traffic that slows catch-up, `train.keep_global_batch_size`, a hung cluster
-(detected only after `fabric.heartbeat_timeout`) and graceful preemption (which does not stall the survivors).
+modelled: checkpoint writes, loading replicas from disk, token traffic that slows catch-up,
+`train.keep_global_batch_size`, a hung cluster (detected only after `fabric.heartbeat_timeout`) and graceful preemption
+(which does not stall the survivors).
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.cluster_loss import cluster_loss
+from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
+from moe_fragment.planning.cost_model.memory import Memory
 from moe_fragment.planning.cost_model.parameters import count_synced
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
@@ -32,12 +38,14 @@ STATE_BYTES, MERGED_BYTES, COPY_BYTES = 12, 8, 4
 weights and outer momentum for strategies with outer steps, and weights only for asynchronous strategies."""
 
 
-def availability(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> float:
+def availability(
+    job: Job, fleet: Fleet, candidate: Candidate, step_s: float, memory: Sequence[Memory] = ()
+) -> float:
     """Return the goodput (0 to 1) under the recommended failure policy: continue, or stop and restart."""
-    restart = restart_goodput(fleet, step_s, job.checkpoint_every)
+    restart = restart_goodput(fleet, step_s, job.checkpoint_every, full_transfer_s(job, fleet, candidate))
     if needs_all_clusters(candidate) or len(fleet.sites) == 1:
         return restart
-    elastic = elastic_goodput(fleet, candidate, step_s, job)
+    elastic = elastic_goodput(fleet, candidate, step_s, job, memory)
     return restart if should_stop_all(restart, elastic) else elastic
 
 
@@ -49,18 +57,21 @@ def should_stop_all(restart: float, elastic: float) -> bool:
     return restart > elastic * (1 + WORTH_A_STOP)
 
 
-def restart_goodput(fleet: Fleet, step_s: float, checkpoint_every: int = 1) -> float:
+def restart_goodput(fleet: Fleet, step_s: float, checkpoint_every: int = 1, transfer_s: float = 0.0) -> float:
     """Return the goodput if any failure stops all clusters, which later resume from the last checkpoint.
 
-    The formula is `1 / (1 + sum(rate * (recovery + step * checkpoint_every / 2)))`, summed over clusters.
+    The formula is `1 / (1 + sum(rate * (recovery + transfer + step * checkpoint_every / 2)))`, summed over clusters.
+    `transfer_s` is the time to resend frozen replicas.
     """
-    repeated_s = step_s * checkpoint_every / 2
+    repeated_s = transfer_s + step_s * checkpoint_every / 2
     return 1 / (
         1 + sum(site.interruptions_per_hour / 3600 * (site.recovery_s + repeated_s) for site in fleet.sites)
     )
 
 
-def elastic_goodput(fleet: Fleet, candidate: Candidate, step_s: float, job: Job | None = None) -> float:
+def elastic_goodput(
+    fleet: Fleet, candidate: Candidate, step_s: float, job: Job | None = None, memory: Sequence[Memory] = ()
+) -> float:
     """Return the goodput if surviving clusters keep training with unchanged batch shares and step time.
 
     The formula is `sum(share / (1 + rate * (recovery + lost + catch_up)))`, divided by `1 + sum(rate * (step / 2 +
@@ -69,6 +80,9 @@ def elastic_goodput(fleet: Fleet, candidate: Candidate, step_s: float, job: Job 
     in every step. If the strategy has outer steps, catch-up ends at an outer step, and with local routing also starts
     at one. If `job` is None, the state transfer takes no time. `simulate` also models how the survivors' step time
     changes.
+
+    If the survivors wait or mask, `recovery` moves to the second sum. Each cluster's peak `memory` decides whether
+    frozen replicas fit.
     """
     if len(fleet.sites) == 1:
         return restart_goodput(fleet, step_s)
@@ -81,16 +95,22 @@ def elastic_goodput(fleet: Fleet, candidate: Candidate, step_s: float, job: Job 
             active += batch / global_batch
             continue
         immediate = job is None or catches_up_immediately(job, fleet, candidate, index)
+        absent_s = site.recovery_s
         if job is not None:
             transfer_s = catch_up_s(job, fleet, candidate, index)
             wait_s = rejoin_stall_s(job, fleet, candidate, index)
+            if (
+                not needs_all_clusters(candidate)
+                and cluster_loss(job, fleet, candidate, index, memory).halts_progress
+            ):
+                absent_s, wait_s = 0.0, wait_s + site.recovery_s
         if rejoins_at_outer_step(candidate) and not immediate:  # Training resumes at a later outer step.
             transfer_s = max(1, math.ceil(transfer_s / round_s)) * round_s
         waited = (
             0.0 if immediate and not rejoins_at_outer_step(candidate) else steps_until_outer_step(candidate)
         )
         wasted_s = (steps_lost(candidate) + waited) * step_s
-        active += batch / global_batch / (1 + rate * (site.recovery_s + wasted_s + transfer_s))
+        active += batch / global_batch / (1 + rate * (absent_s + wasted_s + transfer_s))
         paused += rate * (discarded_s + NOTICE_S + wait_s)
     return active / (1 + paused)
 
@@ -112,7 +132,7 @@ def has_outer_steps(candidate: Candidate) -> bool:
 
 def steps_in_lockstep(candidate: Candidate) -> bool:
     """Return whether clusters communicate in every step."""
-    return not (takes_local_steps(candidate) and candidate.exchange == "local")
+    return candidate.uses_remote_experts or not takes_local_steps(candidate)
 
 
 def steps_lost(candidate: Candidate) -> float:
@@ -138,15 +158,16 @@ def steps_until_outer_step(candidate: Candidate) -> float:
 def rejoin_stall_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
     """Return the seconds for which all clusters stall when cluster `site` fails and rejoins.
 
-    Only asynchronous strategies stall: they all-reduce their latest weights at both membership changes.
+    Asynchronous strategies all-reduce their latest weights at both membership changes. The transfer of frozen replicas
+    counts in full, although clusters with local steps can train during part of it.
     """
-    clusters = len(fleet.sites)
+    clusters, replicas_s = len(fleet.sites), full_transfer_s(job, fleet, candidate)
     if clusters == 1 or not takes_local_steps(candidate) or has_outer_steps(candidate):
-        return 0.0
+        return replicas_s
     path = fleet.paths[(site + 1) % clusters, site]
     copy = count_synced(job.model, candidate.replicated) * COPY_BYTES
     # One all-reduce among the survivors, and one after the rejoin. Each is a reduce-scatter and an all-gather.
-    return sum(
+    return replicas_s + sum(
         2 * (copy / members / path.bytes_per_s + path.one_way_s)
         for members in (clusters - 1, clusters)
         if members > 1

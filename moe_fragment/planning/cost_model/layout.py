@@ -236,8 +236,11 @@ def expert_rows(job: Job, site: Site, candidate: Candidate, *, experts_held: int
     if not shape.num_experts or (not local_pairs and candidate.exchange != "tokens"):
         return 0.0
     pinned = candidate.pinned[cluster]
-    imbalance = IMBALANCE if candidate.local_parallel and stage_ranks(site, candidate) > 1 else 1.0
-    is_local = candidate.strategy == "pipeline" or candidate.exchange in ("local", "weights")
+    is_sharded = candidate.local_parallel or (
+        candidate.exchange == "replicas" and experts_held < shape.num_experts
+    )
+    imbalance = IMBALANCE if is_sharded and stage_ranks(site, candidate) > 1 else 1.0
+    is_local = candidate.strategy == "pipeline" or candidate.exchange != "tokens"
     if is_local or len(candidate.batches) == 1 or not any(candidate.pinned):
         return imbalance * local_pairs
     pairs = float(local_pairs)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.activations import ITEM_BYTES
 from moe_fragment.planning.cost_model.all_reduce import FABRIC_LATENCY_S, hierarchical_time
+from moe_fragment.planning.cost_model.frozen_replicas import replica_count
 from moe_fragment.planning.cost_model.layout import (
     check_experts,
     dispatched_tokens,
@@ -74,6 +75,7 @@ def local_collectives(
     * Gradients whose cross-cluster all-reduce overlaps with backward need one extra reduction.
     * Fetched expert weights are distributed to all ranks as under ZeRO-3.
     * Expert parallelism exchanges token counts, then sends each token to and from every rank with one of its experts.
+      Frozen replicas are always sharded, and need a second such exchange.
     """
     shape, counts, item = job.model, count(job.model), ITEM_BYTES[job.dtype]
     width = stage_ranks(site, candidate)
@@ -119,13 +121,17 @@ def local_collectives(
     hop = (
         tokens * shape.hidden_size * item / (site.local_bytes_per_s if multi_node else site.node_bytes_per_s)
     )
+    experts_s = 0.0
+    if candidate.local_parallel:
+        arrived = dispatched_tokens(job, site, candidate, experts_held=experts_held, cluster=cluster)[1]
+        experts_s = _experts(job, site, width, experts_held, tokens + arrived)
     return LocalTimes(
         reduce_s=reduce_s,
         gather_s=gather_s,
         exposed_share=zero3_exposed if candidate.zero == 3 else 1.0,
         fetched_s=fetched_s,
         stage_s=hop + (site.local_one_way_s if multi_node else 0.0) if candidate.stages > 1 else 0.0,
-        experts_s=_experts(job, site, candidate, experts_held, cluster) if candidate.local_parallel else 0.0,
+        experts_s=experts_s + _experts(job, site, width, replica_count(job, candidate, cluster), tokens),
     )
 
 
@@ -177,13 +183,11 @@ def _all_reduce(site: Site, width: int, size_bytes: float) -> float:
     )
 
 
-def _experts(job: Job, site: Site, candidate: Candidate, experts_held: int, cluster: int) -> float:
+def _experts(job: Job, site: Site, width: int, experts_held: int, tokens: float) -> float:
     """Return the expert-parallel dispatch and combine time for one layer and micro-batch."""
-    width, shape = stage_ranks(site, candidate), job.model
+    shape = job.model
     if width == 1 or not shape.num_experts or not experts_held:
         return 0.0
-    arrived = dispatched_tokens(job, site, candidate, experts_held=experts_held, cluster=cluster)[1]
-    tokens = micro_batch_tokens(job, site, candidate, cluster) + arrived
     peer_bytes = (
         hit_probability(shape, math.ceil(experts_held / width))
         * tokens

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model import activations
+from moe_fragment.planning.cost_model.frozen_replicas import replica_count, snapshot_bytes, stored_bytes
 from moe_fragment.planning.cost_model.layout import (
     StageLayers,
     check_experts,
@@ -81,6 +82,8 @@ class Memory:
     expert_gradients: float
     expert_masters: float
     expert_optimizer: float
+    replicas: float = 0.0
+    """This rank's share of the frozen replicas under `exchange: replicas`."""
     activations: float
     """Activations saved for all in-flight micro-batches, plus one recomputed layer if checkpointing is on."""
     logits: float
@@ -97,7 +100,7 @@ class Memory:
     """Host memory for the outer optimizer's global weights and momentum."""
     error_feedback: float
     sync_buffers: float
-    """Host memory for the buffers of one in-flight sync."""
+    """Host memory for the buffers of one in-flight sync, and for the initial transfer of frozen replicas."""
     staging: float
     """Host memory for one layer's encoded cross-cluster dispatch and combine messages."""
     start: float
@@ -109,15 +112,10 @@ class Memory:
 
     @property
     def states(self) -> float:
-        """Bytes of weights, gradients, master weights and optimizer moments on the accelerator."""
+        """Bytes of weights, gradients, master weights, optimizer moments and frozen replicas on the accelerator."""
         managed = self.weights + self.gradients + self.masters + self.optimizer
-        return (
-            managed
-            + self.expert_weights
-            + self.expert_gradients
-            + self.expert_masters
-            + self.expert_optimizer
-        )
+        experts = self.expert_weights + self.expert_gradients + self.expert_masters + self.expert_optimizer
+        return managed + experts + self.replicas
 
     @property
     def total(self) -> float:
@@ -180,6 +178,10 @@ def memory(
         rows=expert_rows(job, site, candidate, experts_held=experts_held, cluster=cluster),
         sent=dispatched_tokens(job, site, candidate, experts_held=experts_held, cluster=cluster),
         experts=experts_held,
+        replicas=math.ceil(replica_count(job, candidate, cluster) / stage_ranks(site, candidate)),
+        snapshots=sum(candidate.pinned) * snapshot_bytes(job) / rails
+        if candidate.exchange == "replicas"
+        else 0.0,
         outer=outer_state(
             candidate,
             count_synced(job.model, candidate.replicated),
@@ -204,6 +206,8 @@ class _Rank:
     rows: float
     sent: tuple[float, float]
     experts: int
+    replicas: int
+    snapshots: float
     outer: OuterState
 
     @property
@@ -259,6 +263,7 @@ class _Rank:
             expert_gradients=experts.gradients,
             expert_masters=experts.masters,
             expert_optimizer=experts.moments,
+            replicas=stage.sparse * self.replicas * stored_bytes(self.job) if self.replicas else 0.0,
             activations=self.saved_activations(stage) + self.wgrad_buffers(stage),
             logits=logits,
             exchange_buffers=self.exchange_buffers(stage),
@@ -267,7 +272,7 @@ class _Rank:
             offloaded=(on_host * state.updated + state.masters + state.moments) if offload else 0.0,
             outer_state=self.outer.copies,
             error_feedback=self.outer.error_feedback,
-            sync_buffers=self.outer.buffers,
+            sync_buffers=self.outer.buffers + self.snapshots,
             staging=self.staged if stage.sparse else 0.0,
             start=self.start(stage, state.weights + experts.weights, frozen + frozen_shard),
             updated_parameters=state.updated + experts.updated,
@@ -323,7 +328,7 @@ class _Rank:
         return layers * self.rows * activations.delayed_wgrad_bytes(self.job.model, self.item)
 
     def exchange_buffers(self, stage: StageLayers) -> float:
-        """Return the bytes of one layer's dispatch and combine buffers, or of fetched expert weights."""
+        """Return the bytes of one layer's dispatch and combine buffers, and of fetched or dequantized experts."""
         if not stage.sparse:
             return 0.0
         shape, item = self.job.model, self.item
@@ -332,8 +337,11 @@ class _Rank:
             # One gathered and one reordered copy, plus the stacked weights that are saved for backward.
             stacks = 1 if self.candidate.recomputes(self.job) else stage.in_flight * stage.sparse
             total += (2 + stacks) * item * (shape.num_experts - self.experts) * self.counts.one_expert
-        if self.candidate.local_parallel:
-            ranks = self.width * hit_probability(shape, self.shard_experts)
+        if self.replicas and self.job.replica_quantization != "none":
+            at_once = 1 if self.site.accelerator == "cpu" else self.replicas
+            total += (4 + item) * at_once * STACKED_SHARE * self.counts.one_expert
+        for sharded in filter(None, (self.shard_experts, self.replicas if self.width > 1 else 0)):
+            ranks = self.width * hit_probability(shape, sharded)
             total += 2 * 2 * (self.tokens + self.sent[1]) * ranks * shape.hidden_size * item
         return total
 

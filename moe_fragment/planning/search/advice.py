@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from moe_fragment.planning.cost_model.availability import needs_all_clusters
+from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.result import PlanRow
+from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.units import format_duration, format_rate, format_size
 
 _WAITS = {
@@ -45,6 +47,10 @@ def summarize(row: PlanRow) -> str:
         parts.append(f"optimizer offload takes {rest:.0%}, and {format_size(host)} of host memory per rank")
     if row.excess > 1:
         parts.append(f"over the limit: {_time_and_cost(row)}")
+    if replicas := max((used.replicas for used in row.prediction.memory), default=0.0):
+        parts.append(f"frozen replicas take {format_size(replicas)} per rank")
+    if row.candidate.masked_steps:
+        parts.append("masks the experts of other clusters")
     if row.penalty.relative > 0:
         parts.append(f"loss {row.penalty.relative:.1%} higher")
     parts += [f"{term} (no published loss penalty)" for term in row.penalty.unknown]
@@ -55,6 +61,8 @@ def wait_label(row: PlanRow, term: str) -> str:
     """Describe what a plan waits for, such as "for trunk sync", given a step-time component in `Prediction.terms`."""
     if term == "exchange" and row.candidate.strategy == "pipeline":
         return "for other pipeline stages"
+    if term == "sync" and row.candidate.exchange == "replicas":
+        return "for trunk sync and replica updates"
     return _WAITS[term]
 
 
@@ -86,6 +94,8 @@ def advice(job: Job, fleet: Fleet, rows: Sequence[PlanRow], objective: str) -> t
     return (
         *_limits(job, best),
         *_dispatch(best, rows),
+        *_masking(best, rows),
+        *_replicas(best),
         *_left_out(fleet, best, rows, objective),
         *_speedup(best, rows),
         *_failures(best),
@@ -180,6 +190,28 @@ def _dispatch(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
     )
 
 
+def _masking(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
+    if best.masks_pretrained:
+        yield (
+            f"Warning: this plan masks pretrained experts, because no other allowed plan fits; {MASKING_COST}. "
+            "Allow --exchange replicas, or add memory"
+        )
+    elif any(row.masks_pretrained for row in rows):
+        yield f"Plans that mask pretrained experts rank last: {MASKING_COST}"
+    elif best.candidate.masked_steps:
+        yield (
+            "Use this plan only to train from scratch, because masking ruins a pretrained model. To plan "
+            "fine-tuning, give a hub name or directory as --model"
+        )
+
+
+def _replicas(best: PlanRow) -> Iterator[str]:
+    if seconds := full_transfer_s(best.job, best.fleet, best.candidate):
+        yield f"Each start, resume and rejoin first sends the frozen replicas, which takes {format_duration(seconds)}"
+    for fix in dict.fromkeys(loss.fix for loss in best.cluster_losses.values() if loss.fix):
+        yield f"To keep training while a cluster is lost, {fix}"
+
+
 def _left_out(fleet: Fleet, best: PlanRow, rows: Sequence[PlanRow], objective: str) -> Iterator[str]:
     for site in fleet.sites:
         if site.name in best.clusters:
@@ -187,6 +219,8 @@ def _left_out(fleet: Fleet, best: PlanRow, rows: Sequence[PlanRow], objective: s
         including = next((row for row in rows if set(row.clusters) >= {*best.clusters, site.name}), None)
         if including is None:
             reason = "no plan that includes it fits in memory"
+        elif including.masks_pretrained and not best.masks_pretrained:
+            reason = "the best plan with it masks pretrained experts"
         elif including.excess > best.excess:
             reason = f"the best plan with it exceeds the limit, at {_time_and_cost(including)}"
         elif objective == "cheapest":
@@ -228,6 +262,8 @@ def _failures(best: PlanRow) -> Iterator[str]:
                 f"{lost}; stop all clusters until it recovers (fabric.min_clusters: {best.min_clusters}), "
                 f"{goodput}. Continuing without it gives only {best.goodput_apart:.1%}, because catch-up is slow"
             )
+        elif needed := [name for name, loss in best.cluster_losses.items() if loss.halts_progress]:
+            yield f"{lost}; training makes no progress without {' or '.join(needed)}, {goodput}"
         else:
             yield (
                 f"{lost}; the other clusters continue until it rejoins, {goodput} ({best.goodput_stopped:.1%} if "

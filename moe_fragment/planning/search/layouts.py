@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.compute import layer_times
+from moe_fragment.planning.cost_model.frozen_replicas import compute_change
 from moe_fragment.planning.cost_model.layout import (
     cluster_partition,
     distinct_stages,
@@ -261,9 +262,11 @@ class Layouts:
         )
         local = local_collectives(job, site, candidate, experts_held=held, cluster=cluster)
         rows = expert_rows(job, site, candidate, experts_held=held, cluster=cluster)
+        replicas = compute_change(job, site, candidate, cluster, wgrad_s=rows * times.expert_row.parameters_s)
         micro_batch_s = max(
             times.stage_s(dense=stage.dense, sparse=stage.sparse, rows=rows, ends=stage.is_last)
             + (2 + times.recomputes) * stage.sparse * local.experts_s
+            + stage.sparse * (sum(replicas) + times.recomputes * replicas.forward_s)
             for stage in distinct_stages(stages(job.model, candidate, cluster))
         )
         micro_batch_s += 2 * local.stage_s

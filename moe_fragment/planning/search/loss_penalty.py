@@ -1,4 +1,4 @@
-"""Estimates the loss penalty of infrequent syncs and token dropping, and the extra tokens that make up for it.
+"""Estimates the loss penalty of infrequent syncs, masking, frozen replicas and token dropping, and its cost in tokens.
 
 A penalty of 0.01 means a 1 % higher loss than synchronous training after the same number of tokens. Differences
 between the clusters' data, and routing over fewer tokens, are not modelled.
@@ -7,13 +7,14 @@ between the clusters' data, and routing over fewer tokens, are not modelled.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.dispatch_traffic import dispatch_counts
-from moe_fragment.planning.cost_model.parameters import count
+from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.strategies import HAS_PUBLISHED_PENALTY
 
@@ -37,6 +38,17 @@ UNKNOWN_FACTOR = 2.0
 fast to outrank one with a known penalty."""
 BUDGET = {0.2: 0.056, 0.45: 0.014, 0.65: 0.004, 0.85: 0.0}
 """Relative loss increase by the fraction of token dispatches kept under a traffic budget. Measured on a small model."""
+MASKING = {0.0: 0.0, 0.5: 0.055, 0.75: 0.055}
+"""Relative loss increase from scratch, by the fraction of experts that are masked. Measured on a two-layer Qwen3-MoE
+(top-4 of 16 experts) on two and four sites, with 500 steps, averaging every 10, and two seeds."""
+OWNER_ONLY = {0.0: 0.0, 0.5: 0.025, 0.75: 0.043, 1.0: 0.055}
+"""Relative loss increase if experts train only on their owner's tokens, by the fraction of experts that are frozen
+replicas. Measured like `MASKING`, except that the last point is assumed to equal masking."""
+PRETRAINED_MASKING = 3.510 / 3.185 - 1
+"""Relative increase in the held-out loss of granite-3.1-1b-a400m after 30 steps with half of its experts masked. It is
+charged for any fraction, because masking a quarter already made the gradients unrelated to the true ones."""
+REPLICA_QUANTIZATION = {"none": 0.0, "int8": 0.0011, "int4": 3.203 / 3.185 - 1}
+"""Relative loss increase of that model with quantized replicas: on one batch for int8, and after 30 steps for int4."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,37 +68,67 @@ class Penalty:
         return factor * (UNKNOWN_FACTOR if self.unknown else 1.0)
 
 
-def penalty(job: Job, candidate: Candidate) -> Penalty:
+def penalty(job: Job, candidate: Candidate, *, stale_replicas: bool = False) -> Penalty:
     """Estimate how much a training configuration raises the loss over synchronous training.
 
     The estimate depends on the sync strategy, on how remote experts are reached, and on the job's traffic budget.
+    `stale_replicas` says that the links cannot carry all updates of the frozen replicas.
     """
-    base = _strategy_penalty(job, candidate)
-    # Skipping exchanges costs far more loss than a budget does.
-    if not (job.link_bytes or job.shared_bytes) or candidate.exchange_every > 1:
-        return base
-    requested, kept = (counts.sum() for counts in dispatch_counts(job, candidate))
-    if kept == requested:
-        return base
-    lost = float(np.interp(kept / requested, [*BUDGET], [*BUDGET.values()]))
-    source = f"{base.source}; keeping {kept / requested:.0%} of dispatches: measured on a small model"
-    return replace(base, relative=(1 + base.relative) * (1 + lost) - 1, source=source)
+    total = _strategy_penalty(job, candidate)
+    for increase, source in _expert_penalties(job, candidate):
+        relative = (1 + total.relative) * (1 + increase) - 1
+        total = replace(total, relative=relative, source=f"{total.source}; {source}")
+    if stale_replicas:
+        return replace(
+            total, unknown=(*total.unknown, "the links are too slow to keep the replicas up to date")
+        )
+    return total
+
+
+def _expert_penalties(job: Job, candidate: Candidate) -> Iterator[tuple[float, str]]:
+    """Yield the relative loss increase and the source of each deviation from exact token dispatch."""
+    if candidate.masks_pretrained(job):
+        yield candidate.masked_steps * PRETRAINED_MASKING, "masking: measured on a pretrained model"
+    elif candidate.masked_steps:  # This costs far more loss than a budget does, so a budget adds nothing.
+        remote = _remote_share(job, candidate)
+        source = f"masking {remote:.0%} of the experts: measured on a small new model"
+        yield candidate.masked_steps * _interpolate(MASKING, remote), source
+    elif candidate.exchange == "replicas" and (remote := _remote_share(job, candidate)):
+        if increase := REPLICA_QUANTIZATION[job.replica_quantization]:
+            yield increase, f"{job.replica_quantization} replicas: measured on a pretrained model"
+        if count_trainable(job.model).experts:
+            source = "experts train only on their owner's tokens: measured on a small new model"
+            yield _interpolate(OWNER_ONLY, remote), source
+    elif job.link_bytes or job.shared_bytes:
+        requested, kept = (counts.sum() for counts in dispatch_counts(job, candidate))
+        if kept != requested:
+            source = f"keeping {kept / requested:.0%} of dispatches: measured on a small model"
+            yield _interpolate(BUDGET, kept / requested), source
+
+
+def _remote_share(job: Job, candidate: Candidate) -> float:
+    """Return the fraction of experts that a token's own cluster does not own, averaged over the batch."""
+    total = sum(candidate.pinned)
+    remote = sum(
+        batch * (total - own) for batch, own in zip(candidate.batches, candidate.pinned, strict=True)
+    )
+    return remote / max(1, candidate.sequences * job.model.num_experts)
+
+
+def _interpolate(table: Mapping[float, float], at: float) -> float:
+    return float(np.interp(at, [*table], [*table.values()]))
 
 
 def _strategy_penalty(job: Job, candidate: Candidate) -> Penalty:
-    """Estimate the loss increase caused by the sync strategy and by restricted access to remote experts.
+    """Estimate the penalty of the sync strategy.
 
     No scaling law has been published for MoEs, so the laws for dense models are evaluated at the active parameter
     count.
     """
     clusters = sum(1 for batch in candidate.batches if batch)
-    unknown = []
-    if candidate.exchange == "local" and any(candidate.pinned) and len(candidate.batches) > 1:
-        unknown.append("tokens reach only their own cluster's experts")
-    if candidate.exchange_every > 1:
-        unknown.append(f"tokens reach remote experts only every {candidate.exchange_every} steps")
     if candidate.strategy not in HAS_PUBLISHED_PENALTY or clusters == 1:
-        return Penalty(relative=0.0, unknown=tuple(unknown), source="gradients are summed in every step")
+        return Penalty(relative=0.0, unknown=(), source="gradients are summed in every step")
+    unknown = []
     if not HAS_PUBLISHED_PENALTY[candidate.strategy]:
         unknown.append(f"{candidate.strategy} is assumed to match DiLoCo")
     size = count(job.model).active_without_embedding

@@ -33,7 +33,7 @@ class Plan:
     fleet: Fleet
     objective: PlanObjective
     rows: tuple[PlanRow, ...]
-    """Configurations from best to worst. Those that exceed memory come last."""
+    """Configurations from best to worst. Those that mask a pretrained model or exceed memory come last."""
     advice: tuple[str, ...]
     """Recommendations, such as whether to dispatch tokens across clusters and which clusters to exclude."""
     notes: tuple[str, ...]
@@ -57,7 +57,7 @@ class Plan:
     def best_launchable(self) -> PlanRow | None:
         """The best configuration that `launch` can run within the budget and deadline, or None."""
         feasible = (row for row in self.rows if not row.obstacles and not row.too_full and row.excess == 1)
-        return next(feasible, None)
+        return next((row for row in feasible if self.best.masks_pretrained or not row.masks_pretrained), None)
 
     @property
     def launch_warnings(self) -> tuple[str, ...]:

@@ -13,10 +13,13 @@ from moe_fragment.units import format_duration, format_size
 _DROP_ORDER = ("tokens/s", "memory", "settings", "WAN", "on", "busy", "step", "USD", "loss")
 """Columns that are hidden, in this order, until the table fits."""
 _LEFT_ALIGNED = ("strategy", "settings", "experts", "on")
-_EXCHANGES = {"tokens": "dispatch", "weights": "fetch", "local": "local"}
+_EXCHANGES = {"tokens": "dispatch", "weights": "fetch", "replicas": "frozen", "local": "masked"}
 _LEGEND = {
     "strategy": "Each line is the best plan of its kind. H: steps between syncs.",
-    "experts": "experts: dispatch tokens, fetch weights or local routing; /10 every 10th step; +r half replicated.",
+    "experts": (
+        "experts: dispatch tokens, fetch weights, frozen replicas, or masked (local routing); /10 masked in 9 of 10 "
+        "steps; +r half replicated."
+    ),
     "useful/s": "useful/s: tokens/s discounted by the loss penalty.",
     "busy": "busy: compute share of a step.",
     "WAN": "WAN: per step, all links.",

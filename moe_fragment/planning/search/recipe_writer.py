@@ -11,6 +11,7 @@ from typing import Any
 from moe_fragment.planning.architecture import to_transformers
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.layout import cluster_partition
+from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.advice import summarize
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.variants import CODECS
@@ -236,6 +237,13 @@ def _experts(row: PlanRow) -> dict[str, Any]:
             section["link_share"] = row.job.link_share
         if row.job.rows != "exact":
             section["rows"] = row.job.rows
+    for option, applies in (
+        ("replica_quantization", exchange != "local"),
+        ("replica_refresh_every", exchange == "replicas"),
+        ("on_cluster_loss", exchange in ("tokens", "weights")),
+    ):
+        if applies and (value := getattr(row.job, option)) != Job.model_fields[option].default:
+            section[option] = value
     return section | {"local_parallel": c.local_parallel}
 
 

@@ -5,12 +5,14 @@ from __future__ import annotations
 import math
 import textwrap
 from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Any
 
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from moe_fragment.planning.cost_model.cluster_loss import describe_losses
 from moe_fragment.planning.cost_model.parameters import count, count_trainable, training_flops_per_token
 from moe_fragment.planning.search.advice import dispatches_tokens, format_usd, summarize, wait_label
 from moe_fragment.planning.search.planner import Plan
@@ -110,6 +112,10 @@ def row_json(row: PlanRow) -> dict[str, Any]:
         "goodput_if_others_go_on": row.goodput_apart,
         "goodput_if_all_stop": row.goodput_stopped,
         "min_clusters": row.min_clusters,
+        "on_cluster_loss": {name: asdict(loss) for name, loss in row.cluster_losses.items()},
+        "replica_bytes": {
+            name: used.replicas for name, used in zip(row.clusters, prediction.memory, strict=True)
+        },
         "usd_per_billion_tokens": row.usd_per_billion_tokens,
         "fits": not row.too_full,
         "within_limits": row.excess == 1,
@@ -157,6 +163,7 @@ def _print_details(console: Console, title: str, row: PlanRow) -> None:
         ("speed", f"{cell['tokens/s']} tokens/s ({cell['useful/s']} useful), {cell['step']} per step"),
         ("resources", f"{cell['memory']} per rank, {cell['WAN']} WAN per step{price}"),
         ("summary", summarize(row)),
+        ("failures", "; ".join(describe_losses(row.cluster_losses))),
     ):
         _print_hanging(console, f"  {label:<11}", text)
     console.print()
@@ -199,6 +206,8 @@ def _baseline(row: PlanRow) -> str:
         return "alone"
     if c.strategy in (ALL_REDUCE, "pipeline") and not any(c.pinned):
         return c.strategy
+    if c.exchange == "replicas" or c.masked_steps == 1:
+        return c.exchange
     return "tokens" if dispatches_tokens(row) else ""
 
 
@@ -211,6 +220,7 @@ def _choices(plan: Plan, console: Console) -> None:
     for row in listed if cheapest in listed else (*listed, cheapest):
         price, rate = row.usd_per_billion_useful_tokens, row.fleet.interruptions_per_hour
         name = row.name + (" (over the limit)" if row.excess > 1 else "")
+        name += " (masked)" if row.candidate.masked_steps else ""
         mtbf = format_duration(3600 / rate) if rate else "-"
         duration = format_duration(tokens / row.useful_tokens_per_s)
         cost = "-" if price is None else format_usd(tokens / 1e9 * price)

@@ -11,7 +11,9 @@ from moe_fragment.planning.cost_model.availability import (
     restart_goodput,
     should_stop_all,
 )
+from moe_fragment.planning.cost_model.cluster_loss import ClusterLoss, cluster_loss
 from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
+from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s, refresh_falls_behind
 from moe_fragment.planning.cost_model.layout import cluster_partition, has_frozen_stage
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
@@ -23,7 +25,12 @@ from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 
 SYNCHRONOUS = "synchronous"
 """Display name of the baseline strategy, which all-reduces gradients in every step."""
-MODES = {"tokens": "token dispatch", "weights": "weight fetching", "local": "local routing"}
+MODES = {
+    "tokens": "token dispatch",
+    "weights": "weight fetching",
+    "replicas": "frozen replicas",
+    "local": "local routing",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,6 +66,22 @@ class PlanRow:
             self.goodput_stopped, self.goodput_apart
         )
         return len(self.clusters) if stop else 1
+
+    @property
+    def cluster_losses(self) -> dict[str, ClusterLoss]:
+        """The response to losing each cluster, by name, with the recommended `min_clusters`."""
+        job = self.job.model_copy(update={"min_clusters": max(self.min_clusters, self.job.min_clusters)})
+        if needs_all_clusters(self.candidate):  # A pipeline's recipe is written without `min_clusters`.
+            job = job.model_copy(update={"min_clusters": 1})
+        return {
+            name: cluster_loss(job, self.fleet, self.candidate, index, self.prediction.memory)
+            for index, name in enumerate(self.clusters)
+        }
+
+    @property
+    def masks_pretrained(self) -> bool:
+        """Whether the plan masks the experts of a pretrained model, which more tokens are not known to make up for."""
+        return self.candidate.masks_pretrained(self.job)
 
     @property
     def method(self) -> str:
@@ -188,12 +211,12 @@ class PlanRow:
     def better(self, objective: str) -> tuple[float, ...]:
         """Return the ranking key; smaller is better.
 
-        The criteria are, in order: fitting in memory, meeting the budget and deadline, the objective, speed and
-        traffic.
+        The criteria are, in order: fitting in memory, not masking a pretrained model, meeting the budget and
+        deadline, the objective, speed and traffic.
         """
         sent = sum(self.prediction.wan_bytes.values())
         speed = self.useful_tokens_per_s
-        feasibility = float(bool(self.too_full)), self.excess
+        feasibility = float(bool(self.too_full)), float(self.masks_pretrained), self.excess
         if objective == "cheapest":
             price = self.usd_per_hour
             return *feasibility, float("inf") if price is None else price / speed, -speed, sent
@@ -202,15 +225,20 @@ class PlanRow:
 
 def make_row(job: Job, fleet: Fleet, candidate: Candidate, prediction: Prediction) -> PlanRow:
     """Combine a candidate and its prediction with the loss penalty and goodput."""
-    restart = restart_goodput(fleet, prediction.step_s, job.checkpoint_every)
+    restart = restart_goodput(
+        fleet, prediction.step_s, job.checkpoint_every, full_transfer_s(job, fleet, candidate)
+    )
+    stale = refresh_falls_behind(job, fleet, candidate, prediction.step_s)
     alone = len(fleet.sites) == 1
-    elastic = restart if alone else elastic_goodput(fleet, candidate, prediction.step_s, job)
+    elastic = (
+        restart if alone else elastic_goodput(fleet, candidate, prediction.step_s, job, prediction.memory)
+    )
     return PlanRow(
         job=job,
         fleet=fleet,
         candidate=candidate,
         prediction=prediction,
-        penalty=penalty(with_byte_budget(job, fleet, prediction.step_s), candidate),
+        penalty=penalty(with_byte_budget(job, fleet, prediction.step_s), candidate, stale_replicas=stale),
         goodput=restart if needs_all_clusters(candidate) or should_stop_all(restart, elastic) else elastic,
         goodput_apart=elastic,
         goodput_stopped=restart,

@@ -14,9 +14,10 @@ import numpy as np
 from moe_fragment.planning import pipeline_partition
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.dispatch_traffic import with_steady_state_budget
+from moe_fragment.planning.cost_model.frozen_replicas import refresh_bytes
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.simulator.compatibility import GRADIENT
+from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT
 from moe_fragment.planning.simulator.links import Links
 from moe_fragment.planning.simulator.sync import payloads, work_s
 from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
@@ -37,9 +38,10 @@ class Screen:
         for pair, path in fleet.paths.items():
             self._usd_per_byte[pair] = path.usd_per_gb / 1e9
         self._traffic: LayerTraffic = traffic_of(job, fleet, candidate)
+        self.memory = self._traffic.memory
         traffic, m, p = self._traffic, candidate.micro_batches, candidate.stages
         recomputes = int(traffic.recomputes)
-        self._crosses = candidate.exchange != "local" and self._clusters > 1
+        self._crosses = candidate.uses_remote_experts and self._clusters > 1
         rows = traffic.own_rows_s + traffic.guest_rows_s if self._crosses else traffic.home_rows_s
         one_dense, one_sparse = (
             part.sum(axis=0) + recomputes * part[0] for part in (traffic.dense_s, traffic.trunk_s + rows)
@@ -114,9 +116,15 @@ class Screen:
 
     def step_s(self, candidate: Candidate) -> float:
         """Estimate the mean step time with the candidate's sync strategy, interval, fragments, overlap and codec."""
+        step_s = self._step_without_refresh_s(candidate)
+        if candidate.exchange != "replicas" or candidate.strategy in ASYNCHRONOUS:
+            return step_s
+        return max(step_s, self._serial(self._bytes_per_step(candidate)))
+
+    def _step_without_refresh_s(self, candidate: Candidate) -> float:
         base = self._passes_s(candidate)
         every_step = candidate.strategy in (*GRADIENT, "pipeline")
-        independent = candidate.exchange == "local" and not every_step
+        independent = not candidate.uses_remote_experts and not every_step
         if not independent:
             base += self._vote_s
         if self._clusters == 1:
@@ -185,9 +193,13 @@ class Screen:
 
     def usd_per_step(self, candidate: Candidate) -> float:
         """Return the egress cost per step."""
+        return float((self._bytes_per_step(candidate) * self._usd_per_byte).sum())
+
+    def _bytes_per_step(self, candidate: Candidate) -> np.ndarray:
+        """Return the mean [source, target] bytes per step."""
         traffic, remote = self._traffic, 1 - np.eye(self._clusters)
         total = sum(sparse for _, sparse in traffic.layers) * candidate.micro_batches
-        sent = remote * 0.0
+        sent = refresh_bytes(self.job, candidate)
         if self._crosses:
             parts = self._parts(candidate)
             sent = total * np.sum(parts, axis=0) / candidate.exchange_every
@@ -197,4 +209,4 @@ class Screen:
         if self._clusters > 1:
             synced = sum(sum(payloads(candidate, size, self._clusters)) for size in traffic.domains)
             sent = sent + remote * synced / candidate.every
-        return float((sent * self._usd_per_byte).sum())
+        return sent

@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.availability import availability
 from moe_fragment.planning.cost_model.compute import token_s
+from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behind
 from moe_fragment.planning.cost_model.layout import stage_ranks
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
@@ -50,11 +51,12 @@ class Screened:
     """Tokens per second or per dollar, discounted by the expected loss penalty. Higher is better."""
     excess: float = 1.0
     """Factor by which the budget or deadline is overshot; 1 if both are met."""
+    masks_pretrained: bool = False
 
     @property
-    def merit(self) -> tuple[float, float]:
-        """The ranking key; larger is better. Meeting the budget and deadline takes precedence over the score."""
-        return -self.excess, self.score
+    def merit(self) -> tuple[float, ...]:
+        """The ranking key; larger is better. The criteria have the same order as in `PlanRow.better`."""
+        return -self.masks_pretrained, -self.excess, self.score
 
 
 BASELINES: tuple[Callable[[Screened], bool], ...] = (
@@ -70,7 +72,7 @@ BASELINES: tuple[Callable[[Screened], bool], ...] = (
             and len(entry.fleet.sites) > 1
             and (entry.candidate.exchange, entry.candidate.exchange_every) == mode
         )
-        for mode in (("tokens", 1), ("tokens", 10), ("weights", 1), ("local", 1))
+        for mode in (("tokens", 1), ("tokens", 10), ("weights", 1), ("replicas", 1), ("local", 1))
     ),
 )
 """Predicates for well-known approaches. The best match of each is always simulated for comparison."""
@@ -198,8 +200,8 @@ class Search:
         """Return a cluster's compute-only throughput in tokens per second."""
         return site.ranks / token_s(self._job, site)
 
-    def _best(self, chosen: tuple[int, ...]) -> tuple[float, float]:
-        return max((entry.merit for entry in self._screen(chosen)), default=(-math.inf, -math.inf))
+    def _best(self, chosen: tuple[int, ...]) -> tuple[float, ...]:
+        return max((entry.merit for entry in self._screen(chosen)), default=(-math.inf,))
 
     def _screen(self, chosen: tuple[int, ...]) -> list[Screened]:
         """Score all feasible candidates on the `chosen` clusters. Subsets with identical hardware share a result."""
@@ -248,7 +250,7 @@ class Search:
                 )
                 for exchange, every in exchanges(start, experts=experts, top_k=self._job.model.top_k):
                     candidate = replace(start, exchange=exchange, exchange_every=every)
-                    if exchange == "local":
+                    if not candidate.uses_remote_experts:
                         candidate = replace(candidate, batches=split(self._job.batch, speeds, least=1))
                     if candidate not in seen and self._possible(candidate):
                         seen.add(candidate)
@@ -317,8 +319,8 @@ class Search:
         if len(fleet.sites) == 1:
             return candidate
         weights = [float(batch) for batch in candidate.batches]
-        # With local routing, a cluster without data would be idle.
-        least = int(candidate.exchange == "local")
+        # Unless it serves its experts, a cluster without data would be idle.
+        least = int(not candidate.uses_remote_experts)
         quanta = [site.ranks // candidate.stages * candidate.micro_batches for site in fleet.sites]
         best, best_s = candidate, self.layouts.slowest_s(fleet, candidate)
         for quantum in (quanta, None):
@@ -337,14 +339,16 @@ class Search:
 
     def _score(self, fleet: Fleet, candidate: Candidate, screen: Screen) -> Screened:
         step_s = screen.step_s(candidate)
-        factor = penalty(screen.job, candidate).tokens_factor
-        goodput = availability(self._job, fleet, candidate, step_s)
+        stale = refresh_falls_behind(self._job, fleet, candidate, step_s)
+        factor = penalty(screen.job, candidate, stale_replicas=stale).tokens_factor
+        goodput = availability(self._job, fleet, candidate, step_s, screen.memory)
         speed = candidate.sequences * self._job.sequence_length / step_s * goodput / factor
         priced = self._objective == "cheapest" or self._job.budget_usd is not None
         traffic = 3600 / step_s * goodput * screen.usd_per_step(candidate) if priced else 0.0
         rent = sum(site.ranks * (site.usd_per_hour or 0.0) for site in fleet.sites)
         score = speed if self._objective == "fastest" else speed / ((rent or 1.0) + traffic)
-        return Screened(fleet, candidate, score, self._job.excess(speed, rent + traffic))
+        excess = self._job.excess(speed, rent + traffic)
+        return Screened(fleet, candidate, score, excess, candidate.masks_pretrained(self._job))
 
     def _kind(self, entry: Screened) -> object:
         c = entry.candidate

@@ -36,6 +36,7 @@ def exchanges(candidate: Candidate, *, experts: int, top_k: int) -> Iterator[tup
     can_route_locally = min(candidate.pinned) + candidate.replicated >= top_k
     yield "tokens", 1
     yield "weights", 1
+    yield "replicas", 1
     if can_route_locally:
         yield "tokens", 10
         yield "weights", 10
@@ -49,7 +50,7 @@ def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Cand
         return
     for name, grid in SEARCH_GRIDS.items():
         strategy = STRATEGIES[name]
-        if grid is None or (strategy.asynchronous and candidate.exchange != "local"):
+        if grid is None or (strategy.asynchronous and candidate.uses_remote_experts):
             continue
         fragments = sorted({min(number, layers) for number in grid.fragments})
         for every, codec, parts, overlap in itertools.product(

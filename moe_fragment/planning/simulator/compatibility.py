@@ -42,7 +42,9 @@ def check(job: Job, candidate: Candidate) -> None:
             f"expected less than sync interval / fragments = {candidate.every} / {candidate.fragments} steps, "
             f"got {candidate.overlap}: only one fragment can be in flight",
         )
-    if strategy in (*ASYNCHRONOUS, "pipeline") and exchange != "local":
+    if strategy in ASYNCHRONOUS and candidate.uses_remote_experts:
+        raise FieldError("exchange", f"expected local or replicas with strategy {strategy}, got {exchange}")
+    if strategy == "pipeline" and exchange != "local":
         raise FieldError(
             "exchange",
             f"expected local with strategy {strategy}, which cannot use other clusters' experts, got {exchange}",
@@ -95,7 +97,7 @@ def check(job: Job, candidate: Candidate) -> None:
             "overlapping the gradient all-reduce with backward requires an MoE model, a strategy that syncs "
             "gradients in every step, ZeRO stage 1 or 2, and no pipeline parallelism",
         )
-    if candidate.exchange_every > 1 and exchange not in ("tokens", "weights"):
+    if candidate.exchange_every > 1 and not candidate.uses_remote_experts:
         raise FieldError(
             "exchange_every",
             f"expected 1 with exchange mode {exchange}, which never uses other clusters' experts, "

@@ -21,9 +21,12 @@ from moe_fragment.planning.cost_model.availability import (
     steps_in_lockstep,
     takes_local_steps,
 )
+from moe_fragment.planning.cost_model.cluster_loss import cluster_loss
+from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.predict import Prediction, predict
+from moe_fragment.planning.simulator.traffic import traffic_of
 from moe_fragment.schema import FieldError
 
 MOST_IDLE = 10_000
@@ -36,7 +39,7 @@ class SimulatedRounds:
 
     seconds: float
     tokens: float
-    """Tokens trained on by all clusters, excluding lost work."""
+    """Tokens trained on by all clusters, excluding lost work and steps that mask a lost cluster's experts."""
     interruptions: int
     goodput: float
     """Throughput relative to a run without failures. Can exceed 1 if the survivors are faster on their own."""
@@ -57,9 +60,9 @@ def simulate(
     """Simulate `rounds` sync intervals in which clusters fail at exponentially distributed times and recover.
 
     Between failures, steps take the time that `predict` gives for the active clusters, which keep their batch
-    shares. Experts held only by a lost cluster are masked. `cost_model.availability` defines the cost of failing
-    and rejoining. Training pauses while fewer than `min_clusters` are active, or while any cluster of a pipeline is
-    down.
+    shares. `cost_model.availability` defines the cost of failing and rejoining. Training pauses while fewer than
+    `min_clusters` are active, while any cluster of a pipeline is down, and while lost experts have no frozen replicas.
+    Steps that mask those experts count as such a pause.
 
     Raises:
         FieldError: `candidate` is invalid, or failures are too frequent for training to progress.
@@ -116,8 +119,12 @@ class _Timeline:
         self._min_clusters = clusters if needs_all_clusters(candidate) else max(1, min_clusters)
         self._next_absence = next_absence
         self._cache: dict[object, tuple[float, float]] = {}
-        self._events: list[tuple[float, int, bool]] = []
-        """Heap of pending (time, cluster, is_recovery) events."""
+        memory = traffic_of(job, fleet, candidate).memory
+        self._halts = [
+            cluster_loss(job, fleet, candidate, site, memory).halts_progress for site in range(clusters)
+        ]
+        self._events: list[tuple[float, int, bool, float]] = []
+        """Heap of pending (time, cluster, is_recovery, end of the outage) events."""
         self._outages = [0] * clusters
         """The number of overlapping outages that each cluster is in."""
         self._active = set(range(clusters))
@@ -137,9 +144,9 @@ class _Timeline:
 
     def schedule(self, absence: Absence) -> None:
         """Schedule the failure and the recovery of an outage."""
-        heapq.heappush(self._events, (absence.from_s, absence.site, False))
+        heapq.heappush(self._events, (absence.from_s, absence.site, False, absence.until_s))
         later_s = 0.0 if self._stops or has_outer_steps(self._candidate) else self._catch_up_s(absence.site)
-        heapq.heappush(self._events, (absence.until_s + later_s, absence.site, True))
+        heapq.heappush(self._events, (absence.until_s + later_s, absence.site, True, absence.until_s))
 
     def _catch_up_s(self, site: int) -> float:
         return catch_up_s(self._job, self._fleet, self._candidate, site)
@@ -176,7 +183,7 @@ class _Timeline:
                     "lower the interruption rate or save checkpoints more often",
                 )
             else:
-                self._next_event()
+                self._next_event(until_s)
 
     @property
     def _stops(self) -> bool:
@@ -227,6 +234,8 @@ class _Timeline:
         elif len(self._active) + len(waiting) < self._min_clusters:
             return
         trained = self._trains
+        if not trained:
+            self._now_s += full_transfer_s(self._job, self._fleet, self._candidate)
         for site in waiting:
             self._active.add(site)
             self._catching_up.pop(site, None)
@@ -238,9 +247,11 @@ class _Timeline:
     def _has_trunk(self, site: int) -> bool:
         return site in self._catching_up and self._catching_up[site] + self._catch_up_s(site) <= self._now_s
 
-    def _next_event(self) -> None:
-        """Process the next failure or recovery event."""
-        at_s, site, returns = heapq.heappop(self._events)
+    def _next_event(self, end_s: float) -> None:
+        """Process the next failure or recovery event of a simulation that ends at `end_s`."""
+        at_s, site, returns, back_s = heapq.heappop(self._events)
+        if not returns and self._halts[site] and not self._stops:
+            self._now_s = max(self._now_s, min(back_s, end_s))
         trained = self._trains
         if not trained:
             self._now_s = max(self._now_s, at_s)
@@ -277,7 +288,7 @@ class _Timeline:
     def _step_cost(self, training: Collection[int]) -> tuple[float, float]:
         """Return the seconds and tokens per step if only the `training` clusters consume data."""
         # A cluster that is catching up consumes no data but serves its experts.
-        serving = () if self._candidate.exchange == "local" else self._catching_up
+        serving = self._catching_up if self._candidate.uses_remote_experts else ()
         members = tuple(sorted({*training, *serving}))
         fleet, left = self._fleet.only(members), _on_survivors(self._candidate, members, training)
         key = tuple(replace(site, name="") for site in fleet.sites), tuple(fleet.paths.values()), left

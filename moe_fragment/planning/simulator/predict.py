@@ -10,6 +10,7 @@ import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.dispatch_traffic import with_steady_state_budget
+from moe_fragment.planning.cost_model.frozen_replicas import refresh_bytes
 from moe_fragment.planning.cost_model.memory import Memory
 from moe_fragment.planning.cost_model.parameters import training_flops_per_token
 from moe_fragment.planning.fleet import Fleet
@@ -36,7 +37,7 @@ class Prediction:
     """Model FLOP/s, excluding recomputation, relative to the sustained matmul rate (not the data sheet's)."""
     terms: Mapping[str, float]
     """Mean wait per step by cause: `exchange` (remote experts, or a cross-cluster pipeline's transfers and
-    bubbles), `sync`, `meeting` (commit votes) and `local` (intra-cluster collectives)."""
+    bubbles), `sync` (including replica updates), `meeting` (commit votes) and `local` (intra-cluster collectives)."""
     memory: tuple[Memory, ...]
     """Peak memory of each cluster's most loaded rank."""
 
@@ -110,6 +111,8 @@ def _predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     simulator = Simulator(job, fleet, candidate)
     has_interval = candidate.strategy in (*PARAMETER, *ASYNCHRONOUS)
     period = math.lcm(candidate.every if has_interval else 1, candidate.exchange_every)
+    # A backlog of replica updates takes several of their delays to build up.
+    period *= max(1, math.ceil(3 * simulator.refresh_delay / period))
     before, after, span = _find_cycle(simulator, period)
     traffic = simulator.traffic
     cluster_s = (after.now - before.now) / span
@@ -122,6 +125,12 @@ def _predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     else:
         step_s = float(cluster_s.max())
         cluster_s = np.full_like(cluster_s, step_s)
+    if candidate.strategy in ASYNCHRONOUS and candidate.exchange == "replicas":
+        # No cluster waits for replica updates. Those that a link has no room for are dropped.
+        links = simulator.links
+        capacity = step_s * np.minimum(links.rate, links.egress[:, None] / max(1, len(batches) - 1))
+        updates = refresh_bytes(job, candidate) * (step_s / cluster_s)[:, None]
+        sent = sent + np.clip(capacity - sent, 0.0, updates)
     ranks = np.array([site.ranks for site in fleet.sites], dtype=float)
     flops = np.array([site.flops for site in fleet.sites])
     busy = traffic.compute_s * candidate.micro_batches

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
+from collections import deque
 from typing import NamedTuple
 
 import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.frozen_replicas import refresh_bytes, refresh_steps
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT, PARAMETER
@@ -25,6 +28,8 @@ from moe_fragment.settings.strategies import STRATEGIES
 
 COMMIT_VOTE_BYTES = 40
 """Bytes per rail of a commit vote, the message by which clusters agree to apply a step (a status and four numbers)."""
+_MAX_REFRESH_DELAY = 25
+"""Longest simulated delay of a replica update, in steps. A longer one only postpones the steady state."""
 _WGRAD_SPAN = "experts: weight gradients"
 
 
@@ -58,11 +63,14 @@ class Simulator:
         """Maps a step to the arrival times of the background transfers that must complete by its end."""
         self.waits = {"exchange": 0.0, "sync": 0.0, "meeting": 0.0, "local": 0.0}
         """Seconds spent waiting by cause, averaged over clusters and stages. `meeting` is commit votes."""
-        self.independent = candidate.exchange == "local" and candidate.strategy in (*PARAMETER, *ASYNCHRONOUS)
-        """Whether clusters take their local steps without communicating."""
+        self.independent = not candidate.uses_remote_experts and candidate.strategy in (
+            *PARAMETER,
+            *ASYNCHRONOUS,
+        )
+        """Whether clusters take their local steps without a commit vote."""
         self._engines = {
             exchanges: self._engine(exchanges, trace, plain=plain or trace is not None)
-            for exchanges in {False, candidate.exchange != "local"}
+            for exchanges in {False, candidate.uses_remote_experts}
         }
         self._delayed = {
             exchanges: DelayedWgrad(self.traffic, candidate, fleet, exchanges=exchanges)
@@ -86,11 +94,19 @@ class Simulator:
         self._work_s = [work_s(candidate, part, fleet) for part in fragments]
         """Gateway compute time to sync one fragment of each parameter group (trunk, replicated experts). The simulator
         places all of it before the transfer, although in training some of it follows the transfer."""
+        updates = refresh_bytes(job, candidate)
+        self.refresh_delay = 0
+        """Steps after which clusters wait for an update of their frozen replicas; 0 if they never wait."""
+        if updates.any() and candidate.strategy not in ASYNCHRONOUS:
+            self.refresh_delay = min(math.ceil(refresh_steps(job, candidate) / 4), _MAX_REFRESH_DELAY)
+        self._update = self.links.messages(updates)
+        self._update_arrivals = deque([self.now] * self.refresh_delay)
 
     def view(self) -> bytes:
         """Serialize the clocks, queues and in-flight transfers relative to now. Equal states evolve identically."""
         first = float(self.now.min())
-        in_flight = (ticks(np.maximum(0.0, arrival - first)) for due in self.due.values() for arrival in due)
+        pending = (*self.due.values(), list(self._update_arrivals))
+        in_flight = (ticks(np.maximum(0.0, arrival - first)) for due in pending for arrival in due)
         return b"".join((ticks(self.now - first), self.links.relative(first), *in_flight))
 
     def state(self) -> StepState:
@@ -129,10 +145,12 @@ class Simulator:
 
     def exchanges(self, index: int) -> bool:
         """Return whether step `index` uses remote experts."""
-        return self.candidate.exchange != "local" and index % self.candidate.exchange_every == 0
+        return self.candidate.uses_remote_experts and index % self.candidate.exchange_every == 0
 
     def sync_free_steps(self, index: int, end: int) -> int:
-        """Count the steps from `index`, up to `end`, before the next outer-sync transfer starts or is due."""
+        """Count the steps from `index`, up to `end`, before the next outer sync or replica update starts or is due."""
+        if self.refresh_delay:
+            return 0
         every = self.candidate.every
         events = [every * ((index - after) // every + 1) + after for after in self._send_schedule]
         return max(0, min([end, *(done - 1 for done in (*events, *self.due))]) - index)
@@ -170,6 +188,11 @@ class Simulator:
             self._sync(index + 1)
         elif self.candidate.strategy in ASYNCHRONOUS:
             self._push(index + 1)
+        if self.refresh_delay:
+            self._update_arrivals.append(
+                self.links.exchange(self.now, self._update, "replica update", side=True)
+            )
+            self.now = np.maximum(self.now, self._update_arrivals.popleft())
         self._record_wait("sync", before)
         self.waits["sync"] -= self.waits["meeting"] - voted_s  # Commit votes are already counted.
 

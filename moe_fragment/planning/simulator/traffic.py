@@ -10,6 +10,7 @@ import numpy as np
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.compute import layer_times
 from moe_fragment.planning.cost_model.dispatch_traffic import dispatch_counts, token_bytes
+from moe_fragment.planning.cost_model.frozen_replicas import compute_change
 from moe_fragment.planning.cost_model.layout import boundary_bytes, micro_batch_tokens, stage_ranks, stages
 from moe_fragment.planning.cost_model.local_collectives import local_collectives
 from moe_fragment.planning.cost_model.memory import Memory, memory
@@ -38,7 +39,7 @@ class LayerTraffic:
     guest_rows_s: np.ndarray
     """Expert compute time for tokens received from other clusters, or for local tokens on fetched remote experts."""
     home_rows_s: np.ndarray
-    """Expert compute time in a step with local routing."""
+    """Expert compute time in a step with local routing or frozen replicas."""
     ends_s: np.ndarray
     """Compute time of the final norm, output head and loss."""
     recomputes: bool
@@ -125,7 +126,13 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         )
         for cost, rows, part in zip(times, pairs, parts, strict=True)
     ]
-    compute_s = np.array(all_layers_s) / candidate.stages_C
+    replicas_s = np.array(
+        [compute_change(job, site, layout, i, wgrad_s=pairs[i] * row_s[2, i]) for i, site, layout in clusters]
+    ).T
+    added_s = (shape.num_layers - shape.dense_layers) * (
+        replicas_s.sum(axis=0) + candidate.recomputes(job) * replicas_s[0]
+    )
+    compute_s = (np.array(all_layers_s) + added_s) / candidate.stages_C
     tied = () if counts.head or len(sites) == 1 or not trained.embedding else (4.0 * trained.embedding,)
     busy_s = candidate.micro_batches * compute_s
     replicated = 4.0 * trained.experts * candidate.replicated / experts
@@ -135,7 +142,7 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         dense_s=np.array([cost.dense for cost in times]).T,
         own_rows_s=local_pairs * row_s,
         guest_rows_s=remote_pairs * row_s,
-        home_rows_s=pairs * row_s,
+        home_rows_s=pairs * row_s + replicas_s,
         ends_s=np.array([cost.ends for cost in times]).T,
         recomputes=candidate.recomputes(job),
         hop_s=np.array([cost.stage_s for cost in local]),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -14,6 +14,7 @@ from moe_fragment.launch.fleet import place_ranks
 from moe_fragment.launch.remote.ssh import host_of
 from moe_fragment.planning import fleet_of, predict
 from moe_fragment.planning.candidate import Candidate, Engine
+from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behind
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
@@ -27,6 +28,7 @@ from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
 from moe_fragment.topology.measurements import MeasuredCompute
 from moe_fragment.train.preflight.data_preview import preview
+from moe_fragment.train.preflight.failure_forecast import FailureForecast, forecast_failures
 from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 from moe_fragment.train.preflight.validate import validate_recipe
 
@@ -53,9 +55,10 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         measured, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate
     )
     candidate = candidate_of(recipe, job)
-    prediction = None
+    prediction, forecast = None, FailureForecast({}, [], [])
     try:
         if len(topology.names) > 1:
+            forecast = forecast_failures(recipe, job, fleet, candidate)
             prediction = predict(job, fleet, candidate)
     except FieldError as error:
         notes.append(f"traffic and memory are not predicted: {error}")
@@ -67,6 +70,11 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     if guessed:
         notes.append(
             f"no time is predicted: the speed of {' and '.join(guessed)} is unknown; run `moe-fragment profile`"
+        )
+    elif prediction is not None and refresh_falls_behind(job, fleet, candidate, prediction.step_s):
+        notes.append(
+            "the links are too slow to keep the frozen replicas up to date, so some updates are dropped; "
+            "raise experts.replica_refresh_every"
         )
     if not recipe.data.packing and any("example" in domain for domain in data["domains"]):
         notes.append(
@@ -92,6 +100,7 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
             "memory_bytes": None if prediction is None else prediction.memory[index].total,
             "has_bytes": site.memory_bytes if math.isfinite(site.memory_bytes) else None,
             "host_memory_bytes": None if prediction is None else prediction.memory[index].host,
+            "replica_bytes": None if prediction is None else prediction.memory[index].replicas,
         }
         for index, (cluster, site) in enumerate(zip(topology.clusters, fleet.sites, strict=True))
     ]
@@ -109,8 +118,14 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
             for (source, target), size in links
         ],
         "step_s": None if prediction is None or guessed else prediction.step_s,
-        "notes": notes,
+        "on_cluster_loss": {name: asdict(loss) for name, loss in forecast.losses.items()},
+        "notes": [*notes, *forecast.messages],
     }
+
+
+def recipe_forecast(recipe: Recipe, job: Job) -> FailureForecast:
+    """Predict what a recipe does when a cluster is lost, even if the speed of its clusters is unknown."""
+    return forecast_failures(recipe, job, _planner_fleet(recipe, job), candidate_of(recipe, job))
 
 
 def candidate_of(recipe: Recipe, job: Job) -> Candidate:

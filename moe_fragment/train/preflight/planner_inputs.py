@@ -44,6 +44,9 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
     train, length = recipe.train, recipe.data.sequence_length
     steps = train.steps or preview(recipe, ())["steps"]  # None if epochs depend on data at other sites
     saves = {"checkpoint_every": train.checkpoint_every} if train.checkpoint_every else {}
+    fleet, fraction = topology or recipe.fleet(), recipe.fabric.copy_share
+    has_backups = recipe.fabric.through is None if fraction is None else fraction > 0
+    requires_all = recipe.fabric.min_clusters == len(recipe.fleet().names)
     try:
         return Job(
             **saves,
@@ -64,6 +67,12 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
             ahead=recipe.experts.ahead,
             defer=recipe.experts.defer,
             early=recipe.sync.early,
+            is_pretrained=recipe.model.pretrained is not None,
+            replica_quantization=recipe.experts.replica_quantization,
+            replica_refresh_every=recipe.experts.replica_refresh_every,
+            on_cluster_loss=recipe.experts.on_cluster_loss,
+            expert_source="checkpoint" if fleet.is_local else "backup" if has_backups else "none",
+            min_clusters=len(fleet.names) if requires_all else recipe.min_clusters,
         )
     except ValidationError as error:
         raise ConfigError(explain(error, recipe.name)) from None

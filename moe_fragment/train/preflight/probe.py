@@ -60,6 +60,8 @@ def _probe_model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
             from moe_fragment.data.shared_cache import cache_folder
             from moe_fragment.train.model_builder import check_model, configuration_of
             from moe_fragment.train.preflight.data_preview import data_errors
+            from moe_fragment.train.preflight.dry_run import recipe_forecast
+            from moe_fragment.train.preflight.planner_inputs import job_from_recipe
             from moe_fragment.train.preflight.requirements import estimate_requirements
     except Exception as error:  # doctor reports this line, and the model as not checked
         sys.exit(f"{type(error).__name__}: {_first_line(error)}")
@@ -82,15 +84,22 @@ def _probe_model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
         elif differs:
             mismatches.append(f"{run}: its newest checkpoint {differs}")
     hidden_size = configuration_of(recipe).get_text_config(decoder=True).hidden_size
-    result = {
+    result: dict[str, Any] = {
         "refused": refused,
         "others": mismatches,
         "notes": recipe.deepspeed_notes(clusters, hidden_size),
     }
     try:
-        return {**result, "needs": estimate_requirements(recipe, clusters)}
+        job = job_from_recipe(recipe)
+        needs, forecast = estimate_requirements(recipe, clusters, job), recipe_forecast(recipe, job)
     except Exception as error:  # a model that the planner cannot describe can still be trained
         return {**result, "needs": {}, "why": _first_line(error)}
+    return {
+        **result,
+        "needs": needs,
+        "notes": result["notes"] + forecast.notes,
+        "warnings": forecast.warnings,
+    }
 
 
 def _manifests(recipe: Recipe, clusters: Sequence[str]) -> Iterator[tuple[Path, dict[str, Any]]]:

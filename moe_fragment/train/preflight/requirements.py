@@ -10,6 +10,7 @@ from moe_fragment.planning.cost_model.model_state import MASTER_BYTES, moments_b
 from moe_fragment.planning.cost_model.outer_state import outer_state
 from moe_fragment.planning.cost_model.parameters import count, count_synced, count_trainable
 from moe_fragment.planning.fleet import Site
+from moe_fragment.planning.job import Job
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.dry_run import candidate_of
 from moe_fragment.train.preflight.planner_inputs import job_from_recipe
@@ -23,17 +24,19 @@ def _checkpoint_bytes(parameters: float, *, muon_share: float = 0.0) -> float:
     return (MASTER_BYTES + moments_bytes(muon_share)) * parameters
 
 
-def estimate_requirements(recipe: Recipe, clusters: Sequence[str]) -> dict[str, dict[str, float]]:
+def estimate_requirements(
+    recipe: Recipe, clusters: Sequence[str], job: Job | None = None
+) -> dict[str, dict[str, float]]:
     """Estimate the memory and disk bytes that a validated recipe needs on each of the named clusters.
 
-    Per rank, `states` covers weights, gradients and optimizer state, `accelerator` is the peak device memory, `host`
-    the host memory, and `least` the host memory that smaller micro-batches cannot reduce. `checkpoint` is the size of
-    the cluster's checkpoint, which excludes frozen weights.
+    Per rank, `states` covers weights, gradients, optimizer state and frozen replicas, `accelerator` is the peak device
+    memory, `host` the host memory, and `least` the host memory that smaller micro-batches cannot reduce. `checkpoint`
+    is the size of the cluster's checkpoint, which excludes frozen weights. `job` defaults to the recipe's.
 
     Raises:
         ValueError: the planner has no cost model for this architecture.
     """
-    job, topology = job_from_recipe(recipe), recipe.fleet()
+    job, topology = job or job_from_recipe(recipe), recipe.fleet()
     candidate, tied = candidate_of(recipe, job), not count(job.model).head
     synced = count_synced(job.model, candidate.replicated)
     estimates = {}

@@ -179,8 +179,8 @@ class Comparison:
 
 
 def _is_expensive(candidate: Candidate) -> bool:
-    """Return whether a plan takes seconds to predict, as pipelines with cross-cluster dispatch in each layer do."""
-    return candidate.exchange != "local" and candidate.stages > 1
+    """Return whether a plan takes seconds to predict, because the simulator can skip few of its events."""
+    return candidate.exchange == "replicas" or (candidate.uses_remote_experts and candidate.stages > 1)
 
 
 def _key(fleet: Fleet) -> object:

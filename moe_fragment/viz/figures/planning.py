@@ -13,7 +13,7 @@ from moe_fragment.viz.charts import Axis, Bars, Heatmap, Interval, Line, Lines, 
 from moe_fragment.viz.data.planning import RATES, TARGETS, Methods
 from moe_fragment.viz.render import palette
 
-_KINDS = (MODES["tokens"], MODES["weights"], MODES["local"], "all replicated", "pipeline", "one cluster")
+_KINDS = (*MODES.values(), "all replicated", "pipeline", "one cluster")
 COLOURS = dict(zip(_KINDS, palette.PLANS, strict=True))
 """The colour of each plan category that `kind` returns."""
 ACTIVITIES = {

@@ -28,10 +28,10 @@ data:
 placement:
   policy: even # each expert is on one cluster; replicated needs more memory but sends no tokens
 
-# experts: {dispatch_quantization: int8} # less traffic; int4_int8 and traffic budgets harm a pretrained model
-
-fabric:
-  min_clusters: 2 # keep equal to the number of clusters, so that the run saves and stops if experts are lost
+experts:
+  exchange: tokens # exact; on slow links use replicas, which computes remote experts from frozen copies
+  # dispatch_quantization: int8 # less token traffic; int4_int8 and traffic budgets harm a pretrained model
+  # on_cluster_loss: wait # pause while a cluster is lost; by default, frozen copies stand in for its experts
 
 sync:
   strategy: allreduce # syncs in every step; diloco suits slow links

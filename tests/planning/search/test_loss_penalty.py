@@ -12,6 +12,7 @@ from moe_fragment.planning.search.loss_penalty import (
     replicas_penalty,
 )
 from tests.planning.search.fleets import job
+from tests.planning.test_frozen_replicas import frozen_experts
 
 LOSSES = {  # Scaling laws for DiLoCo (arXiv:2503.09799), table 4: data parallel, and 2, 4, 8 replicas with H = 30
     35e6: (3.485, 3.508, 3.554, 3.621),
@@ -69,12 +70,51 @@ def test_synchronous_training_has_no_penalty() -> None:
 
 def test_unpublished_penalty_doubles_the_tokens() -> None:
     known = penalty(job(), candidate())
-    unknown = penalty(job(), candidate(pinned=(8, 8), replicated=0))
+    unknown = penalty(job(), candidate(strategy="local_sgd"))
     assert not known.unknown
     assert unknown.unknown
     assert unknown.relative == known.relative
     assert unknown.tokens_factor == pytest.approx(UNKNOWN_FACTOR * known.tokens_factor)
-    assert penalty(job(), candidate(exchange="tokens", exchange_every=4, pinned=(8, 8), replicated=0)).unknown
+
+
+@pytest.mark.parametrize(
+    ("exchange", "sites", "pretrained", "measured"),
+    [
+        ("local", 2, False, 0.055),
+        ("local", 4, False, 0.055),
+        ("local", 2, True, 0.102),
+        ("replicas", 2, False, 0.025),
+        ("replicas", 4, False, 0.043),
+        ("tokens", 4, True, 0.0),
+    ],
+)
+def test_exchange_modes_cost_their_measured_loss(
+    exchange: str, sites: int, pretrained: bool, measured: float
+) -> None:
+    pinned = {"batches": (8,) * sites, "pinned": (16 // sites,) * sites, "replicated": 0}
+    config = candidate(strategy="allreduce", exchange=exchange, **pinned)
+    result = penalty(job(is_pretrained=pretrained, replica_quantization="none"), config)
+    assert result.relative == pytest.approx(measured, abs=1e-4)
+    assert not result.unknown
+
+
+@pytest.mark.parametrize(("every", "measured"), [(2, 2.41 / 4.58), (10, 3.97 / 4.58)])
+def test_periodic_masking_matches_the_travel_sweep(every: int, measured: float) -> None:
+    """`measured` is the loss increase relative to that of local routing."""
+    pinned = {"strategy": "allreduce", "pinned": (8, 8), "replicated": 0}
+    periodic = penalty(job(), candidate(exchange="tokens", exchange_every=every, **pinned))
+    assert periodic.relative / penalty(job(), candidate(**pinned)).relative == pytest.approx(
+        measured, abs=0.04
+    )
+
+
+def test_replicas_of_frozen_experts_cost_only_their_quantization() -> None:
+    config = candidate(strategy="allreduce", exchange="replicas", pinned=(8, 8), replicated=0)
+    costs = [
+        penalty(frozen_experts(replica_quantization=name), config).relative
+        for name in ("none", "int8", "int4")
+    ]
+    assert costs == pytest.approx([0, 0.0011, 0.0057], abs=1e-4)
 
 
 def test_rarer_syncs_cost_more() -> None:

@@ -79,3 +79,27 @@ def test_a_recipe_that_requires_all_clusters_still_does(tmp_path: Path, clusters
     row = make_row(job, sites, config, predict(job, sites, config))
     written = write_recipe(row, topology, tmp_path / "planned.yaml", recipe)
     assert Recipe.load(written).fabric.min_clusters == clusters
+
+
+@pytest.mark.parametrize("exchange", ["tokens", "replicas", "local"])
+@pytest.mark.parametrize(
+    ("mode", "field", "value", "kept_by"),
+    [
+        ("tokens", "on_cluster_loss", "wait", {"tokens"}),
+        ("tokens", "replica_quantization", "int4", {"tokens", "replicas"}),
+        ("replicas", "replica_refresh_every", 7, {"replicas"}),
+    ],
+)
+def test_replica_options_are_kept_where_they_apply(
+    tmp_path: Path, *, exchange: Any, mode: str, field: str, value: object, kept_by: set[str]
+) -> None:
+    recipe = Recipe.load("demo", [f"experts.exchange={mode}", f"experts.{field}={value}"])
+    topology, job = recipe.fleet(), job_from_recipe(recipe)
+    sites = fleet(*(site(name, ranks=1) for name in topology.names))
+    config = Candidate(
+        strategy="allreduce", batches=recipe.batches(topology), pinned=(4, 4), exchange=exchange
+    )
+    row = make_row(job, sites, config, predict(job, sites, config))
+    experts = Recipe.load(write_recipe(row, topology, tmp_path / "planned.yaml", recipe)).experts
+    assert experts.exchange == exchange
+    assert (getattr(experts, field) == value) == (exchange in kept_by)

@@ -113,7 +113,7 @@ def test_baselines_are_included(ordinary: Plan) -> None:
     kinds = {(row.candidate.strategy, row.candidate.exchange) for row in ordinary.rows}
     assert ("allreduce", "local") in kinds
     assert "pipeline" in {strategy for strategy, _ in kinds}
-    assert {"tokens", "weights", "local"} == {exchange for _, exchange in kinds}
+    assert {"tokens", "weights", "replicas", "local"} == {exchange for _, exchange in kinds}
     assert any(len(row.clusters) == 1 for row in ordinary.rows)
     assert not any(row.obstacles for row in ordinary.rows)
     assert not ordinary.launch_warnings
@@ -262,7 +262,7 @@ def test_screening_is_near_the_simulation() -> None:
     search = Search(job(), clusters, "fastest", lambda candidate: True)
     tried = 0
     for start in search.placements(clusters):
-        if start.exchange not in ("tokens", "local") or start.exchange_every > 1:
+        if start.exchange == "weights" or start.exchange_every > 1:
             continue
         for layout in Layouts(job()).best(clusters, start):
             lanes = with_stage_rails(clusters, layout)

@@ -35,9 +35,12 @@ def test_ranks_experts_and_traffic(tmp_path: Path) -> None:
     assert (there["from"], there["to"]) == ("ada", "bob")
     assert there["bytes_per_step"] > 0 < back["bytes_per_step"]
     assert report["step_s"] is None
-    assert report["notes"] == [
-        "no time is predicted: the speed of ada and bob is unknown; run `moe-fragment profile`"
-    ]
+    speed, without_ada, without_bob = report["notes"]
+    assert speed == "no time is predicted: the speed of ada and bob is unknown; run `moe-fragment profile`"
+    assert without_ada.startswith(
+        "if ada is lost, bob serves its experts from frozen replicas of its checkpoint"
+    )
+    assert without_bob.startswith("if bob is lost, ada serves")
     assert not (tmp_path / "dry").exists()
 
     rounded = dry_run_report(

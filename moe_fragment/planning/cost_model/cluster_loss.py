@@ -1,0 +1,147 @@
+"""Predicts what the remaining clusters do when one cluster is lost: use frozen replicas, wait, stop or mask.
+
+Clusters are lost one at a time, after the run's first checkpoint and backup. Sites are assumed not to share a file
+system, unless `Job.expert_source` says so.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Literal
+
+from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.frozen_replicas import stored_bytes
+from moe_fragment.planning.cost_model.layout import stage_ranks, stages
+from moe_fragment.planning.cost_model.memory import Memory
+from moe_fragment.planning.cost_model.parameters import count_trainable
+from moe_fragment.planning.fleet import Fleet
+from moe_fragment.planning.job import Job
+from moe_fragment.units import format_size
+
+ALLOCATABLE_SHARE = 0.97
+"""Fraction of device memory that the driver's context and libraries leave to PyTorch. Assumed, not fitted."""
+FREE_SHARE = 0.8
+"""Fraction of a rank's free memory that failover may fill with replicas."""
+_SOURCES = {
+    "checkpoint": "its checkpoint",
+    "backup": "its expert backup",
+    "pretrained": "the pretrained weights",
+    "initial": "the initial weights",
+}
+_WAIT = "the others save and wait for it"
+
+
+@dataclass(frozen=True)
+class ClusterLoss:
+    """The fleet's response to losing one cluster."""
+
+    response: Literal["continue", "replicas", "wait", "stop", "mask"]
+    """`continue` means that no step of the other clusters needs the lost cluster's experts."""
+    description: str
+    """A clause that completes "if the cluster is lost, ..."."""
+    sources: tuple[str, ...] = ()
+    """Origins of the replicas, newest first: `memory`, `checkpoint`, `backup`, `pretrained` or `initial`."""
+    replica_bytes: Mapping[str, float] = field(default_factory=dict)
+    """Additional memory per rank on each cluster that loads replicas."""
+    fix: str = ""
+    """How to avoid a wait that the settings do not ask for."""
+
+    @property
+    def halts_progress(self) -> bool:
+        """Whether the fleet takes no healthy step until the cluster returns."""
+        return self.response in ("wait", "stop", "mask")
+
+
+def cluster_loss(
+    job: Job, fleet: Fleet, candidate: Candidate, lost: int, memory: Sequence[Memory] = ()
+) -> ClusterLoss:
+    """Predict the response to losing cluster `lost`. Without the clusters' peak `memory`, replicas always fit."""
+    if len(fleet.sites) == 1:
+        return ClusterLoss("stop", "training stops, and resumes from the last checkpoint")
+    if job.min_clusters >= len(fleet.sites):
+        return ClusterLoss("stop", "the others save and stop (fabric.min_clusters)")
+    if candidate.strategy == "pipeline":
+        return ClusterLoss("wait", f"{_WAIT}, because the pipeline needs its layers")
+    if not candidate.pinned[lost]:
+        return ClusterLoss("continue", "the others continue, because they hold all experts")
+    if candidate.exchange == "local":
+        return ClusterLoss("continue", "the others continue with its experts masked, as in every step")
+    if candidate.exchange == "replicas":
+        return ClusterLoss(
+            "replicas", "the others continue with the frozen replicas that they hold", ("memory",)
+        )
+    if job.on_cluster_loss == "mask":
+        return ClusterLoss("mask", "the others continue with its experts masked (experts.on_cluster_loss)")
+    if job.on_cluster_loss == "wait":
+        return ClusterLoss("wait", f"{_WAIT} (experts.on_cluster_loss)")
+    return _failover(job, fleet, candidate, lost, memory)
+
+
+def _sources(job: Job, clusters: int, lost: int) -> dict[int, str]:
+    """Return the newest source of the lost experts on each survivor that has one."""
+    survivors = [cluster for cluster in range(clusters) if cluster != lost]
+    if not count_trainable(job.model).experts:
+        return dict.fromkeys(survivors, "pretrained" if job.is_pretrained else "initial")
+    if job.expert_source == "checkpoint":
+        return dict.fromkeys(survivors, "checkpoint")
+    sources = dict.fromkeys(survivors if job.is_pretrained else (), "pretrained")
+    if job.expert_source == "backup":  # Clusters pair up in order, and an odd last one uses the first.
+        sources[(lost ^ 1) % clusters] = "backup"
+    return sources
+
+
+def _failover(
+    job: Job, fleet: Fleet, candidate: Candidate, lost: int, memory: Sequence[Memory]
+) -> ClusterLoss:
+    """Spread the lost experts over the survivors that have the newest source, as far as their memory allows."""
+    sites, sources = fleet.sites, _sources(job, len(fleet.sites), lost)
+    if not sources:
+        return ClusterLoss(
+            "wait",
+            f"{_WAIT}, because they have no backup of its experts",
+            fix="set fabric.backup_bandwidth_fraction, unless the clusters share a file system",
+        )
+    size = stored_bytes(job) * max(stage.sparse for stage in stages(job.model, candidate, lost))
+    experts, widths = candidate.pinned[lost], {i: stage_ranks(sites[i], candidate) for i in sources}
+    free = {
+        i: ALLOCATABLE_SHARE * sites[i].memory_bytes - memory[i].total if memory else math.inf
+        for i in sources
+    }
+    room = {i: widths[i] * int(min(experts, max(0.0, FREE_SHARE * free[i] / size))) for i in sources}
+    if sum(room.values()) < experts:
+        smaller = "" if job.replica_quantization == "int4" else "set experts.replica_quantization: int4, or "
+        return ClusterLoss(
+            "wait",
+            f"{_WAIT}, because frozen replicas of its experts "
+            f"({format_size(math.ceil(experts / sum(widths.values())) * size)} per rank) do not fit on "
+            f"{' and '.join(sites[i].name for i in sources)}",
+            fix=f"{smaller}free device memory with more train.gradient_accumulation_steps",
+        )
+    served = Counter[int]()
+    for _ in range(experts):
+        *_, server = min((sources[i] == "pretrained", served[i], i) for i in sources if served[i] < room[i])
+        served[server] += 1
+    added = {sites[i].name: math.ceil(number / widths[i]) * size for i, number in served.items()}
+    used = tuple(dict.fromkeys(sources[i] for i in served))
+    condition = (
+        "" if all(math.isfinite(free[i]) for i in served) else "; training waits if that much is not free"
+    )
+    return ClusterLoss(
+        "replicas",
+        f"{' and '.join(added)} {'serves' if len(added) == 1 else 'serve'} its experts from frozen replicas of "
+        f"{' and '.join(_SOURCES[source] for source in used)} "
+        f"({format_size(max(added.values()))} more memory per rank{condition})",
+        used,
+        added,
+    )
+
+
+def describe_losses(losses: Mapping[str, ClusterLoss]) -> list[str]:
+    """Describe the responses, given by cluster name, in one sentence for each distinct response."""
+    names: dict[str, list[str]] = {}
+    for name, loss in losses.items():
+        names.setdefault(loss.description, []).append(name)
+    return [f"if {' or '.join(group)} is lost, {description}" for description, group in names.items()]

@@ -1,0 +1,98 @@
+"""Memory, compute and traffic of frozen replicas, the read-only copies of other clusters' experts.
+
+A cluster shards its replicas over the ranks of each pipeline stage. Under `exchange: replicas`, every owner sends
+1 / H of its trainable expert parameters to every peer after each step. The time to encode an update is not modelled.
+"""
+
+from __future__ import annotations
+
+import math
+
+import numpy as np
+
+from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.activations import ITEM_BYTES
+from moe_fragment.planning.cost_model.compute import PartTimes
+from moe_fragment.planning.cost_model.layout import stage_ranks
+from moe_fragment.planning.cost_model.parameters import count, count_trainable
+from moe_fragment.planning.fleet import Fleet, Site
+from moe_fragment.planning.job import Job
+from moe_fragment.settings.replica_formats import replica_bytes_per_parameter
+from moe_fragment.settings.strategies import STRATEGIES
+
+ALL_REDUCE_REFRESH_STEPS = 10
+"""The default refresh interval if gradients are reduced in every step."""
+DEQUANTIZE_BYTES = 20.0
+"""Memory traffic per weight to dequantize a replica through an fp32 temporary. Assumed, not fitted."""
+
+
+def replica_count(job: Job, candidate: Candidate, cluster: int) -> int:
+    """Return the frozen replicas per layer that a cluster holds while all clusters are present."""
+    held = candidate.replicated + candidate.pinned[cluster]
+    return job.model.num_experts - held if candidate.exchange == "replicas" else 0
+
+
+def stored_bytes(job: Job) -> float:
+    """Return the memory of one replica in one layer. LoRA factors and biases are stored unquantized."""
+    item, (matrices, rest) = ITEM_BYTES[job.dtype], _expert_parameters(job)
+    return matrices * replica_bytes_per_parameter(job.replica_quantization, item) + rest * item
+
+
+def snapshot_bytes(job: Job) -> float:
+    """Return the bytes that update one expert in every layer. LoRA factors and biases take at least 8 bits."""
+    shape, item, quantization = job.model, ITEM_BYTES[job.dtype], job.replica_quantization
+    trained = count_trainable(shape).one_expert
+    small = min(trained, _expert_parameters(job)[1])
+    size = small * replica_bytes_per_parameter("none" if quantization == "none" else "int8", item)
+    size += (trained - small) * replica_bytes_per_parameter(quantization, item)
+    return (shape.num_layers - shape.dense_layers) * size
+
+
+def _expert_parameters(job: Job) -> tuple[int, int]:
+    """Count one expert's parameters inside and outside its projection matrices."""
+    total = count(job.model).one_expert
+    matrices = min(total, 3 * job.model.hidden_size * (job.model.moe_intermediate_size or 0))
+    return matrices, total - matrices
+
+
+def compute_change(job: Job, site: Site, candidate: Candidate, cluster: int, *, wgrad_s: float) -> PartTimes:
+    """Return the seconds that replicas add to one MoE layer and micro-batch, whose experts' wgrad takes `wgrad_s`.
+
+    Each pass dequantizes the rank's replicas. They need no weight gradients, so that entry is negative.
+    """
+    replicas = replica_count(job, candidate, cluster)
+    if not replicas:
+        return PartTimes(0.0, 0.0, 0.0)
+    weights = math.ceil(replicas / stage_ranks(site, candidate)) * _expert_parameters(job)[0]
+    decode_s = (job.replica_quantization != "none") * weights * DEQUANTIZE_BYTES / site.memory_bytes_per_s
+    return PartTimes(decode_s, decode_s, -wgrad_s * replicas / job.model.num_experts)
+
+
+def refresh_steps(job: Job, candidate: Candidate) -> int:
+    """Return the refresh interval H: the steps between two updates of a replica."""
+    has_local_steps = candidate.strategy != "pipeline" and STRATEGIES[candidate.strategy].has_local_steps
+    return job.replica_refresh_every or (candidate.every if has_local_steps else ALL_REDUCE_REFRESH_STEPS)
+
+
+def refresh_bytes(job: Job, candidate: Candidate) -> np.ndarray:
+    """Return the [source, target] bytes of replica updates per step."""
+    size = snapshot_bytes(job) / refresh_steps(job, candidate) if candidate.exchange == "replicas" else 0.0
+    return np.asarray(size * np.array(candidate.pinned)[:, None] * (1 - np.eye(len(candidate.pinned))))
+
+
+def full_transfer_s(job: Job, fleet: Fleet, candidate: Candidate) -> float:
+    """Return the seconds to send every replica once, which each start, resume and rejoin does."""
+    if candidate.exchange != "replicas" or not fleet.paths:
+        return 0.0
+    peers = len(fleet.sites) - 1
+    return snapshot_bytes(job) * max(
+        candidate.pinned[source] / min(path.bytes_per_s, fleet.sites[source].egress_bytes_per_s / peers)
+        for (source, _), path in fleet.paths.items()
+    )
+
+
+def refresh_falls_behind(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> bool:
+    """Return whether updates are dropped on a slow link. Only asynchronous strategies do that; the others wait."""
+    if candidate.strategy == "pipeline" or not STRATEGIES[candidate.strategy].asynchronous:
+        return False
+    return full_transfer_s(job, fleet, candidate) > refresh_steps(job, candidate) * step_s
