@@ -28,7 +28,10 @@ def scale_timeout(timeout: float) -> float:
 
 def limits(**timeouts_s: float) -> dict[str, str]:
     """Return scaled timeouts for a recipe's `fabric` section: `exchange=20` sets `exchange_timeout`."""
-    return {f"{name}_timeout": f"{scale_timeout(timeout_s):g} s" for name, timeout_s in timeouts_s.items()}
+    scaled = {name: scale_timeout(timeout_s) for name, timeout_s in timeouts_s.items()}
+    if "heartbeat" in scaled and "exchange" not in scaled:  # it must stay below the default exchange timeout
+        scaled["heartbeat"] = min(scaled["heartbeat"], 50.0)
+    return {f"{name}_timeout": f"{timeout_s:g} s" for name, timeout_s in scaled.items()}
 
 
 def _measure_slowdown() -> float:
