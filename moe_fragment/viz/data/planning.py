@@ -38,6 +38,8 @@ STEPS_BEFORE_SYNC, TIMELINE_STEPS = 20, 40
 """Number of steps that a timeline chart shows before the sync, and its duration in multiples of a step's compute."""
 _COARSE_STRIDE = 2
 """Sync methods that are slow to predict are evaluated at only every n-th bandwidth of `RATES`."""
+_MAX_QUICK_INTERVAL = 50
+"""Longest sync interval at which frozen replicas, whose every step is simulated, are predicted in the foreground."""
 _CACHE_SIZE = 1000
 """Maximum number of cached predictions."""
 MAX_PLANS = 12
@@ -147,7 +149,8 @@ class Comparison:
 
     def _curve(self, row: PlanRow, check: Callable[[], None] | None) -> UtilisationCurve:
         """Return a plan's compute utilisation against bandwidth. The cache key ignores the current bandwidth."""
-        rates = RATES[::_COARSE_STRIDE] if _is_expensive(row.candidate) else RATES
+        is_slow = _is_expensive(row.candidate) or row.candidate.exchange == "replicas"
+        rates = RATES[::_COARSE_STRIDE] if is_slow else RATES
 
         def curve() -> UtilisationCurve:
             used = []
@@ -180,7 +183,9 @@ class Comparison:
 
 def _is_expensive(candidate: Candidate) -> bool:
     """Return whether a plan takes seconds to predict, because the simulator can skip few of its events."""
-    return candidate.exchange == "replicas" or (candidate.uses_remote_experts and candidate.stages > 1)
+    if candidate.exchange == "replicas":
+        return candidate.every > _MAX_QUICK_INTERVAL
+    return candidate.uses_remote_experts and candidate.stages > 1
 
 
 def _key(fleet: Fleet) -> object:
