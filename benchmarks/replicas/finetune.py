@@ -3,9 +3,10 @@
 All runs fine-tune the model and LoRA adapters of `recipes/finetune.yaml` on Python's language reference, on two
 clusters with separate directories, at a constant learning rate.
 
-* outage: beta is killed and stays away for at least a third of the steps. Alpha serves beta's experts from replicas.
-* tokens: exact token exchange without a failure, on at least as many tokens. Alpha reads the same batches as in the
-  outage, so this run also provides the complete model's loss on each of them.
+* outage: beta is killed and stays away for at least a third of the steps. Alpha serves beta's experts from replicas
+  and reads the whole batch. Its loss in these steps is compared with the complete model's: plain transformers with
+  alpha's current weights and beta's last saved weights, unquantized.
+* tokens: exact token exchange without a failure, with as many steps and tokens.
 * slow, unlimited: `experts.exchange: replicas` at an emulated 100 Mbit/s and 100 ms, and without emulation.
 
 Finished runs in the output directory are reused.
@@ -21,16 +22,24 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import psutil
+import torch
+import torch.nn.functional as F
 import yaml
+from transformers import AutoModelForCausalLM
 
 from benchmarks.fleet import answer, command_line, say, table
 from moe_fragment import Recipe, RunLog
+from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.coordination import Coordinator
+from moe_fragment.models.trainable import select_trainable
+from moe_fragment.run_directory import checkpoint_path, saved_steps
+from moe_fragment.train.data_agreement import open_data
+from moe_fragment.train.model_builder import build_meta_model, configuration_of
 
 CLUSTERS = ("alpha", "beta")
 BATCH, LENGTH, KILLED_AFTER = 2, 128, 4
@@ -61,7 +70,7 @@ def recipe_of(steps: int, **sections: Any) -> dict[str, Any]:
         "schedule": "constant",
         "warmup_steps": 2,
         "weight_decay": 0,
-        "checkpoint_every": 2,
+        "checkpoint_every": 0,
         "eval_every": 0,
     }
     return recipe | sections
@@ -130,20 +139,45 @@ def train(home: Path, recipe: dict[str, Any], outage_steps: int = 0) -> RunLog:
     return RunLog(home / "logs")
 
 
+@torch.no_grad()
+def complete_model_losses(home: Path, steps: Sequence[int]) -> Iterator[float]:
+    """Yield the complete model's loss on the batch that alpha read in each of the steps that beta missed."""
+    recipe = Recipe.load(home / "recipe.yaml")
+    data, (alpha, beta) = open_data(recipe, "alpha"), (home / "logs" / name for name in CLUSTERS)
+    adapters = select_trainable(build_meta_model(configuration_of(recipe), "eager"), recipe.model)
+    model = AutoModelForCausalLM.from_pretrained(recipe.model.pretrained, dtype=torch.float32)
+    base = {name: model.get_parameter(name).bfloat16() for name in adapters.by_weight}  # the files are bf16
+    factors = {name: torch.full(shape, math.nan) for name, shape in adapters.shapes.items()}
+
+    def load(directory: Path, step: int) -> int:
+        checkpoint = Checkpoint(checkpoint_path(directory, step))
+        for name, size in checkpoint.manifest.sizes.items():
+            stack, _, expert = name.partition("#")
+            factors[stack][int(expert) if expert else ...].view(-1).copy_(
+                checkpoint.read("weight", name, 0, size)
+            )
+        return checkpoint.manifest.consumed
+
+    load(beta, max(step for step in saved_steps(beta) if step < steps[0]))
+    for step in steps:
+        tokens = data.sequences(load(alpha, step - 1), BATCH)
+        for name, adapter in adapters.by_weight.items():
+            model.get_parameter(name).copy_(adapter.merge(base[name], factors[adapter.a], factors[adapter.b]))
+        yield float(F.cross_entropy(model(tokens[:, :-1]).logits.flatten(0, 1), tokens[:, 1:].flatten()))
+
+
 def measure_outage(out: Path, steps: int) -> tuple[dict[str, RunLog], dict[str, float]]:
     """Run the outage and its undisturbed twin. Return their logs, and the survivor's deviation during the outage."""
     recipe = recipe_of(steps, fabric={"backup_bandwidth_fraction": 1.0})
-    outage = train(out / "outage", recipe, math.ceil(steps / 3))
-    baseline = train(out / "tokens", recipe_of(math.ceil(outage.steps["tokens"].sum() / (BATCH * LENGTH))))
-    survivor, complete = (
-        log.steps.query("cluster == 'alpha'").set_index("step") for log in (outage, baseline)
-    )
-    absent = survivor.index[survivor["failover_replicas"] > 0]
-    deviation = (survivor["loss"][absent] / complete["loss"][absent] - 1).abs()
-    return {"tokens": baseline, "outage": outage}, {
-        "absent_steps": len(absent),
-        "deviation": float(deviation.max()),
+    recipe["train"] |= {"keep_global_batch_size": True, "checkpoint_every": 1, "keep_checkpoints": steps}
+    logs = {
+        "tokens": train(out / "tokens", recipe_of(steps)),
+        "outage": train(out / "outage", recipe, math.ceil(steps / 3)),
     }
+    absent = logs["outage"].steps.query("cluster == 'alpha' and failover_replicas > 0")
+    complete = list(complete_model_losses(out / "outage", absent["step"].tolist()))
+    deviation = (absent["loss"] / complete - 1).abs().max(skipna=False)
+    return logs, {"absent_steps": len(absent), "deviation": float(deviation)}
 
 
 def held_out_loss(log: RunLog) -> float:
@@ -156,14 +190,12 @@ def main() -> None:
     parser.add_argument(
         "--out", type=Path, default=Path("runs/replica-benchmark"), help="directory for the runs"
     )
-    parser.add_argument("--steps", type=int, default=30, help="steps of the run with the outage")
+    parser.add_argument("--steps", type=int, default=23, help="steps of each run")
     options = parser.parse_args()
     out = options.out.resolve()
     logs, outage = measure_outage(out, options.steps)
     for name in ("slow", "unlimited"):
-        recipe = recipe_of(
-            int(logs["tokens"].steps["step"].max()), experts=REPLICAS, fabric={"emulate": name == "slow"}
-        )
+        recipe = recipe_of(options.steps, experts=REPLICAS, fabric={"emulate": name == "slow"})
         logs[name] = train(out / name, recipe)
     rows = [
         {
