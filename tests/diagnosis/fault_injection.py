@@ -186,8 +186,10 @@ def throttle(run: Any, target: FaultTarget) -> Iterator[None]:
     """Throttle one direction of one link."""
     rail = run.fleet.fabric._rail
     with contextlib.ExitStack() as stack:
-        for way in rail.links[target.other(run.fleet.fabric.clusters)]._ways if rail is not None else ():
-            stack.enter_context(mock.patch.object(way, "connection", _ThrottledSocket(way.connection)))
+        for stream in (
+            rail.links[target.other(run.fleet.fabric.clusters)]._streams if rail is not None else ()
+        ):
+            stack.enter_context(mock.patch.object(stream, "connection", _ThrottledSocket(stream.connection)))
         yield
 
 
