@@ -145,8 +145,11 @@ def plan(
         typer.Option(
             metavar="MODE",
             help=(
-                "Consider only this way to use remote experts: tokens (dispatch them), weights (fetch the "
-                "experts), replicas (frozen local copies) or local (mask them). Repeatable."
+                "Consider only this way to use experts on other clusters: tokens (send the tokens to the expert's "
+                "cluster and get the outputs back), weights (fetch the expert's weights and run it locally), "
+                "replicas (run a read-only local copy that the expert's cluster updates periodically) or local "
+                "(route tokens only to their own cluster's experts, which ruins a pretrained model unless every "
+                "cluster holds all experts). Repeat the option to allow several. Default: all."
             ),
         ),
     ] = None,

@@ -1,4 +1,7 @@
-"""Asks a running fleet to stop for a topology change. As a program, it takes `ADDRESS CLUSTER...`."""
+"""Asks a running fleet to stop so that its cluster list can change.
+
+When run as a program, its arguments are the coordinator's address and the names in the new cluster list.
+"""
 
 from __future__ import annotations
 

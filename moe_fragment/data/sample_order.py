@@ -24,7 +24,7 @@ Indices = npt.NDArray[np.int64]
 
 @dataclass(frozen=True)
 class Split:
-    """How the domains are divided among the clusters. Checkpoints store these fields."""
+    """How the training datasets (domains) are divided among the clusters. Checkpoints store these fields."""
 
     mixtures: dict[str, dict[str, float]]
     """The sampling weights by cluster and domain."""
@@ -34,7 +34,10 @@ class Split:
     """Replaces `rates` after a topology change, so that no cluster runs out of unread sequences before the others."""
 
     def share(self, cluster: str, domain: str, size: int) -> range | Indices:
-        """Return a cluster's part of `size` sequences of a domain that it trains on. It may be empty."""
+        """Return the indices, out of `size` sequences, that `cluster` reads from the dataset `domain`.
+
+        The cluster must train on that dataset. The result may be empty.
+        """
         users = [name for name, weights in self.mixtures.items() if weights[domain]]
         if domain not in self.rates:
             return range(users.index(cluster), size, len(users))
@@ -43,7 +46,7 @@ class Split:
 
 
 class SampleOrder:
-    """The samples of one cluster between two topology changes.
+    """The order in which one cluster reads its datasets (domains) between two changes of the cluster list.
 
     Args:
         sizes: the number of training sequences of each domain that is available here.
@@ -76,7 +79,7 @@ class SampleOrder:
             self._schedule, self._drawn = mixture_schedule([*weights.values()])
 
     def locate(self, sample: int) -> tuple[str, int]:
-        """Return the domain of a sample and its sequence index there."""
+        """Return the dataset name and the sequence index in that dataset for this cluster's `sample`-th sample."""
         name = self._domains[self._schedule[sample % len(self._schedule)]]
         drawn, first, share = self._drawn_before(sample, name), self._first[name], self.shares[name]
         if drawn < len(first):
@@ -85,7 +88,10 @@ class SampleOrder:
         return name, int(share[int(_cached_permutation(len(share), *self._seed, name, epoch)[position])])
 
     def count_reads(self, samples: int, reads: Mapping[str, npt.NDArray[np.int32]]) -> None:
-        """Add to `reads` how often each sequence occurs in the first `samples` samples."""
+        """Count how often this cluster's first `samples` samples use each sequence.
+
+        The counts are added in place to `reads[dataset name][sequence index]`.
+        """
         for name, first in self._first.items():
             drawn, share = self._drawn_before(samples, name), _array(self.shares[name])
             reads[name][first[:drawn]] += 1
@@ -102,7 +108,10 @@ class SampleOrder:
 def unread_sequences(
     changes: Sequence[Mapping[str, Any]], sizes: Mapping[str, int], seed: int
 ) -> dict[str, Indices]:
-    """Return each domain's sequences that were read less often than others before `changes`, least read first."""
+    """Return, by dataset, the indices of sequences that were read less often than others, least read first.
+
+    Reads are counted up to the last of `changes`, the run's past changes of its cluster list.
+    """
     reads = {name: np.zeros(size, dtype=np.int32) for name, size in sizes.items()}
     unread: dict[str, Indices] = {}
     starts: Mapping[str, int] = {}

@@ -1,4 +1,7 @@
-"""The remedy of a finding. It suggests only settings that the run accepts and lacks, and replays that would start."""
+"""Advice on fixing a diagnosed problem.
+
+It suggests only settings that are valid for the run and not yet in use, and replays only of steps that support one.
+"""
 
 from __future__ import annotations
 

@@ -73,7 +73,11 @@ def retired_experts(directory: Path, cluster: str, step: int) -> Checkpoint | No
 
 
 def delete_obsolete_copies(directory: Path, clusters: Sequence[str], present: Sequence[str]) -> None:
-    """After an accepted start, delete the copies from retired clusters, and hand-overs from those that train again."""
+    """Delete the copies of other clusters' experts that are no longer needed once a run has started successfully.
+
+    These are all copies from clusters that are no longer in `clusters`, and copies handed over by clusters that were
+    about to retire but are `present` again.
+    """
     obsolete = [path for path in (directory / BACKUPS).glob("*") if path.name not in clusters]
     obsolete += [
         path

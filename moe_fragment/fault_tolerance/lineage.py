@@ -50,7 +50,9 @@ class SavedStep:
 
 
 def current_checkpoints(fabric: Fabric, directory: Path) -> dict[str, list[SavedStep]]:
-    """Return the checkpoints since the last committed change, by present cluster. Collective over the fleet.
+    """Return each present cluster's checkpoints since the cluster list last changed. Collective over the fleet.
+
+    A change that was interrupted before it became final is undone first.
 
     Raises:
         FleetError: the directories belong to different runs, or an interrupted change needs an absent cluster.
@@ -69,8 +71,8 @@ def current_checkpoints(fabric: Fabric, directory: Path) -> dict[str, list[Saved
         if entry.step and name not in (*newest.clusters, *newest.former):
             raise FleetError(
                 f"clusters {source} and {name} have checkpoints of different runs, one with the clusters "
-                f"{', '.join(newest.clusters)} and one with {', '.join(entry.clusters)}; start a new cluster with an "
-                "empty run directory"
+                f"{', '.join(newest.clusters)} and one with {', '.join(entry.clusters)}; a cluster that is new to "
+                "the run must start with an empty run directory"
             )
     return {
         name: [entry for entry in entries if entry.lineage == newest.lineage or not entry.clusters]
@@ -80,7 +82,9 @@ def current_checkpoints(fabric: Fabric, directory: Path) -> dict[str, list[Saved
 
 
 def can_undo(change: SavedStep, saved: Mapping[str, list[SavedStep]], clusters: Sequence[str]) -> bool:
-    """Return whether no cluster can have committed the latest change in the lineage of `change`.
+    """Return whether the latest cluster-list change recorded in the checkpoint `change` can safely be undone.
+
+    That requires that no cluster can have committed the change by deleting its old checkpoint.
 
     `saved` has the checkpoints of the present clusters, and `clusters` lists all that the recipe has.
 

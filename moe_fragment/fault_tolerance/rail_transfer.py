@@ -19,7 +19,9 @@ _TRANSFER_ERROR_PREFIX = "the transfer to"
 def transfer(
     fabric: Fabric, donor: int, receiver: int, files: Iterator[bytes] | None, inbox: Inbox | None
 ) -> str | None:
-    """Send `files` from the donor's rank 0 to the `inbox` of the receiver's; return an error message or None.
+    """Send `files` from cluster `donor` to the `inbox` of cluster `receiver`; return an error message or None.
+
+    The data travels between rank 0 of the two clusters.
 
     Collective over the fleet. A cluster's ranks synchronize after each file, so that none times out.
     """

@@ -21,7 +21,7 @@ from moe_fragment.sync.saved_state import with_clusters
 
 @dataclass(frozen=True)
 class TopologyChange:
-    """A change of the cluster list, equal on all clusters."""
+    """A change of a run's cluster list. Every cluster holds an identical copy of this record."""
 
     placement: Placement
     """The placement before the change."""
@@ -36,7 +36,9 @@ class TopologyChange:
         before: Sequence[str],
         holders: Sequence[int],
     ) -> TopologyChange:
-        """Derive the change from the checkpoints of `step`, which the `holders` have. Collective over the fleet.
+        """Agree on the change from the cluster list `before` to the one in `config`. Collective over the fleet.
+
+        The change is derived from the checkpoints of `step`; `holders` are the indices of the clusters that have one.
 
         Raises:
             ConfigError, FleetError: the run cannot take this change. Nothing has been written.
@@ -45,7 +47,7 @@ class TopologyChange:
         check_change(config, before)
         if absent := [name for index, name in enumerate(names) if index not in fabric.present]:
             raise FleetError(
-                f"the recipe {describe_change(before, names)}, which needs all its clusters, but "
+                f"the recipe {describe_change(before, names)}; this change needs every cluster in the new list, but "
                 f"{' and '.join(absent)} did not join; start it, or remove it from the topology too"
             )
         local: dict[str, Any] = {}
@@ -64,8 +66,9 @@ class TopologyChange:
         reports = [report for report in fabric.gather("data positions", local) if report]
         if reports[0]["split"].keys() != checkpointer.data_split.keys():
             raise FleetError(
-                f"the checkpoint of step {step} does not record how this data was divided, so a new cluster list "
-                f"would repeat sequences; first train at least one more step with the clusters {', '.join(before)}"
+                f"the checkpoint of step {step} does not record how the training data was divided among the "
+                "clusters, so a new cluster list would repeat sequences; "
+                f"first train at least one more step with the clusters {', '.join(before)}"
             )
         positions = {
             name: max(report["positions"].get(name, 0) for report in reports)
@@ -104,13 +107,14 @@ class TopologyChange:
         )
         if stale.difference(*(source.names for source in sources)):
             raise FleetError(
-                f"{problem}, or copy its run directory beside that of a remaining cluster. There is no backup"
+                f"{problem}, or copy the removed cluster's run directory beside that of a remaining cluster. "
+                "There is no backup of its experts"
             )
         if stale.difference(held_only_by(self.placement, may_be_stale, stale)):
             oldest = min(max(source.step for source in sources if name in source.names) for name in stale)
             raise FleetError(
-                f"{problem}. If it is gone for good, add placement.retire_from_backup=[{clusters}] to use its "
-                f"experts of step {oldest}"
+                f"{problem}. If the removed cluster is gone for good, add "
+                f"placement.retire_from_backup=[{clusters}] to use its experts of step {oldest} from a backup"
             )
 
     def apply(self, manifest: Manifest) -> Manifest:

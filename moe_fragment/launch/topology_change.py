@@ -77,7 +77,9 @@ class ChangeRelay:
 def hand_over_if_needed(
     config: FleetConfig, attempt: Callable[[Path, FleetConfig], object], report: Report
 ) -> None:
-    """Start the previous topology through `attempt` if clusters that `config` removes still have to hand over experts.
+    """If `config` removes clusters whose experts must first be copied to others, rerun the previous topology to do so.
+
+    `attempt` launches a run, given its recipe path and settings.
 
     Raises:
         LaunchError: the previous topology could not run.
@@ -99,7 +101,8 @@ def hand_over_if_needed(
     except LaunchError as error:
         raise LaunchError(
             f"{error}\nThe topology is unchanged. Repeat the command, or add "
-            f"placement.retire_from_backup=[{','.join(removed)}] if that cluster is gone for good"
+            f"placement.retire_from_backup=[{','.join(removed)}] to take the experts from a backup if the removed "
+            "cluster is gone for good"
         ) from None
 
 

@@ -13,7 +13,10 @@ if TYPE_CHECKING:
 
 
 def log_warnings(log: RunLog, step: int | None = None) -> list[str]:
-    """Return the warnings about the model at `step`; by default at the latest step, and about an ongoing outage."""
+    """Return warnings about untrained, stale or masked experts at `step`.
+
+    If `step` is None, use the latest step and also warn about ongoing outages.
+    """
     events = {
         str(name): part.to_dict("records") for name, part in log.events.groupby("cluster", observed=True)
     }

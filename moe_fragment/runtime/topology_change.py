@@ -20,7 +20,10 @@ class DividedSource(Protocol):
     """A JSON description of the division, which is saved in checkpoints."""
 
     def continue_after(self, changes: Sequence[Mapping[str, Any]]) -> None:
-        """Leave out the samples that were read before these `Progress.topology_changes`, of which there are some."""
+        """Skip the samples that the fleet read before its cluster list changed.
+
+        `changes` is the run's `Progress.topology_changes` and must not be empty.
+        """
 
 
 class TopologyChanges:
@@ -32,7 +35,10 @@ class TopologyChanges:
         loop.checkpointer.data_split = self._data.split if self._data is not None else {}
 
     def start(self) -> None:
-        """Apply the run's past changes, once its progress has been restored. Not collective."""
+        """Adapt the data order and status files to earlier changes of the cluster list.
+
+        Call this after the training progress has been restored. Not collective.
+        """
         changes, directory = self._loop.progress.topology_changes, self._fleet.directory
         if changes and self._data is not None:
             with self._fleet.local_work(loading=True):  # sorts each dataset
@@ -43,7 +49,10 @@ class TopologyChanges:
                 write_failed_over(directory, [name for name in failed_over if name in self._fabric.names])
 
     def prepare_if_due(self, *, can_train: bool) -> str:
-        """If a change was requested, save, hand over experts and return why to stop. Collective over the fleet.
+        """Prepare to stop if a change of the cluster list was requested. Collective over the fleet.
+
+        Saves a checkpoint and copies the experts of retiring clusters to one that stays. Returns the reason to stop, or
+        an empty string to keep training.
 
         A fleet that `can_train` first reaches an outer step, so that no inner step of a retiring cluster is lost.
         """

@@ -7,7 +7,10 @@ from typing import Any
 
 
 def with_clusters(state: Mapping[str, Any], before: Sequence[str], after: Sequence[str]) -> dict[str, Any]:
-    """Renumber the clusters in the outer steps that are in flight. Their mean pseudo-gradients are already saved."""
+    """Return a sync strategy's saved `state` with cluster indices converted from the list `before` to `after`.
+
+    This affects only unfinished outer steps, whose mean pseudo-gradients are already saved.
+    """
     indices = {before.index(name): index for index, name in enumerate(after) if name in before}
 
     def renumber(pending: Mapping[str, Any]) -> dict[str, Any] | None:
@@ -33,7 +36,10 @@ def with_clusters(state: Mapping[str, Any], before: Sequence[str], after: Sequen
 
 
 def with_new_expert_groups(state: Mapping[str, Any], groups: int) -> dict[str, Any]:
-    """Start `groups` groups of replicated experts on the trunk's outer-step schedule, without outer momentum."""
+    """Return a sync strategy's saved `state` with new entries for `groups` groups of replicated experts.
+
+    They replace the old groups, follow the trunk's outer-step schedule and start without outer momentum.
+    """
     if not state["rounds"]:
         return {**state}
     trunk = state["rounds"][0]

@@ -36,7 +36,7 @@ _WAIT = "the others save and wait for it"
 
 @dataclass(frozen=True)
 class ClusterLoss:
-    """The fleet's response to losing one cluster."""
+    """What the remaining clusters are predicted to do when one cluster fails, such as continue, wait or stop."""
 
     response: Literal["continue", "replicas", "wait", "stop", "mask"]
     """`continue` means that no step of the other clusters needs the lost cluster's experts."""
@@ -51,14 +51,17 @@ class ClusterLoss:
 
     @property
     def halts_progress(self) -> bool:
-        """Whether the fleet takes no healthy step until the cluster returns."""
+        """Whether useful training halts until the lost cluster returns: the others wait, stop or mask its experts."""
         return self.response in ("wait", "stop", "mask")
 
 
 def cluster_loss(
     job: Job, fleet: Fleet, candidate: Candidate, lost: int, memory: Sequence[Memory] = ()
 ) -> ClusterLoss:
-    """Predict the response to losing cluster `lost`. Without the clusters' peak `memory`, replicas always fit."""
+    """Predict what the other clusters do when the cluster with index `lost` fails.
+
+    `memory` is each cluster's peak memory use. If it is empty, frozen copies of the lost experts are assumed to fit.
+    """
     if len(fleet.sites) == 1:
         return ClusterLoss("stop", "training stops, and resumes from the last checkpoint")
     if job.min_clusters >= len(fleet.sites):
@@ -81,7 +84,10 @@ def cluster_loss(
 
 
 def _sources(job: Job, clusters: int, lost: int) -> dict[int, str]:
-    """Return the newest source of the lost experts on each survivor that has one."""
+    """Return, by surviving cluster, where it finds the newest weights of cluster `lost`'s experts.
+
+    The values are `checkpoint`, `backup`, `pretrained` or `initial`. Clusters without such weights are omitted.
+    """
     survivors = [cluster for cluster in range(clusters) if cluster != lost]
     if not count_trainable(job.model).experts:
         return dict.fromkeys(survivors, "pretrained" if job.is_pretrained else "initial")
@@ -96,7 +102,10 @@ def _sources(job: Job, clusters: int, lost: int) -> dict[int, str]:
 def _failover(
     job: Job, fleet: Fleet, candidate: Candidate, lost: int, memory: Sequence[Memory]
 ) -> ClusterLoss:
-    """Spread the lost experts over the survivors that have the newest source, as far as their memory allows."""
+    """Predict which surviving clusters run frozen copies of a lost cluster's experts, or that training must wait.
+
+    Survivors with the most recent weights of those experts are preferred, as far as their memory allows.
+    """
     sites, sources = fleet.sites, _sources(job, len(fleet.sites), lost)
     if not sources:
         return ClusterLoss(
@@ -140,7 +149,7 @@ def _failover(
 
 
 def describe_losses(losses: Mapping[str, ClusterLoss]) -> list[str]:
-    """Describe the responses, given by cluster name, in one sentence for each distinct response."""
+    """Describe what the fleet does when each named cluster fails, in one sentence per distinct outcome."""
     names: dict[str, list[str]] = {}
     for name, loss in losses.items():
         names.setdefault(loss.description, []).append(name)

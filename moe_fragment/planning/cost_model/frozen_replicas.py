@@ -39,7 +39,10 @@ def stored_bytes(job: Job) -> float:
 
 
 def snapshot_bytes(job: Job) -> float:
-    """Return the bytes that update one expert in every layer. LoRA factors and biases take at least 8 bits."""
+    """Return the bytes sent to update the frozen replica of one expert per MoE layer, summed over the layers.
+
+    LoRA factors and biases take at least 8 bits per value.
+    """
     shape, item, quantization = job.model, ITEM_BYTES[job.dtype], job.replica_quantization
     trained = count_trainable(shape).one_expert
     small = min(trained, _expert_parameters(job)[1])
@@ -56,7 +59,9 @@ def _expert_parameters(job: Job) -> tuple[int, int]:
 
 
 def compute_change(job: Job, site: Site, candidate: Candidate, cluster: int, *, wgrad_s: float) -> PartTimes:
-    """Return the seconds that replicas add to one MoE layer and micro-batch, whose experts' wgrad takes `wgrad_s`.
+    """Return the seconds that frozen replicas add to each pass of one micro-batch through one MoE layer.
+
+    `wgrad_s` is the time to compute the experts' weight gradients without replicas.
 
     Each pass dequantizes the rank's replicas. They need no weight gradients, so that entry is negative.
     """
@@ -75,13 +80,13 @@ def refresh_steps(job: Job, candidate: Candidate) -> int:
 
 
 def refresh_bytes(job: Job, candidate: Candidate) -> np.ndarray:
-    """Return the [source, target] bytes of replica updates per step."""
+    """Return a matrix whose entry [i, j] is the bytes per step that cluster i sends to update j's expert replicas."""
     size = snapshot_bytes(job) / refresh_steps(job, candidate) if candidate.exchange == "replicas" else 0.0
     return np.asarray(size * np.array(candidate.pinned)[:, None] * (1 - np.eye(len(candidate.pinned))))
 
 
 def full_transfer_s(job: Job, fleet: Fleet, candidate: Candidate) -> float:
-    """Return the seconds to send every replica once, which each start, resume and rejoin does."""
+    """Return the seconds to send all frozen expert replicas once, as happens at each start, resume and rejoin."""
     if candidate.exchange != "replicas" or not fleet.paths:
         return 0.0
     peers = len(fleet.sites) - 1
@@ -92,7 +97,10 @@ def full_transfer_s(job: Job, fleet: Fleet, candidate: Candidate) -> float:
 
 
 def refresh_falls_behind(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> bool:
-    """Return whether updates are dropped on a slow link. Only asynchronous strategies do that; the others wait."""
+    """Return whether updates of frozen expert replicas are dropped because a link is too slow.
+
+    Only asynchronous sync strategies drop updates; the others wait for the transfer.
+    """
     if candidate.strategy == "pipeline" or not STRATEGIES[candidate.strategy].asynchronous:
         return False
     return full_transfer_s(job, fleet, candidate) > refresh_steps(job, candidate) * step_s

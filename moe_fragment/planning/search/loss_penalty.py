@@ -86,7 +86,10 @@ def penalty(job: Job, candidate: Candidate, *, stale_replicas: bool = False) -> 
 
 
 def _expert_penalties(job: Job, candidate: Candidate) -> Iterator[tuple[float, str]]:
-    """Yield the relative loss increase and the source of each deviation from exact token dispatch."""
+    """Yield (relative loss increase, description of the evidence) for each approximation of remote experts.
+
+    The approximations are masking the experts, using frozen replicas, and dropping tokens to meet a traffic budget.
+    """
     if candidate.masks_pretrained(job):
         yield candidate.masked_steps * PRETRAINED_MASKING, "masking: measured on a pretrained model"
     elif candidate.masked_steps:  # This costs far more loss than a budget does, so a budget adds nothing.

@@ -16,7 +16,7 @@ from moe_fragment.units import format_size
 
 @dataclass(frozen=True)
 class FailureForecast:
-    """The response to losing each cluster, by name, and the same information as messages."""
+    """What the fleet would do if a cluster failed, by cluster name, with notes and warnings for the user."""
 
     losses: dict[str, ClusterLoss]
     notes: list[str]
@@ -30,7 +30,10 @@ class FailureForecast:
 
 
 def forecast_failures(recipe: Recipe, job: Job, fleet: Fleet, candidate: Candidate) -> FailureForecast:
-    """Predict the responses of a recipe, given the planner's description of it. Empty for a single cluster."""
+    """Predict what the fleet does when each of its clusters fails. The forecast is empty for a single cluster.
+
+    `job`, `fleet` and `candidate` are the planner's description of `recipe`.
+    """
     if len(fleet.sites) == 1:
         return FailureForecast({}, [], [])
     used = [
