@@ -124,6 +124,7 @@ class FakeMembership:
         """The interceptors to install on the next quorum's main and side links."""
 
     stop_requested = is_evicted = False
+    retiring = None
 
     @property
     def has_pending_joiner(self) -> bool:

@@ -223,7 +223,7 @@ def test_unusable_checkpoint_is_refused_everywhere(fleets: Fleets, tmp_path: Pat
     )
     refusals(
         recipe,
-        f"{tmp_path}/whole/ada: cannot resume, the existing log has cluster=bob, but this run has ada; choose another",
+        f"{tmp_path}/whole/ada: cannot resume, the existing log has cluster=bob, but this run has ada; set a different",
     )
 
 
