@@ -146,7 +146,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "unknown exchange": (
         {"experts": {"exchange": "smoke"}},
-        "experts.exchange: expected 'tokens', 'weights' or 'local', got 'smoke'",
+        "experts.exchange: expected 'tokens', 'weights', 'replicas' or 'local', got 'smoke'",
     ),
     "unknown dispatch quantization": (
         {"experts": {"rows": "tiny"}},

@@ -186,7 +186,7 @@ def test_remote_slurm_cluster_finds_its_script_and_ignores_an_earlier_completion
         "notice_s": 30,
     }
     monkeypatch.setattr(agent, "_watch_stdin", lambda: None)
-    monkeypatch.setattr(slurm, "_run_slurm", lambda command: jobs.append(command) or "1")
+    monkeypatch.setattr(slurm, "submit", lambda job_script, _: jobs.append(job_script) or "1")
     monkeypatch.setattr(slurm, "_state", lambda _: mark_script_finished(directory) or "COMPLETED")
     monkeypatch.setattr(slurm.subprocess, "run", lambda *_, **__: None)
     agent.run_cluster(request, None)

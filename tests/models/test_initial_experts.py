@@ -20,5 +20,5 @@ def test_experts_are_read_from_the_pretrained_files(tmp_path):
 def test_files_with_other_weights_are_refused(tmp_path):
     model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(save_base(tmp_path)))
     assert not InitialExperts.of_loaded(model, keep=True).is_pretrained
-    with pytest.raises(ConfigError, match="differs from the"):
+    with pytest.raises(ConfigError, match="do not match the model"):
         InitialExperts.of_loaded(model, keep=False).read(NAME, [0])

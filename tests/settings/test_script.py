@@ -71,5 +71,5 @@ def test_trainer_fields_are_rejected(file: Path, override: str) -> None:
 def test_fleet_settings_are_validated(file: Path) -> None:
     with pytest.raises(ConfigError, match=r"train\.checkpoint_every: expected at least 0"):
         load_config(file, ["train.checkpoint_every=-1"])
-    with pytest.raises(ConfigError, match=r"set experts\.exchange: local"):
+    with pytest.raises(ConfigError, match=r"set experts\.exchange: replicas"):
         load_config(file, ["sync.strategy=decoupled"])

@@ -57,7 +57,10 @@ def test_committed_steps_of_a_lost_cluster() -> None:
 )
 def test_no_committed_work_is_lost(fleet, kinds, faults) -> None:
     setting = replace(
-        SETTINGS[fleet], disks=False, heartbeat_s=scale_timeout(3.0), patience_s=scale_timeout(60.0)
+        SETTINGS[fleet],
+        disks=False,
+        heartbeat_s=min(scale_timeout(3.0), 50.0),
+        patience_s=scale_timeout(60.0),
     )
     rows, wrong = put_to_the_test(setting, faults, 1.0, str(SEED), kinds)
     faulted = "; ".join(
