@@ -147,7 +147,7 @@ class MembershipState:
         return any(state.member and state.lost_at_s is None for state in self._states.values())
 
     def is_late_joiner(self, cluster: str) -> bool:
-        """Return whether the fleet is already training, or is about to start without `cluster`."""
+        """Return True if a connecting cluster has missed the start: training has begun or will begin without it."""
         return self.is_training or (
             self._initial_members is not None and cluster not in self._initial_members
         )

@@ -1,6 +1,7 @@
 """Lets `launch` and `join` take over a run whose recipe has a new cluster list.
 
-Only a command that finds the run directory locked stops a running fleet. A retired or outdated site therefore cannot.
+A running cluster locks its run directory, and a command stops the fleet only if it finds that lock held. A command on a
+cluster that is not training, for example one that was removed from the run, therefore cannot interrupt the fleet.
 """
 
 from __future__ import annotations

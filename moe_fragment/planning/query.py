@@ -160,7 +160,7 @@ class PlanQuery:
             if self.job and self.job.model.trainable:
                 raise ConfigError(
                     f"--model: the recipe's LoRA or frozen parameters need pretrained weights, got {self.model!r}; "
-                    "give a hub name or a model directory"
+                    "built-in names and config files describe only a shape, so give a hub name or a model directory"
                 )
             given["model"] = self._model(self.model, notes)
             if self._is_checkpoint(self.model):

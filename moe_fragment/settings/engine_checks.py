@@ -135,7 +135,10 @@ def _check_cross_cluster_partition(layers: Mapping[str, int] | None, engines: En
     for name, config in engines.items():
         stages, field = pipeline_stages(config), f"cross_cluster_pipeline.layers.{name}"
         if layers is not None and name not in layers:
-            raise FieldError(field, "required, because layer counts must be given for every cluster")
+            raise FieldError(
+                field,
+                "required, because other clusters have a layer count; set one for all clusters or for none",
+            )
         if layers is not None and layers[name] < stages:
             raise FieldError(field, f"expected at least {stages} layers, one per stage, got {layers[name]}")
         if stages > 1 and partition_method(config) == MEASURED:

@@ -134,7 +134,10 @@ def path_as_written(data: Mapping[str, Any], path: str) -> str:
 
 
 def apply_override(data: dict[str, Any], override: str) -> None:
-    """Apply `section.field=value` to a raw recipe in place, whether the field has its old or its new name."""
+    """Apply `section.field=value` to a raw recipe in place.
+
+    Some fields have an alias from an earlier release. The override and the recipe may each use either name.
+    """
     path, separator, value = override.partition("=")
     override_field(data, path_as_written(data, path) + separator + value)
 

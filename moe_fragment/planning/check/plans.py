@@ -79,7 +79,7 @@ class Rate(_JobInputs):
 
 
 class WholePlan(_JobInputs):
-    """Inputs of a `plan --check` case that tests the best plan's performance and the search's consistency."""
+    """Inputs of a `plan --check` case that runs a full plan search and compares the result with expected values."""
 
     topology: dict[str, Any]
     """The contents of a topology file."""
