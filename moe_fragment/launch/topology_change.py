@@ -126,7 +126,7 @@ def wait_for_previous_fleet(config: FleetConfig, cluster: str, address: str, rep
     """Wait until no fleet with other clusters uses the coordinator. If `cluster` is running in it, ask it to stop.
 
     Raises:
-        LaunchError: nobody stopped that fleet within `fabric.join_timeout`.
+        LaunchError: that fleet was not stopped within `fabric.join_timeout`.
     """
     directory, names = config.run_directory / cluster, [*config.fleet().names]
     if lock_holder(directory) is not None:

@@ -1,4 +1,4 @@
-"""The training loop's part in a change of the cluster list: stop at a common step, and divide the data anew."""
+"""The training loop's part in a change of the cluster list: stop at a common step, and redistribute the data."""
 
 from __future__ import annotations
 
