@@ -67,7 +67,10 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     "seed in grid": ({"grid": {"train.seed": [3]}}, "grid: train.seed is set by `seeds`"),
     "name in grid": ({"grid": {"name": ["a", "b"]}}, "grid: the sweep sets each run's `name` itself"),
     "out in grid": ({"grid": {"out": ["a"]}}, "grid: the sweep sets each run's `out` itself"),
-    "name in set": ({"runs": [{"name": "a", "set": {"out": "x"}}]}, "runs.a.set: the sweep sets each run's `out` itself",),
+    "name in set": (
+        {"runs": [{"name": "a", "set": {"out": "x"}}]},
+        "runs.a.set: the sweep sets each run's `out` itself",
+    ),
     "no recipe": ({"recipe": "nowhere.yaml"}, "run plain: HERE/nowhere.yaml: no such file"),
     "refused by the recipe": (
         {"runs": [{"name": "fine"}, {"name": "bad", "set": {"sync.every": 5}}]},

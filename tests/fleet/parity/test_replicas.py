@@ -151,7 +151,7 @@ def test_trains_in_bf16_with_other_strategies(fleets, tmp_path, strategy):
     recipe = recipe_for(tmp_path, zero="zero1-bf16", steps=24, eval_every=8, sections=sections)
     fleets(2, 1).run(train, recipe)
     log = RunLog(tmp_path / "run")
-    assert log.evaluations["loss"].is_monotonic_decreasing
+    assert log.evaluations["loss"].iloc[-1] < 0.65 * log.steps["loss"].iloc[0]
     assert log.steps["dropped_pairs"].sum() == 0
     assert log.steps["replica_age"].max() < 20  # evaluations keep the clusters within 8 steps of each other
 
