@@ -298,7 +298,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     "bad partition": (piped(partition="random"), "deepspeed: pipeline.partition: expected parameters, uniform, "),
     "partition with wrong stage count": (
         piped(partition=[1, 2, 2]),
-        "deepspeed: pipeline.partition: expected the number of layers of each of the 2 stages, each at least 1, got",
+        "deepspeed: pipeline.partition: expected 2 positive layer counts, one per pipeline stage, got",
     ),
     "partition with wrong layer count": (
         piped(partition=[1, 2]),

@@ -34,8 +34,8 @@ def check_compatible(
     manifest = checkpoint.manifest
     if manifest.cluster != cluster:
         raise CheckpointError(
-            f"{checkpoint.path}: was written by cluster {manifest.cluster}, not {cluster}; "
-            "move it to that cluster's run directory"
+            f"{checkpoint.path}: was written by cluster {manifest.cluster}, not {cluster}; move the "
+            f"checkpoint to the run directory of {manifest.cluster}"
         )
     if placement is not None and manifest.placement != placement:
         raise CheckpointError(

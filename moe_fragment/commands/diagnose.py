@@ -28,10 +28,10 @@ def diagnose(
         ReplayChoice | None,
         typer.Option(
             case_sensitive=False,
-            help="How --replay reruns the step: exact (the default; unchanged, so a different result indicates a "
-            "transient fault), uncompressed (without codecs or quantization, to show their effect) or "
-            "elsewhere (clusters swap micro-batches, to tell a faulty host from bad data; requires gradient "
-            "all-reduce).",
+            help="How --replay reruns the step. Default: exact. `exact` changes nothing, so a different result "
+            "indicates a transient fault. `uncompressed` turns off codecs and quantization to show their "
+            "effect. `elsewhere` runs each micro-batch on another cluster to tell a faulty host from bad "
+            "data. `elsewhere` requires a run that all-reduces gradients.",
         ),
     ] = None,
     as_json: Json = False,

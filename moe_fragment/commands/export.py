@@ -43,8 +43,9 @@ def export(
         Dtype,
         typer.Option(
             case_sensitive=False,
-            help="Data type of the exported weights: fp32 (float32), bf16 (bfloat16, half the size) or auto "
-            "(that of the pretrained model; fp32 for an adapter or a model trained from scratch).",
+            help="Data type of the exported weights. bf16 takes half the space of fp32. `auto` uses the "
+            "pretrained model's data type. For a LoRA adapter or a model trained from scratch, `auto` "
+            "means fp32.",
         ),
     ] = Dtype.fp32,
     as_json: Json = False,

@@ -59,11 +59,12 @@ def plan(
         Path | None,
         typer.Option(
             metavar="FILE|NAME",
-            help="YAML file that describes the clusters and their links, or a built-in example. With GPUs: metro "
-            "(two data centers 40 km apart), three-regions (one cluster in each), campus-and-spot (a "
-            "university and overseas spot instances). On this machine: two-local, three-local, four-local "
-            "(that many one-rank clusters), two-by-two (two clusters of two ranks), two-plus-one (clusters "
-            "of two ranks and one). Default: the recipe's topology.",
+            help="YAML file that describes the clusters and their links, or the name of a built-in example. "
+            "Default: the recipe's topology. Three examples describe GPU fleets. `metro` has two data "
+            "centers 40 km apart. `three-regions` has one cluster per region. `campus-and-spot` has a "
+            "university cluster and overseas spot instances. The other examples run on this machine. "
+            "`two-local`, `three-local` and `four-local` have one rank per cluster. `two-by-two` has two "
+            "clusters of two ranks. `two-plus-one` has a two-rank and a one-rank cluster.",
             autocompletion=shipped_or_file("topology"),
         ),
     ] = None,
@@ -132,12 +133,13 @@ def plan(
         list[str] | None,
         typer.Option(
             metavar="NAME",
-            help="Consider only this way to train across clusters: allreduce (average gradients in every step), "
-            "butterfly (the same by pairwise exchanges), local_sgd (average parameters every few steps), "
-            "diloco (local steps with an outer optimizer), streaming_diloco (DiLoCo that syncs one part of "
-            "the model at a time during training), decoupled (send such parts to a server asynchronously), "
-            "parameter_server (send the whole trunk to a server asynchronously) or pipeline (split the "
-            "layers among clusters). Repeat the option to allow several. Default: all.",
+            help="Consider only this strategy for training across clusters. Repeat the option to allow "
+            "several. Default: all. `allreduce` averages gradients in every step. `butterfly` averages "
+            "gradients through pairwise exchanges. `local_sgd` averages parameters every few steps. "
+            "`diloco` adds an outer optimizer to local SGD. `streaming_diloco` syncs one part of the "
+            "model at a time while training continues. `decoupled` sends one part at a time to a server "
+            "asynchronously. `parameter_server` sends the whole trunk to a server asynchronously. "
+            "`pipeline` splits the layers among clusters.",
         ),
     ] = None,
     exchange: Annotated[
@@ -145,11 +147,11 @@ def plan(
         typer.Option(
             metavar="MODE",
             help=(
-                "Consider only this way to use experts on other clusters: tokens (send the tokens to the expert's "
-                "cluster and get the outputs back), weights (fetch the expert's weights and run it locally), "
-                "replicas (run a read-only local copy that the expert's cluster updates periodically) or local "
-                "(route tokens only to their own cluster's experts, which ruins a pretrained model unless every "
-                "cluster holds all experts). Repeat the option to allow several. Default: all."
+                "Consider only this way to use experts on other clusters. Repeat the option to allow several. "
+                "Default: all. `tokens` sends tokens to the expert's cluster and gets the outputs back. "
+                "`weights` fetches the expert's weights and runs the expert locally. `replicas` runs a "
+                "read-only local copy, which is refreshed periodically. `local` never uses another cluster's "
+                "experts. That restriction ruins a pretrained model unless every cluster holds all experts."
             ),
         ),
     ] = None,
@@ -159,10 +161,10 @@ def plan(
             "--dispatch-quantization",
             "--token-rows",
             metavar="LEVEL",
-            help="Assume this quantization of the inputs sent to experts on other clusters and of the outputs "
-            "sent back: none (the model's precision), int8_bf16 (int8 inputs, bf16 outputs), int8 (both) or "
-            "int4_int8 (int4 inputs, int8 outputs). The last three send about 3/4, 1/2 and 2/5 of the bytes "
-            "of bf16.",
+            help="Quantization to assume for the inputs and outputs of experts on other clusters. `none` keeps "
+            "the model's precision. `int8_bf16` sends int8 inputs and bf16 outputs, about 75% of the bf16 "
+            "traffic. `int8` sends both in int8, about 50%. `int4_int8` sends int4 inputs and int8 "
+            "outputs, about 40%.",
         ),
     ] = None,
     link_bytes: Annotated[
@@ -171,9 +173,9 @@ def plan(
             "--traffic-budget",
             "--link-bytes",
             metavar="SIZE",
-            help="Assume that traffic to and from experts on other clusters is capped at this size per link, "
-            "direction and training step, such as 500GB. To meet the cap, tokens skip the remote experts "
-            "that contribute least.",
+            help="Assume this limit on the traffic to and from experts on other clusters, such as 500GB. The "
+            "limit applies per training step to each direction of each link. To stay within the limit, "
+            "tokens skip the remote experts that contribute least.",
         ),
     ] = None,
     launchable: Annotated[

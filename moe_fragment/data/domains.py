@@ -171,8 +171,9 @@ def open_domain(
         raise ConfigError(f"data.cache_dir: {cache} cannot be used ({error})") from None
     if domain.train < users:
         raise ConfigError(
-            f"{where}: {domain.shortage}; with {domain.held_out} held out for evaluation, too few remain for {users} "
-            "clusters. Add data."
+            f"{where}: {domain.shortage}. With {domain.held_out} held out for evaluation, "
+            f"{domain.train} sequences remain for training. Each of the {users} clusters needs at least one. Add "
+            "data."
         )
     if not domain.held_out:
         raise ConfigError(f"{where}.eval_files: the files contain no text")

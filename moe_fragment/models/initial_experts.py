@@ -69,7 +69,8 @@ class InitialExperts:
         values = None if self._weights is None else self._weights.read(name, experts)
         if values is None:
             raise ConfigError(
-                f"the initial values of {name} are unavailable, because the model was not loaded from files"
+                f"cannot reload the initial values of expert parameter {name}: no copy is in memory, and the "
+                "model was not loaded from files"
             )
         return values
 
@@ -103,8 +104,8 @@ class _ReopenedWeights:
         values, sample = self._files.read(name, rows), self._samples.get(name)
         if values is None or sample is None or not torch.equal(_sample(values), sample[list(rows or ())]):
             raise ConfigError(
-                f"cannot reload the initial values of {name} from the files of {self._name}: "
-                f"they do not match the model that the training script loaded"
+                f"cannot reload the initial values of {name}: the weight files of {self._name} do not match "
+                "the model that the training script loaded"
             )
         return values
 

@@ -141,7 +141,10 @@ def add_adapters(model: Any, config: LoraConfig) -> Adapters:
             a, b = (f"{path}.lora_{factor}.{_ADAPTER}.weight" for factor in "AB")
             by_weight[weight] = Adapter(a, b, scaling, path)
         else:
-            raise ConfigError(f"model.lora: {weight} cannot have a LoRA adapter; {_choices(linears, stacks)}")
+            raise ConfigError(
+                f"model.lora: {weight} cannot have a LoRA adapter, because it is not a supported linear or "
+                f"expert weight; {_choices(linears, stacks)}"
+            )
     for layer in layers:
         model.set_submodule(layer.name, layer.module)
     shapes = {name: factor.shape for name, factor in model.named_parameters() if factor.requires_grad}

@@ -39,7 +39,8 @@ class LearningRateControl:
             return rate
         if self._counter() != self._expected_counter:
             raise ConfigError(
-                "lr_scheduler was advanced outside FleetManager, which steps it; remove scheduler.step() from the loop"
+                "the training script stepped lr_scheduler, but FleetManager already does that; remove "
+                "scheduler.step() from the loop"
             )
         while self._schedule is not None and self._step < step:
             with warnings.catch_warnings():  # torch warns if the optimizer has not stepped yet

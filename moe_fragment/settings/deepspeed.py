@@ -135,12 +135,13 @@ def _check_partition(config: Mapping[str, Any]) -> None:
         if len(method) != stages or not all(isinstance(count, int) and count > 0 for count in method):
             raise FieldError(
                 "pipeline.partition",
-                f"expected the number of layers of each of the {stages} stages, each at least 1, got {method}",
+                f"expected {stages} positive layer counts, one per pipeline stage, got {method}",
             )
     elif method not in METHODS and not (isinstance(method, str) and method.startswith(BY_TYPE)):
         raise FieldError(
             "pipeline.partition",
-            f"expected {', '.join(METHODS)}, {BY_TYPE}REGEX or a list of numbers of layers, got {method!r}",
+            f"expected {', '.join(METHODS)}, {BY_TYPE}REGEX or a list with one layer count per stage, got "
+            f"{method!r}",
         )
 
 

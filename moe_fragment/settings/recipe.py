@@ -53,8 +53,8 @@ class Recipe(FleetConfig):
         if isinstance(data, Mapping) and data.get("script") is not None:
             raise FieldError(
                 "script",
-                "this operation needs a recipe for the built-in trainer; run your own training script with "
-                "`moe-fragment launch` or `moe-fragment join`",
+                "this operation needs a recipe for the built-in trainer, but this recipe names a custom "
+                "training script. Run the script with `moe-fragment launch` or `moe-fragment join`",
             )
         return data
 
@@ -109,8 +109,8 @@ class Recipe(FleetConfig):
             if replay is not None and replay.elsewhere and len(clusters) < len(topology.names):
                 raise FieldError(
                     "train.replay.rotate_clusters",
-                    f"data.domains.{name} is available only on {' and '.join(clusters)}, so other "
-                    "clusters cannot compute its batches; replay the step on the same clusters",
+                    f"cannot rerun the step with micro-batches swapped between clusters: data.domains.{name} is "
+                    f"available only on {' and '.join(clusters)}. Replay the step without swapping",
                 )
         if self.model.pretrained and self.data.tokenizer == BYTES:
             raise FieldError(

@@ -147,8 +147,8 @@ class Cluster(UnitSection):
         if self.network is not None and self.bandwidth_bytes_per_s is None:
             raise FieldError(
                 "network",
-                "requires bandwidth, because the network type only tells the planner how much of that rate is "
-                "usable; set the cluster's `bandwidth`, or remove `network`",
+                "requires bandwidth; set the cluster's `bandwidth`, or remove `network`. The planner uses "
+                "`network` only to estimate the usable share of the bandwidth",
             )
         if self.inner_network is not None and not self.is_multinode:
             raise FieldError("inner_network", "applies only to a cluster with several hosts; remove it")
@@ -171,8 +171,8 @@ class Cluster(UnitSection):
         if slurm and slurm.time_s and self.grace_period_s > max(slurm.time_s / 2, _GRACE_PERIOD_S):
             raise FieldError(
                 "grace_period",
-                f"expected at most half of start.slurm.time, because each job stops training that long before its "
-                f"limit, got {exact_duration(self.grace_period_s)}",
+                f"expected at most half of start.slurm.time, got {exact_duration(self.grace_period_s)}. "
+                "Training stops one grace_period before the Slurm job's time limit",
             )
         if slurm and self.hosts:
             raise FieldError(

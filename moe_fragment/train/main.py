@@ -32,7 +32,9 @@ def arguments() -> argparse.ArgumentParser:
     parser.add_argument(
         "--coordinator",
         metavar="HOST:PORT",
-        help="coordinator address, or the run's folder in an object store (default: from the recipe)",
+        help="address of the coordinator, the service that tracks which clusters are in the run. If the "
+        "clusters communicate through an object store, give the run's folder in that store instead "
+        "(default: from the recipe)",
     )
     parser.add_argument("--local_rank", type=int, default=0, help=argparse.SUPPRESS)
     parser.add_argument(

@@ -61,7 +61,8 @@ def _check_engine(engine: Any, optimizer: Any, accumulation: int | None) -> None
         raise ValueError("The DeepSpeed engine has no optimizer. Pass one to deepspeed.initialize.")
     if optimizer not in (None, engine.optimizer, engine.basic_optimizer):
         raise ValueError(
-            f"The given {type(optimizer).__name__} is not the DeepSpeed engine's optimizer. Pass only the engine."
+            f"The optimizer argument ({type(optimizer).__name__}) is not the DeepSpeed engine's optimizer. "
+            "Pass only the engine."
         )
     if accumulation not in (None, steps := engine.gradient_accumulation_steps()):
         raise ValueError(

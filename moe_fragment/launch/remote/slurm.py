@@ -101,7 +101,7 @@ def run_jobs(
                 continue
             if state == _HELD:
                 raise LaunchError(
-                    f"Slurm could not start {held_jobs} jobs on their nodes; see slurmd.log on those nodes"
+                    f"Slurm could not start {held_jobs} jobs in a row; see slurmd.log on the allocated nodes"
                 )
             if not state.startswith(("COMPLETED", "TIMEOUT", "PREEMPTED", "NODE_FAIL")):
                 raise LaunchError(

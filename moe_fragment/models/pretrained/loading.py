@@ -166,7 +166,7 @@ class Pretrained:
             for expert in sorted(experts[prefix]):
                 key = f"{prefix}.{expert}.{suffix}"
                 if expert not in by_expert:
-                    raise self._error(f"lacks {key}, which its other experts have")
+                    raise self._error(f"lacks {key}, although the layer's other experts have this tensor")
                 if by_expert[expert] != usual:
                     raise self._error(
                         f"has {key} of shape {by_expert[expert]}, but in the layer's other experts "

@@ -144,7 +144,9 @@ def open_safetensors(path: Path, *, keep_open: bool = False) -> dict[str, FileTe
         read = partial(_read_file, file if keep_open else path, data_offset + start)
         tensors[key] = FileTensor(entry.shape, _DTYPES[entry.dtype], read)
     if (size_bytes := os.fstat(file.descriptor).st_size) != data_offset + end:
-        raise ValueError(f"{path.name} has {size_bytes} bytes, expected {data_offset + end}")
+        raise ValueError(
+            f"{path.name} has {size_bytes} bytes, expected {data_offset + end} according to its header"
+        )
     return tensors
 
 

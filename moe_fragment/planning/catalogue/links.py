@@ -57,7 +57,11 @@ class RegionLink(Entry):
             if field != "usd_per_gb" and 0 in (value, back):
                 raise FieldError(field, "expected a bandwidth above zero in both directions")
         if (self.many_streams is None) != (self.streams is None):
-            raise FieldError("streams", "set both streams and many_streams, or neither")
+            raise FieldError(
+                "streams",
+                "set both streams and many_streams, or neither. `streams` is a number of parallel TCP "
+                "connections, and `many_streams` is their combined bandwidth",
+            )
         return self
 
 
@@ -120,8 +124,9 @@ def topology_links(
             path = find_path(rows, regions[source], regions[target])
             if path is None or path.row.rtt is None or path.bytes_per_s is None:
                 raise ConfigError(
-                    f"links: the catalogue lacks the round-trip time or bandwidth from {regions[source]} to "
-                    f"{regions[target]}; measure the link from '{source}' to '{target}'"
+                    "links: the planner does not know the round-trip time or bandwidth from region "
+                    f"{regions[source]} to {regions[target]}; measure the link from '{source}' to '{target}' and "
+                    "add it to the topology"
                 )
             entry: dict[str, Any] = {
                 "from": source,

@@ -88,7 +88,8 @@ def _predict(case: Case, where: str) -> dict[str, float]:
     for name in case.expected:
         if name not in formulas:
             raise ConfigError(
-                f"{where}: expected.{name}: unknown for kind '{case.kind}', expected one of {', '.join(formulas)}"
+                f"{where}: expected.{name}: the planner does not predict this quantity for kind '{case.kind}'; "
+                f"use one of {', '.join(formulas)}"
             )
         try:
             value = formulas[name]()

@@ -120,6 +120,7 @@ def parse_tolerance(text: object) -> Tolerance:
     if grid and float(grid[2]) < float(grid[3]) and int(grid[4]) > 1:
         return Cells(int(grid[1]), float(grid[2]), float(grid[3]), int(grid[4]))
     raise ValueError(
-        "expected a percentage '5%', a difference '0.005', an interval '[1,2]', "
-        f"'1 cell of logspace(-1,3,50)' or 'ranking', got {text!r}"
+        "expected a percentage such as '5%', an absolute difference such as '0.005' or an interval "
+        f"such as '[1,2]', got {text!r}. To allow an error of one point on a search grid, use the form "
+        "'1 cell of logspace(-1,3,50)'. To check only the order of the predictions, use 'ranking'"
     )

@@ -50,7 +50,7 @@ def test_a_job_that_could_not_be_started_is_submitted_again(
 
 
 def test_resubmission_of_held_jobs_is_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(LaunchError, match="could not start 3 jobs on their nodes; see slurmd.log"):
+    with pytest.raises(LaunchError, match="could not start 3 jobs in a row; see slurmd.log"):
         run(tmp_path, monkeypatch, HELD, HELD, HELD, HELD)
 
 

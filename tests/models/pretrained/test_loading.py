@@ -60,7 +60,10 @@ def saved(path: Path, change: Callable[[State], None], **options: bool) -> str:
     [
         (drop("lm_head"), r"lacks lm_head\.weight; is it a complete checkpoint of a Qwen3MoeForCausalLM\?"),
         (drop("model.layers.1."), r"lacks model\.layers\.1\.input_layernorm\.weight and \d+ more"),
-        (drop(EXPERT + "up_proj"), r"lacks .*experts\.2\.up_proj\.weight, which its other experts have"),
+        (
+            drop(EXPERT + "up_proj"),
+            r"lacks .*experts\.2\.up_proj\.weight, although the layer's other experts have",
+        ),
         (put("model.norm.weight", 4), r"has model\.norm\.weight of shape \[4\], expected \[32\]"),
         (put(EXPERT + "up_proj.weight", 24, 31), r"has .*experts\.2\.up_proj\.weight of shape \[24, 31\]"),
         (drop("model.layers.1.mlp.experts.7."), r"has .*experts\.down_proj of shape \[7, .*, expected \[8, "),

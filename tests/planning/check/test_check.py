@@ -260,7 +260,10 @@ BAD: list[tuple[dict[str, Any], str]] = [
     ({"inputs": {"backend": "mpi"}}, "inputs.backend: expected 'nccl' or 'gloo'"),
     ({"inputs": {"bytes": 1e308, "gbps": 1e-300}}, "inputs: the numbers are too large or too small"),
     ({"expected": {}}, "expected: "),
-    ({"expected": {"seconds": 1}}, "expected.seconds: unknown for kind 'all_reduce', expected one of time_s"),
+    (
+        {"expected": {"seconds": 1}},
+        "expected.seconds: the planner does not predict this quantity for kind 'all_reduce'; use one of time_s",
+    ),
     ({"expected": {"time_s": float("nan")}}, "expected.time_s: "),
     ({"tolerance": "about"}, "tolerance: expected a percentage"),
 ]
