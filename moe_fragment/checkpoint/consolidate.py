@@ -44,8 +44,9 @@ class ConsolidatedModel:
             fragment["tokens"] for sync in first.manifest.sync["rounds"] for fragment in sync["own"]
         ):
             raise CheckpointError(
-                f"{first.path}: the clusters' trunks diverged too far to be averaged (sync.guard.refuse); "
-                "increase that limit, increase train.steps so that another outer step runs, and resume the run"
+                f"{first.path}: the clusters' trunks diverged too far to be averaged. To average them anyway, "
+                "raise the divergence limit sync.guard.refuse. Then resume the run with a larger train.steps, so "
+                "that another outer step runs."
             )
         served = {
             name: checkpoint
@@ -84,8 +85,8 @@ class ConsolidatedModel:
         for parameter, experts in held.items():
             if missing := set(range(self._experts)) - experts:
                 raise CheckpointError(
-                    f"{expert_name(parameter, min(missing))}: is in no cluster's checkpoint; "
-                    "collect the run directories of all clusters"
+                    f"expert parameter {expert_name(parameter, min(missing))} is in no cluster's checkpoint; collect "
+                    "the run directories of all clusters"
                 )
         outline = {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
         return outline | {

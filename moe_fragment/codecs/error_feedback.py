@@ -55,7 +55,8 @@ class ErrorFeedback:
             return
         if state.shape != self._residual.shape:
             raise ValueError(
-                f"error-feedback residual: expected {len(self._residual)} values, got shape {list(state.shape)}"
+                f"cannot restore the saved error-feedback residual: expected {len(self._residual)} values, got "
+                f"shape {list(state.shape)}"
             )
         self._next.copy_(state.detach())
         check_finite(self._next, "cannot load an error-feedback residual that contains NaN or infinity")

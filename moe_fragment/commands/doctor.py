@@ -46,8 +46,8 @@ def doctor(
         str | None,
         typer.Option(
             metavar="HOST:PORT",
-            help="Also measure the link to another host: wait at this address, for up to two minutes, for `doctor "
-            "--connect`.",
+            help="Also measure the link to another host. Listens at this address for up to two minutes. Run "
+            "`doctor --connect` on the other host.",
         ),
     ] = None,
     call: Annotated[

@@ -29,9 +29,9 @@ def place(
         str | None,
         typer.Option(
             metavar="SIZE",
-            help="Also propose copies of frequently selected experts on other clusters, where that saves more "
-            "traffic than syncing the copies adds. SIZE limits their memory per rank, such as 4GB. Default: "
-            "no new copies.",
+            help="Also propose copying frequently used experts to other clusters to reduce traffic. A copy must "
+            "save more traffic than it takes to sync. SIZE is the memory limit for copies on each rank, such "
+            "as 4GB. Default: no new copies.",
         ),
     ] = None,
     verbose: Annotated[bool, typer.Option("--verbose", help="Also show the traffic of each layer.")] = False,

@@ -88,7 +88,8 @@ class SeekableLoader:
         spans = tuple((first, end) for first, end in ranges if first != end)
         if start < 0 or not all(0 <= first < end <= count for first, end in spans):
             raise ValueError(
-                f"expected start >= 0 and ranges within 0..{count}, got start={start} and ranges={ranges}"
+                f"expected start >= 0 and sample ranges within 0..{count} (the cluster's samples in this step), "
+                f"got start={start} and ranges={ranges}"
             )
         if not spans:
             return []

@@ -92,7 +92,8 @@ def run_tokenizer(
         tokenizer.chat_template = source.chat_template
     if "messages" not in str(tokenizer.chat_template):
         raise ConfigError(
-            f"data.chat_template: {config.chat_template!r} contains no template that renders messages"
+            f"data.chat_template: no chat template found in {config.chat_template!r}; expected a Jinja "
+            "template that uses the `messages` variable"
         )
     return tokenizer
 

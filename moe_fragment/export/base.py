@@ -86,6 +86,7 @@ def _open(manifest: Manifest, name: str) -> Pretrained:
         )
     if record and base.fingerprint != record.fingerprint:
         raise ConfigError(
-            f"{name!r} has different weights (fingerprint {base.fingerprint}) than training used ({record.fingerprint})"
+            f"{name!r} has different weights from the model that training started from: expected fingerprint "
+            f"{record.fingerprint}, got {base.fingerprint}"
         )
     return base

@@ -65,7 +65,9 @@ def restore_adapters(model: Any, configs: Mapping[str, Any]) -> Adapters:
     for path, wrapper in model.named_modules():
         if isinstance(wrapper, lora.LoraLayer):
             if not isinstance(wrapper, lora.Linear) or wrapper.lora_variant or path in tied:
-                raise _unsupported(f"an adapter on {path} that is not plain LoRA on an untied linear layer")
+                raise _unsupported(
+                    f"an adapter on {path}. Only plain LoRA on linear layers without tied weights is supported"
+                )
             a, b = (f"{path}.lora_{factor}.default.weight" for factor in "AB")
             by_weight[f"{path}.weight"] = Adapter(a, b, wrapper.scaling["default"], path)
             shapes |= {name: model.get_parameter(name).shape for name in (a, b)}

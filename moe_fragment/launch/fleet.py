@@ -153,7 +153,8 @@ def _launch(
             )
             if relay.is_requested:
                 raise DetachInterrupt(
-                    f"run {config.name} has stopped here; the launch with the new topology continues it"
+                    f"another `moe-fragment launch` is taking over run {config.name} with a new topology, so this "
+                    "launcher has stopped"
                 )
             message = (
                 "some clusters missed the final step; restarting all from their latest common checkpoint"
@@ -168,9 +169,8 @@ def _launch(
             if progress is not None:
                 progress.note(message)
     raise LaunchError(
-        f"run {config.name} is incomplete: in each of {_MAX_ATTEMPTS} attempts, a cluster failed and "
-        "missed the final step; check "
-        f"{run}/CLUSTER/launcher.log and launch it again"
+        f"run {config.name} is incomplete after being started {_MAX_ATTEMPTS} times. Each time, a cluster "
+        f"failed and missed the final step. Check {run}/CLUSTER/launcher.log, then launch the run again."
     )
 
 

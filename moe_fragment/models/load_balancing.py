@@ -140,6 +140,7 @@ def check_balance(model: Any, config: ModelConfig) -> None:
     )
     if rate is not None and not has_selection_bias:
         raise ConfigError(
-            f"model.router_bias_update_rate: {type(model).__name__} has no selection bias that this setting updates"
+            "model.router_bias_update_rate: this setting does not apply to the routers of "
+            f"{type(model).__name__}"
             + ("; set model.config.router_bias_update_rate instead" if native_routers else "; remove it")
         )

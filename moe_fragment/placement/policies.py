@@ -75,8 +75,8 @@ def place_experts(
         if num_experts < len(names):
             raise PlacementError(
                 f"num_experts: {num_experts} experts cannot be spread over {len(names)} clusters by policy "
-                f"'{policy}', which gives each at least one: use num_experts of {len(names)} or more, fewer "
-                f"clusters, or policy 'manual'"
+                f"'{policy}'. This policy needs at least one expert per cluster. Use more experts, fewer clusters, "
+                "or policy 'manual'."
             )
         sizes = clusters.sizes if isinstance(clusters, Topology) else None
         weights = (

@@ -55,8 +55,8 @@ def to_transformers(shape: ModelShape) -> tuple[str, dict[str, Any]]:
     fields |= _family_fields(family, shape)
     if not _is_same_model(from_transformers({"model_type": family, **fields}), shape):
         raise ConfigError(
-            "model: cannot write a recipe, because no supported transformers model type has this architecture; "
-            "plan from a recipe that defines the model"
+            "model: cannot generate a recipe, because no supported transformers model type has this "
+            "architecture. Define the model in your own recipe and pass that file to `moe-fragment plan`."
         )
     return family, fields
 

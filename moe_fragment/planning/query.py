@@ -159,8 +159,9 @@ class PlanQuery:
         if self.model is not None and not (self.job and self.pretrained):
             if self.job and self.job.model.trainable:
                 raise ConfigError(
-                    f"--model: the recipe's LoRA or frozen parameters need pretrained weights, got {self.model!r}; "
-                    "built-in names and config files describe only a shape, so give a hub name or a model directory"
+                    f"--model: {self.model!r} describes only an architecture and has no weights. The recipe uses LoRA "
+                    "or frozen parameters, which need pretrained weights. Pass a Hugging Face Hub name or a model "
+                    "directory."
                 )
             given["model"] = self._model(self.model, notes)
             if self._is_checkpoint(self.model):

@@ -232,7 +232,8 @@ class RollbackPolicy(RecoveryPolicy):
             return f"cluster {' and '.join(new)} has joined and needs layers"
         if joining and self.has_valid_state:
             raise BrokenChainError(
-                "a pipeline stage restarted before the other clusters noticed that it had stopped"
+                "the cross-cluster pipeline cannot continue from its current state: one cluster restarted while "
+                "the others were still training"
             )
         return ""
 

@@ -138,7 +138,7 @@ class SyncConfig(RecipeSection):
             if given["strategy"] != PRESETS[name]["strategy"]:
                 raise FieldError(
                     "strategy",
-                    f"preset {name} requires {PRESETS[name]['strategy']}; remove sync.strategy or sync.preset",
+                    f"preset {name} requires strategy {PRESETS[name]['strategy']}; remove sync.strategy or sync.preset",
                 )
         strategy = given.get("strategy", ALL_REDUCE)
         if not isinstance(strategy, str) or strategy not in STRATEGIES:
@@ -164,8 +164,8 @@ class SyncConfig(RecipeSection):
         if codec.value_bits <= 2 and self.error_feedback is None:
             raise FieldError(
                 "error_feedback",
-                "required with two bits or less per value in sync.codec, or training degrades badly; "
-                "0.95 is a common choice",
+                "required with two bits or less per value in sync.codec. Training degrades badly without error "
+                "feedback. Set sync.error_feedback to a decay factor such as 0.95.",
             )
         if codec.lossless and self.error_feedback is not None:
             raise FieldError("error_feedback", "has no effect without a lossy codec; remove it")
@@ -177,7 +177,10 @@ class SyncConfig(RecipeSection):
                 "cannot measure replica divergence with a sparse codec; remove sync.guard or use a dense codec",
             )
         if "divide_by" in self.model_fields_set and not codec.sparse:
-            raise FieldError("divide_by", "has no effect without a sparsifier in the codec")
+            raise FieldError(
+                "divide_by",
+                "has no effect without a sparsifier such as topk in sync.codec; remove sync.divide_by",
+            )
         for mode, why in (
             (self.is_gradient, "every: 1, which all-reduces gradients and has no outer step"),
             (self.is_pairwise, "rounds: one, which keeps no global parameters"),
@@ -188,14 +191,15 @@ class SyncConfig(RecipeSection):
         if self.early and not self.is_gradient:
             raise FieldError(
                 "overlap_grad_reduce",
-                "has no effect without a gradient all-reduce, which needs sync.every: 1 and sync.rounds: all",
+                "has no effect without a gradient all-reduce between clusters. Remove this setting, or all-reduce "
+                "gradients by setting `sync.every: 1` and `sync.rounds: all`.",
             )
         overlap_steps = self.overlap * (self.fragments or 1)
         if self.overlap and not self.is_asynchronous and overlap_steps >= self.every:
             raise FieldError(
                 "overlap",
-                f"expected less than every / fragments = {self.every / (self.fragments or 1):g} steps, got "
-                f"{self.overlap}: only one fragment can be in flight at a time",
+                f"expected less than sync.every / sync.fragments = {self.every / (self.fragments or 1):g} steps, "
+                f"got {self.overlap}. Each fragment of the model must finish syncing before the next starts.",
             )
         return self
 

@@ -73,7 +73,8 @@ def agree_on_partition(
     ]
     if all(profile.cluster != fabric.cluster for profile in profiles):
         raise NoLayersError(
-            f"the pipeline started without cluster {fabric.names[fabric.cluster]}, so no layers are left for it"
+            f"cluster {fabric.names[fabric.cluster]} joined after the pipeline started, and all model layers "
+            "are already assigned to other clusters"
         )
     text = model.config.get_text_config(decoder=True)
     return choose_partition(

@@ -28,8 +28,6 @@ def test_balancing_method_is_detected() -> None:
 
 
 def test_a_rate_needs_a_bias() -> None:
-    with pytest.raises(
-        ConfigError, match="MixtralForCausalLM has no selection bias that this setting updates"
-    ):
+    with pytest.raises(ConfigError, match="this setting does not apply to the routers of MixtralForCausalLM"):
         check("mixtral", "model.router_bias_update_rate=0.01")
     check("deepseek_v3", "model.router_bias_update_rate=0.01")

@@ -79,8 +79,8 @@ def test_manual(table: Any, layers: Any) -> None:
     [
         (
             {"num_experts": 2},
-            "num_experts: 2 experts cannot be spread over 3 clusters by policy 'even', which gives each at "
-            "least one: use num_experts of 3 or more, fewer clusters, or policy 'manual'",
+            "num_experts: 2 experts cannot be spread over 3 clusters by policy 'even'. This policy needs at "
+            "least one expert per cluster. Use more experts, fewer clusters, or policy 'manual'.",
         ),
         (
             {"num_experts": 2, "policy": "capacity", "capacities": (1, 1, 1)},

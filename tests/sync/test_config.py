@@ -70,13 +70,16 @@ REFUSED: list[tuple[dict[str, Any], str]] = [
         "sync.outer.auto_scale: has no effect without outer momentum",
     ),
     ({"preset": "sparselocco"}, "sync.preset: expected one of sparseloco, streaming_fp4"),
-    ({"preset": "sparseloco", "strategy": "local_sgd"}, "sync.strategy: preset sparseloco requires diloco"),
+    (
+        {"preset": "sparseloco", "strategy": "local_sgd"},
+        "sync.strategy: preset sparseloco requires strategy diloco",
+    ),
     ({"strategy": "diloco", "every": 0}, "sync.every"),
     ({"strategy": "diloco", "outer": {"lr": 1}}, "sync.outer.lr: unknown field"),
     ({"strategy": "diloco", "outer": {"momentum": 1.0}}, "sync.outer.momentum"),
     (
         {"strategy": "streaming_diloco", "every": 8, "fragments": 4, "overlap": 2},
-        "sync.overlap: expected less than every / fragments = 2 steps, got 2",
+        "sync.overlap: expected less than sync.every / sync.fragments = 2 steps, got 2",
     ),
     ({"strategy": "teleport", "guard": {"warn": 2.0}}, "sync.guard.warn: must not exceed sync.guard.refuse"),
     (

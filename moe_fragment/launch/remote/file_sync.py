@@ -59,8 +59,8 @@ class Chunk:
             ) from None
         if not valid or path.is_absolute() or ".." in path.parts or not path.name:
             raise FileSyncError(
-                f"expected a file chunk header with a valid size and offset and a path inside the run directory, "
-                f"but the remote host sent {line[:80]!r}"
+                f"expected a file chunk header from the remote host, got {line[:80]!r}. The size or offset is "
+                "invalid, or the path is not a file inside the run directory."
             )
         return chunk
 

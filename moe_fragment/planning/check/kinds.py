@@ -155,7 +155,11 @@ class Utilisation(Inputs):
         if self.strategy != "dp" and self.sync_every is None:
             raise FieldError("sync_every", f"required for strategy '{self.strategy}'")
         if (self.target_utilisation is None) == (self.gbps is None):
-            raise FieldError("target_utilisation", "set exactly one of target_utilisation and gbps")
+            raise FieldError(
+                "target_utilisation",
+                "set exactly one of target_utilisation (to predict the bandwidth needed) and gbps (to predict the "
+                "utilisation)",
+            )
         return self
 
     def predictions(self) -> Predictions:
@@ -248,7 +252,10 @@ class Bubble(Inputs):
     @model_validator(mode="after")
     def _check(self) -> Bubble:
         if self.schedule == "interleaved" and self.chunks is None:
-            raise FieldError("chunks", "required for schedule 'interleaved': model chunks per stage")
+            raise FieldError(
+                "chunks",
+                "required for schedule 'interleaved'; set it to the number of model chunks per pipeline stage",
+            )
         if self.schedule != "interleaved" and self.chunks not in (None, 1):
             raise FieldError("chunks", f"expected 1 for schedule '{self.schedule}', got {self.chunks}")
         return self

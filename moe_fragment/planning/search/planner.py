@@ -110,7 +110,7 @@ def plan(
         raise FieldError("exchange", NO_OUTPUTS)
     if launchable:
         if formats := unsupported_dtypes(job):
-            raise FieldError("dtype", f"launch cannot train in {formats[0]}; use bf16 or fp32")
+            raise FieldError("dtype", f"`moe-fragment launch` cannot train in {formats[0]}; use bf16 or fp32")
         fleet, unused = _launchable_fleet(fleet, together=together)
         left_out = {**left_out, **unused}
 

@@ -126,7 +126,7 @@ def test_launch_grows_a_running_fleet_and_shrinks_a_stopped_one(home: Path, ssh_
     second = launch(THREE)
     wait(lambda: len(losses(home, "run").get("cyd", [])) > 8, second)
     assert first.wait() == 0, first.output
-    assert "the launch with the new topology continues it" in first.output
+    assert "with a new topology, so this launcher has stopped" in first.output
     second.process.terminate()
     assert second.wait() == 130, second.output
 

@@ -162,5 +162,7 @@ def test_fp8_is_planned_and_marked() -> None:
     assert plan(job(fp8=True), fleet(able)).best.obstacles == ("fp8",)
     old = plan(job(fp8=True), fleet(replace(able, fp8_flops=None)))
     assert old.advice[-1] == "No FP8 rate is known for a; assuming bf16 speed"
-    with pytest.raises(FieldError, match="dtype: launch cannot train in fp8; use bf16 or fp32"):
+    with pytest.raises(
+        FieldError, match="dtype: `moe-fragment launch` cannot train in fp8; use bf16 or fp32"
+    ):
         plan(job(fp8=True), fleet(able), launchable=True)
