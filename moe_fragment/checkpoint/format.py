@@ -349,8 +349,8 @@ class Checkpoint:
                 filled += high - low
         if filled != size:
             raise CheckpointError(
-                f"{self.path}: holds {filled} of {size} elements of {name} ({kind}); "
-                "load it with the model and sync settings that wrote it"
+                f"{self.path}: holds {filled} of {size} elements of the '{kind}' tensor for {name}; load the "
+                "checkpoint with the model and sync settings that wrote it"
             )
         return result
 

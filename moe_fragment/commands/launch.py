@@ -47,11 +47,8 @@ def launch(
         Path,
         typer.Argument(
             metavar="RECIPE",
-            help="The run's YAML config (a training recipe or, with --script, only the fleet settings), a "
-            "directory created by `init`, or a built-in example: demo (a small MoE on two local clusters), "
-            "finetune (LoRA on a 1.3B MoE), many-experts (top-8 of 64 experts), expert-parallel (experts "
-            "sharded within each cluster), pipeline (a pipeline within each cluster) or chain (one pipeline "
-            "across three clusters).",
+            help="A YAML config, a directory created by `init`, or the name of a built-in example such as "
+            "demo. With --script, the config holds only the fleet settings.",
             autocompletion=shipped_or_file("recipe"),
         ),
     ],
@@ -77,6 +74,10 @@ def launch(
 
     A script receives the arguments after `--`. It must exist on every host, at the same absolute path or at the same
     relative path from the cluster's start.directory.
+
+    The built-in examples are demo (a small MoE on two local clusters), finetune (LoRA on a 1.3B MoE) and many-experts
+    (top-8 of 64 experts). Three more show parallelism: expert-parallel (experts sharded within each cluster), pipeline
+    (a pipeline within each cluster) and chain (one pipeline across three clusters).
 
     \b
       moe-fragment launch my-run/recipe.yaml train.steps=200 name=longer

@@ -150,7 +150,8 @@ class LeaderElection:
             leader = self._client.read(f"{_TERMS}/{terms[-1]}")
         except AuthenticationError as error:
             raise FleetError(
-                f"{error}; if an earlier run left that file in the object store, delete it"
+                f"cannot verify the file that names the coordinator: {error}; if an earlier run left that "
+                "file in the object store, delete it"
             ) from None
         if leader is None:
             raise ConnectionError("the elected coordinator's address is not yet readable in the object store")

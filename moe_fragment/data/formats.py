@@ -87,8 +87,8 @@ def _rows(file: TextFile) -> Iterator[tuple[str, Any]]:
                 yield f"{unit} {number}", row
     elif file.ending not in _SEPARATED:
         raise NotText(
-            "is not in a format that can hold supervised examples; select only the JSON, CSV, Parquet or Arrow files "
-            "with a glob"
+            "is not in a format that can hold supervised examples; use a path pattern such as *.jsonl to "
+            "select only the JSON, CSV, Parquet or Arrow files"
         )
     elif header := find_header(file, lambda names: bool(detect_format(names))):
         names = list(map(column_name, header.names))

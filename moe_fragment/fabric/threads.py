@@ -34,8 +34,8 @@ def in_threads(topology: Topology, act: Callable[[Fabric], T]) -> dict[str, T]:
     """
     if not topology.is_local or set(topology.sizes) != {1}:
         raise ValueError(
-            "in_threads needs clusters of one process on this machine; "
-            "pass a topology with one rank per cluster and no remote hosts"
+            "in_threads runs each cluster as one local thread; pass a topology with one rank per cluster "
+            "and no remote hosts"
         )
     own_group = not dist.is_initialized()
     if own_group:  # all clusters share one single-rank process group

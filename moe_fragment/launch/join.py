@@ -105,8 +105,9 @@ def join(
     reserve_s = _MULTINODE_KILL_S if hosts else _KILL_S
     if notice_s <= reserve_s:
         raise ConfigError(
-            f"--grace-period: expected more than {format_duration(reserve_s)}, which is the time reserved at the end "
-            f"of the period for killing processes that have not exited; got {format_duration(notice_s)}"
+            f"--grace-period: expected more than {format_duration(reserve_s)}, got "
+            f"{format_duration(notice_s)}. The last {format_duration(reserve_s)} of the period are "
+            "reserved for killing processes that have not exited"
         )
     directory = config.run_directory / cluster
     check_cluster_list(config)
@@ -272,9 +273,9 @@ class _ClusterSupervisor:
             raise _failure(launcher)
         if elapsed_s > self._notice_s - (_MULTINODE_KILL_S if self._multinode else _KILL_S):
             raise LaunchError(
-                f"cluster {self._cluster} was killed because it had not saved a checkpoint and exited "
-                f"{format_duration(elapsed_s)} after the signal to stop; it will resume from its last checkpoint. "
-                "Increase its grace_period in the topology, or --grace-period"
+                f"cluster {self._cluster} was killed {format_duration(elapsed_s)} after the signal to stop, "
+                "because it did not save and exit in time; it will resume from its last checkpoint. Increase "
+                "its grace_period in the topology, or --grace-period"
             )
         wait_s = self._notice_s / 2
         if self._job_step.read() == PREEMPTED:

@@ -69,8 +69,8 @@ def expert_layers(model: nn.Module, *, may_have_none: bool = False) -> tuple[Exp
         layers.append(layer)
     if not layers and not may_have_none:
         raise ValueError(
-            f"{type(model).__name__} has no experts module that dispatches through transformers' experts interface: "
-            f"it is a dense model, or its MoE implementation is not supported"
+            f"{type(model).__name__} has no experts module that is supported. Either it is a dense model, "
+            "or its MoE layers do not use the experts interface of transformers"
         )
     return tuple(layers)
 
@@ -86,8 +86,9 @@ def placeable_layers(model: nn.Module, *, part: bool = False) -> tuple[ExpertLay
         check_not_adapted(model.get_submodule(layer.name.rpartition(".")[0]), layer.name)
         if others := layer.others():
             raise ValueError(
-                f"the experts of {type(model).__name__} cannot be sharded over clusters: besides their projections "
-                f"they have {', '.join(others)}, and only projections can be sharded. Use another model family."
+                f"the experts of {type(model).__name__} cannot be sharded over clusters. Only linear "
+                f"projections can be sharded, but these experts also have {', '.join(others)}. Use another "
+                "model family."
             )
     return layers
 

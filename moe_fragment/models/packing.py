@@ -62,7 +62,7 @@ def check_packing(configuration: Any) -> None:
     """Raise a `ConfigError` if packed examples would influence each other."""
     if not isolates_examples(configuration):
         raise ConfigError(
-            f"data.packing: examples packed into one sequence might influence each other, because position_ids "
-            f"are not known to isolate them in "
-            f"{configuration.model_type} models; set data.packing: false"
+            f"data.packing: not supported for {configuration.model_type} models, where examples packed "
+            "into one sequence might influence each other despite their position_ids; set data.packing: "
+            "false"
         )

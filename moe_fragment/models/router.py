@@ -145,8 +145,8 @@ class FragmentMoeRouter(ExactBuffers):
         """
         if held is not None and len(held) < self.top_k:
             raise ValueError(
-                f"cannot choose {self.top_k} experts per token from only {len(held)} available; "
-                f"routing must be restricted to no fewer than num_experts_per_tok experts"
+                f"cannot choose {self.top_k} experts per token from only {len(held)} available; allow the "
+                "router more experts, or lower num_experts_per_tok"
             )
         self.held = held
         self._limits_groups = self.n_group > 1 and not splits_groups(

@@ -50,9 +50,8 @@ def _freeze(model: Any, patterns: Sequence[str]) -> None:
         if not matched:
             parts = sorted({part for name in parameters for part in name.split(".") if not part.isdigit()})
             raise ConfigError(
-                f"model.freeze: {pattern!r} matches no parameter; this model's dotted parameter names "
-                f"consist of layer numbers and these components: "
-                f"{', '.join(parts)}"
+                f"model.freeze: {pattern!r} matches no parameter. Build the pattern from layer numbers and "
+                f"these names, joined by dots: {', '.join(parts)}"
             )
         for name in matched:
             parameters[name].requires_grad_(False)

@@ -129,8 +129,8 @@ class MuonAdamW(AdamW):
                 self._prepare_unsharded(parameter, self.unsharded_layouts[index])
             if id(parameter) not in self._prepared:
                 raise RuntimeError(
-                    "Muon needs whole matrices to orthogonalize, but this gradient was not gathered and "
-                    "orthogonalized. Under ZeRO, call ShardedState.set_gradients before each step."
+                    "Muon needs whole matrices, but this gradient was not gathered from its shards. Under ZeRO, "
+                    "call ShardedState.set_gradients before each step to gather and orthogonalize the gradients."
                 )
             self._prepared.remove(id(parameter))
             parameter.mul_(1 - group["lr"] * group["weight_decay"])

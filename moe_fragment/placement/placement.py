@@ -39,16 +39,16 @@ class Placement:
     def __post_init__(self) -> None:
         if self.version != VERSION or isinstance(self.version, bool):
             raise PlacementError(
-                f"version: expected {VERSION}, the only placement format version that this moe_fragment reads, got "
-                f"{self.version!r}"
+                f"version: expected {VERSION}, got {self.version!r}; this version of the placement format is "
+                "not supported"
             )
         check_clusters(self.clusters)
         object.__setattr__(self, "clusters", tuple(self.clusters))
         check_num_experts(self.num_experts)
         if not isinstance(self.layers, Mapping) or not self.layers:
             raise PlacementError(
-                "layers: expected at least one layer, as a mapping from MoE layer index to one list of expert ids per "
-                "cluster"
+                "layers: expected at least one layer. Map each MoE layer index to the expert ids of each "
+                "cluster, such as {0: [[0, 1], [2, 3]]} for two clusters"
             )
         checked = {}
         for layer, held in self.layers.items():

@@ -309,7 +309,9 @@ class TrainLoop:
         try:
             self.executor.engine.fragmented.route_locally(is_local)
         except ValueError as error:
-            raise ConfigError(f"experts.exchange: local: {error}") from None
+            raise ConfigError(
+                f"experts.exchange: local routes tokens only to this cluster's experts, which failed: {error}"
+            ) from None
 
     def _finish_catch_up(self) -> None:
         """Finish sending weights to rejoining clusters, so that every cluster can save the upcoming checkpoint."""

@@ -148,13 +148,15 @@ def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
     for name, rate in _fleet_rates(recipe).items():
         if rate != (before := previous_rates.get(name, Fraction())):
             raise ConfigError(
-                f"data.domains.{name}: its part of the batch (set by its weight, data.mixture, and train.shares or "
-                f"the cluster sizes) changed from {float(before):g} to {float(rate):g} sequences per step, {advice}"
+                f"data.domains.{name}: this dataset's share of the batch depends on its weight, data.mixture, "
+                f"and train.shares or the cluster sizes. The share changed from {float(before):g} to "
+                f"{float(rate):g} sequences per step, {advice}"
             )
     if step > recipe.train.steps:
         raise ConfigError(
-            f"train.epochs: {recipe.train.epochs:g} ends at step {recipe.train.steps}, but run {recipe.name} is "
-            f"already at step {step}; raise train.epochs, or choose another name for a new run"
+            f"train.epochs: training for {recipe.train.epochs:g} epochs ends at step "
+            f"{recipe.train.steps}, but run {recipe.name} is already at step {step}; raise train.epochs, "
+            "or choose another name for a new run"
         )
 
 

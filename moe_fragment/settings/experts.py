@@ -113,8 +113,8 @@ class ExpertsConfig(RecipeSection):
         if self.on_cluster_loss != "replicas" and not self.uses_remote_experts:
             raise FieldError(
                 "on_cluster_loss",
-                f"has no effect with exchange: {self.exchange}, where no step needs another cluster's experts; "
-                "remove it",
+                f"has no effect with exchange: {self.exchange}; remove it. In this mode, training steps do "
+                "not depend on other clusters for experts",
             )
         if self.replica_quantization != "int8" and (
             self.exchange == "local" or self.on_cluster_loss != "replicas"
@@ -124,7 +124,8 @@ class ExpertsConfig(RecipeSection):
             )
             raise FieldError(
                 "replica_quantization",
-                f"has no effect with {setting}, which uses no copies of other clusters' experts; remove it",
+                f"has no effect with {setting}; remove it. This mode keeps no copies of other clusters' "
+                "experts, so there is nothing to quantize",
             )
         return self
 

@@ -33,7 +33,8 @@ class LoraConfig(Section):
         if self.lora_dropout and adapts_experts:
             raise FieldError(
                 "lora_dropout",
-                "peft has no dropout for routed experts; set it to 0, or set target_parameters: []",
+                "peft has no dropout for routed experts; set lora_dropout to 0, or exclude the experts from "
+                "LoRA with target_parameters: []",
             )
         return self
 

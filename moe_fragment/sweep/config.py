@@ -85,7 +85,7 @@ class SweepConfig(Section):
         for where, changes in (("set", self.changes), ("grid", self.grid), *runs):
             for dotted in changes:
                 if (alias := internal_path(dotted)) != dotted and alias in changes:
-                    raise FieldError(where, f"{dotted} is also given under its old name, {alias}; remove one")
+                    raise FieldError(where, f"{dotted} and its old name {alias} are both set; remove one")
                 if dotted in _SEED_FIELDS:
                     raise FieldError(where, f"{dotted} is set by `seeds`; remove this override")
                 if dotted in _NAME_FIELDS:

@@ -67,8 +67,8 @@ class ParameterSync:
     ) -> None:
         if rounds.overlap and rounds.overlap * len(vectors) >= rounds.every:
             raise ValueError(
-                f"expected an overlap below sync.every / sync.fragments = {rounds.every / len(vectors):g} steps, got "
-                f"{rounds.overlap}; each fragment's transfer must end before the next one starts, so lower "
+                f"expected an overlap below sync.every / sync.fragments = {rounds.every / len(vectors):g} "
+                f"steps, got {rounds.overlap}. Only one model fragment can be in transfer at a time; lower "
                 "sync.overlap or raise sync.every"
             )
         self._fabric: Fabric = vectors[0].fabric

@@ -126,7 +126,10 @@ def _directions(entry: Mapping[str, Any]) -> tuple[tuple[Any, Any], ...]:
             "expected two clusters, such as [alpha, beta] (or the fields `from` and `to`), got nothing",
         )
     elif source is None or target is None:
-        raise FieldError("from" if source is None else "to", "required, but not given")
+        raise FieldError(
+            "from" if source is None else "to",
+            "required, but not given; a directed link needs both `from` and `to`",
+        )
     if source == target:
         field = "to" if between is None else "between"
         raise FieldError(field, f"expected two different clusters, got '{source}' twice")

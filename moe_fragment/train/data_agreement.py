@@ -83,8 +83,9 @@ def agree_on_data(recipe: Recipe, data: ClusterData, fabric: Fabric) -> tuple[Re
     for name, readers in data.readers.items():
         if name not in data.records:
             raise ConfigError(
-                f"train.epochs: the size of data.domains.{name} is unknown, because {' and '.join(readers)} did not "
-                "join; start all clusters together once, or set train.steps"
+                f"train.epochs: the size of data.domains.{name} is unknown, because no cluster that reads "
+                f"this dataset has joined (missing: {' and '.join(readers)}); start all clusters together "
+                "once, or set train.steps"
             )
     sizes = {name: record.sequences for name, record in data.records.items()}
     return recipe.with_steps(steps_for_epochs(recipe, sizes)), data

@@ -40,7 +40,8 @@ class RecipeTrainer:
         except NoLayersError as error:  # the cross-cluster pipeline has started without this cluster
             if fleet.rank.cluster in self.recipe.placement.adopted:
                 raise ConfigError(
-                    f"placement.failed_over: {error}; remove the cluster from that list and restart all clusters"
+                    f"placement.failed_over: {error}; to use this cluster again, remove it from "
+                    "placement.failed_over and restart all clusters"
                 ) from None
             fleet.request_restart(str(error))
             raise TrainingStopped(0) from None

@@ -60,5 +60,5 @@ def test_error_in_one_cluster_aborts_all_clusters() -> None:
 
 
 def test_larger_clusters_are_refused() -> None:
-    with pytest.raises(ValueError, match="clusters of one process on this machine"):
+    with pytest.raises(ValueError, match="runs each cluster as one local thread"):
         in_threads(topology_of((2, 1)), lambda _: None)

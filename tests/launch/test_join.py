@@ -168,7 +168,7 @@ def test_invalid_arguments_are_reported(recipe: Path, monkeypatch: pytest.Monkey
         join(recipe, "ada")
     with pytest.raises(ConfigError, match="--coordinator: expected 'host:port', got 'here'"):
         join(recipe, "ada", coordinator="here")
-    with pytest.raises(ConfigError, match="--grace-period: expected more than 1 s, which"):
+    with pytest.raises(ConfigError, match="--grace-period: expected more than 1 s, got"):
         join(recipe, "ada", coordinator="localhost:1", notice_s=0.5)
     monkeypatch.setenv("MOE_FRAGMENT_SECRET", "right")
     coordinator = Coordinator(2)

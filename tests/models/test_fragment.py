@@ -154,7 +154,7 @@ def test_experts_that_are_more_than_their_projections_are_refused(fabric: Fabric
         num_experts=8,
         num_experts_per_tok=2,
     )
-    with pytest.raises(ValueError, match=r"experts of ErgoForCausalLM .* they have post_expert_norm\.weight"):
+    with pytest.raises(ValueError, match=r"experts of ErgoForCausalLM .* also have post_expert_norm\.weight"):
         fragment(ErgoForCausalLM(config), placed(layers={1: HELD}), fabric)
 
 

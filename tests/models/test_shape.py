@@ -57,7 +57,7 @@ def test_parameter_count_matches_model(family: str) -> None:
 @pytest.mark.parametrize(
     ("config", "message"),
     [
-        ({"model_type": "llama4_text"}, "no experts module that dispatches"),
+        ({"model_type": "llama4_text"}, "no experts module that is supported"),
         ({"model_type": "mixtral", "num_attention_heads": 0}, "mixtral: "),
         ({"model_type": "deepseek_v2", "num_experts_per_tok": None}, "num_experts_per_tok: required"),
     ],

@@ -77,7 +77,7 @@ def test_out_of_range_lookups_are_rejected() -> None:
     [
         (
             {"version": 2},
-            "version: expected 1, the only placement format version that this moe_fragment reads, got 2",
+            "version: expected 1, got 2; this version of the placement format is not supported",
         ),
         ({"version": 2, "later": 1}, "version: expected 1"),
         ({"version": "1"}, "version: expected 1"),

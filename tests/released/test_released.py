@@ -120,6 +120,6 @@ def test_files_of_a_later_version_are_refused(home: Path) -> None:
         RunLog(cluster.parent)
     with pytest.raises(
         PlacementError,
-        match="version: expected 1, the only placement format version that this moe_fragment reads, got 2",
+        match="version: expected 1, got 2; this version of the placement format is not supported",
     ):
         Placement.from_dict(json.loads((cluster / "placement.json").read_text()))

@@ -107,5 +107,5 @@ def test_sweep_columns_use_one_spelling(tmp_path: Path) -> None:
     path.write_text(dump_yaml({"name": "sweep", "recipe": "demo", "runs": runs}))
     assert Sweep.load(path).varied == ("experts.rows",)
     path.write_text(dump_yaml({"name": "sweep", "recipe": "demo", "runs": runs, "set": old | new}))
-    with pytest.raises(ConfigError, match="also given under its old name"):
+    with pytest.raises(ConfigError, match="and its old name .* are both set"):
         Sweep.load(path)

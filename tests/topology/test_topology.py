@@ -248,8 +248,16 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
             "alpha",
             "links[0].between: expected either `between`, or `from` and `to`, got both",
         ),
-        ("links.2.to", ..., "links[2].to: required, but not given"),
-        ("links.2.from", ..., "links[2].from: required, but not given"),
+        (
+            "links.2.to",
+            ...,
+            "links[2].to: required, but not given; a directed link needs both `from` and `to`",
+        ),
+        (
+            "links.2.from",
+            ...,
+            "links[2].from: required, but not given; a directed link needs both `from` and `to`",
+        ),
         ("links.2.to", "beta", "links[2].to: expected two different clusters, got 'beta' twice"),
         (
             "links.1",

@@ -26,8 +26,8 @@ SUPPORTED = {
 """The load balancing method of each supported family."""
 REFUSED = {
     "dbrx": "model.architecture: transformers cannot build dbrx as a causal language model: 'DbrxAttentionConfig'",
-    "ergo": "the experts of ErgoForCausalLM cannot be sharded over clusters: .* they have post_expert_norm.weight",
-    "jetmoe": "JetMoeForCausalLM has no experts module that dispatches",
+    "ergo": "the experts of ErgoForCausalLM cannot be sharded over clusters. .* also have post_expert_norm.weight",
+    "jetmoe": "JetMoeForCausalLM has no experts module that is supported",
 }
 
 

@@ -165,9 +165,9 @@ def build_engine(
     parameters = parameter_groups(model, model.fragmented, weight_decay, matrices or ())
     if not parameters:
         raise ConfigError(
-            f"model: rank {fabric.local_rank} of cluster {fabric.names[fabric.cluster]} has no trainable parameter for "
-            f"DeepSpeed; change model.freeze or model.lora so that each pipeline stage trains a weight outside the "
-            f"routed experts"
+            f"model: rank {fabric.local_rank} of cluster {fabric.names[fabric.cluster]} has no trainable "
+            "parameter for DeepSpeed. Each pipeline stage must train at least one trunk parameter; "
+            "change model.freeze or model.lora"
         )
     if turns > 1 and part is None:
         enable_interleaving(model)

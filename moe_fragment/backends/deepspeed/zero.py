@@ -174,8 +174,8 @@ class ZeroShards(ShardedState):
         )
         if gradient.numel() != master.numel():
             raise RuntimeError(
-                f"ZeRO's gradient buffer {flat} has {gradient.numel()} elements, "
-                f"but the matching buffer of master weights has {master.numel()}"
+                f"ZeRO's gradients and master weights differ in size: buffer number {flat} has "
+                f"{gradient.numel()} gradient elements, but {master.numel()} weights"
             )
         return gradient
 

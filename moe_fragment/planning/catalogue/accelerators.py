@@ -54,12 +54,16 @@ class Accelerator(Entry):
             for kind in ("dense", "measured"):
                 if dtype in self.lacks and getattr(self, f"{dtype}_{kind}_tflops") is not None:
                     raise FieldError(
-                        f"{dtype}_{kind}_tflops", f"must be omitted, because {dtype} is listed under `lacks`"
+                        f"{dtype}_{kind}_tflops",
+                        f"must be omitted, because the `lacks` field marks {dtype} as unsupported",
                     )
         if self.bf16_dense_tflops is None and self.fp16_dense_tflops is None:
-            raise FieldError("bf16_dense_tflops", "required, or fp16_dense_tflops for a device without bf16")
+            raise FieldError(
+                "bf16_dense_tflops",
+                "required; if the device does not support bf16, set fp16_dense_tflops instead",
+            )
         if self.bf16_dense_tflops is None and "bf16" not in self.lacks:
-            raise FieldError("lacks", "must list bf16 if bf16_dense_tflops is not given")
+            raise FieldError("lacks", "add bf16 to this list of unsupported dtypes, or set bf16_dense_tflops")
         if self.usd_per_hour is not None and self.usd_per_hour[0] > self.usd_per_hour[1]:
             raise FieldError(
                 "usd_per_hour", "expected a price range as [lowest, highest], but the first price is higher"

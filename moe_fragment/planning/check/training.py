@@ -149,7 +149,7 @@ def _accelerator(name: str | None) -> Accelerator:
     if name is None:
         raise FieldError(
             "gpu",
-            "required when mfu is an input or is predicted, because MFU depends on the GPU's peak FLOP/s",
+            "required to calculate with MFU, which depends on the GPU's peak FLOP/s",
         )
     accelerator = _row(name)
     if "bf16" in accelerator.lacks:

@@ -84,8 +84,8 @@ def local_collectives(
     if not 0 <= zero3_exposed <= 1:
         raise FieldError(
             "zero3_exposed",
-            f"expected 0 to 1 (the minimum fraction of ZeRO-3 communication that compute does not hide), "
-            f"got {zero3_exposed}",
+            f"expected 0 to 1, got {zero3_exposed}. This is the minimum fraction of ZeRO-3 communication "
+            "that does not overlap with compute",
         )
     if not site.ranks_per_node >= 1:
         raise FieldError(
@@ -93,7 +93,7 @@ def local_collectives(
         )
     for field in ("node_bytes_per_s", "local_bytes_per_s"):
         if not (rate := getattr(site, field)) > 0:
-            raise FieldError(field, f"expected more than 0 for cluster {site.name}, got {rate}")
+            raise FieldError(field, f"expected a bandwidth above 0 for cluster {site.name}, got {rate}")
     shared = 0 if candidate.local_parallel else experts_held
     fetches = candidate.exchange == "weights" and len(candidate.batches) > 1
     remote = shape.num_experts - experts_held if fetches else 0

@@ -178,9 +178,9 @@ class _Timeline:
             elif idle > MOST_IDLE:
                 raise FieldError(
                     "interruptions_per_hour",
-                    f"{MOST_IDLE} consecutive failures and recoveries left no time for a step of "
-                    f"{self._step_cost(range(len(self._outages)))[0]:.3g} s; "
-                    "lower the interruption rate or save checkpoints more often",
+                    f"the simulated run made no progress during {MOST_IDLE} consecutive failures and recoveries. "
+                    f"One step takes {self._step_cost(range(len(self._outages)))[0]:.3g} s; lower the "
+                    "interruption rate or save checkpoints more often",
                 )
             else:
                 self._next_event(until_s)

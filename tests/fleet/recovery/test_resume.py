@@ -183,7 +183,7 @@ DAMAGES = {
 }
 UNUSABLE = {
     '{"version": 99}': "manifest.json: checkpoint format version 99, but this package reads version 1",
-    '{"files": []}': r"step-00000002: holds 0 of [0-9]+ elements of \S+ \(weight\)",
+    '{"files": []}': r"step-00000002: holds 0 of [0-9]+ elements of the 'weight' tensor for \S+",
     '{"cluster": "cyd"}': "step-00000002: was written by cluster cyd, not ada",
 }
 

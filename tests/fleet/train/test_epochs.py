@@ -28,7 +28,7 @@ def test_resuming_refuses_changes_that_invalidate_the_steps(fleets, tmp_path):
         "train.global_batch_size: changed from 5 to 3": {"batch": 3},
         "train.global_batch_size: changed from 5 to 10": {"batch": 10},
         "changed from 3 to 2 sequences": {"shares": {"ada": 2, "bob": 3}},
-        "train.epochs: 0.5 ends at step 2": {"epochs": 0.5},
+        "train.epochs: training for 0.5 epochs ends at step 2": {"epochs": 0.5},
     }.items():
         for (error,) in fleet.run(refused, recipe | {"train": recipe["train"] | change}):
             assert message in error

@@ -60,7 +60,7 @@ def test_user_entries_extend_and_override(tmp_path: Path) -> None:
     ("fields", "message"),
     [
         ("", "bf16_dense_tflops: required"),
-        ("    fp16_dense_tflops: 7\n", "lacks: must list bf16"),
+        ("    fp16_dense_tflops: 7\n", "lacks: add bf16 to this list"),
         ("    bf16_dense_tflops: 7\n    lacks: [bf16]\n", "bf16_dense_tflops: must be omitted"),
         ("    bf16_dense_tflops: 0\n", "bf16_dense_tflops: expected more than 0"),
         ("    bf16_dense_tflops: .nan\n", "bf16_dense_tflops: .*nan"),

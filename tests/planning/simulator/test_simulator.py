@@ -206,7 +206,7 @@ def test_pipeline_waits_for_a_lost_cluster() -> None:
 
 def test_endless_interruptions_are_refused() -> None:
     hopeless = fleet_of(interruptions_per_hour=1e12, recovery_s=1.0)
-    with pytest.raises(FieldError, match="no time for a step"):
+    with pytest.raises(FieldError, match="run made no progress"):
         simulate(JOB, hopeless, candidate(), rounds=1)
     with pytest.raises(FieldError, match="at least 1"):
         simulate(JOB, fleet_of(), candidate(), rounds=0)
