@@ -214,3 +214,6 @@ def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
     (tmp_path / "latin.yaml").write_bytes(b"name: ol\xe9\n")
     with pytest.raises(ConfigError, match="latin.yaml: expected UTF-8 text, but byte 8 is not"):
         load_yaml(tmp_path / "latin.yaml")
+    (tmp_path / "marked.yaml").write_bytes(b"\xef\xbb\xbfname: ol\xe9\n")
+    with pytest.raises(ConfigError, match="but byte 11 is not"):
+        load_yaml(tmp_path / "marked.yaml")

@@ -40,7 +40,7 @@ def read_text(path: Path) -> str:
         raise ConfigError(f"{path}: {TOO_LARGE}; check that this is the right file")
     is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        text = data.decode("utf-16" if is_utf16 else "utf-8-sig")
+        text = data.decode("utf-16" if is_utf16 else "utf-8").removeprefix("\ufeff")
     except UnicodeDecodeError as error:
         raise ConfigError(
             f"{path}: expected UTF-8 text, but byte {error.start} is not; save the file as UTF-8"
