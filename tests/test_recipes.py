@@ -275,11 +275,11 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "mismatched stage counts": (
         piped({"pipeline": {"stages": 1}}),
-        "deepspeed: pipeline.stages: 1 on cluster bob, 2 on cluster ada; a layer must be on the same stage of all",
+        "deepspeed: pipeline.stages: 1 on cluster bob, 2 on cluster ada; use the same value on every cluster",
     ),
     "mismatched partitions": (
         piped({"pipeline": {"stages": 2, "partition": [3, 2]}}),
-        "deepspeed: pipeline.partition: [3, 2] on cluster bob, parameters on cluster ada; a layer must be on the same",
+        "deepspeed: pipeline.partition: [3, 2] on cluster bob, parameters on cluster ada; use the same value on every",
     ),
     "ranks not divisible by stages": (
         piped(processes=3),
@@ -323,7 +323,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "more expert shares than ranks in a stage": (
         {**piped(), "experts": {"local_parallel": {"ada": [1, 1]}}},
-        "experts.expert_parallel.ada: expected one share of the experts for each of the stage's 1 ranks, got 2",
+        "experts.expert_parallel.ada: expected 1 numbers, one per rank of the stage, got 2",
     ),
     "all-reduce over an object store": (
         {"fabric": {"through": "s3://bucket/x"}, "experts": {"exchange": "local"}},

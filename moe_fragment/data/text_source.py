@@ -213,7 +213,7 @@ def _cached_dataset(paths: Sequence[Path], column: str, where: str, cache: Path,
         with copy.open("rb") as file:
             file.seek(max(0, file.seek(0, os.SEEK_END) - len(_END)))
             if file.read() != _END:  # Arrow would silently read a truncated stream.
-                raise ValueError("the Arrow stream is truncated")
+                raise ValueError("the dataset's cached Arrow file is truncated")
         try:
             return Dataset.from_file(str(copy))
         except OSError as error:

@@ -32,15 +32,16 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
     chosen = max(common) if step is None else step
     if chosen not in common:
         raise CheckpointError(
-            f"{run}: step {chosen} was not saved by all clusters; all of them saved steps {sorted(common)}"
+            f"{run}: step {chosen} was not saved by all clusters; choose from the steps that every cluster saved: "
+            f"{sorted(common)}"
         )
     opened = {name: Checkpoint(checkpoint_path(run / name, chosen)) for name in holders[chosen]}
     for name, checkpoint in opened.items():
         absent = set(checkpoint.manifest.chain or checkpoint.manifest.placement.clusters) - set(opened)
         if absent and not _is_complete_without(checkpoint.manifest, absent):
             raise CheckpointError(
-                f"{run}: no checkpoints found for {', '.join(sorted(absent))}, with which cluster {name} shares the "
-                "model; copy the run directories of all clusters into this directory"
+                f"{run}: no checkpoints found for {', '.join(sorted(absent))}. Cluster {name} holds only part of "
+                "the model; copy the run directories of all clusters into this directory"
             )
     return opened
 

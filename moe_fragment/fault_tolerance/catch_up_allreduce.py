@@ -158,8 +158,8 @@ class AllReduceCatchUp(CatchUp):
             self._pending[this] = self._first_window(0)  # prevents the wrong trunk from being saved
             self._publish_pending()
             raise FleetError(
-                f"the trunk received during catch-up differs from that of cluster {self._fabric.names[up_to_date[0]]}; "
-                "restart this cluster to rejoin"
+                "the trunk that this cluster received while rejoining differs from that of cluster "
+                f"{self._fabric.names[up_to_date[0]]}; restart this cluster to rejoin"
             )
         self._publish_pending()
 

@@ -70,9 +70,9 @@ def current_checkpoints(fabric: Fabric, directory: Path) -> dict[str, list[Saved
     for name, entry in readable:
         if entry.step and name not in (*newest.clusters, *newest.former):
             raise FleetError(
-                f"clusters {source} and {name} have checkpoints of different runs, one with the clusters "
-                f"{', '.join(newest.clusters)} and one with {', '.join(entry.clusters)}; a cluster that is new to "
-                "the run must start with an empty run directory"
+                f"clusters {source} and {name} have checkpoints of different runs. The first run was trained on "
+                f"{', '.join(newest.clusters)}, the second on {', '.join(entry.clusters)}. A cluster that is new "
+                "to the run must start with an empty run directory"
             )
     return {
         name: [entry for entry in entries if entry.lineage == newest.lineage or not entry.clusters]
@@ -115,8 +115,8 @@ def can_undo(change: SavedStep, saved: Mapping[str, list[SavedStep]], clusters: 
     absent = [name for name in change.replaced_on if name in clusters and name not in saved]
     if absent and not unchanged and any(changed[name] for name in known):
         raise FleetError(
-            f"the topology change at step {change.step} was interrupted, and cannot be finished or undone without "
-            f"cluster {' and '.join(absent)}; start all clusters together"
+            f"a change to the run's list of clusters was interrupted at step {change.step}. It cannot be finished "
+            f"or undone without cluster {' and '.join(absent)}; start all clusters together"
         )
     return bool(unchanged) or all(name in known and changed[name] for name in change.replaced_on)
 

@@ -108,8 +108,8 @@ class FleetTrainerMixin(Trainer):
             )
         if (args.eval_strategy != "no" or args.eval_on_start) and not self._can_evaluate:
             raise ConfigError(
-                f"the Trainer's evaluation needs {_WHOLE_MODEL}; set both in the fleet's configuration, "
-                "or pass eval_strategy='no'"
+                f"the Trainer's evaluation needs the whole model on every cluster; set {_WHOLE_MODEL} in the "
+                "fleet's configuration, or pass eval_strategy='no'"
             )
         if args.world_size != self.fleet.world.size:
             raise ConfigError(

@@ -172,7 +172,7 @@ def _use_cross_cluster(model: Any, layers: tuple[ExpertLayer, ...]) -> None:
     ]
     if ignored:
         raise ValueError(
-            f"{type(model).__name__} did not switch to the {IMPLEMENTATION} experts implementation ({ignored[0]} still "
-            f"uses {layers[0].module.config._experts_implementation}); its experts class must be decorated with "
-            f"transformers' use_experts_implementation"
+            f"{type(model).__name__} did not switch to the {IMPLEMENTATION} experts implementation. Layer "
+            f"{ignored[0]} still uses {layers[0].module.config._experts_implementation}. Decorate the model's "
+            "experts class with transformers' use_experts_implementation"
         )

@@ -290,7 +290,7 @@ class _StepRows:
             column = columns.get(name, np.full(len(table), np.nan))
             column = np.where(np.isnan(column), -1, column)
             if (column > _MAX_STEP).any() or (column % 1).any():
-                raise ValueError("a step number is fractional or too large")
+                raise ValueError(f"a step number in the run log is not an integer or exceeds {_MAX_STEP}")
             columns[name] = column.astype(np.int64)
         if ((columns["step"] < 0) & (columns["resume_step"] < 0)).any():
             raise ValueError("a line of the log has no step number")

@@ -112,7 +112,7 @@ def _probe(optimizer: torch.optim.Optimizer, group: Mapping[str, Any], device: t
     resumed.step()
     if not torch.allclose(row, matrix[0], rtol=1e-6, atol=1e-5):
         raise _UnsupportedError(
-            "the update of one parameter element depends on other elements or on state outside optimizer.state"
+            "the optimizer's update is not elementwise, or uses state outside optimizer.state"
         )
     return layout
 
@@ -139,7 +139,7 @@ def _assign_keys(state: Mapping[str, Any]) -> dict[str, str]:
             )
     if len(keys) > 2:
         raise _UnsupportedError(
-            f"the optimizer keeps {len(keys)} values per element of a parameter ({', '.join(keys)})"
+            f"the optimizer keeps {len(keys)} state tensors per parameter ({', '.join(keys)}), but the limit is 2"
         )
     momentum = [key for key in keys if key in ("exp_avg", "momentum_buffer")]
     kinds = ("exp_avg", "exp_avg_sq") if momentum else ("exp_avg_sq", "exp_avg")

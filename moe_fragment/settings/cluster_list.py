@@ -24,8 +24,8 @@ def check_change(config: FleetConfig, before: Sequence[str]) -> None:
     if reason:
         raise ConfigError(
             f"topology.clusters: the run in {config.run_directory} has the clusters {', '.join(before)}, but the "
-            f"recipe {describe_change(before, names)}, and {reason}. Restore the original list to resume, or choose "
-            "another name for a new run"
+            f"recipe {describe_change(before, names)}. This change is not possible: {reason}. Restore the original "
+            "list to resume, or choose another name for a new run"
         )
 
 

@@ -27,9 +27,9 @@ def check_engines(recipe: FleetConfig, engines: Engines, topology: Topology) -> 
             ):
                 raise FieldError(
                     "deepspeed",
-                    f"pipeline.{field}: {read(config)} on cluster {name}, {read(engines[first])} on cluster {first}; "
-                    "a layer must be on the same stage of all clusters to exchange tokens, so use the same value "
-                    "on every cluster",
+                    f"pipeline.{field}: {read(config)} on cluster {name}, {read(engines[first])} on cluster "
+                    f"{first}; use the same value on every cluster. Clusters can exchange tokens only if they "
+                    "split the model into the same pipeline stages",
                 )
         if size % stages:
             raise FieldError(
@@ -47,7 +47,8 @@ def check_engines(recipe: FleetConfig, engines: Engines, topology: Topology) -> 
             group = "cluster" if stages == 1 else "stage"
             raise FieldError(
                 f"experts.expert_parallel.{name}",
-                f"expected one share of the experts for each of the {group}'s {width} ranks, got {len(shares[name])}",
+                f"expected {width} numbers, one per rank of the {group}, got {len(shares[name])}; each number is "
+                "that rank's share of the experts",
             )
         if is_bf16(config) != is_bf16(engines[first]):
             raise FieldError(
@@ -73,9 +74,9 @@ def check_overlap(recipe: FleetConfig, engines: Engines) -> None:
         if zero3 and recipe.experts.interleave > 1:
             raise FieldError(
                 "experts.interleave",
-                f"ZeRO-3 (cluster {name}) gathers a layer's weights for one part of a micro-batch at a time, so the "
-                "parts cannot be interleaved; use stage 1 or 2, or raise train.gradient_accumulation_steps "
-                "for smaller micro-batches",
+                f"ZeRO-3 (cluster {name}) does not support interleaving chunks of a micro-batch, because it "
+                "gathers weights for one chunk at a time. Use ZeRO stage 1 or 2. If you only need smaller "
+                "micro-batches, raise train.gradient_accumulation_steps instead",
             )
         for field, enabled, reason in (
             (
@@ -93,8 +94,8 @@ def check_overlap(recipe: FleetConfig, engines: Engines) -> None:
             if enabled and (zero3 or pipeline_stages(config) > 1):
                 raise FieldError(
                     field,
-                    f"cluster {name} runs ZeRO-3 or a pipeline, where {reason}; use ZeRO stage 1 or 2 without a "
-                    "pipeline, or replace this field with train.overlap: auto",
+                    f"cluster {name} runs ZeRO-3 or a pipeline. Neither supports this setting, because {reason}. "
+                    "Use ZeRO stage 1 or 2 without a pipeline, or replace this field with train.overlap: auto",
                 )
 
 
@@ -144,6 +145,6 @@ def _check_cross_cluster_partition(layers: Mapping[str, int] | None, engines: En
         if stages > 1 and partition_method(config) == MEASURED:
             raise FieldError(
                 "deepspeed",
-                f"pipeline.partition: {MEASURED} finds one partition for all clusters, but with cross_cluster_pipeline "
-                "the clusters hold different layers; set it to `parameters` or `uniform`",
+                f"pipeline.partition: {MEASURED} is not supported with cross_cluster_pipeline, because the "
+                "clusters hold different layers; set it to `parameters` or `uniform`",
             )

@@ -92,8 +92,8 @@ def _compare(local: _Report, reports: Sequence[_Report]) -> None:
             if ours != theirs:
                 raise FleetError(
                     f"clusters {local['cluster']} and {other['cluster']} differ in {key} of model.pretrained: "
-                    f"{ours} ({_origin(local)}) against {theirs} ({_origin(other)}); set model.pretrained to a copy "
-                    "of the same model on both"
+                    f"{local['cluster']} has {ours} ({_origin(local)}), but {other['cluster']} has {theirs} "
+                    f"({_origin(other)}); set model.pretrained to a copy of the same model on both"
                 )
 
 

@@ -356,7 +356,7 @@ def wrap_unsupported_engines(rank: Rank) -> None:
         ("ZeRO stage 0", 0, {"bf16": {"enabled": True}}),
         ("managed_gradient_accumulation", 1, {"managed_gradient_accumulation": False}),
         ("gradient_accumulation_steps=3", 1, {"gradient_accumulation_steps": 3}),
-        ("3 values per element", 2, {}),
+        ("3 state tensors per parameter", 2, {}),
     ]
     for cause, stage, config in cases:
         model = fragmented_model(rank)

@@ -230,6 +230,6 @@ def test_plan_write_keeps_data_at_its_site(run: Run) -> None:
         "data.domains.eu={source: files, files: eu.csv}",
         "data.mixture={oregon: {train: 1}, dublin: {eu: 1}}",
     )
-    assert "plan with --together" in run(*plan, *private, "--write", "both.yaml", code=2)
+    assert "plan again with --together" in run(*plan, *private, "--write", "both.yaml", code=2)
     run(*plan, *private, "--together", "--write", "both.yaml")
     assert Recipe.load("both.yaml").data_readers() == {"train": ["oregon"], "eu": ["dublin"]}

@@ -136,6 +136,7 @@ def test_newcomer_ends_bitwise_equal(steps: int, breaks: int | None) -> None:
 
 def test_corrupt_trunk_is_detected() -> None:
     with pytest.raises(
-        FleetError, match="the trunk received during catch-up differs from that of cluster ada"
+        FleetError,
+        match="the trunk that this cluster received while rejoining differs from that of cluster ada",
     ):
         together(fabrics(3), lambda fabric: train(fabric, 20, corrupt=True))

@@ -69,12 +69,12 @@ def test_restored_state_gives_the_same_steps(build: Any, name: str, reset: bool)
 @pytest.mark.parametrize(
     ("build", "cause"),
     [
-        (partial(optim.AdamW, amsgrad=True), "3 values per element"),
+        (partial(optim.AdamW, amsgrad=True), "3 state tensors per parameter"),
         (optim.NAdam, "mu_product"),
         (optim.Adafactor, "col_var"),
         (optim.LBFGS, "closure"),
         (optim.Muon, "2D"),
-        (NormalizedSGD, "depends on other elements"),
+        (NormalizedSGD, "update is not elementwise"),
         (DecayingSGD, "state outside"),
     ],
 )

@@ -35,7 +35,8 @@ class TopK(Sparsifier, TopKOptions):
         kept, used = self.kept(size), self.index_bytes(size)
         if len(payload) < used:
             raise ValueError(
-                f"corrupt payload: expected {used} bytes of indices, got {len(payload)} bytes in all"
+                f"corrupt payload: expected {used} bytes of indices, but the whole payload has only {len(payload)} "
+                "bytes"
             )
         offsets = torch.empty(kept, dtype=code_dtype(self.index_width), device=payload.device)
         unpack(payload[len(payload) - used :], self.index_width, offsets, scratch)

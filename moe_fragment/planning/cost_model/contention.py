@@ -27,7 +27,8 @@ def fair_shares(
     missing = [flow for flow in flows if flow not in link_bytes_per_s]
     if missing:
         raise ValueError(
-            f"link_bytes_per_s: expected a bandwidth for the link of every flow, got none for {missing[0]}"
+            f"link_bytes_per_s: no bandwidth is given for the link {missing[0]}; add an entry for every (source, "
+            "target) pair in `flows`"
         )
     left: dict[Pair | int, float] = dict(link_bytes_per_s.items())
     left.update((egress_bytes_per_s or {}).items())

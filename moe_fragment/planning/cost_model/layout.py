@@ -144,8 +144,8 @@ def cluster_partition(shape: ModelShape, candidate: Candidate, cluster: int) -> 
     if len(layers) != len(stages_C) or sum(layers) != shape.num_layers or layers[cluster] < stages_C[cluster]:
         raise FieldError(
             "layers",
-            f"expected {len(stages_C)} layer counts, one per cluster, that sum to the model's {shape.num_layers} "
-            f"layers, with at least one layer per pipeline stage, got {list(layers)}",
+            f"expected {len(stages_C)} layer counts, one per cluster, got {list(layers)}. The counts must sum to "
+            f"the model's {shape.num_layers} layers. Each cluster needs at least one layer per pipeline stage",
         )
     return sum(layers[:cluster]), layers[cluster], warmup
 
@@ -211,8 +211,8 @@ def check_experts(shape: ModelShape, candidate: Candidate, experts_held: int, cl
     if candidate.pinned[cluster] > experts_held:
         raise FieldError(
             "pinned",
-            f"expected at most the {experts_held} experts that the cluster holds per layer, "
-            f"got {candidate.pinned[cluster]} experts exclusive to it",
+            f"expected at most {experts_held} experts per layer, got {candidate.pinned[cluster]}; "
+            "the experts that only this cluster holds cannot outnumber all its experts",
         )
 
 
@@ -220,7 +220,8 @@ def _check_cluster(candidate: Candidate, cluster: int) -> None:
     if not 0 <= cluster < len(candidate.batches):
         raise FieldError(
             "batches",
-            f"expected a batch size for cluster index {cluster}, got {len(candidate.batches)} batch sizes",
+            f"expected one batch size per cluster, but cluster index {cluster} is out of range "
+            f"for the {len(candidate.batches)} batch sizes given",
         )
 
 

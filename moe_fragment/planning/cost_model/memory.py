@@ -156,7 +156,7 @@ def memory(
     if not 1 <= rails <= site.ranks:
         raise FieldError(
             "rails",
-            f"expected 1 to {site.ranks} (each rail needs its own rank in cluster {site.name}), got {rails}",
+            f"expected 1 to {site.ranks} rails, got {rails}; each rail needs its own rank in cluster {site.name}",
         )
     if candidate.zero not in (0, 1, 2, 3):
         raise FieldError("zero", f"expected ZeRO stage 0, 1, 2 or 3, got {candidate.zero}")

@@ -134,9 +134,9 @@ def _keep_data_at_its_sites(data: dict[str, Any], recipe: Recipe, clusters: tupl
             is_other_site = not fleet.is_local and reader in fleet.names and "files" in domain
             if reader not in before[name] and (by_cluster or is_other_site):
                 raise ConfigError(
-                    f"data.domains.{name}: the dataset is on {' and '.join(before[name])}, "
-                    f"but the best plan reads it on {reader}; "
-                    "plan with --together and a --strategy other than pipeline, or give that cluster the data"
+                    f"data.domains.{name}: the dataset is on {' and '.join(before[name])}, but the best plan reads "
+                    f"it on {reader}. Make the dataset available on {reader}. Alternatively, plan again with "
+                    "--together to use all clusters, and choose a --strategy other than pipeline"
                 )
         for field in by_cluster:
             domain[field] = {reader: domain[field][reader] for reader in readers}
@@ -186,7 +186,8 @@ def _sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, Any]) ->
     """
     if row.obstacles:
         raise ConfigError(
-            f"launch cannot run {row.name}: it does not support {' or '.join(row.obstacles)}; choose another plan"
+            f"the plan {row.name} needs {' and '.join(row.obstacles)}, which `moe-fragment launch` does not "
+            "support; choose another plan"
         )
     if row.too_full:
         raise ConfigError(

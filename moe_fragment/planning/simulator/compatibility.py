@@ -29,8 +29,8 @@ def check(job: Job, candidate: Candidate) -> None:
     if placed != experts:
         raise FieldError(
             "pinned",
-            f"expected pinned and replicated experts to sum to {experts}, the model's experts per layer, "
-            f"got {placed} (a pinned expert is on one cluster, a replicated expert on all)",
+            f"expected pinned and replicated experts to sum to {experts}, got {placed}. Every expert of a layer "
+            "must be either pinned to one cluster or replicated on all clusters",
         )
     for field in ("every", "exchange_every", "fragments", "interleave", "micro_batches"):
         if getattr(candidate, field) < 1:
@@ -39,21 +39,27 @@ def check(job: Job, candidate: Candidate) -> None:
     if strategy in PARAMETER and candidate.overlap and in_flight >= candidate.every:
         raise FieldError(
             "overlap",
-            f"expected less than sync interval / fragments = {candidate.every} / {candidate.fragments} steps, "
-            f"got {candidate.overlap}: only one fragment can be in flight",
+            f"each model fragment must finish syncing before the next starts; with {candidate.fragments} fragments "
+            f"every {candidate.every} steps, the overlap must be under {candidate.every / candidate.fragments:g} "
+            f"steps, got {candidate.overlap}",
         )
     if strategy in ASYNCHRONOUS and candidate.uses_remote_experts:
-        raise FieldError("exchange", f"expected local or replicas with strategy {strategy}, got {exchange}")
+        raise FieldError(
+            "exchange",
+            f"strategy {strategy} is asynchronous and cannot use other clusters' experts; expected "
+            f"exchange mode 'local' or 'replicas', got '{exchange}'",
+        )
     if strategy == "pipeline" and exchange != "local":
         raise FieldError(
             "exchange",
-            f"expected local with strategy {strategy}, which cannot use other clusters' experts, got {exchange}",
+            f"strategy {strategy} cannot use other clusters' experts; expected exchange mode 'local', got "
+            f"'{exchange}'",
         )
     if strategy == "pipeline" and candidate.replicated != experts:
         raise FieldError(
             "replicated",
-            f"expected all {experts} experts, got {candidate.replicated}: with strategy pipeline, each cluster "
-            "holds every expert of its layers",
+            f"expected all {experts} experts of a layer to count as replicated, got {candidate.replicated}; "
+            "strategy 'pipeline' does not divide a layer's experts between clusters",
         )
     for field in ("layers", "cover"):
         if strategy != "pipeline" and getattr(candidate, field):
@@ -63,12 +69,14 @@ def check(job: Job, candidate: Candidate) -> None:
     if strategy != "pipeline" and set(candidate.stages_C) - {candidate.stages}:
         raise FieldError(
             "engines",
-            f"expected {candidate.stages} pipeline stages on every cluster with strategy {strategy}; "
-            "only strategy pipeline allows the number to differ between clusters",
+            f"expected {candidate.stages} pipeline stages on every cluster with strategy {strategy}; use the same "
+            "stage count everywhere, or set strategy='pipeline'",
         )
     if candidate.cover < 0:
         raise FieldError(
-            "cover", f"expected at least 0 extra warm-up micro-batches per link, got {candidate.cover}"
+            "cover",
+            f"expected at least 0, got {candidate.cover}; this is the number of extra micro-batches that "
+            "the pipeline keeps in flight to hide a link's delay",
         )
     if strategy in ASYNCHRONOUS and not STRATEGIES[strategy].uses_fragments:
         for field, value, only in (("fragments", candidate.fragments, 1), ("overlap", candidate.overlap, 0)):
@@ -80,8 +88,8 @@ def check(job: Job, candidate: Candidate) -> None:
         conflict = f"with exchange mode {exchange}" if exchange != "tokens" else "with ZeRO-3"
         raise FieldError(
             "interleave",
-            f"expected 1 {conflict}, which cannot interleave chunks of a micro-batch, "
-            f"got {candidate.interleave}",
+            f"interleaving chunks of a micro-batch is not supported {conflict}; set interleave to 1, got "
+            f"{candidate.interleave}",
         )
     for field in ("ahead", "defer"):
         if getattr(candidate, field) and (
@@ -100,6 +108,6 @@ def check(job: Job, candidate: Candidate) -> None:
     if candidate.exchange_every > 1 and not candidate.uses_remote_experts:
         raise FieldError(
             "exchange_every",
-            f"expected 1 with exchange mode {exchange}, which never uses other clusters' experts, "
-            f"got {candidate.exchange_every}",
+            f"has no effect, because exchange mode '{exchange}' never uses other clusters' experts; set "
+            f"exchange_every to 1, got {candidate.exchange_every}",
         )

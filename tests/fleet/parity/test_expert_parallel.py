@@ -139,7 +139,7 @@ REFUSALS: dict[str, tuple[Any, str]] = {
     ),
     "too few shares": (
         {"ada": [1]},
-        "experts.expert_parallel.ada: expected one share of the experts for each of the cluster's 2 ranks, got 1",
+        "experts.expert_parallel.ada: expected 2 numbers, one per rank of the cluster, got 1",
     ),
     "no share": ({"ada": [1, 0]}, "experts.expert_parallel"),
     "not a share": ("all", "experts.expert_parallel"),

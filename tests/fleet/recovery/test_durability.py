@@ -53,7 +53,9 @@ def test_a_refused_start_changes_nothing(fleets: Fleets, tmp_path: Path) -> None
     path.write_text(yaml.safe_dump(three))
     for start in (partial(launch, path, []), partial(join, path, "cyd", coordinator="127.0.0.1:1")):
         with pytest.raises(
-            ConfigError, match="has the clusters ada, bob, but the recipe adds cyd, and an asynchronous run"
+            ConfigError,
+            match=r"has the clusters ada, bob, but the recipe adds cyd\. "
+            "This change is not possible: an asynchronous run",
         ):
             start()
     assert not (run / "cyd").exists()
@@ -83,7 +85,7 @@ def test_a_refused_start_changes_nothing(fleets: Fleets, tmp_path: Path) -> None
         load(other | {"topology": {"clusters": [{"name": "bob", "processes": 1}]}})
     ) == ["ada", "bob"]
     with pytest.raises(
-        ConfigError, match="adds x and removes ada and removes bob, and at least one cluster must stay"
+        ConfigError, match=r"adds x and removes ada and removes bob\. .*: at least one cluster must stay"
     ):
         check_cluster_list(load(other | {"topology": {"clusters": [{"name": "x", "processes": 1}]}}))
 

@@ -207,7 +207,8 @@ def test_earlier_step(runs: Path, tmp_path: Path) -> None:
     exported = export(runs / "mixtral", tmp_path / "out", step=2)
     assert exported.step == 2
     with pytest.raises(
-        CheckpointError, match="step 1 was not saved by all clusters; all of them saved steps \\[2, 3\\]"
+        CheckpointError,
+        match="step 1 was not saved by all clusters; choose from the steps that every cluster saved: \\[2, 3\\]",
     ):
         export(runs / "mixtral", tmp_path / "other", step=1)
 
@@ -223,7 +224,7 @@ def test_invalid_exports_are_rejected(runs: Path, tmp_path: Path) -> None:
     refuse("nowhere: no checkpoints found", run=tmp_path / "nowhere")
     shutil.move(tmp_path / "run" / "bob", tmp_path / "bob")
     refuse(
-        "no checkpoints found for bob, with which cluster ada shares the model; copy the run directories of all"
+        "no checkpoints found for bob. Cluster ada holds only part of the model; copy the run directories of all"
     )
     shutil.move(tmp_path / "bob", tmp_path / "run" / "bob")
     shutil.rmtree(checkpoint_path(tmp_path / "run" / "bob", 3))

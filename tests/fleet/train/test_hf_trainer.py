@@ -123,7 +123,10 @@ def test_diloco_resumes_exactly_with_its_history_and_evaluations(fleets, base, t
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
-        ({"eval_strategy": "epoch"}, "evaluation needs placement.policy: replicated"),
+        (
+            {"eval_strategy": "epoch"},
+            "evaluation needs the whole model on every cluster; set placement.policy: replicated",
+        ),
         ({"auto_find_batch_size": True}, "auto_find_batch_size is not supported across clusters"),
         ({"optim": "adafactor"}, "Adafactor"),
     ],

@@ -74,9 +74,7 @@ def test_the_order_of_the_flows_does_not_matter(flows: list[tuple[int, int]], se
 
 
 def test_bad_flows_and_rates() -> None:
-    with pytest.raises(
-        ValueError, match=r"link_bytes_per_s: expected a bandwidth for the link of every flow, got none for"
-    ):
+    with pytest.raises(ValueError, match=r"link_bytes_per_s: no bandwidth is given for the link"):
         fair_shares([(0, 2)], {(0, 1): 1.0})
     for rate in (0.0, -1.0, math.nan):
         with pytest.raises(ValueError, match="expected rates above zero"):

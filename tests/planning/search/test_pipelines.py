@@ -125,7 +125,10 @@ def test_screen_matches_the_simulator(bytes_per_s: float, one_way_s: float, chan
 @pytest.mark.parametrize(
     ("candidate", "message"),
     [
-        (pipeline(12, 11), "layers: expected 2 layer counts, one per cluster, that sum to the model's 24"),
+        (
+            pipeline(12, 11),
+            "layers: expected 2 layer counts, one per cluster, got .* must sum to the model's 24",
+        ),
         (pipeline(23, 1, stages=2), "at least one layer per pipeline stage"),
         (pipeline(12, 12, cover=-1), "cover: expected at least 0"),
         (replace(pipeline(12, 12), strategy="allreduce"), "layers: has no effect with strategy allreduce"),
