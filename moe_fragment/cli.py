@@ -75,12 +75,8 @@ def sweep(
         Path,
         typer.Argument(
             metavar="SWEEP",
-            help="YAML file that lists the recipe variants to compare, or a built-in sweep: smoke (a one-minute "
-            "test), compression (sync strategies and codecs), travel (ways to send less to remote experts), "
-            "travel-long (its best two, trained longer), trunk and hundredth (trunk sync at 1 % of "
-            "all-reduce traffic), four-clusters (the best of travel and trunk on four clusters), "
-            "hundredth-four (hundredth on four clusters) or hundredth-narrow (the same at half the model "
-            "width).",
+            help="YAML file that lists the recipe variants to compare, or the name of a built-in sweep, such as "
+            "smoke.",
             autocompletion=shipped_or_file("sweep"),
         ),
     ],
@@ -103,6 +99,15 @@ def sweep(
 
     \b
       moe-fragment sweep smoke out=/tmp/sweeps
+
+    Several sweeps are built in. `smoke` is a one-minute test. `compression` compares sync strategies and codecs.
+
+    `travel` compares ways to send less data to remote experts. `travel-long` trains the best two for longer.
+
+    `trunk` and `hundredth` sync the trunk with 1 % of the traffic of all-reduce.
+
+    Three sweeps use four clusters. `four-clusters` repeats the best variants of `travel` and `trunk`.
+    `hundredth-four` repeats `hundredth`, and `hundredth-narrow` does so at half the model width.
     """
     with heavy_imports():
         from moe_fragment.sweep import Sweep, SweepError, build_table, print_table, run_sweep
@@ -176,7 +181,8 @@ def report(
         bool,
         typer.Option(
             "--html",
-            help="Write an HTML report with figures to RUN/report.html, or to a FILE.html given as the last argument.",
+            help="Write an HTML report with figures to RUN/report.html. For another file, give a path ending in "
+            ".html as the last argument.",
         ),
     ] = False,
     as_json: Json = False,

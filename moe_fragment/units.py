@@ -196,7 +196,7 @@ def _parse(text: object, kind: str) -> Decimal:
             raise UnitError(f"{expected}: unknown unit '{name}'{_suggestion(name)}")
     actual, factor = _factor(unit)
     if actual != kind:
-        raise UnitError(f"{expected}, which is {actual or 'something else'}")
+        raise UnitError(f"{expected}, which is {actual or 'a different kind of quantity'}")
     try:
         value = Decimal(match["number"]) * factor
         finite = math.isfinite(float(value))

@@ -88,7 +88,7 @@ def test_a_bare_number_is_refused(
     [
         ("30 ms", "which is a duration"),
         ("5 Gbit", "which is a size"),
-        ("5 s/Gbit", "which is something else"),
+        ("5 s/Gbit", "which is a different kind of quantity"),
         ("5 parsec", "unknown unit 'parsec'"),
         ("5 Hz", "unknown unit 'Hz'"),
         ("5 Gb/s", "'Gb/s' may mean bits or bytes, write 'Gbit/s' or 'GB/s'"),

@@ -224,8 +224,9 @@ class ExampleEncoder:
             )
         if "strftime_now(" in self._templates[name]:
             raise RowError(
-                "the chat template calls strftime_now with a computed format, so its tokens would change from day to "
-                "day; set data.chat_template to a copy with a literal format"
+                "the chat template inserts today's date, so the training data would change from day to day. The "
+                "date can be frozen only if the argument of strftime_now is a string literal. Set "
+                "data.chat_template to a copy of the template with a literal format, such as strftime_now('%Y')"
             )
         return self._templates[name]
 

@@ -123,7 +123,8 @@ def parse_row(row: Any, row_format: str = "auto") -> tuple[str, Conversation | C
         options = [REQUIRED_COLUMNS[name]] if name else REQUIRED_COLUMNS.values()
         wanted = ", or ".join(" and ".join(map(repr, columns)) for columns in options)
         raise RowError(
-            f"expected values for {wanted}; the row has values in the columns {reprlib.repr(list(row))}"
+            f"missing required columns: expected {wanted}; the non-null columns of this dataset row are "
+            f"{reprlib.repr(list(row))}"
         )
     if name == "input_ids":
         return name, _pretokenized(row)

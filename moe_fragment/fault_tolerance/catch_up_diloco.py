@@ -178,8 +178,8 @@ class DiLoCoCatchUp(CatchUp):
                 break
         else:
             raise FleetError(
-                f"the clusters repeatedly failed to exchange the progress of a rejoin: {fabric.failure_reason()}; "
-                "check the links with `moe-fragment doctor`"
+                "communication between clusters failed repeatedly while a cluster was rejoining: "
+                f"{fabric.failure_reason()}; check the links with `moe-fragment doctor`"
             )
         reference = next((cluster for cluster in verdict.present if cluster not in self._pending), None)
         verified = [
@@ -201,7 +201,8 @@ class DiLoCoCatchUp(CatchUp):
             self._shards.publish_masters()
         elif fabric.cluster in complete:
             raise FleetError(
-                "the trunk received during catch-up differs from its peers'; restart this cluster"
+                "the trunk weights that this cluster received while rejoining do not match the fleet's checksum; "
+                "restart this cluster"
             )
 
     def _next_available(self, cluster: int, group: int) -> int:

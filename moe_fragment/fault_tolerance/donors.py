@@ -101,10 +101,10 @@ def plan_donations(
                 first = False
         if missing:
             raise FleetError(
-                f"cluster {clusters[receiver]} has no checkpoint, and {len(missing)} of its parameters are on no other "
-                f"cluster (the first is {min(missing)}): restore its run directory or, if it never saved anything, "
-                f"use a new run name. Experts survive a lost disk only if another cluster has a backup or replica "
-                f"(fabric.backup_bandwidth_fraction, placement.policy)"
+                f"cluster {clusters[receiver]} has no checkpoint, and {len(missing)} of its parameters are on no "
+                f"other cluster (the first is {min(missing)}). Restore the cluster's run directory. If the cluster "
+                "never saved a checkpoint, use a new run name. To survive disk loss in future, back up experts with "
+                "fabric.backup_bandwidth_fraction or replicate them with placement.policy"
             )
     return donations
 

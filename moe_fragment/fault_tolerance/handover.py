@@ -54,7 +54,10 @@ def hand_over(
                     error = str(caught)
             errors = dict(zip(fabric.present, fabric.gather(f"hand-over of {name}", error), strict=True))
             if cause := root_cause(errors):
-                raise FleetError(f"cluster {name} could not hand over its experts: {cause[1]}")
+                raise FleetError(
+                    f"cluster {name} is leaving the fleet, but could not transfer its experts to the remaining "
+                    f"clusters: {cause[1]}"
+                )
     return [fabric.names[donor] for donor in donors]
 
 

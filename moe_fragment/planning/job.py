@@ -83,7 +83,10 @@ class Job(Section):
     def _accept_standard_names(cls, value: object) -> object:
         names = VALUES["experts.rows"]
         if str(level := internal_value("experts.rows", value)) not in names:
-            raise ValueError(f"expected a dispatch quantization ({', '.join(names.values())}), got {value!r}")
+            raise ValueError(
+                "expected a quantization format for activations sent to remote experts "
+                f"({', '.join(names.values())}), got {value!r}"
+            )
         return level
 
     @model_validator(mode="after")

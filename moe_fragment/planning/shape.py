@@ -239,9 +239,9 @@ def _check_layout(config: Mapping[str, Any]) -> None:
         counts = re.fullmatch(r"(n|num|moe_num)_\w*experts|moe_(topk|k)|num_dense_\w+", field)
         if counts and field not in known and isinstance(value, int) and value > 0:
             raise ConfigError(
-                f"{field}: the planner cannot model this field in the config.json of "
-                f"{config.get('model_type', 'this model')}; describe the model's "
-                "dimensions in a YAML file and pass it with --models"
+                f"{field}: the planner does not recognize this field in the config.json of "
+                f"{config.get('model_type', 'this model')}. Describe the model's dimensions in a YAML file and pass "
+                "that file with --models"
             )
 
 

@@ -77,12 +77,15 @@ def read_stages(spec: object, known: Mapping[str, type[Any]]) -> tuple[Any, Any]
     for name, stage in (_read_stage(entry, known) for entry in entries):
         if values is not None:
             raise FieldError(
-                name, f"cannot follow the value format '{previous}', which must be the last codec stage"
+                name,
+                f"cannot follow '{previous}'; the codec stage that sets the number format must come last",
             )
         if isinstance(stage, ValueFormatOptions):
             values = stage
         elif sparsifier is not None:
-            raise FieldError(name, f"is a second sparsifier after '{previous}'; remove one")
+            raise FieldError(
+                name, f"a codec can have only one sparsifier, and this codec already has '{previous}'"
+            )
         else:
             sparsifier = stage
         previous = name

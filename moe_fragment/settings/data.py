@@ -158,8 +158,8 @@ class DataConfig(Section):
         for cluster, weights in mixtures.items():
             if cluster not in self.mixture and not any(weights.values()):
                 raise ConfigError(
-                    f"data.mixture.{cluster}: not given, and every default sampling weight in data.domains is zero; "
-                    "give this cluster at least one dataset with a positive weight"
+                    f"data.mixture.{cluster}: required, because all datasets in data.domains have a sampling weight "
+                    "of 0; give this cluster at least one dataset with a positive weight"
                 )
         for name in self.domains:
             if not any(weights[name] for weights in mixtures.values()):
@@ -189,8 +189,9 @@ class DataConfig(Section):
                 if isinstance(paths := getattr(domain, field), dict) and paths.keys() != set(readers[name]):
                     rule = "all clusters of a cross-cluster pipeline" if everywhere else "see data.mixture"
                     raise ConfigError(
-                        f"data.domains.{name}.{field}: expected paths for clusters {', '.join(readers[name])}, "
-                        f"which read this dataset ({rule}), got {', '.join(paths) or 'none'}"
+                        f"data.domains.{name}.{field}: expected paths for clusters {', '.join(readers[name])}, got "
+                        f"paths for {', '.join(paths) or 'none'}. List exactly the clusters that read this dataset "
+                        f"({rule})"
                     )
         return readers
 

@@ -142,8 +142,9 @@ class FleetConfig(RecipeSection):
         if not self.experts.uses_remote_experts and not self.sync.is_gradient and 0 in batches:
             raise FieldError(
                 "train.shares",
-                f"cluster {topology.names[batches.index(0)]} gets 0 sequences per step and would be idle with "
-                f"experts.exchange: {self.experts.exchange}; raise its share or the global batch size",
+                f"cluster {topology.names[batches.index(0)]} gets 0 sequences per step. It would be idle, because "
+                f"other clusters send it no tokens (experts.exchange: {self.experts.exchange}). Raise its share of "
+                "the batch or the global batch size",
             )
         return self
 
@@ -181,7 +182,10 @@ class FleetConfig(RecipeSection):
         retiring = self.placement.hand_over
         check_cluster_names("placement.hand_over", retiring, topology)
         if retiring and self.fixed_clusters_reason:
-            raise FieldError("placement.hand_over", f"{self.fixed_clusters_reason}; remove it")
+            raise FieldError(
+                "placement.hand_over",
+                f"cannot retire a cluster from this run, because {self.fixed_clusters_reason}; remove this setting",
+            )
         if set(retiring) == set(topology.names):
             raise FieldError(
                 "placement.hand_over", "lists every cluster, but one must stay to receive the experts"
@@ -190,7 +194,7 @@ class FleetConfig(RecipeSection):
             if name in topology.names:
                 raise FieldError(
                     "placement.retire_from_backup",
-                    f"cluster {name} is still in the topology; remove it there",
+                    f"cannot retire cluster {name} while it is still in the topology; remove it from the topology",
                 )
 
     @property
@@ -356,7 +360,8 @@ class FleetConfig(RecipeSection):
         setting = self.experts.local_routing_setting
         if top_k is not None and setting is not None and (few := placement.top_k_error(top_k)):
             raise ConfigError(
-                f"placement: {few} of its own cluster's experts ({setting}); give that cluster more experts"
+                f"placement: {few}. With `{setting}`, some or all steps route tokens only within their own cluster, "
+                f"so each cluster needs at least {top_k} experts per layer"
             )
         return placement
 

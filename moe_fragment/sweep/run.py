@@ -63,8 +63,8 @@ def _check_existing_runs(sweep: Sweep, jobs: Sequence[SweepJob]) -> None:
             written = job.recipe.run_directory / cluster / "recipe.yaml"
             if written.is_file() and not job.recipe.is_in(written):
                 raise ConfigError(
-                    f"{sweep.path}: run {job.name}: {job.recipe.run_directory} holds a run with other settings; remove "
-                    f"it, or give the sweep another name"
+                    f"{sweep.path}: run {job.name}: {job.recipe.run_directory} holds a run with other settings; "
+                    "delete that directory, or give the sweep another name"
                 )
 
 

@@ -204,8 +204,8 @@ class AsyncStrategy(SyncStrategy):
             if group.among != fabric.all_clusters:
                 names = " and ".join(fabric.names[cluster] for cluster in group.among)
                 raise ConfigError(
-                    f"sync.strategy: {config.strategy} does not support partly replicated experts; the experts that "
-                    f"{names} share must be on all clusters or on one"
+                    f"sync.strategy: {config.strategy} requires each expert to be on exactly one cluster or on all "
+                    f"clusters, but some experts are replicated only on {names}"
                 )
         sizes = {name: size for group in layout.groups for name, size in group.sizes.items()}
         policy = Policy(

@@ -74,12 +74,15 @@ def test_specs(spec: Any, value_bits: int, sparse: bool, bits: float) -> None:
         ),
         (
             ["topk", {"threshold": {"rms": 2}}],
-            "threshold: is a second sparsifier after 'topk'; remove one",
+            "threshold: a codec can have only one sparsifier, and this codec already has 'topk'",
         ),
-        (["int8", "topk"], "topk: cannot follow the value format 'int8', which must be the last codec stage"),
+        (
+            ["int8", "topk"],
+            "topk: cannot follow 'int8'; the codec stage that sets the number format must come last",
+        ),
         (
             ["topk", "int8", "int4"],
-            "int4: cannot follow the value format 'int8', which must be the last codec stage",
+            "int4: cannot follow 'int8'; the codec stage that sets the number format must come last",
         ),
     ],
     ids=str,

@@ -303,7 +303,7 @@ def test_preflight_rejects_a_store_without_atomic_create(
 
     monkeypatch.setattr(Remote, "_pipe_file", careless)
     Remote.clear_instance_cache()
-    with pytest.raises(ConfigError, match="lets two processes create the same object"):
+    with pytest.raises(ConfigError, match="does not support conditional writes"):
         check_store("remote://careless")
 
 

@@ -123,5 +123,7 @@ def test_a_small_trunk_is_waited_for() -> None:
 def test_corrupt_trunk_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catch_up_diloco, "_INITIAL_WAIT_S", 0.0)
     shared: dict[int, Any] = {}
-    with pytest.raises(FleetError, match="the trunk received during catch-up differs from its peers"):
+    with pytest.raises(
+        FleetError, match="the trunk weights that this cluster received while rejoining do not match"
+    ):
         together(fabrics(3), lambda fabric: train(fabric, shared, steps=40, follows=True, corrupt=True))

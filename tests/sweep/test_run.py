@@ -110,5 +110,7 @@ def test_run_with_different_settings_is_not_resumed(tmp_path: Path, monkeypatch:
     fake_run(sweep.jobs[0], losses=[4.0, 3.0, 2.0], trunk_bytes=100)
     monkeypatch.setattr(run, "launch", None)
     other = load(tmp_path, set={"train.learning_rate": 0.5})
-    with pytest.raises(ConfigError, match="run plain: .*plain-s0 holds a run with other settings; remove it"):
+    with pytest.raises(
+        ConfigError, match="run plain: .*plain-s0 holds a run with other settings; delete that directory"
+    ):
         run_sweep(other, quiet=True)

@@ -88,8 +88,9 @@ class Pursuit(ValueFormat, PursuitOptions):
         count_B = ends_B.diff(prepend=ends_B.new_tensor([-1])) - 1
         if len(ends_B) != blocks or tally[-1] or count_B.max() > self.depth:
             raise ValueError(
-                f"corrupt payload: its per-block counts of sparse sign vectors are invalid; expected {len(level_S)} "
-                f"vectors in {blocks} blocks, with at most {self.depth} per block"
+                "corrupt payload: the header that gives the number of encoded vectors in each block is invalid; "
+                f"expected {blocks} blocks, {len(level_S)} vectors in total and at most {self.depth} vectors per "
+                "block"
             )
         value_SG = out.new_tensor(_LEVELS)[level_S.long(), None] * (2.0 * (code_SG & 1) - 1)
         index_SG = (code_SG >> 1) + torch.arange(0, self.block, self.group, device=out.device)

@@ -89,9 +89,8 @@ class StoreClient:
             self._is_checking = False
         if not is_atomic:
             raise StoreError(
-                f"{self.address} lets two processes create the same object (it ignores If-None-Match), so two "
-                "clusters could both be elected coordinator; use another store or, if this is Google Cloud Storage, "
-                "a gs:// URL"
+                f"{self.address} does not support conditional writes (If-None-Match). The fleet needs them to elect "
+                "a single coordinator. Use another object store. For Google Cloud Storage, use a gs:// URL"
             )
 
     def now(self) -> float:

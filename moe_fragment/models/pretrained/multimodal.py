@@ -31,8 +31,8 @@ def text_config(config: Any) -> Any:
         text = family(**fields | settings)
     if type(text) not in MODEL_FOR_CAUSAL_LM_MAPPING:
         raise ValueError(
-            f"transformers has no causal language model for the text model of {config.model_type}; "
-            "use a text-only release"
+            f"transformers cannot load the text part of the multimodal model {config.model_type} as a causal "
+            "language model; use a text-only version of the model"
         )
     if hasattr(config, "tie_word_embeddings"):  # the outer model owns the head
         text.tie_word_embeddings = config.tie_word_embeddings

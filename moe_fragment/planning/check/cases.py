@@ -64,7 +64,7 @@ def read_cases(path: str | Path) -> list[Case | Unreadable]:
             f"{path}: cases: expected the file to be a JSON object whose 'cases' key holds a list"
         )
     if not data["cases"]:
-        raise ConfigError(f"{path}: cases: expected at least one case")
+        raise ConfigError(f"{path}: cases: the list is empty; add at least one entry")
     cases: list[Case | Unreadable] = []
     for index, entry in enumerate(data["cases"]):
         fields = entry if isinstance(entry, Mapping) else {}
@@ -73,7 +73,7 @@ def read_cases(path: str | Path) -> list[Case | Unreadable]:
         try:
             case = _read(entry, where)
             if any(case.id == other.id for other in cases):
-                raise ConfigError(f"{where}: id: an earlier case has the same id; use a unique one")
+                raise ConfigError(f"{where}: id: already used by another entry of 'cases'; use a unique id")
             cases.append(case)
         except ConfigError as error:
             cases.append(Unreadable(name, str(fields.get("kind") or ""), str(error)))

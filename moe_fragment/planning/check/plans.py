@@ -34,7 +34,10 @@ class _JobInputs(Inputs):
         An invalid topology raises a `FieldError` that names `field`.
         """
         if self.tokens is not None and self.tokens < self.seq * self.batch:
-            raise FieldError("tokens", f"expected at least one step of {self.seq * self.batch} tokens")
+            raise FieldError(
+                "tokens",
+                f"expected at least {self.seq * self.batch}, the number of tokens in one training step",
+            )
         job = Job(
             model=self.model,
             sequence_length=self.seq,
@@ -106,7 +109,8 @@ class WholePlan(_JobInputs):
             if listed is None:
                 known = "; ".join(", ".join(row.clusters) for row in result().choices)
                 raise FieldError(
-                    "clusters", f"expected one of the cluster subsets that were simulated ({known})"
+                    "clusters",
+                    f"the planner did not simulate this combination of clusters; choose one of: {known}",
                 )
             alone = self._plan(self.topology, "topology", listed.clusters).choices
             standalone = next(row for row in alone if row.clusters == listed.clusters)

@@ -110,8 +110,8 @@ def propose(
         )
     if cost is None and not placement.is_pinned:
         raise PlacementError(
-            f"{log.paths[0]}: some experts are replicated; pass --copies with the memory per rank that replicas "
-            "may use (0B removes them)"
+            f"{log.paths[0]}: this run has expert replicas, so --copies is required. Set it to the memory budget for "
+            "replicas on each rank, or to 0B for a placement without replicas"
         )
     near_CC = np.array(near)
     fitted, held_out = (

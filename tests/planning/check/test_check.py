@@ -154,7 +154,7 @@ def test_a_bad_case_does_not_hide_the_others(tmp_path: Path) -> None:
     assert result["problems"] == {
         "cases[0]": f"{path}: cases[0]: expected a mapping of fields, got 3",
         "negative": f"{path}: case 'negative': inputs.rtt_ms: expected at least 0.0, got -1",
-        "one": f"{path}: case 'one': id: an earlier case has the same id; use a unique one",
+        "one": f"{path}: case 'one': id: already used by another entry of 'cases'; use a unique id",
     }
     console = Console(file=io.StringIO(), width=140)
     print_check(outcomes, console)
@@ -360,7 +360,7 @@ def test_inputs_that_contradict_each_other(
         ("", "line 1, column 1: not valid JSON"),
         ("[]", "cases: expected the file to be a JSON object whose 'cases' key holds a list"),
         ('{"cases": 3}', "cases: expected the file to be a JSON object whose 'cases' key holds a list"),
-        ('{"cases": []}', "cases: expected at least one case"),
+        ('{"cases": []}', "cases: the list is empty; add at least one entry"),
         ('{"cases": [3]}', r"cases\[0\]: expected a mapping"),
         ('{"cases": [{"id": "a", "id": "b"}]}', "'id' is given twice"),
         ('{"cases": [' + "1" * 5000 + "]}", "not valid JSON"),

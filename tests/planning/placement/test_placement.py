@@ -172,7 +172,7 @@ def test_popular_experts_are_replicated(tmp_path: Path) -> None:
     assert copied(9, 100).copies == 0
     assert copied(1000, 1e6).copies == 0
     with_copy = [[0, 1, 2, 3], [0, 4, 5, 6, 7]]
-    with pytest.raises(PlacementError, match="some experts are replicated; pass --copies"):
+    with pytest.raises(PlacementError, match="this run has expert replicas, so --copies is required"):
         propose_for(log, with_copy)
     cost = CopyCost(memory_bytes=[10, 10], sync_bytes=lambda copies: 100.0 * (copies - 1))
     assert propose_for(log, with_copy, budget_bytes=0, cost=cost).copies == 0
