@@ -70,7 +70,10 @@ class PyTorchBackend(Backend):
 
 
 class PyTorchState(ShardedState):
-    """The state of a torch optimizer, with one flat buffer per parameter that is empty except on the owning rank."""
+    """Master weights, gradients and optimizer state for the plain PyTorch back end.
+
+    Each parameter is owned by one rank and has its own flat buffer. That buffer is empty on all other ranks.
+    """
 
     def __init__(
         self, backend: Backend, parameters: Mapping[str, nn.Parameter], optimizer: torch.optim.Optimizer
@@ -106,7 +109,10 @@ class PyTorchState(ShardedState):
         self._substitute({self._parameters[flat]: master for flat, master in self._owned.items()})
 
     def release_optimizer(self) -> None:
-        """Put the model's bf16 parameters back into the optimizer, in place of their fp32 master weights."""
+        """Make the user's optimizer refer to the model's own parameters again.
+
+        During training, the optimizer holds fp32 master copies in place of the model's bf16 parameters.
+        """
         self._substitute({master: self._parameters[flat] for flat, master in self._owned.items()})
 
     def _substitute(self, replacements: Mapping[torch.Tensor, torch.Tensor]) -> None:

@@ -52,10 +52,12 @@ def restore_rank(checkpoint: Checkpoint, shards: ShardedState, model: nn.Module,
 
 
 def sync_reader(checkpoint: Checkpoint, *, residuals: bool = True) -> Reader:
-    """Return a reader for the sync state that gives zeros for missing error-feedback residuals.
+    """Return a function that reads the state of cross-cluster synchronization from `checkpoint`.
 
-    Residuals are missing after a restore from peers, or if error feedback was enabled later. With `residuals=False`,
-    stored residuals are ignored too. An expert that was pinned until now has no global weights other than its own.
+    Missing error-feedback residuals are read as zeros. They are missing if the checkpoint was rebuilt from other
+    clusters or saved without error feedback. With `residuals=False`, all residuals are read as zeros.
+
+    An expert that only one cluster held has no DiLoCo global weights. Its local weights are read instead.
     """
 
     def read(kind: str, name: str, offset: int, size: int) -> torch.Tensor:

@@ -86,9 +86,11 @@ def with_fetched_experts(
 def cluster_experts(
     module: Any, hidden_TD: torch.Tensor, slots_TK: torch.Tensor, weights_TK: torch.Tensor, work: list[int]
 ) -> torch.Tensor:
-    """Return each token's weighted sum over this cluster's experts. Collective under expert parallelism.
+    """Run this cluster's experts, and return each token's weighted sum of their outputs.
 
-    `slots_TK` holds cluster-local expert indices, and `work` the token counts that `ExpertPath.work` gives for them.
+    `slots_TK` holds each token's top-k choices, as indices into this cluster's experts. `work` holds the numbers of
+    tokens to process, as computed by `ExpertPath.work(slots_TK)`. With expert parallelism, all ranks of the cluster
+    must call this function together.
     """
     path: ExpertPath = getattr(module, ATTRIBUTE)
 
@@ -118,10 +120,11 @@ def experts(
 ) -> torch.Tensor:
     """Run this rank's experts with a grouped matmul. Return each token's weighted sum of their outputs.
 
-    `slots_TK` holds indices into this rank's experts, or `module.num_experts` for an expert held elsewhere. Only
-    token-expert pairs with a local expert are computed; transformers would carry the rest as zero rows. Passing the
-    number of local pairs as `pairs` avoids a device synchronization. The result does not depend on the order of
-    atomics.
+    `slots_TK` holds each token's top-k choices, as indices into this rank's experts. The value `module.num_experts`
+    marks an expert on another rank. Such choices are skipped, whereas transformers would process them as zero rows.
+
+    `pairs` is the number of choices that are not skipped. Passing it avoids a device synchronization. The outputs are
+    summed without atomic additions, so the summation order is deterministic.
     """
     from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
 

@@ -25,7 +25,11 @@ _work: ContextVar[Work | None] = ContextVar("overlapped_work", default=None)
 
 @contextmanager
 def overlap_with_exchange(work: Work) -> Iterator[Work]:
-    """Register `work` to run while tokens are in transit. Yields a function that returns its cached result."""
+    """Schedule the callable `work` to run while tokens are in transit to other clusters.
+
+    This context manager yields a function that returns the result of `work`. If `work` has not run yet, that function
+    runs it. `work` runs at most once.
+    """
     once = cache(work)
     token = _work.set(once)
     try:
@@ -35,7 +39,10 @@ def overlap_with_exchange(work: Work) -> Iterator[Work]:
 
 
 def run_overlapped_work() -> None:
-    """Run the computation that `overlap_with_exchange` registered, if any."""
+    """Run the shared-expert computation that `overlap_with_exchange` registered, if any.
+
+    Call this while tokens are in transit to other clusters, so that computation overlaps communication.
+    """
     if (work := _work.get()) is not None:
         work()
 

@@ -38,7 +38,10 @@ Groups = tuple[dist.ProcessGroup, dist.ProcessGroup]
 
 @dataclass(frozen=True)
 class _TransferPlan:
-    """Which slices of expert weights a rank sends and which experts it fetches, for one set of connected clusters."""
+    """Describes the expert weights that this rank sends to and fetches from other clusters.
+
+    A plan is valid only while the same clusters are connected.
+    """
 
     row_N: torch.Tensor
     """Indices of the rows of this rank's expert weights to send, grouped by destination cluster."""
@@ -87,10 +90,10 @@ class WeightGather:
         return self._plans[path.present]
 
     def _rows_for(self, cluster: int) -> list[int]:
-        """Return the indices of the weight rows that this rank sends to `cluster`.
+        """Return which parts of its expert weights this rank sends to `cluster`, as row indices.
 
-        Expert weights are reshaped into rows of equal width for the transfer. A replicated expert is sent by the
-        lowest-numbered present cluster that holds it.
+        For the transfer, the weights are reshaped into one matrix. If several connected clusters hold an expert, only
+        the cluster with the lowest index sends it.
         """
         path, rows = self._path, list[int]()
         for slot, expert in enumerate(self._held if cluster in path.present else ()):
@@ -101,9 +104,10 @@ class WeightGather:
         return rows if holds_alone else rows[self._group.rank() :: self._group.size()]
 
     def slots(self, ids_TK: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Map expert ids [T, K] to indices among the experts whose weights are fetched from other clusters.
+        """Convert global expert ids [tokens, top-k] to indices into the experts fetched from other clusters.
 
-        Also returns the number of token-expert pairs that use a fetched expert.
+        An expert that is not fetched gets an index one past the end. Returns the indices, and how many of them refer to
+        a fetched expert.
         """
         plan = self._plan(ids_TK.device)
         slots_TK = plan.slot_E[ids_TK]
@@ -126,9 +130,11 @@ class WeightGather:
         return exchange, exchange.token_dispatch(rows_NW, plan.address_N2, unused_N2, plan.sent_C)
 
     def receive(self, module: Any, exchange: Exchange, ticket: torch.Tensor) -> tuple[Any, torch.Tensor]:
-        """Wait for remote weights, and return a copy of `module` that holds them, and a scalar zero.
+        """Wait for the expert weights from other clusters. Pass the `exchange` and `ticket` that `send` returned.
 
-        Add the zero to the layer's output, so that backward reaches this exchange even if nothing was fetched.
+        Returns a copy of `module` that holds the fetched experts, and a zero scalar attached to the autograd graph. Add
+        the scalar to the layer's output. This makes the rank take part in the backward transfer even if it fetched no
+        experts.
         """
         plan = self._plan(ticket.device)
         rows_MW, address_M2, unused_M2 = exchange.dispatched_rows(ticket)
@@ -147,9 +153,10 @@ class WeightGather:
     def _gather(
         self, rows_MW: torch.Tensor, index_M: torch.Tensor, padding_index: int
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """All-gather, within the cluster, the received slices of expert weights and their target indices.
+        """All-gather the expert weights that this cluster's ranks received from other clusters.
 
-        Both are padded to the same length on every rank.
+        `rows_MW` holds this rank's rows of the weight matrix, and `index_M` their positions in the full matrix. Both
+        tensors are padded to a common length, gathered and returned. Padding rows get the position `padding_index`.
         """
         longest = torch.tensor([max(1, len(index_M))])
         dist.all_reduce(longest, dist.ReduceOp.MAX, group=self._host_group)

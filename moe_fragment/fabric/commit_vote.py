@@ -34,7 +34,7 @@ _ABSENT = 3
 
 
 class CommitVoter(RendezvousClient):
-    """The base class of `Fabric` that implements commit votes on top of rendezvous."""
+    """Lets the clusters vote on whether to apply or discard each training step. A base class of `Fabric`."""
 
     can_fail_over: Callable[[], bool] = staticmethod(lambda: False)
     """A callback that returns whether this cluster can provide a lost cluster's experts. Called on local rank 0."""
@@ -58,12 +58,12 @@ class CommitVoter(RendezvousClient):
     """Whether the fleet has been told to stop. Identical on all ranks in the quorum."""
 
     def commit_scope(self, step: int, *, apart: bool = False) -> CommitScope:
-        """Return a context manager for cross-cluster work that ends in a commit vote.
+        """Return a context manager for work that all clusters apply or discard together, by vote.
 
-        Collective over all clusters currently in the fleet.
+        Collective over all clusters currently in the fleet. They must all be at `step`, unless `apart` is True.
 
-        Entering it calls `begin_step(step)`, or `begin_async(step)` if `apart` allows clusters to be at different
-        steps. Either raises FleetError if the clusters cannot continue, for example because too few remain.
+        Entering the context calls `begin_step`, or `begin_async` if `apart` is True. It raises FleetError if training
+        cannot continue, for example because too few clusters remain.
         """
         return CommitScope(self, step, apart=apart)
 
@@ -75,16 +75,17 @@ class CommitVoter(RendezvousClient):
         return LocalCommitScope(self, self._step, apart=False)
 
     def vote(self, outcome: int, values: list[float]) -> VoteResult:
-        """Vote on whether to commit the current step, and return the common result.
+        """Vote on whether to apply the current step, and return the result that all clusters share.
 
-        Collective over all clusters currently in the fleet.
+        Collective over all clusters currently in the fleet. Votes travel over every rail, so any broken link is
+        detected.
 
-        The vote is sent over every rail, so a broken link on any rail is detected. If the vote is interrupted:
+        If a link fails during the vote, the clusters still reach the same result:
 
-        1. Some clusters may have received all votes. They continue, and fail in their next exchange.
-        2. All clusters rendezvous. If any of them has the complete result, all use that result.
-        3. The clusters that continued may have failed further votes. The other clusters return `FAILED` for those votes
-           without communicating, so that all see the same sequence of results. Only then do they apply the new quorum.
+        1. A cluster that received all votes continues until its next transfer fails.
+        2. All clusters reconnect. If any cluster received all votes, the others adopt its result.
+        3. A cluster that continued may have started later votes, which failed. To catch up, the others return `FAILED`
+           from as many calls, without communicating. Changes in fleet membership take effect only after that.
 
         Args:
             outcome: this rank's `OK`, `OVERFLOW` or `FAILED`. The worst outcome in the cluster is sent.
@@ -125,10 +126,13 @@ class CommitVoter(RendezvousClient):
         return VoteResult(worst, [row[1:] for row in rows], present)
 
     def _run_vote(self, local_outcome: int, values: list[float]) -> tuple[list[list[float]] | None, bool]:
-        """Exchange commit votes once, and return (every cluster's vote, whether the exchange must be repeated).
+        """Exchange votes with the other clusters on whether to apply the current step.
 
-        `values` are numbers, such as metrics, to send with this cluster's vote. The returned votes are None if no
-        cluster received all of them.
+        `local_outcome` is this cluster's vote. `values` are extra numbers to send with it, such as metrics.
+
+        Returns:
+            `(votes, repeat)`. `votes` has one entry per cluster, or is None if no cluster received all votes.
+            `repeat` is True if the caller must try again because some clusters were still in the previous vote.
         """
         self._vote_count += 1
         rows = self._submit(self._exchange_votes, local_outcome, values).wait()
@@ -196,10 +200,11 @@ class CommitVoter(RendezvousClient):
         return next(filter(None, by_rank), None)
 
     def should_stop(self, *, alone: bool) -> bool:
-        """Return whether the fleet has been told to save and exit, as of the last commit vote.
+        """Return whether the fleet has been told to save a checkpoint and exit.
 
-        Set `alone` if clusters do not vote together at every step, to also check for a stop request since that vote.
-        The call is then collective over this cluster.
+        Stop requests normally arrive when the clusters vote on whether to apply a step. Pass `alone=True` if this
+        cluster takes steps without such a vote. The call then checks for a new request itself, and is collective over
+        this cluster.
         """
         if (
             alone
@@ -210,24 +215,28 @@ class CommitVoter(RendezvousClient):
 
     @property
     def retiring(self) -> list[str]:
-        """The clusters that a requested topology change removes, if this rank has received the request."""
+        """The names of the clusters that are about to be removed from the fleet on request.
+
+        The list is empty if this rank has received no such request.
+        """
         return [] if self._member is None else self._member.client.retiring or []
 
     def should_leave(self, *, alone: bool) -> bool:
-        """Return whether this cluster must save and leave the fleet, as of the last commit vote.
+        """Return whether this cluster is being preempted, and so must save a checkpoint and leave the fleet.
 
-        Set `alone` if clusters do not vote together at every step, to also check for a preemption since that vote. The
-        call is then collective over this cluster.
+        Preemption is normally checked when the clusters vote on whether to apply a step. Pass `alone=True` if this
+        cluster takes steps without such a vote. The call then checks for preemption itself, and is collective over this
+        cluster.
         """
         if alone and self.cluster_min(int(not self.is_preempted())) == 0:
             self._should_leave = True
         return self._should_leave
 
     def commit(self, ok: bool) -> bool:
-        """Take note of whether cross-cluster work succeeded (`ok`), and return `ok`.
+        """Schedule a reconnection of all clusters if `ok` is False. Return `ok` unchanged.
 
-        A failure schedules a rendezvous, which rebuilds the links before the next exchange. All ranks of the cluster
-        must pass the same value.
+        `ok` says whether a cross-cluster operation succeeded, and must be equal on all ranks of this cluster. The links
+        are rebuilt before the next transfer.
         """
         if not ok:
             self.request_rendezvous()

@@ -1,14 +1,14 @@
-"""Finds the checkpoints that belong to a run's current cluster list, and undoes an interrupted topology change.
+"""Finds the checkpoints to resume from after clusters have been added to or removed from a run.
 
-A change rewrites the checkpoints of one step (`peer_restore.py`). A checkpoint's *lineage* is the list of changes that
-led to it. Clusters may be killed at any point:
+Such a topology change rewrites the checkpoints of one step (`peer_restore.py`). A checkpoint's *lineage* is the list of
+changes that led to it. A change has three phases, and clusters may be killed in any of them:
 
-1. Every cluster of the new list writes its new checkpoint beside the old one.
-2. All rename theirs into place, set the old one aside, load the new one, and vote.
-3. Each deletes its old checkpoint. The first deletion commits the change.
+1. Every cluster of the new topology writes its new checkpoint beside the old one.
+2. Each sets the old checkpoint aside, renames the new one into place, loads it, and tells the others if that worked.
+3. Each deletes its old checkpoint. The first deletion makes the change final.
 
-So either all old checkpoints still exist, and the next start returns to them, or all new ones do. This holds whichever
-cluster list that start uses.
+If all old checkpoints still exist, the next start undoes the change. Otherwise, all new checkpoints exist. This holds
+whichever clusters the run is restarted with.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ from moe_fragment.run_directory import (
 
 @dataclass(frozen=True)
 class SavedStep:
-    """What a resume needs to know about one checkpoint before it is verified."""
+    """A summary of one checkpoint's manifest, used to choose the step to resume from.
+
+    The checkpoint's data has not yet been checked for corruption.
+    """
 
     step: int
     clusters: list[str] = field(default_factory=list)
@@ -50,12 +53,14 @@ class SavedStep:
 
 
 def current_checkpoints(fabric: Fabric, directory: Path) -> dict[str, list[SavedStep]]:
-    """Return each present cluster's checkpoints since the cluster list last changed. Collective over the fleet.
+    """Return the checkpoints that each connected cluster could resume from. Collective over the fleet.
 
-    A change that was interrupted before it became final is undone first.
+    Adding or removing clusters rewrites a run's checkpoints, so those from before the latest such change are left out.
+    If a crash left a change unfinished, the change is undone first.
 
     Raises:
-        FleetError: the directories belong to different runs, or an interrupted change needs an absent cluster.
+        FleetError: the clusters' checkpoints belong to different runs, or an unfinished change cannot be resolved
+            because a cluster is absent.
     """
     saved = _gather(fabric, directory, "saved")
     rewritten = [entry for entries in saved.values() for entry in entries if entry.replaced_on]
@@ -82,14 +87,18 @@ def current_checkpoints(fabric: Fabric, directory: Path) -> dict[str, list[Saved
 
 
 def can_undo(change: SavedStep, saved: Mapping[str, list[SavedStep]], clusters: Sequence[str]) -> bool:
-    """Return whether the latest cluster-list change recorded in the checkpoint `change` can safely be undone.
+    """Return whether an interrupted addition or removal of clusters can safely be undone.
 
-    That requires that no cluster can have committed the change by deleting its old checkpoint.
+    Such a change replaces each cluster's checkpoint. It can be undone only if it is certain that no cluster has deleted
+    its old checkpoint.
 
-    `saved` has the checkpoints of the present clusters, and `clusters` lists all that the recipe has.
+    Args:
+        change: a checkpoint that the change wrote.
+        saved: the checkpoints of each connected cluster.
+        clusters: the names of all configured clusters, connected or not.
 
     Raises:
-        FleetError: only an absent cluster knows, and either guess could lose experts.
+        FleetError: the answer depends on an absent cluster, and a wrong guess could lose expert weights.
     """
     changed = {
         name: [entry for entry in entries if change.lineage[-1] in entry.lineage]

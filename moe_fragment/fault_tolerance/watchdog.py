@@ -116,7 +116,10 @@ class Watchdog:
 
 
 def _all_local_ranks_alive() -> bool:
-    """Return whether all ranks started by this rank's launcher are alive. If one dies, the launcher stops the rest."""
+    """Return whether all ranks started by this rank's launcher are alive.
+
+    The launcher sends SIGTERM to the other ranks when one dies. This check tells that signal from a preemption.
+    """
     try:
         ranks = psutil.Process(os.getppid()).children()
     except psutil.Error:

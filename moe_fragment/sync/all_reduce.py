@@ -90,9 +90,10 @@ class GradientSync:
         return self.receive(flats)
 
     def send(self, interval: torch.Tensor, *, seed: int = 0, early: bool = False) -> None:
-        """Start reducing `interval`, this gateway's slice of the gradient. Do not modify it until `receive` returns.
+        """Start summing gradients across clusters, without waiting for the result.
 
-        With `early`, the transfer runs concurrently with the step's other traffic.
+        `interval` is this gateway's slice of the flat gradient. Do not modify it until `receive` returns. With
+        `early=True`, the transfer runs concurrently with other cross-cluster transfers instead of queuing with them.
         """
         start: _StartCollective = self._fabric.overlapped_collective if early else self._fabric.collective
         if not self._fabric.is_gateway:
@@ -103,7 +104,11 @@ class GradientSync:
             self._wait = self._start_all_gather(interval, seed, start)
 
     def receive(self, flats: Sequence[torch.Tensor]) -> float:
-        """Wait for the reduction that `send` started, write the sum to `flats` and return its squared norm."""
+        """Wait for the gradient all-reduce that `send` started.
+
+        The summed gradients are written to `flats`, this rank's flat gradient buffers. A gateway returns the squared L2
+        norm of its slice of the sum. Other ranks return 0.
+        """
         assert self._wait is not None, "nothing has been sent"
         interval, self._wait = self._wait(), None
         squared = square_norm(interval) if self._fabric.is_gateway else 0.0

@@ -1,9 +1,11 @@
-"""The interface through which sync, checkpoints and recovery access a rank's weights, gradients and optimizer state.
+"""A common interface to a rank's weights, gradients and optimizer state, for sync, checkpoints and recovery.
 
-Every back end exposes its state as flat fp32 buffers, indexed by `flat`. A `Shard` maps a range of a buffer to a range
-of a canonical parameter: a trunk parameter, or one expert of a stacked parameter (`<parameter>#<global expert id>`).
-Each trainable element has exactly one owning rank in its cluster, so clusters with different rank counts, ZeRO stages
-or back ends can exchange state by name.
+Every back end exposes its state as a list of flat fp32 buffers. Arguments named `flat` are indices into that list. A
+`Shard` says which part of which parameter a range of a buffer holds. Each expert counts as a separate parameter, named
+`<parameter>#<global expert id>`.
+
+Each trainable element is owned by exactly one rank in its cluster. Clusters can therefore exchange state by parameter
+name, even if their rank counts, ZeRO stages or back ends differ.
 """
 
 from __future__ import annotations
@@ -42,7 +44,10 @@ class Shard:
 
 @dataclass(frozen=True)
 class Shared:
-    """Parameters that several clusters of a cross-cluster pipeline hold: the tied embedding, if the model has one."""
+    """Parameters that are tied across pipeline stages on different clusters.
+
+    Only the embedding can be shared in this way, when the model ties it to the output head.
+    """
 
     names: frozenset[str]
     among: tuple[int, ...]
@@ -153,7 +158,10 @@ class ShardedState(ABC):
         return [self.gradient(flat) for flat in range(len(self.masters()))]
 
     def mean_gradients(self) -> list[torch.Tensor]:
-        """Return the optimizer's first moment for each buffer, or zeros where it has none."""
+        """Return the optimizer's moving average of the gradients (`exp_avg`) for each flat parameter buffer.
+
+        A buffer without an `exp_avg` gets zeros.
+        """
         return [
             moments["exp_avg"] if "exp_avg" in (moments := self.moments(flat)) else torch.zeros_like(master)
             for flat, master in enumerate(self.masters())
@@ -165,7 +173,11 @@ class ShardedState(ABC):
         return masters | dict(self.engine.module.named_parameters())
 
     def _register(self, part: Shard, numel: int) -> list[Shard]:
-        """Record a parameter's size, `numel`, and return `part`, this rank's shard, split at expert boundaries."""
+        """Record the size of a parameter, and return this rank's shards of it.
+
+        `numel` is the size of the whole parameter, and `part` is the range that this rank owns. If the parameter stacks
+        several experts, `part` is split into one shard per expert.
+        """
         experts = self.engine.fragmented.expert_ids(part.name)
         names = [part.name] if experts is None else [expert_name(part.name, expert) for expert in experts]
         shards = []
@@ -179,10 +191,10 @@ class ShardedState(ABC):
 
 
 def early_parts(engine: ModelHost, trunk: Mapping[str, int]) -> list[dict[str, int]]:
-    """Group the trunk parameters after the first MoE layer into buckets for the overlapped all-reduce.
+    """Return buckets of trunk parameters whose gradient all-reduce can overlap with the backward pass.
 
-    Backward produces their gradients first, so they can be sent while it continues. Buckets are in backward order. Like
-    `trunk`, each maps parameter names to element counts.
+    The buckets cover the parameters after the first MoE layer, because backward produces those gradients first. They
+    are listed from the last layer backwards. `trunk` and each bucket map parameter names to element counts.
     """
     first = engine.fragmented.layers[0]
     number = f".{first.index}."

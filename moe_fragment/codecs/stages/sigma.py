@@ -1,8 +1,11 @@
-"""`sigma`: SparseLoCo's quantizer, with uniform bins that span `range` standard deviations around a block's mean.
+"""The `sigma` codec stage, which implements SparseLoCo's quantizer.
 
-A value decodes to the mean of its bin. The payload holds these means as an fp32 codebook of 2**bits entries per
-block, but not the block's mean or standard deviation. The top-k values of Gaussian data lie far from the mean, so at
-2 bits they occupy only two of the four bins (relative error 0.111).
+Each block of values is quantized into 2**bits bins of equal width. The bins span `range` standard deviations around the
+block's mean. A value decodes to the mean of the values in its bin. The payload stores these bin means in fp32, so it
+does not need the block's mean or standard deviation.
+
+After top-k sparsification, some bins go unused because the remaining values lie far from the mean. For Gaussian data at
+2 bits, only two of the four bins are used, and the relative error is 0.111.
 """
 
 from __future__ import annotations
@@ -21,7 +24,11 @@ class Sigma(ValueFormat, SigmaOptions):
     """Quantizes x to clamp(round((x - mean) / step + bins / 2), 0, bins - 1), where step = range * std / bins."""
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
-        """Write each block's codebook of bin means (zero for an empty bin), followed by the packed bin indices."""
+        """Quantize `values` block by block, and write the payload to `out`.
+
+        The payload starts with one codebook per block, which holds the mean of the values in each quantization bin. An
+        empty bin gets zero. The bit-packed bin index of every value follows.
+        """
         size, device = len(values), values.device
         scaled = scratch.get("scaled", size, torch.float32, device)
         work = scratch.get("members", size, torch.float32, device)
@@ -50,7 +57,11 @@ class Sigma(ValueFormat, SigmaOptions):
         torch.index_select(books, 0, index, out=out)
 
     def _codes(self, values_BW: torch.Tensor, out_BW: torch.Tensor, work_BW: torch.Tensor) -> None:
-        """Write the bin indices to `out_BW` as fp32. Blocks are normalized first so that squares cannot overflow."""
+        """Write the quantization bin index of each value to `out_BW`, as fp32.
+
+        All tensors have shape [blocks, block width], and `work_BW` is scratch space. Each block is first scaled to [-1,
+        1], so that computing its variance cannot overflow.
+        """
         width = values_BW.shape[1]
         torch.mul(values_BW, inverse(absmax(values_BW)), out=out_BW)
         out_BW.sub_(out_BW.mean(1, keepdim=True))

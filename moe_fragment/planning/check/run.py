@@ -1,4 +1,4 @@
-"""Evaluates a case file by comparing predictions with the expected values."""
+"""Checks the planner's predictions against a file of test cases, each with inputs and expected values."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ KINDS: dict[str, type[kinds.Inputs]] = {
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """The result of evaluating one case."""
+    """The result of comparing the planner's predictions with the expected values of one test case."""
 
     case: Case | Unreadable
     predicted: dict[str, float]
@@ -46,19 +46,23 @@ class Outcome:
 
     @property
     def error(self) -> float | None:
-        """The signed relative error of the worst prediction. None if it is infinite or nothing was predicted."""
+        """The signed relative error of the prediction that is furthest from its expected value.
+
+        None if that error is infinite or there are no predictions.
+        """
         errors = [relative_error(value, self.case.expected[name]) for name, value in self.predicted.items()]
         worst = max(errors, key=abs, default=math.inf)
         return worst if math.isfinite(worst) else None
 
 
 def check_file(path: str | Path) -> list[Outcome]:
-    """Evaluate every case of a case file, in order.
+    """Check the planner's predictions against a file of test cases, and return one result per case, in order.
 
-    An invalid case fails with a `problem` message and does not affect the others. A wrong prediction never raises.
+    Each case gives inputs and expected values. A wrong prediction fails its case without raising. A malformed case also
+    fails, with the reason in `Outcome.problem`, and does not affect the others.
 
     Raises:
-        ConfigError: the file is not a case file, or none of its cases is valid.
+        ConfigError: the file has the wrong format, or none of its cases is valid.
     """
     outcomes: list[Outcome] = []
     for case in read_cases(path):

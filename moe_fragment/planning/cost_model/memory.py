@@ -112,7 +112,10 @@ class Memory:
 
     @property
     def states(self) -> float:
-        """Bytes of weights, gradients, master weights, optimizer moments and frozen replicas on the accelerator."""
+        """Bytes of model state on the accelerator.
+
+        This covers weights, gradients, master weights, optimizer moments and frozen copies of other clusters' experts.
+        """
         managed = self.weights + self.gradients + self.masters + self.optimizer
         experts = self.expert_weights + self.expert_gradients + self.expert_masters + self.expert_optimizer
         return managed + experts + self.replicas
@@ -145,12 +148,14 @@ def memory(
     """Estimate the peak memory of a cluster's most loaded rank, which is assumed to be a gateway.
 
     Args:
+        site: the cluster's hardware.
+        candidate: the training configuration to evaluate.
         experts_held: experts per layer on this cluster, including those that every cluster holds.
-        cluster: the index of `site` in the fleet.
-        rails: gateways per cluster, among which the sync state is divided.
+        cluster: the index of this cluster in the fleet.
+        rails: gateways per cluster. They split the state for cross-cluster synchronization among them.
 
     Raises:
-        FieldError: the candidate is inconsistent with the job or the cluster.
+        FieldError: the configuration is inconsistent with the job or the cluster.
     """
     check_experts(job.model, candidate, experts_held, cluster)
     if not 1 <= rails <= site.ranks:
@@ -216,7 +221,10 @@ class _Rank:
 
     @property
     def staged(self) -> float:
-        """Bytes of one layer's encoded cross-cluster dispatch and combine messages."""
+        """Bytes of host memory for the tokens and expert outputs that one MoE layer exchanges with other clusters.
+
+        Sizes are counted after compression.
+        """
         try:
             channel = wire_bytes(1, self.candidate.row_codec)
         except ValueError as error:
@@ -230,11 +238,14 @@ class _Rank:
 
     @property
     def partitioned_experts(self) -> int:
-        """The number of experts per layer in the DeepSpeed engine; 0 with expert parallelism, which bypasses ZeRO."""
+        """The number of experts per layer that ZeRO handles.
+
+        This is 0 with expert parallelism, because the experts are then kept outside the DeepSpeed engine.
+        """
         return 0 if self.candidate.local_parallel else self.experts
 
     def largest_layer(self, counts: Parameters | TrainableParameters) -> float:
-        """Count the parameters of the largest layer that DeepSpeed manages."""
+        """Count the parameters of the largest layer, excluding experts if expert parallelism is on."""
         return max(
             counts.one_dense_layer, counts.one_sparse_layer + self.partitioned_experts * counts.one_expert
         )
@@ -285,7 +296,11 @@ class _Rank:
         return stage.layer_parameters(counts, self.partitioned_experts) + ends
 
     def frozen_bytes(self, stage: StageLayers, trained: TrainableParameters) -> tuple[float, float]:
-        """Return the bytes of frozen weights that DeepSpeed manages, and of those in the expert-parallel shard."""
+        """Return the bytes of frozen weights on this rank, as a pair.
+
+        The first value covers the weights inside the DeepSpeed engine. The second covers this rank's experts under
+        expert parallelism, which are kept outside the engine.
+        """
         frozen = self.partitioned_parameters(stage, self.counts) - self.partitioned_parameters(stage, trained)
         per_expert = stage.sparse * (self.counts.one_expert - trained.one_expert)
         routed = self.partitioned_experts * per_expert
@@ -295,9 +310,11 @@ class _Rank:
         return managed, routed_item * self.shard_experts * per_expert
 
     def start(self, stage: StageLayers, weights: float, frozen: float) -> float:
-        """Return the peak host bytes while parameters are loaded one by one and then flattened by DeepSpeed.
+        """Return the peak host memory during model loading, in bytes.
 
-        DeepSpeed flattens only the trainable `weights`, and does so on the accelerator if both copies fit there.
+        `weights` and `frozen` are the bytes of trainable and frozen weights. Parameters are loaded one at a time.
+        DeepSpeed then copies the trainable weights into a flat buffer. It does so on the accelerator if both copies fit
+        there, and otherwise on the host.
         """
         stack = (
             (self.shard_experts or self.experts) * STACKED_SHARE * self.counts.one_expert
@@ -323,12 +340,18 @@ class _Rank:
         return stage.in_flight * kept + max(dense, sparse) + outputs
 
     def wgrad_buffers(self, stage: StageLayers) -> float:
-        """Return the bytes of expert inputs and output gradients that are kept for delayed weight gradients."""
+        """Return the extra bytes needed when the experts' weight gradients are computed later than usual.
+
+        Until those gradients are computed, the experts' inputs and output gradients must stay in memory.
+        """
         layers = min(self.candidate.defer, stage.sparse * self.candidate.micro_batches)
         return layers * self.rows * activations.delayed_wgrad_bytes(self.job.model, self.item)
 
     def exchange_buffers(self, stage: StageLayers) -> float:
-        """Return the bytes of one layer's dispatch and combine buffers, and of fetched or dequantized experts."""
+        """Return the bytes of the buffers that one MoE layer needs to send tokens to experts and receive the outputs.
+
+        The result also includes temporary copies of expert weights that are fetched from other clusters or dequantized.
+        """
         if not stage.sparse:
             return 0.0
         shape, item = self.job.model, self.item
@@ -370,10 +393,10 @@ class _Rank:
         return total
 
     def step_workspace(self, state: ModelState, experts: ModelState, muon_share: float) -> float:
-        """Return the temporary bytes of the optimizer step.
+        """Return the bytes of temporary memory that the optimizer step needs.
 
-        Adam needs the square root of its second moments, and Muon needs orthogonalization buffers. ZeRO adds a flat
-        copy of the gradients, except with the bf16 optimizer.
+        Adam needs the square root of its second moments, and Muon needs orthogonalization buffers. ZeRO also makes a
+        flat copy of the gradients, unless DeepSpeed uses `BF16_Optimizer`.
         """
         shape, matrices = self.job.model, 0.0
         if self.job.optimizer == "muon":

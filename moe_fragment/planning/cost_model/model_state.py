@@ -45,17 +45,20 @@ def moments_bytes(muon_share: float) -> float:
 
 
 def frozen_expert_bytes(job: Job, zero: int) -> int:
-    """Return the bytes per frozen parameter of a routed expert.
+    """Return the bytes of memory per frozen parameter of a routed expert.
 
-    Frozen weights have no other state. They are held in the compute dtype, except that the routed experts of a bf16
-    checkpoint stay bf16 under ZeRO 0 to 2.
+    Frozen weights have no gradients or optimizer state. They are normally stored in the compute dtype. Under ZeRO 0 to
+    2, experts loaded from a bf16 checkpoint stay in bf16.
     """
     trainable = job.model.trainable
     return ITEM_BYTES["bf16" if trainable and trainable.bf16_checkpoint and zero < 3 else job.dtype]
 
 
 def uses_bf16_optimizer(dtype: str, zero: int, offload: bool) -> bool:
-    """Return whether DeepSpeed selects its bf16 optimizer, which neither shards gradients nor preallocates a bucket."""
+    """Return whether DeepSpeed uses `BF16_Optimizer` with these settings.
+
+    This affects memory use: that optimizer neither shards gradients nor preallocates a gradient reduction bucket.
+    """
     return zero == 1 and dtype == "bf16" and not offload
 
 
@@ -68,7 +71,11 @@ def zero_state(
     offload: bool = False,
     muon_share: float = 0.0,
 ) -> ModelState:
-    """Return the per-rank state, including offloaded state, of `parameters` under ZeRO over `width` ranks."""
+    """Return the bytes of weights, gradients and optimizer state on one rank under ZeRO.
+
+    `parameters` is the parameter count before sharding over `width` ranks. `muon_share` is the fraction that Muon
+    updates. The result includes state offloaded to the CPU.
+    """
     item, share = ITEM_BYTES[dtype], parameters / width
     updated = share if zero else parameters
     gradients: float = GRADIENT_BYTES * (share if zero >= 2 else parameters)
@@ -90,7 +97,10 @@ def zero_state(
 def expert_parallel_state(
     parameters: float, dtype: Literal["bf16", "fp16", "fp32"], *, muon_share: float = 0.0
 ) -> ModelState:
-    """Return the state of one rank's expert-parallel shard, which ZeRO does not partition further."""
+    """Return the bytes of weights, gradients and optimizer state for one rank's experts under expert parallelism.
+
+    `parameters` is the number of expert parameters on that rank. ZeRO does not shard them further.
+    """
     return ModelState(
         weights=ITEM_BYTES[dtype] * parameters,
         gradients=GRADIENT_BYTES * parameters,

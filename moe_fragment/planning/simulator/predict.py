@@ -49,7 +49,10 @@ class Prediction:
 
 
 def run(simulator: Simulator, begin: int, end: int) -> None:
-    """Simulate the steps in `range(begin, end)`, extrapolating those that repeat."""
+    """Simulate the training steps in `range(begin, end)`.
+
+    Where step timings become periodic, they are extrapolated instead of simulated one by one.
+    """
     index = begin
     while index < end:
         quiet = simulator.sync_free_steps(index, end)
@@ -61,7 +64,10 @@ def run(simulator: Simulator, begin: int, end: int) -> None:
 
 
 def _run_sync_free(simulator: Simulator, begin: int, end: int) -> None:
-    """Simulate steps in which no outer-sync transfer starts or is awaited, skipping ahead once their timing repeats."""
+    """Simulate the steps in `range(begin, end)`, which must not start or wait for a DiLoCo outer sync.
+
+    Once the step timings become periodic, the remaining whole periods are extrapolated to save time.
+    """
     index, period = begin, simulator.candidate.exchange_every
     seen: dict[tuple[int, bytes], tuple[int, StepState]] = {}
     while index < end:
@@ -79,9 +85,11 @@ def _run_sync_free(simulator: Simulator, begin: int, end: int) -> None:
 
 
 def _find_cycle(simulator: Simulator, steps: int) -> tuple[StepState, StepState, int]:
-    """Simulate `steps` steps at a time until the clocks and link queues, relative to the current time, repeat.
+    """Simulate training until its timing becomes periodic.
 
-    Returns snapshots of the simulator at the start and end of that cycle, and the cycle's length.
+    Every `steps` steps, the clusters' clocks and the link queues are compared with earlier ones, relative to the
+    current time. Returns the simulator's states at the start and end of one period, and the period's length in steps.
+    If nothing repeats within `MOST_ROUNDS` comparisons, the second half of the simulation is used.
     """
     states, seen = [simulator.state()], {simulator.view(): 0}
     for done in range(1, MOST_ROUNDS + 1):

@@ -52,7 +52,11 @@ def _probe_torch() -> dict[str, Any]:
 
 
 def _probe_model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
-    """Return the recipe's validation errors, its memory and disk needs, and any mismatched checkpoints."""
+    """Validate a training recipe for the named clusters, and return a report.
+
+    The report holds validation errors and estimates of memory and disk use. It also lists existing checkpoints that
+    were written for a different model or by a different cluster.
+    """
     refused: list[str] = []
     try:
         with heavy_imports():

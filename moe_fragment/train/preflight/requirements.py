@@ -27,11 +27,18 @@ def _checkpoint_bytes(parameters: float, *, muon_share: float = 0.0) -> float:
 def estimate_requirements(
     recipe: Recipe, clusters: Sequence[str], job: Job | None = None
 ) -> dict[str, dict[str, float]]:
-    """Estimate the memory and disk bytes that a validated recipe needs on each of the named clusters.
+    """Estimate the memory and disk space that a validated training recipe needs on each named cluster.
 
-    Per rank, `states` covers weights, gradients, optimizer state and frozen replicas, `accelerator` is the peak device
-    memory, `host` the host memory, and `least` the host memory that smaller micro-batches cannot reduce. `checkpoint`
-    is the size of the cluster's checkpoint, which excludes frozen weights. `job` defaults to the recipe's.
+    `job` is the planner's description of the workload. By default, it is derived from `recipe`.
+
+    Returns:
+        For each cluster, a dictionary of sizes in bytes:
+
+        * `states`: weights, gradients, optimizer state and frozen copies of remote experts, per rank.
+        * `accelerator`: peak device memory per rank.
+        * `host`: peak host memory per rank.
+        * `least`: the host memory that a rank needs however small the micro-batches are.
+        * `checkpoint`: the cluster's checkpoint, which excludes frozen weights.
 
     Raises:
         ValueError: the planner has no cost model for this architecture.
