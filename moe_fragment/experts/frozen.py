@@ -62,7 +62,11 @@ def has_frozen_weights(module: Any) -> bool:
 
 
 def frozen_experts_forward(module: Any, hidden_PD: torch.Tensor, slots_P: torch.Tensor) -> torch.Tensor:
-    """Compute the unweighted output [P, D] of expert `slots_P[p]` for each row p. `slots_P` must be sorted."""
+    """Apply one expert to each token in `hidden_PD`, without multiplying by the router weights.
+
+    `slots_P` gives the index of each token's expert in `module` and must be sorted. The output has the same shape as
+    `hidden_PD`: [tokens, hidden size].
+    """
     slots_E = torch.arange(module.num_experts, device=slots_P.device)
     ends_E = torch.searchsorted(slots_P, slots_E, right=True, out_int32=True)
 

@@ -36,9 +36,13 @@ def copy_run_files(cluster_directory: Path, out: Path) -> None:
 
 
 def copy_base_files(source: Source, out: Path) -> list[str]:
-    """Copy the base model's files, except weights and `config.json`, to `out`. Call this after `copy_run_files`.
+    """Copy the base model's auxiliary files to `out`.
 
-    Return descriptions of any other files left out, such as unreadable ones or a tokenizer that training did not use.
+    The weights and `config.json` are never copied. Call this after `copy_run_files`, because the run's own tokenizer
+    and generation settings take precedence.
+
+    Returns:
+        Messages about skipped files, such as unreadable ones or a tokenizer that training did not use.
     """
     left_out = []
     names = set(_list_files(source.directory, source.directory, out.resolve()))

@@ -45,8 +45,10 @@ def by_layer(state: Mapping[str, torch.Tensor]) -> dict[str, StateDict]:
 def save_by_layer(model: PreTrainedModel, read: Callable[[Sequence[str]], StateDict], out: Path) -> None:
     """Write the weight files that `save_pretrained` would write, one layer at a time.
 
-    `model` is on the meta device and defines the stored dtypes. `read` returns the state dict for a list of
-    `layer_of` prefixes, each of which is requested once.
+    Args:
+        model: A model on the meta device, which defines the stored dtypes.
+        read: Takes the name prefixes of some decoder layers and returns their weights. The empty prefix stands for all
+            tensors outside the decoder layers. Each prefix is requested once.
     """
     left_out = {*model.all_tied_weights_keys, *(model._keys_to_ignore_on_save or ())}
     state = {name: tensor for name, tensor in model.state_dict().items() if name not in left_out}

@@ -48,9 +48,10 @@ class PeerUnreachableError(FleetError):
 
 
 class Listener:
-    """Accepts connections from other gateways on a free port of `host` (all interfaces if empty).
+    """Accepts connections from other gateways.
 
-    If `endpoint` is given, all connections go through that object-store endpoint instead. The caller must close it.
+    By default, it listens on a free TCP port of `host`. An empty `host` means all interfaces. If `endpoint` is given,
+    connections go through an object store instead, and the caller is responsible for closing `endpoint`.
     """
 
     def __init__(self, host: str, heartbeat_timeout_s: float, endpoint: StoreEndpoint | None = None) -> None:

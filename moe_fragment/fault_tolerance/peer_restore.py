@@ -1,16 +1,19 @@
-"""Rebuilds a cluster's checkpoint from its peers after a lost disk, an absence or a change of placement or topology.
+"""Rebuilds a cluster's checkpoint from the checkpoints of other clusters.
 
-The receiver gets an ordinary checkpoint, so the sending cluster may be sharded differently. The checkpoint holds
-weights, optimizer state, buffers and sync state. Under DiLoCo the receiver starts from the global weights with a token
-count of zero. Its error-feedback residual is reset, it keeps its own RNG seed, and its data loader skips to the
-expected position. Parameters that no peer holds, such as unreplicated experts, come from its own older checkpoint or an
-expert backup. A receiver that has saved the step itself keeps its inner steps and its residual.
+This is needed after a lost disk, an outage, or a change of the expert placement or topology. The result is an ordinary
+checkpoint with weights, optimizer state, buffers and sync state, so sender and receiver may be sharded differently.
+Parameters that no peer holds come from the receiver's older checkpoint or from a backup of its experts.
 
-When experts move, one cluster may need what another gives up. No old checkpoint is therefore replaced before all new
-ones are complete, or deleted before all clusters accept the start (`start_agreement.py`). After an interruption, all
-clusters can use either the old checkpoints or the new ones. Clusters that had none commit last, as they cannot go back.
+Under DiLoCo, the receiver starts from the global weights. Its count of unsynced tokens and its error-feedback residual
+are reset. A receiver that has saved the same step itself keeps its local progress and residual instead. Every receiver
+keeps its own RNG seed, and its data loader skips to the expected position.
 
-The transfer is JSON and safetensors on the first rail, counted as `heal` traffic.
+When experts move, one cluster's old checkpoint may hold experts that another cluster needs. Old checkpoints are
+therefore replaced only after all new ones are complete. They are deleted only after all clusters agree to start
+training (`start_agreement.py`). Clusters without an old checkpoint to fall back to finalize their new one last. After
+an interruption, the fleet thus has a full set of either old or new checkpoints.
+
+Files are sent as JSON and safetensors over the first rail. Traffic statistics list them under `heal`.
 """
 
 from __future__ import annotations
@@ -50,15 +53,17 @@ from moe_fragment.sync.strategies import without_local_progress
 
 
 class PeerRestore:
-    """Builds a checkpoint of `step` on each of the `receivers` from the checkpoints of all present clusters.
+    """Restores clusters from the checkpoints of their peers.
 
-    Peers wait up to `fabric.load_timeout` while a cluster verifies or assembles files. Transfers have no time limit.
+    Each cluster in `receivers` gets a new checkpoint of `step`. Peers wait up to `fabric.load_timeout` while a cluster
+    verifies or assembles files. Transfers have no time limit.
 
     Args:
-        earlier: a receiver's checkpoint of an earlier step or expert placement. It supplies the experts that no
-            other cluster holds and the objects that the user registered for checkpointing.
-        is_donor: whether this cluster has saved `step`, which asynchronous sync does not ensure. Ignored on receivers.
-        change: the topology change that the new checkpoints carry out, if any.
+        earlier: this cluster's outdated checkpoint, if it is a receiver. It supplies the experts that no other cluster
+            holds, and the objects that the user registered for checkpointing.
+        is_donor: whether this cluster has a checkpoint of `step` to send. Under asynchronous sync, some clusters may
+            not have saved that step. Ignored on receivers.
+        change: a change of the fleet's topology to apply to the new checkpoints, if any.
     """
 
     def __init__(
@@ -90,7 +95,10 @@ class PeerRestore:
         """The `experts_step` of each other receiver that has one."""
 
     def run(self) -> str:
-        """Rebuild the checkpoints and return a log message (empty if only sending). Collective over the fleet.
+        """Rebuild the checkpoints of the clusters that are being restored.
+
+        All ranks of the fleet must call this. A restored cluster gets a log message that says where its state came
+        from. The other clusters get an empty string.
 
         Raises:
             FleetError: no cluster has a required parameter, or a transfer failed.
@@ -127,9 +135,10 @@ class PeerRestore:
         return self._describe(incoming, "layers" if chain else "experts") if self._is_receiver else ""
 
     def _promote(self) -> None:
-        """Rename the rebuilt checkpoints to their final paths.
+        """Rename the rebuilt checkpoints from their temporary paths to their final paths.
 
-        Clusters that already have a checkpoint of this step go first, because only they can undo the rename.
+        Clusters that are replacing an old checkpoint of the same step rename first, because they can fall back to it
+        after a failure. The other clusters have no such fallback, so they wait until those renames have succeeded.
         """
         can_roll_back = self._earlier_path is not None and step_of(self._earlier_path) == self._step
         for phase in (True, False):
@@ -139,7 +148,10 @@ class PeerRestore:
             self._raise_root_cause(self._all_gather(f"healed {phase}", error))
 
     def _describe(self, donations: Sequence[Donation], unit: str) -> str:
-        """Describe where this cluster's new checkpoint came from. `unit` is "experts" or "layers"."""
+        """Return a log message that says which clusters and steps this cluster was restored from.
+
+        `unit` is the message's word for the parts of the model that are divided among clusters: "experts" or "layers".
+        """
         names, this = self._fabric.names, self._fabric.cluster
         current = [
             donation for donation in donations if donation.step == self._step and donation.backup_of is None
@@ -172,7 +184,11 @@ class PeerRestore:
         return dict(zip(self._fabric.present, self._fabric.gather(key, value), strict=True))
 
     def _try_on_rank_zero(self, function: Callable[..., None], *arguments: Any) -> str | None:
-        """Call `function` on rank 0 and return its error message, because raising would leave the peers waiting."""
+        """Call `function` on this cluster's rank 0, and return an error message if the call fails.
+
+        The error is not raised, because the other clusters would be left waiting. The result is None on success and on
+        all other ranks.
+        """
         if not self._is_rank_zero:
             return None
         try:
@@ -188,7 +204,10 @@ class PeerRestore:
             raise FleetError(f"cluster {self._fabric.names[cause[0]]} cannot start: {cause[1]}")
 
     def _open(self) -> None:
-        """Open and verify the local checkpoint and the expert backups that this cluster can contribute."""
+        """Open and verify this cluster's checkpoint and its backups of other clusters' experts.
+
+        These files are the sources from which checkpoints will be rebuilt.
+        """
         if self._is_receiver:
             self._checkpointer.lock()
             shutil.rmtree(self._partial, ignore_errors=True)
@@ -233,7 +252,11 @@ class PeerRestore:
         return serialize_checkpoint(source, donation.names, buffers=donation.first, local=local)
 
     def _keeps_inner_steps(self, donor: int, receiver: int) -> bool:
-        """Return whether the receiver keeps its local weights. Asynchronous ones may be part of an unanswered push."""
+        """Return whether a restored cluster keeps its training progress since the last outer step.
+
+        This requires that the cluster is restored from its own checkpoint (`donor == receiver`). Under asynchronous
+        sync the progress is always dropped, because it may already have been sent to the parameter server.
+        """
         return donor == receiver and not self._config.sync.is_asynchronous
 
     def _inbox(self, donation: Donation) -> Inbox:
@@ -261,9 +284,10 @@ class PeerRestore:
         seal(self._directory, manifest, paths)
 
     def _merge_manifests(self) -> Manifest:
-        """Build this cluster's checkpoint manifest from those of the clusters that supplied its parameters.
+        """Build the manifest of the restored checkpoint.
 
-        The training progress and sync state come from the first of them.
+        The parameters may come from several source checkpoints, whose manifests are merged. The training progress and
+        the sync state are taken from the first source.
         """
         parts = [
             Manifest.from_json(inbox.header["manifest"], f"from {inbox.name}") for inbox in self._inboxes
@@ -310,7 +334,11 @@ def _contents(checkpoint: Checkpoint) -> Contents:
 
 
 def _replicated(placement: Placement) -> list[list[tuple[int, int]]]:
-    """Return the (layer, expert) pairs in each group of replicated experts, in the order of the sync's groups."""
+    """Group the replicated experts by the set of clusters that hold them.
+
+    Each group is a list of (layer, expert) pairs. Groups are sorted by their cluster indices, which is also the order
+    that the sync strategy uses.
+    """
     groups: dict[tuple[int, ...], list[tuple[int, int]]] = {}
     for layer in placement.layers:
         for expert in range(placement.num_experts):

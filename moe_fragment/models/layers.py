@@ -64,9 +64,11 @@ class FragmentMoeAttention(Qwen3MoeAttention):
 
 @use_experts_implementation
 class FragmentMoeExperts(nn.Module):
-    """All routed experts of a layer: `gate_up_proj` [E, 2I, D] (gate rows first), `down_proj` [E, D, I].
+    """All routed experts of a layer, stored as stacked weights.
 
-    `forward` is the plain reference ("eager"); the decorator sends calls to the configured implementation.
+    `gate_up_proj` has shape [experts, 2 * expert width, hidden size], with the gate rows first. `down_proj` has shape
+    [experts, hidden size, expert width]. `forward` is the "eager" reference implementation; the model config can select
+    another implementation.
     """
 
     def __init__(self, config: FragmentMoeConfig) -> None:
@@ -160,7 +162,11 @@ class FragmentMoeBlock(nn.Module):
 
 
 def _shared(mlp: Qwen3MoeMLP, gate_BSD: Tensor, up_BSD: Tensor) -> Tensor:
-    """Run the shared-expert MLP on two views of one input, which keeps the order of gradient accumulation fixed."""
+    """Run the shared-expert MLP.
+
+    `gate_BSD` and `up_BSD` are views of the same hidden states, for the gate and up projections. The caller creates the
+    views in advance, so that the order of gradient accumulation does not depend on when this function runs.
+    """
     out_BSD: Tensor = mlp.down_proj(mlp.act_fn(mlp.gate_proj(gate_BSD)) * mlp.up_proj(up_BSD))
     return out_BSD
 

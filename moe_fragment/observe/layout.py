@@ -156,7 +156,10 @@ class Schema:
     """The `after_step` and `clusters` of each previous segment, oldest first."""
 
     def segments(self) -> list[Schema]:
-        """Return the schema of every segment of the log, ending with this one."""
+        """Return one schema per segment of the log, oldest first.
+
+        A new segment starts whenever the fleet's list of clusters changes. The last entry is `self`.
+        """
         earlier = [
             replace(self, after_step=step, clusters=clusters, earlier=self.earlier[:number])
             for number, (step, clusters) in enumerate(self.earlier)
@@ -164,7 +167,11 @@ class Schema:
         return [*earlier, self]
 
     def file(self, record: str) -> str:
-        """Return the name of the file that holds this segment's part of a record such as `wan.bin`."""
+        """Return the actual file name for a binary log file such as `wan.bin`.
+
+        When the fleet's list of clusters changes, per-cluster data continues in a numbered file such as `wan-1.bin`.
+        The returned name is the one for this schema's list of clusters.
+        """
         return (
             record.replace(".", f"-{len(self.earlier)}.")
             if self.earlier and record in CLUSTER_AXES
@@ -188,7 +195,10 @@ class Schema:
         return records
 
     def check_matches(self, directory: Path, **fields: object) -> None:
-        """Raise ValueError unless a run with these fields can append to the log in `directory`."""
+        """Check that a resumed run is compatible with the existing log in `directory`.
+
+        `fields` maps attributes of this schema to their values in the resumed run. Any difference raises ValueError.
+        """
         for field, value in fields.items():
             if (stored := getattr(self, field)) != value:
                 raise ValueError(
@@ -257,10 +267,13 @@ class Schema:
 
 
 def surviving(steps: npt.NDArray[np.int64], cuts: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
-    """Return a mask of the log rows that no resume has rolled back. Resume markers are masked out too.
+    """Return a mask of the log rows that are still valid.
+
+    A run that resumes from a checkpoint appends a marker row to the log and repeats the later steps. The mask is False
+    for the old rows of those steps and for the marker rows.
 
     Args:
-        steps: [n] the step of each row in file order; -1 for a resume marker.
+        steps: [n] the step of each row in file order; -1 for a marker row.
         cuts: [n] row i invalidates all earlier rows with a step >= cuts[i].
     """
     import numpy as np

@@ -1,4 +1,4 @@
-"""Warnings about untrained, stale or masked experts, computed from an open run log."""
+"""Derives warnings from a run log about experts that missed training, for example during a cluster outage."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ if TYPE_CHECKING:
 
 
 def log_warnings(log: RunLog, step: int | None = None) -> list[str]:
-    """Return warnings about untrained, stale or masked experts at `step`.
+    """Return warnings about experts that have missed training, as of `step`.
 
-    If `step` is None, use the latest step and also warn about ongoing outages.
+    The warnings cover experts that are untrained, older than the trunk, or were hidden from the router in some steps.
+    If `step` is None, the latest step is used and ongoing cluster outages are reported too.
     """
     events = {
         str(name): part.to_dict("records") for name, part in log.events.groupby("cluster", observed=True)

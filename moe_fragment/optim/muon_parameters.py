@@ -41,10 +41,10 @@ class MatrixLayout:
 
 
 def find_muon_matrices(model: nn.Module, fragmented: Fragmented) -> dict[str, MatrixLayout]:
-    """Return how to view each parameter that Muon updates as matrices, by parameter name.
+    """Find the parameters that Muon updates, and return their matrix layouts by parameter name.
 
-    For a parameter that stacks several experts, the layout describes one expert. Call this before ZeRO-3 partitions the
-    parameters.
+    A layout says how to reshape the parameter into the matrices that Muon orthogonalizes. If a parameter stacks several
+    experts, its layout describes one expert. Call this before ZeRO-3 partitions the parameters.
     """
     layouts = {}
     for name, module, weight in _linear_weights(model):

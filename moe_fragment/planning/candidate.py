@@ -77,7 +77,10 @@ class Candidate:
     """Per-cluster overrides of `zero`, `offload` and (cross-cluster pipeline only) `stages`. May be empty."""
 
     def of(self, cluster: int) -> Candidate:
-        """Return this configuration with the ZeRO stage, offloading and pipeline stage count that `cluster` uses."""
+        """Return this training configuration with one cluster's overrides applied.
+
+        A cluster can override the ZeRO stage, optimizer offloading and the number of pipeline stages.
+        """
         return replace(self, **self.engines[cluster]._asdict()) if self.engines else self
 
     @property
@@ -92,13 +95,17 @@ class Candidate:
 
     @property
     def masked_steps(self) -> float:
-        """The fraction of steps in which the experts of other clusters are masked."""
+        """The fraction of steps in which tokens can be routed only to the experts on their own cluster."""
         if len(self.batches) == 1 or not any(self.pinned):
             return 0.0
         return 1.0 if self.exchange == "local" else 1 - 1 / self.exchange_every
 
     def masks_pretrained(self, job: Job) -> bool:
-        """Return whether any step masks the experts of a pretrained model."""
+        """Return whether this configuration restricts the routing of a pretrained model.
+
+        Routing is restricted if, in some steps, tokens can use only the experts on their own cluster. Such steps harm a
+        model that was trained to choose among all experts.
+        """
         return job.is_pretrained and self.masked_steps > 0
 
     def recomputes(self, job: Job) -> bool:

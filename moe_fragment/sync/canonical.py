@@ -12,7 +12,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class FlatRun:
-    """A contiguous range that this rank holds of the vector formed by concatenating all parameters in name order."""
+    """A contiguous range of parameter elements stored on this rank.
+
+    It maps a slice of a local buffer to a slice of the full parameter vector. That vector is the concatenation of all
+    parameters in name order.
+    """
 
     start: int
     """Offset of the range in the canonical vector."""
@@ -36,7 +40,11 @@ class CanonicalVector:
 
 
 def merge(runs: Iterable[FlatRun]) -> list[FlatRun]:
-    """Sort element ranges, and join those adjacent both in the concatenated parameters and in this rank's buffer."""
+    """Sort ranges of parameter elements and merge adjacent ranges.
+
+    Each range has an offset in the concatenation of all parameters and an offset in a local buffer. Two ranges are
+    merged only if they are adjacent in both places.
+    """
     merged: list[FlatRun] = []
     for run in sorted(runs, key=lambda run: run.start):
         last = merged[-1] if merged else None
@@ -53,7 +61,10 @@ def merge(runs: Iterable[FlatRun]) -> list[FlatRun]:
 
 
 def clip(runs: Iterable[FlatRun], start: int, size: int) -> list[FlatRun]:
-    """Clip the element ranges `runs` to [start, start + size), and make their offsets relative to `start`."""
+    """Return the parts of the index ranges `runs` that lie within [start, start + size).
+
+    The ranges index the concatenation of all parameters. In the result, indices are counted from `start`.
+    """
     clipped = []
     for run in runs:
         first, end = max(run.start, start), min(run.start + run.size, start + size)

@@ -1,7 +1,8 @@
-"""Repeats one step of another run (`train.replay`) for `moe-fragment diagnose --replay`.
+"""Repeats one step of an earlier run, for `moe-fragment diagnose --replay`.
 
-Each cluster starts from links to its own checkpoints of that run. It trains through the step in question and one more,
-whose loss shows the effect of the update. The replay keeps its log and deletes its checkpoints.
+`train.replay` names the run and the step. Each cluster resumes from its checkpoint of that run and trains through the
+step. One extra step follows, because its loss shows the effect of the update. The replay then deletes its own copies of
+the checkpoints and keeps its log.
 """
 
 from __future__ import annotations
@@ -23,9 +24,10 @@ from moe_fragment.run_directory import (
 
 
 def replay(fleet: FleetManager, run_step: Callable[[], object]) -> None:
-    """Train through step `train.replay.step` and one more, to reproduce that step of an earlier run.
+    """Train until step `train.replay.step` of an earlier run has been reproduced.
 
-    With `train.replay.stop_before`, save a checkpoint and stop just before that step instead.
+    One extra step follows, because its loss shows the effect of the reproduced update. If `train.replay.stop_before` is
+    set, training instead stops just before the requested step and saves a checkpoint.
     """
     train = fleet.config.train
     assert train.replay is not None
@@ -39,7 +41,11 @@ def replay(fleet: FleetManager, run_step: Callable[[], object]) -> None:
 
 
 def link_checkpoints(recipe: Recipe, world: World) -> None:
-    """If `train.replay` repeats another run's step, link that run's earlier checkpoints into the new run."""
+    """Give a replay the checkpoints that it needs to start.
+
+    A replay is a new run that repeats one step of an earlier run. The checkpoints from before that step are hard-linked
+    or copied into the new run's directory. Nothing happens unless `train.replay` is set.
+    """
     if (settings := recipe.train.replay) is None:
         return
     source = recipe.run_directory.with_name(settings.of) / world.cluster

@@ -24,7 +24,10 @@ _LARGEST = torch.finfo(_DTYPE).max
 
 @stage("fp8")
 class Fp8(ValueFormat, Fp8Options):
-    """One byte per value: 4 significant bits over 18 powers of two. The relative error on Gaussian data is 0.026."""
+    """Encodes each value as an 8-bit float (E4M3), with one scale factor per block of values.
+
+    The format has 4 significant bits and a dynamic range of about 2^18. The relative error on Gaussian data is 0.026.
+    """
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
         """Scale each block and cast it to E4M3 with round-to-nearest-even."""

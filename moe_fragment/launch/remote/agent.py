@@ -53,9 +53,10 @@ _SECOND_SIGNAL_DELAY_S = 1.2
 
 
 def run_cluster(request: dict[str, Any], output: IO[bytes]) -> None:
-    """Run a cluster with `join` or as Slurm jobs, and stream changes of its run directory to `output`.
+    """Run one cluster for a remote launcher, either directly or as Slurm jobs.
 
-    The request holds the config's text (`recipe`) and the files that the launcher already has (`held`).
+    `request["recipe"]` is the config as YAML text. Changes to the run directory are streamed to the launcher through
+    `output`. `request["held"]` describes the files that the launcher already has, so that they are not sent again.
     """
     if request["secret"]:
         os.environ.update({SECRET: request["secret"], SECRET_FILE: ""})
@@ -109,10 +110,10 @@ def send_results(request: dict[str, Any], output: IO[bytes]) -> None:
 
 
 def run_node(request: dict[str, Any], output: IO[bytes]) -> None:
-    """Run this host's ranks of a multi-node cluster, as requested by `multinode`.
+    """Run this host's ranks of a multi-node cluster.
 
-    Host 0 writes the master address to `output`, choosing the interface that routes to the peer host named in
-    `request["towards"]`. Every host then reads that address from stdin.
+    Host 0 first writes the torch.distributed master address to `output`. By default, it uses the network interface that
+    reaches the host named in `request["towards"]`. Every host then reads the master address from stdin.
     """
     os.environ.update({**request["environment"], **gpu_selection()})
     cluster = Cluster.read(request["cluster"])
@@ -196,7 +197,11 @@ def _stream_files(sender: Sender, output: IO[bytes], ended: threading.Event) -> 
 
 
 def _watch_stdin() -> None:
-    """Turn commands on stdin into signals. Preempt the cluster if stdin closes or heartbeats stop."""
+    """Stop this process when the launcher asks for it or disappears.
+
+    The `LEAVE` command on stdin triggers a SIGTERM, so the cluster saves a checkpoint and exits. A closed stdin or a
+    heartbeat timeout has the same effect. The `END` command forces a stop with a second SIGTERM.
+    """
     received, signalled = b"", False
     while END not in received:
         ready, _, _ = select.select([0], [], [], _HEARTBEAT_TIMEOUT_S)

@@ -1,4 +1,7 @@
-"""Types of `plan --check` case that run the full planner, including the search and the simulator."""
+"""End-to-end tests of the planner for `plan --check`.
+
+Each test runs the plan search and the simulator, so that their predictions can be compared with expected values.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ from moe_fragment.topology import Topology
 
 
 class _JobInputs(Inputs):
-    """Case inputs that define a training job."""
+    """The description of a training job, shared by the planner tests that `plan --check` runs."""
 
     model: Shape
     seq: Count
@@ -56,7 +59,10 @@ class _JobInputs(Inputs):
 
 
 class Rate(_JobInputs):
-    """Inputs of a `plan --check` case for the throughput of the best plan on a single cluster."""
+    """Inputs for a test of the planner's throughput prediction on a single cluster.
+
+    `plan --check` finds the best plan for this job and hardware, and compares its speed with expected values.
+    """
 
     gpu: str
     gpus: Count
@@ -82,7 +88,11 @@ class Rate(_JobInputs):
 
 
 class WholePlan(_JobInputs):
-    """Inputs of a `plan --check` case that runs a full plan search and compares the result with expected values."""
+    """Inputs for an end-to-end test of the planner.
+
+    `plan --check` searches for the best plan for this job and topology. It then compares predictions, such as the step
+    time, with expected values.
+    """
 
     topology: dict[str, Any]
     """The contents of a topology file."""
@@ -93,17 +103,21 @@ class WholePlan(_JobInputs):
         result = functools.cache(lambda: self._plan(self.topology, "topology"))
 
         def full_over_asked() -> float:
-            """Return the ratio of step times with and without padding the batch to full micro-batches."""
+            """Return the factor by which padding the batch changes the best plan's step time.
+
+            Padding rounds each cluster's batch size up so that all micro-batches are full. The result is the padded
+            step time divided by the original step time.
+            """
             best = result().best
             full = replace(best.candidate, batches=padded_batches(best.fleet, best.candidate))
             job = best.job.model_copy(update={"batch": full.sequences})
             return predict(job, best.fleet, full).step_s / best.prediction.step_s
 
         def listed_over_alone() -> float:
-            """Compare two plans for `clusters`: one from a search of the full fleet, one from a search of only them.
+            """Measure how well a search of the whole fleet plans for the subset `self.clusters`.
 
-            Returns the first plan's training time divided by the second's. A value above 1 means that the full search
-            missed a better plan.
+            The subset is planned again as a fleet of its own. The result is the original plan's training time divided
+            by the new plan's. A value above 1 means that the search of the whole fleet missed a better plan.
             """
             listed = next((row for row in result().choices if row.clusters == tuple(self.clusters)), None)
             if listed is None:

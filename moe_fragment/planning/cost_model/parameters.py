@@ -54,7 +54,7 @@ class Parameters:
 
     @property
     def head_matrix(self) -> int:
-        """Parameters that the output head uses, including a tied weight."""
+        """The number of parameters in the output head, counting its weight even if tied to the input embedding."""
         return self.head + (self.embedding if self.is_tied else 0)
 
     @property
@@ -120,7 +120,11 @@ def count_synced(shape: ModelShape, replicated: int) -> float:
 
 
 def count_overlappable(shape: ModelShape) -> int:
-    """Count the trainable trunk parameters after the first MoE layer, whose all-reduce can overlap with backward."""
+    """Count the parameters whose gradient all-reduce can overlap with the backward pass.
+
+    These are the trainable trunk parameters after the first MoE layer. Gradients of earlier parameters are ready too
+    late to overlap.
+    """
     layers = range(shape.dense_layers + 1, shape.num_layers)
     trained = count_trainable(shape, layers)
     return round(len(layers) * trained.one_sparse_layer) + trained.last_norm + trained.head

@@ -88,7 +88,11 @@ def _add_greedily(
     room_C: Sequence[int],
     savings: Callable[[RoutingSample, Bools, Ints], Floats],
 ) -> Bools:
-    """Repeatedly add the expert replica that saves the most traffic, until none both saves traffic and fits."""
+    """Add expert replicas one at a time, always choosing the largest traffic saving.
+
+    `room_C` limits the number of new replicas per cluster. Replicas that save no traffic are not added. The result is
+    an updated copy of `held_LCE`, the [layer, cluster, expert] mask of where experts are stored.
+    """
     held_LCE, left_C = held_LCE.copy(), [*room_C]
     savings_LEC = np.stack([savings(*layer, near_CC) for layer in zip(layers, held_LCE, strict=True)])
     while True:
@@ -109,9 +113,13 @@ def serving_clusters(held_CE: Bools, near_CC: Ints) -> Ints:
 def _replica_savings(
     sample: RoutingSample, held_CE: Bools, near_CC: Ints, *, row_bytes: float, cost: CopyCost, softness: float
 ) -> Floats:
-    """Return the net bytes per step saved by each new replica, as [expert, cluster]; `-inf` for existing ones.
+    """Estimate the traffic saved by replicating each expert on each cluster.
 
-    A nonzero `softness` gives partial credit if a token still needs other experts on the same remote cluster.
+    The result is an [expert, cluster] matrix of bytes per step, net of the cost of syncing the replica. An entry is
+    `-inf` if the cluster already holds the expert.
+
+    A token that needs several experts of a remote cluster must still be sent there if only one is replicated. With
+    `softness=0`, such a token adds no saving. A larger `softness` counts it as a partial saving.
     """
     served_NK = serving_clusters(held_CE, near_CC)[sample.source_N[:, None], sample.ids_NK]
     count_NC = sample.counts(served_NK)

@@ -57,12 +57,16 @@ class Absence:
 def simulate(
     job: Job, fleet: Fleet, candidate: Candidate, *, rounds: int, seed: int = 0, min_clusters: int = 1
 ) -> SimulatedRounds:
-    """Simulate `rounds` sync intervals in which clusters fail at exponentially distributed times and recover.
+    """Simulate training with random cluster failures for `rounds` sync intervals.
 
-    Between failures, steps take the time that `predict` gives for the active clusters, which keep their batch
-    shares. `cost_model.availability` defines the cost of failing and rejoining. Training pauses while fewer than
-    `min_clusters` are active, while any cluster of a pipeline is down, and while lost experts have no frozen replicas.
-    Steps that mask those experts count as such a pause.
+    Times to failure are exponentially distributed. Surviving clusters keep their batch sizes, and `predict` gives their
+    step time. `cost_model.availability` defines the cost of failing and rejoining.
+
+    Training makes no progress while:
+
+    * fewer than `min_clusters` clusters are active;
+    * any cluster of a cross-cluster pipeline is down;
+    * a failed cluster's experts have no frozen replicas elsewhere. Steps that run without those experts do not count.
 
     Raises:
         FieldError: `candidate` is invalid, or failures are too frequent for training to progress.
@@ -104,7 +108,11 @@ def replay(
 
 
 class _Timeline:
-    """Tracks a fleet's membership and progress over time. `next_absence` draws a running cluster's next outage."""
+    """Simulates a fleet's training progress while clusters fail and rejoin.
+
+    `next_absence(cluster, time)` is called whenever a cluster starts or rejoins. It yields that cluster's next outage,
+    if there is one.
+    """
 
     def __init__(
         self,
@@ -187,7 +195,7 @@ class _Timeline:
 
     @property
     def _stops(self) -> bool:
-        """Whether any failure stops all clusters."""
+        """Whether training needs every cluster, so that a single failure pauses the whole fleet."""
         return self._min_clusters == len(self._outages)
 
     @property
@@ -273,7 +281,10 @@ class _Timeline:
             self._discard_local_steps(site)
 
     def _roll_back(self, tokens: float) -> None:
-        """Roll back to the last checkpoint, discarding `tokens` for each lost step."""
+        """Reset the simulated progress to the last checkpoint.
+
+        `tokens` is the number of tokens per training step.
+        """
         repeated = self._steps % self._job.checkpoint_every
         self._steps -= repeated
         self._tokens -= repeated * tokens
@@ -286,7 +297,10 @@ class _Timeline:
             self._tokens -= unsynced * self._candidate.batches[site] * self._job.sequence_length
 
     def _step_cost(self, training: Collection[int]) -> tuple[float, float]:
-        """Return the seconds and tokens per step if only the `training` clusters consume data."""
+        """Return the duration of one step in seconds and the number of tokens that it trains on.
+
+        `training` holds the indices of the clusters that process a batch in this step.
+        """
         # A cluster that is catching up consumes no data but serves its experts.
         serving = self._catching_up if self._candidate.uses_remote_experts else ()
         members = tuple(sorted({*training, *serving}))
@@ -311,7 +325,8 @@ class _Timeline:
 def _on_survivors(candidate: Candidate, members: tuple[int, ...], training: Collection[int]) -> Candidate:
     """Restrict a training configuration to the surviving clusters `members`.
 
-    The experts of lost clusters are modelled as spread over the survivors.
+    The experts of the lost clusters are spread evenly over the survivors. Survivors that are not listed in `training`
+    get a batch size of 0.
     """
     pinned = [candidate.pinned[site] for site in members]
     lost = sum(candidate.pinned) - sum(pinned)

@@ -86,10 +86,11 @@ def push_bytes(candidate: Candidate, size: float, rails: int) -> tuple[float, fl
 
 
 def send_schedule(candidate: Candidate) -> Counter[int]:
-    """Count the fragments whose transfer starts at each step offset within the sync interval H.
+    """Return how many trunk fragments are sent at each step of a sync interval.
 
-    Fragment f of P must arrive after (f + 1) H / P steps and is sent `overlap` steps earlier. Asynchronous strategies
-    send it after (f + 1) H / P steps instead.
+    As in Streaming DiLoCo, the fragments are due at evenly spaced steps, with the last at the end of the interval.
+    Synchronous strategies send each fragment `candidate.overlap` steps early. Asynchronous strategies send it when it
+    is due.
     """
     if candidate.strategy in GRADIENT or candidate.strategy == "pipeline":
         return Counter()
