@@ -15,7 +15,10 @@ from moe_fragment.sync.sharded_state import ShardedState
 
 @dataclass(frozen=True, kw_only=True)
 class ModelInfo:
-    """Properties of the whole model that cannot be derived from one rank's part of it."""
+    """Metadata about the whole model, such as its transformers configuration.
+
+    A rank holds only part of the model, so it cannot derive this metadata from its own modules.
+    """
 
     config: dict[str, Any]
     """The transformers configuration as a dictionary. A run resumes only from checkpoints that match it."""

@@ -99,7 +99,10 @@ class AllGather:
 
 @dataclass
 class RendezvousRequest:
-    """A cluster's request to be among the clusters that train together after the next rendezvous."""
+    """A cluster's request to take part in the next rendezvous.
+
+    The rendezvous decides which clusters train together from then on.
+    """
 
     value: Any
     request: Request
@@ -153,7 +156,10 @@ class MembershipState:
         )
 
     def other_attempt(self, cluster: str, attempt: str) -> Gateway | None:
-        """Return a gateway that is still connected from a different attempt (launch) of `cluster`, if any."""
+        """Return a gateway that is still connected from another launch of `cluster`, or None.
+
+        `attempt` is the ID of the launch that is now connecting.
+        """
         state = self._states.get(cluster)
         if state is None or state.attempt == attempt:
             return None
@@ -162,10 +168,13 @@ class MembershipState:
     def register(
         self, gateway: Gateway, *, rails: int, quorum_id: int = 0, members: Collection[str] = ()
     ) -> None:
-        """Register a gateway. No gateway from another launch of the same cluster may still be connected.
+        """Register a gateway that has connected to the coordinator.
 
-        `rails` is the cluster's number of gateways. `quorum_id` and `members` are the sequence number and the clusters
-        of the gateway's last rendezvous, from which a restarted coordinator recovers the membership.
+        Gateways from other launches of the same cluster must have disconnected first. `rails` is the cluster's number
+        of gateways.
+
+        `quorum_id` is the sequence number of the gateway's last rendezvous. `members` lists the clusters at that
+        rendezvous. A restarted coordinator uses both to recover the fleet's membership.
         """
         known = self._states.get(gateway.cluster)
         is_new_attempt = not quorum_id and (known is None or known.attempt != gateway.attempt)
@@ -207,7 +216,10 @@ class MembershipState:
         self.resolve()
 
     def silent(self, timeout_s: float) -> list[Gateway]:
-        """Return the gateways whose last heartbeat is older than their timeout."""
+        """Return the gateways that have sent no heartbeat for `timeout_s` seconds.
+
+        A gateway that is loading a model or checkpoint may be allowed more time.
+        """
         return [
             gateway
             for state in self._states.values()
@@ -216,7 +228,10 @@ class MembershipState:
         ]
 
     def record_progress(self, gateway: Gateway) -> None:
-        """Restart the time-outs of the gateways that may be waiting for this one; see `Activity`."""
+        """Record that `gateway` is making progress, and restart the other gateways' timeouts.
+
+        This keeps them from timing out while they wait for a slow but working peer.
+        """
         sender = self._states.get(gateway.cluster)
         if sender is None or (self.is_late_joiner(gateway.cluster) and not sender.member):
             return  # no member waits for a cluster that has not been admitted
@@ -264,11 +279,16 @@ class MembershipState:
         least: int = 0,
         spares: Collection[str] = (),
     ) -> None:
-        """Add a cluster's `value` to the all-gather `topic`, and reply once all clusters in `among` have sent one.
+        """Add one cluster's value to an all-gather, and reply once all participants have sent theirs.
 
-        With `kept`, the first complete result is also served to late clusters. `least` and `spares` let the all-gather
-        at fleet startup complete without some clusters: at the timeout if `least` clusters are present, or after a
-        short wait if only clusters in `spares` are missing.
+        Args:
+            request: the cluster's request, which receives the reply.
+            topic: name of the all-gather.
+            value: the cluster's contribution.
+            among: names of the participating clusters.
+            kept: whether to store the first complete result for clusters that join later.
+            least: at startup, the number of clusters that is enough once the timeout expires. 0 requires all.
+            spares: at startup, optional clusters that are awaited only briefly.
         """
         gather = self._topics.setdefault(topic, AllGather(frozenset(among), kept, least))
         if not (gather.kept and gather.among <= gather.submitted.keys()):
@@ -280,9 +300,10 @@ class MembershipState:
     def replay(
         self, cluster: str, topic: str, value: Any, among: Sequence[str], *, kept: bool = False
     ) -> None:
-        """Restore a value that `cluster` submitted to an all-gather before the coordinator restarted.
+        """Restore a value that `cluster` sent to an all-gather before the coordinator restarted.
 
-        Other clusters may still be waiting for that all-gather's result.
+        Other clusters may still be waiting for the result. `topic` names the all-gather and `among` lists its
+        participants. With `kept`, the result is stored for clusters that join later.
         """
         self._topics.setdefault(topic, AllGather(frozenset(among), kept)).submitted[cluster] = value
 
@@ -327,7 +348,12 @@ class MembershipState:
         self._try_form_quorum(gone)
 
     def _can_start_without(self, topic: AllGather, missing: Collection[str]) -> bool:
-        """Return whether the fleet may start without the `missing` clusters."""
+        """Return whether the fleet may start without the `missing` clusters.
+
+        `topic` is the startup all-gather. If only optional clusters are missing, the fleet starts after a short wait.
+        Otherwise it starts at the timeout, provided that the minimum `topic.least` is set and that many clusters have
+        arrived.
+        """
         if topic.spares.issuperset(missing):
             topic.required_ready_at_s = min(topic.required_ready_at_s, self._now())
             return bool(topic.submitted) and self._now() - topic.required_ready_at_s > _OPTIONAL_WAIT_S
@@ -350,9 +376,10 @@ class MembershipState:
         return self._now() >= self._states[name].rejoin_at_s
 
     def _try_form_quorum(self, gone: dict[str, str]) -> None:
-        """Complete the rendezvous once all live members have arrived, or after a timeout if enough of them have.
+        """Complete the pending rendezvous if possible, which decides the clusters that train together.
 
-        `gone` maps each lost cluster to the reason. Those clusters are not awaited.
+        Normally every member of the fleet must have arrived. After a timeout, the minimum number of clusters stated in
+        the requests is enough. Lost clusters are not awaited; `gone` maps their names to why they were lost.
         """
         pending = {name: entry for name, entry in self._pending.items() if name not in gone}
         members = {name for name, state in self._states.items() if state.member}
@@ -404,7 +431,11 @@ class MembershipState:
             entry.announced = False
 
     def _evict_unreachable(self, present: dict[str, RendezvousRequest]) -> dict[str, str]:
-        """Evict clusters from `present` until the rest can all reach each other. Return the reasons by cluster."""
+        """Evict clusters that repeatedly fail to connect to each other.
+
+        `present` holds the clusters at this rendezvous and is modified in place. Eviction stops once no such pair of
+        clusters remains. Returns the reason for each evicted cluster.
+        """
         missed = {
             frozenset((name, other))
             for name, entry in present.items()
@@ -436,9 +467,10 @@ class MembershipState:
         return reasons
 
     def _fail_rendezvous(self, gone: dict[str, str], members: Collection[str], least: int) -> None:
-        """Fail a rendezvous of fewer than `least` clusters: now if any of `members` was lost, otherwise on timeout.
+        """Fail a rendezvous that has fewer than the required `least` clusters.
 
-        `gone` maps each lost cluster to the reason.
+        If a cluster in `members` was lost, all waiting requests fail immediately. Otherwise each request waits until
+        its own timeout. `gone` maps the names of lost clusters to why they were lost.
         """
         lost = {name: gone[name] for name in sorted(members) if name in gone}
         if not lost:
@@ -472,9 +504,10 @@ class MembershipState:
         return [name for name, request in requests.items() if self._now() > request.expires_at_s]
 
     def _expired(self, requests: dict[str, Request], submitted: Collection[str]) -> list[str]:
-        """Send a timeout reply to each expired request, and return the names of the requesting clusters.
+        """Send a timeout reply to each expired request, and return the names of the clusters that timed out.
 
-        The reply includes `submitted`, the clusters that did arrive, so that the error can name the missing ones.
+        `submitted` lists the clusters that have reached the all-gather or rendezvous. The reply includes this list so
+        that the receiver can report which clusters are missing.
         """
         late = self._late(requests)
         present = sorted(cluster for cluster, state in self._states.items() if state.lost_at_s is None)

@@ -77,7 +77,10 @@ class FineTunedModel:
         return adapter.merge(weight, self.read_saved(adapter.a), self.read_saved(adapter.b))
 
     def describe(self, out: Path, *, adapter: bool = False) -> Exported:
-        """Return the `Exported` record for an export of this model to `out`."""
+        """Return a summary of this model's export: the path `out`, the training step and the model class.
+
+        Set `adapter` if the export is a peft adapter instead of a full model. No files are written.
+        """
         architecture = type(self.weights.model).__name__
         if self.base.is_multimodal:
             architecture = (self.base.config_json.get("architectures") or [architecture])[0]

@@ -1,4 +1,8 @@
-"""Makes startup atomic: every cluster accepts the state it has loaded, or all keep their original checkpoints."""
+"""Lets the clusters agree on whether to start training.
+
+Each cluster loads its training state and then votes. If any cluster cannot start, all clusters undo the changes that
+startup made to their checkpoints.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,10 @@ from moe_fragment.schema import ConfigError
 
 
 def try_on_cluster(fabric: Fabric, function: Callable[..., None], *arguments: Any) -> Exception | None:
-    """Call a function on every rank of the cluster, and return the ConfigError or FleetError if any raises one."""
+    """Call `function` on every rank of this cluster, and return None on success.
+
+    If any rank raises a ConfigError or FleetError, the exception is returned instead of raised.
+    """
     try:
         fabric.run_on_all_ranks(function, *arguments)
     except (ConfigError, FleetError) as error:
@@ -24,8 +31,9 @@ def try_on_cluster(fabric: Fabric, function: Callable[..., None], *arguments: An
 def vote(fabric: Fabric, key: str, error: Exception | None, state: Mapping[str, Any]) -> Exception | None:
     """Vote on whether to start training. Collective over the fleet.
 
-    Return None if the start is accepted. All clusters return an exception instead if any cluster passes an `error`, or
-    if `state` differs between clusters.
+    The vote succeeds if no cluster passes an `error` and all clusters pass the same `state`. Returns None on success.
+    Otherwise, every cluster returns an exception that gives the reason. `key` names the all-gather that collects the
+    votes.
 
     Raises:
         FleetError: the vote did not complete. Other clusters may have accepted, so nothing may be rolled back.
@@ -46,9 +54,10 @@ def vote(fabric: Fabric, key: str, error: Exception | None, state: Mapping[str, 
 
 
 class CheckpointTransaction:
-    """Commits or rolls back the checkpoints that are rebuilt from peers during a start.
+    """Commits or rolls back the checkpoint changes made at startup.
 
-    Create it before anything is written. `receives` says whether this cluster's checkpoint is rebuilt.
+    At startup, a cluster's checkpoint may be rebuilt from the state of other clusters. `receives` is True on such a
+    cluster. Create the transaction before writing any checkpoint, because it records which ones already exist.
     """
 
     def __init__(self, fabric: Fabric, directory: Path, step: int, *, receives: bool) -> None:
@@ -57,23 +66,28 @@ class CheckpointTransaction:
         self._original_steps = saved_steps(directory)
 
     def commit(self) -> None:
-        """Make the rebuilt checkpoint permanent by deleting the old checkpoint that it replaced."""
+        """Keep the checkpoint that was rebuilt from other clusters at startup.
+
+        Deletes the backup of the original checkpoint, so a rollback is no longer possible.
+        """
         if self._writes:
             keep_only(self._directory, saved_steps(self._directory))
 
     def discard_initial_weights(self) -> None:
-        """Delete the temporary step-0 checkpoint after a failed restore from peers.
+        """Delete the temporary checkpoint of this cluster's initial weights.
 
-        A cluster that has no checkpoint saves its initial weights as step 0, as an input to that restore.
+        A cluster without a checkpoint saves its initial weights as step 0 before it restores state from other clusters.
+        Call this method if that restore fails.
         """
         if self._writes and not self._original_steps and saved_steps(self._directory) == [0]:
             keep_only(self._directory, [])
 
     def roll_back(self) -> None:
-        """Restore the original checkpoints; collective over the fleet.
+        """Undo the checkpoint changes made at startup. Collective over the fleet.
 
-        Clusters that had no checkpoint of this step delete the rebuilt one before the rest restore their old ones. This
-        reverses the order in `PeerRestore`, so that the next start can recover if the rollback is interrupted.
+        First, clusters that gained a new checkpoint delete it. Then, clusters whose checkpoint was overwritten restore
+        the original. `PeerRestore` writes in the opposite order, so the next launch can recover even if the rollback is
+        interrupted.
         """
         replaced = self._step in self._original_steps
         if self._writes and not replaced:

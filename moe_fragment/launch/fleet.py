@@ -1,8 +1,10 @@
-"""`moe-fragment launch`: start a coordinator and one deepspeed launcher per cluster, and supervise them.
+"""Implements `moe-fragment launch`, which starts and supervises a run.
 
-If any cluster is remote, each cluster runs under `remote.supervisor`, which behaves like a local launcher. Output goes
-to `launcher.log` in each cluster's run directory; progress is read from there and from the run log. When the run cannot
-continue after a cluster fails, all clusters are stopped and the end of that cluster's log is shown.
+It starts one coordinator, plus a DeepSpeed launcher for each cluster. If any cluster is remote, every cluster runs
+under `remote.supervisor`, which behaves like a local launcher.
+
+Each cluster writes its output to `launcher.log` in its run directory. Progress is read from that file and from the run
+log. If a cluster's failure ends the run, all clusters are stopped and the end of the failed cluster's log is shown.
 """
 
 from __future__ import annotations
@@ -244,14 +246,21 @@ def place_ranks(topology: Topology, gpus: int) -> dict[str, list[int | str]]:
 
 
 def _preempt_all(launchers: Sequence[Launcher]) -> None:
-    """Tell each remote cluster to checkpoint and exit. Used when this launcher did not start the coordinator."""
+    """Signal each remote cluster to save a checkpoint and exit.
+
+    A stop request normally goes through the coordinator. Signals are used when this process did not start the
+    coordinator.
+    """
     for launcher in launchers:
         if launcher.process.poll() is None:
             launcher.process.send_signal(signal.SIGINT)
 
 
 def _saving_clusters(launchers: Sequence[Launcher]) -> list[str]:
-    """Return the clusters that will save a checkpoint if the run stops now: those training and not suspended."""
+    """Return the clusters that will save a checkpoint if the run stops now.
+
+    A cluster saves only if it is training and none of its processes is paused by a signal or a debugger.
+    """
     return [launcher.cluster for launcher in launchers if launcher.is_training and not launcher.is_frozen()]
 
 

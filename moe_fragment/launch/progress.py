@@ -63,13 +63,17 @@ class ProgressLine:
         missing: Mapping[str, int] | None = None,
         exchange_every: int = 1,
     ) -> None:
-        """Show that `step` training steps are complete, together with the latest metrics.
+        """Show training progress and the latest metrics.
 
-        `remote_fraction` is the share of token-to-expert assignments that go to another cluster, and `wan_bytes` is the
-        traffic between clusters per step.
-
-        `missing` maps each absent cluster to the first step that it missed. If tokens are dispatched across clusters
-        only every `exchange_every` steps, `tokens_per_s`, `remote_fraction` and `wan_bytes` are means over that period.
+        Args:
+            step: number of completed steps.
+            loss: training loss.
+            tokens_per_s: training throughput.
+            remote_fraction: fraction of token-to-expert assignments that go to another cluster.
+            wan_bytes: bytes sent between clusters per step.
+            missing: the first step that each absent cluster missed, by cluster name.
+            exchange_every: interval, in steps, at which tokens are sent to other clusters. `tokens_per_s`,
+                `remote_fraction` and `wan_bytes` are averages over this interval.
         """
         self._steps = self._steps or self._total()
         figures = [

@@ -1,7 +1,10 @@
-"""Convert optimizer state for checkpoints and rejoining clusters: a step count and at most two values per element.
+"""Converts optimizer state to the format that is checkpointed and sent to rejoining clusters.
 
-There is no list of supported optimizers. `inspect_optimizer` runs a copy of the optimizer on a small matrix, moves part
-of its state to a second copy as a checkpoint would, and accepts the optimizer if both copies then take the same step.
+For each parameter, the format holds a step count and at most two tensors of the parameter's size.
+
+There is no list of supported optimizers. Instead, `inspect_optimizer` trains a small matrix with a copy of the
+optimizer. It then restores one row's state into a second copy. The optimizer is supported if both copies give that row
+the same next update.
 """
 
 from __future__ import annotations
@@ -22,7 +25,10 @@ A smaller one would not detect factored or 8-bit optimizers, which keep plain fp
 
 @dataclass(frozen=True)
 class StateLayout:
-    """Converts one parameter's entry in `optimizer.state` to and from flat moments with a step count."""
+    """Converts one parameter's optimizer state to and from the checkpoint format.
+
+    That format holds a step count and up to two 1-D tensors, such as Adam's first and second moments.
+    """
 
     keys: Mapping[str, str]
     """The optimizer's own state key for each stored moment, such as `{"exp_avg": "momentum_buffer"}`."""
@@ -32,14 +38,22 @@ class StateLayout:
     """Initial value of each moment, if the optimizer creates its state in the constructor (Adagrad)."""
 
     def to_moments(self, state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-        """Return flat views of the moments in `state`, and its `step` (1 if the optimizer counts no steps)."""
+        """Convert one parameter's optimizer `state` to the checkpoint format.
+
+        The result holds 1-D views of the state tensors, such as `exp_avg`, and the step count under `step`. The count
+        is 1 if the optimizer does not track steps.
+        """
         if not self.keys or not state:
             return {}
         moments = {kind: state[key].view(-1) for kind, key in self.keys.items()}
         return moments | {"step": torch.as_tensor(state.get("step", 1))}
 
     def to_state(self, moments: Mapping[str, torch.Tensor], parameter: torch.Tensor) -> dict[str, Any]:
-        """Build `optimizer.state[parameter]` from views of `moments`, or the initial state if `moments` is empty."""
+        """Build `optimizer.state[parameter]` from its saved form.
+
+        `moments` holds the step count and 1-D state tensors such as `exp_avg`. The result shares memory with those
+        tensors. If `moments` is empty, the optimizer's initial state is returned.
+        """
         moments = moments or {
             kind: torch.full_like(parameter, value) for kind, value in (self.initial or {}).items()
         }
@@ -127,9 +141,10 @@ def _rebuild(optimizer: Any, group: Mapping[str, Any], parameter: torch.Tensor) 
 
 
 def _assign_keys(state: Mapping[str, Any]) -> dict[str, str]:
-    """Map the checkpoint keys `exp_avg` and `exp_avg_sq` to the optimizer's own keys in `state`.
+    """Choose the checkpoint key for each tensor in a parameter's optimizer state.
 
-    Momentum always maps to `exp_avg`, because gradient-weighted codecs read that key as the running mean gradient.
+    Returns a mapping from checkpoint key (`exp_avg` or `exp_avg_sq`) to the key in `state`. Momentum is always saved as
+    `exp_avg`, because some codecs read the running mean gradient from that key.
     """
     keys = sorted(key for key, value in state.items() if key != "step" and value is not None)
     for key in keys:

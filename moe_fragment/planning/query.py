@@ -70,9 +70,10 @@ class PlanQuery:
         return replace(self, job=job, fleet=fleet, emulated=emulated and self.topology is None)
 
     def with_weights(self) -> PlanQuery:
-        """Return the query with `pretrained` set if `model` is a model directory or a Hugging Face Hub name.
+        """Return the query with `pretrained` pointing to the weights of `model`.
 
-        This also applies to the Hub name of a model whose dimensions are built into the planner.
+        `model` has weights if it is a model directory or a Hugging Face Hub name, even one that the planner's catalogue
+        also lists. Otherwise the query is returned unchanged.
         """
         if self.model is None or not self._is_checkpoint(self.model):
             return self
@@ -92,7 +93,9 @@ class PlanQuery:
         recompute: bool | None = None,
         offload: bool | None = None,
     ) -> Plan:
-        """Run the search, with a progress bar on standard error if that is a terminal.
+        """Search for the training configurations that best meet `objective`.
+
+        Shows a progress bar if standard error is a terminal.
 
         Raises:
             ConfigError: an option or file is missing or invalid.

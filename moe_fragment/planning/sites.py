@@ -251,9 +251,10 @@ def _flops(
     mfu: float | None,
     step_s: float | None,
 ) -> tuple[float, str, float]:
-    """Return a rank's sustained FLOP/s, a note on the origin of that figure, and its memory bandwidth in bytes/s.
+    """Estimate the compute speed of one rank of `cluster`.
 
-    The bandwidth is infinite if memory-bound operations are not modelled separately.
+    Returns (sustained FLOP/s, description of the estimate's source, memory bandwidth in bytes/s). The bandwidth is
+    infinite if the FLOP/s figure already accounts for memory-bound operations.
     """
     vector = row.memory_bandwidth if row is not None and row.memory_bandwidth else math.inf
     share, where = (PRODUCT_SHARE, " in matrix products") if vector < math.inf else (MATMUL_SHARE, "")

@@ -26,7 +26,10 @@ def block_count(size: int, block: int | None) -> int:
 
 
 class ValueFormatOptions(Section):
-    """Options of the stage that encodes values: the only stage of a dense codec, or the last of a sparse one."""
+    """Base class for the options of a codec's number format, such as bf16 or int8.
+
+    The format is the codec's last stage. In a sparse codec, it encodes the values that sparsification kept.
+    """
 
     lossless: ClassVar[bool] = False
     """Whether decoding restores the input exactly."""
@@ -157,7 +160,10 @@ class SignOptions(BlockScaledOptions):
 
 
 class SigmaOptions(ValueFormatOptions):
-    """SparseLoCo's quantizer: bins around each block's mean, each decoded as the mean of its values."""
+    """SparseLoCo's quantizer, which sorts values into bins centred on the mean of their block.
+
+    Each value is sent as the index of its bin. It is decoded as the average of all values in that bin.
+    """
 
     width: int = Field(default=2, alias="bits", strict=True, ge=1, le=8)
     """Bits per quantized value, from 1 to 8."""
@@ -173,7 +179,7 @@ class SigmaOptions(ValueFormatOptions):
 
     @property
     def bins(self) -> int:
-        """Number of entries in each codebook."""
+        """Number of quantization bins per block."""
         return 1 << self.width
 
     @property
@@ -182,17 +188,22 @@ class SigmaOptions(ValueFormatOptions):
         return self.width + (8 * SCALE_BYTES * self.bins / self.block if self.block else 0)
 
     def codebook_bytes(self, size: int) -> int:
-        """Return the bytes of all codebooks for a vector of `size` values."""
+        """Return the total size of the codebooks for `size` values, in bytes.
+
+        Each block of values has a codebook: a table of the fp32 value that each quantization bin decodes to.
+        """
         return block_count(size, self.block) * self.bins * SCALE_BYTES
 
     def payload_bytes(self, size: int) -> int:
-        """Return the bytes of the codebooks plus the packed values."""
+        """Return the encoded size of `size` values in bytes, including each block's dequantization table."""
         return self.codebook_bytes(size) + packed_bytes(size, self.width)
 
 
 class PursuitOptions(ValueFormatOptions):
-    """Quantization by matching pursuit: each block is approximated by a sum of sparse sign vectors (atoms). Blocks
-    whose error affects the loss most get more atoms."""
+    """Quantization by matching pursuit, which approximates each block by a sum of sparse sign vectors (atoms).
+
+    Blocks get more atoms if their quantization error has more effect on the training loss.
+    """
 
     uses_gradient: ClassVar[bool] = True
     level_bits: ClassVar[int] = 4
@@ -206,7 +217,10 @@ class PursuitOptions(ValueFormatOptions):
 
     @property
     def value_bits(self) -> int:
-        """Bits per transmitted value: always 1, its sign."""
+        """Bits per transmitted value, excluding positions and shared magnitudes.
+
+        Always 1, because this codec sends only the sign of each value that it selects.
+        """
         return 1
 
     @property
@@ -221,16 +235,26 @@ class PursuitOptions(ValueFormatOptions):
 
     @property
     def depth(self) -> int:
-        """Maximum number of matching-pursuit atoms per block."""
+        """Maximum number of atoms per block.
+
+        Matching pursuit approximates each block of values by a sum of sparse sign vectors, called atoms.
+        """
         return math.ceil(self._per_block) + 5
 
     def atom_count(self, size: int) -> int:
-        """Return the number of matching-pursuit atoms that encode a vector of `size` values."""
+        """Return the total number of atoms that encode `size` values.
+
+        Matching pursuit approximates each block of values by a sum of sparse sign vectors, called atoms.
+        """
         return math.ceil(block_count(size, self.block) * self._per_block)
 
     def sections(self, size: int) -> list[tuple[int, int]]:
-        """Return (entries, bits per entry) for each of the payload's three arrays: the number of matching-pursuit atoms
-        per block, the atoms' magnitudes, and their signed positions."""
+        """Return (length, bits per element) for each of the three arrays that encode `size` values.
+
+        Matching pursuit approximates each block of values by a sum of sparse sign vectors, called atoms. The first
+        array encodes the number of atoms in each block. The second holds each atom's magnitude. The third holds the
+        positions and signs of the atoms' nonzero elements.
+        """
         atoms = self.atom_count(size)
         return [
             (block_count(size, self.block) + atoms, 1),
@@ -239,7 +263,7 @@ class PursuitOptions(ValueFormatOptions):
         ]
 
     def payload_bytes(self, size: int) -> int:
-        """Return the encoded size of `size` values in bytes: one scale, plus the packed matching-pursuit atoms."""
+        """Return the encoded size of `size` values in bytes, including one scale for the whole vector."""
         return min(size, 1) * SCALE_BYTES + sum(packed_bytes(*section) for section in self.sections(size))
 
 
@@ -254,7 +278,10 @@ class SparsifierOptions(Section):
     @property
     @abstractmethod
     def index_bits(self) -> float:
-        """Average bits spent on indices, per element of a large vector before sparsification."""
+        """Index overhead in bits per input element.
+
+        This is the size of the kept values' indices divided by the length of the dense input, for a long input.
+        """
 
     @abstractmethod
     def kept(self, size: int) -> int | None:
@@ -294,11 +321,17 @@ class TopKOptions(SparsifierOptions):
 
     @property
     def index_bits(self) -> float:
-        """Average bits spent on indices, per element of a large vector before sparsification."""
+        """Index overhead in bits per input element.
+
+        This is the size of the kept values' indices divided by the length of the dense input, for a long input.
+        """
         return self.density * self.index_width
 
     def kept_of(self, width: int) -> int:
-        """Return the number of values kept from a possibly partial block of `width` values."""
+        """Return how many values top-k keeps from a block of `width` values.
+
+        A full block keeps `k`. A shorter block keeps proportionally fewer, rounded up.
+        """
         return -(-self.k * width // self.block)
 
     def kept(self, size: int) -> int:
@@ -353,7 +386,11 @@ class ThresholdOptions(SparsifierOptions):
 
     @property
     def index_bits(self) -> float:
-        """Average bits per element of a large input vector spent on indices and each block's count of kept values."""
+        """Index overhead in bits per input element.
+
+        Each block sends the number of values that it keeps, and their indices. The size of both is divided by the
+        block's length before sparsification.
+        """
         return self.density * self.index_width + self.count_width / self.block
 
     def kept(self, size: int) -> None:

@@ -85,7 +85,10 @@ def standard_value(path: str, value: Any) -> Any:
 
 
 def to_internal(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Convert a raw recipe, or its section at `prefix` (such as `sync.`), to internal (old) field and value names.
+    """Convert a raw recipe to the names that the code uses.
+
+    Some recipe fields and values were renamed, but the code still uses their old names. If `data` is only one section
+    of a recipe, `prefix` is that section's path, such as `sync.`.
 
     Raises:
         FieldError: a field is given in both spellings.
@@ -118,9 +121,10 @@ def _convert(
 
 
 def path_as_written(data: Mapping[str, Any], path: str) -> str:
-    """Spell the dotted field name `path` as the user did in the recipe `data`.
+    """Return a field's dotted path with the names that the user wrote in the recipe `data`.
 
-    A renamed field may appear there under its old or its new name. Parts that `data` lacks are unchanged.
+    A recipe may use either the old or the new name of a renamed field. Components of `path` that do not appear in
+    `data` are returned unchanged.
     """
     parts = []
     node: Any = data
@@ -143,7 +147,11 @@ def apply_override(data: dict[str, Any], override: str) -> None:
 
 
 class RecipeSection(Section):
-    """A recipe section that accepts old and new names of renamed fields. The new names are read-only attributes."""
+    """Base class for recipe sections with renamed fields.
+
+    Input may use either the old or the new name of a field. The value is stored under the old name, and a read-only
+    property exposes it under the new name.
+    """
 
     prefix: ClassVar[str] = ""
     """Internal dotted path of the section in a recipe, with a trailing dot."""
@@ -156,7 +164,10 @@ class RecipeSection(Section):
 
     @classmethod
     def _standard_attributes(cls) -> dict[str, str]:
-        """Map documented attribute names to internal (old) ones. A unit suffix is kept, as in `failover_after_s`."""
+        """Map the new attribute name of each renamed field to its old attribute name.
+
+        If the old name ends in a unit, such as `_s` for seconds, the new name gets the same suffix.
+        """
         return {
             FIELDS[cls.prefix + key] + name.removeprefix(key): name
             for name, field in cls.model_fields.items()
@@ -165,7 +176,11 @@ class RecipeSection(Section):
 
     @classmethod
     def normalize(cls, data: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a copy of `data` with internal (old) names, and `Literal` values in their declared letter case."""
+        """Return a copy of the section's raw `data` that is ready for validation.
+
+        Renamed fields and values are converted to their old names, which the code uses. The letter case of each
+        `Literal` value is corrected to match its declaration.
+        """
         return super().normalize(to_internal(data, cls.prefix))
 
     @classmethod

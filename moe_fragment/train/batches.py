@@ -13,7 +13,10 @@ from moe_fragment.data.mixture import ClusterData
 
 
 class RecipeBatches:
-    """The `BatchSource` of the recipe trainer."""
+    """Reads this rank's micro-batches from the datasets that a recipe specifies.
+
+    Implements the `BatchSource` protocol for the built-in trainer.
+    """
 
     def __init__(self, recipe: Recipe, data: ClusterData, fleet: FleetManager) -> None:
         self.fingerprint = data.fingerprint
@@ -22,7 +25,11 @@ class RecipeBatches:
         self._mixtures = [data.of(name) for name in fleet.topology.names] if recipe.chain is not None else []
 
     def read(self, start: int, count: int, ranges: Sequence[tuple[int, int]]) -> list[Batch]:
-        """Return one micro-batch per range. An empty range gives a placeholder batch."""
+        """Return this rank's micro-batches for one step.
+
+        The whole cluster reads `count` samples, beginning at sample index `start`. Each entry of `ranges` is one
+        micro-batch's half-open range of samples, relative to `start`. An empty range gives a placeholder batch.
+        """
         fleet, data, replay = self._fleet, self._data, self._recipe.train.replay
         if replay is not None and replay.elsewhere and fleet.progress.step + 1 == replay.step:
             shares = fleet.batch_shares()

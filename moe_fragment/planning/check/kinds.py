@@ -1,7 +1,10 @@
-"""Inputs and formulas of each kind of case in a case file.
+"""The kinds of prediction that `moe-fragment plan --check` can test.
 
-Field names carry their units: `gbps` is 10^9 bit/s and `GBps` is 10^9 bytes/s, in one direction; `delay_ms` is
-one-way latency and `rtt_ms` is round-trip time.
+That command reads test cases from a file and compares the planner's predictions with their expected values. Each class
+here defines the inputs and formulas for one kind of test case.
+
+Field names carry their units. `gbps` is 10^9 bit/s and `GBps` is 10^9 bytes/s, in one direction. `delay_ms` is one-way
+latency and `rtt_ms` is round-trip time.
 """
 
 from __future__ import annotations
@@ -37,11 +40,17 @@ CaseInsensitive = Annotated[T, BeforeValidator(_lower)]
 
 
 class Inputs(Section, ABC):
-    """Base class for the inputs of a `plan --check` case. Each value of a case's `kind` field has a subclass."""
+    """Base class for the inputs of one planner prediction.
+
+    `plan --check` tests such predictions against a file of test cases. A test case's `kind` field selects the subclass.
+    """
 
     @abstractmethod
     def predictions(self) -> Predictions:
-        """Map the name of each quantity that this type of case predicts to a function that computes it."""
+        """Return the quantities that the planner can predict from these inputs.
+
+        Each key is a quantity's name, such as `time_s`. Each value is a function that computes the prediction.
+        """
 
 
 class _Transfer(Inputs):
@@ -134,7 +143,11 @@ class DataParallelSync(_Transfer):
 
 
 class Utilisation(Inputs):
-    """Inputs of a `plan --check` case for utilisation at a given bandwidth, or bandwidth for a given utilisation."""
+    """Inputs for predicting compute utilisation, the fraction of time spent computing.
+
+    Set `gbps` to predict the utilisation at that bandwidth. Set `target_utilisation` instead to predict the bandwidth
+    needed. `plan --check` compares the prediction with an expected value.
+    """
 
     layers: Annotated[Count, Field(le=10_000)]
     params: Positive
@@ -180,7 +193,11 @@ class Utilisation(Inputs):
 
 
 class OuterUtilisation(Inputs):
-    """Inputs of a `plan --check` case for utilisation when compute and communication alternate without overlap."""
+    """Inputs for predicting the fraction of time spent computing.
+
+    Computation and communication are assumed to alternate without overlap. `plan --check` compares the prediction with
+    an expected value.
+    """
 
     compute_s: Positive
     comm_s: NonNegative
@@ -225,7 +242,10 @@ class Wire(Inputs):
 
 
 class Goodput(Inputs):
-    """Inputs of a `plan --check` case for the goodput of a fleet whose clusters fail independently."""
+    """Inputs for predicting goodput, the fraction of time spent on useful training.
+
+    Clusters are assumed to fail independently. `plan --check` compares the prediction with an expected value.
+    """
 
     chips: Positive
     mtbi_years: Positive
@@ -241,7 +261,10 @@ class Goodput(Inputs):
 
 
 class Bubble(Inputs):
-    """Inputs of a `plan --check` case for the bubble fraction of a pipeline with equal stages."""
+    """Inputs for predicting a pipeline's bubble (idle) fraction.
+
+    All stages are assumed to take equal time. `plan --check` compares the prediction with an expected value.
+    """
 
     stages: Count
     microbatches: Count

@@ -1,8 +1,10 @@
-"""Models delayed weight gradients of experts (`experts.delay_wgrad`).
+"""Simulates delaying the experts' weight-gradient computation (`experts.delay_wgrad`).
 
-Micro-batches are simulated without the weight-gradient computation, which is then placed in every communication wait
-after the first forward. Of what is left, the work of up to `Candidate.defer` layers overlaps with the trunk's
-all-reduce, and the rest lengthens the step.
+Micro-batches are first simulated without this computation. The delayed work then fills the time spent waiting for
+communication after the first forward pass.
+
+Leftover work overlaps with the trunk's all-reduce, up to a limit of `Candidate.defer` layers. Work beyond that limit
+lengthens the step.
 """
 
 from __future__ import annotations
@@ -26,7 +28,10 @@ _EMPTY_PASS = Pass(before=Work(), layers=0, exchanges=(), tail=Work(), after=Wor
 
 
 def without_wgrad(traffic: LayerTraffic) -> LayerTraffic:
-    """Return a copy of `traffic` without the expert weight-gradient time that can be delayed."""
+    """Subtract the delayable weight-gradient computation from the experts' compute times.
+
+    `traffic` holds an MoE layer's estimated communication and compute costs. A modified copy is returned.
+    """
     kept = np.array([[1.0], [1.0], [1 - DEFERRED_SHARE]])
     return replace(
         traffic,
@@ -37,9 +42,9 @@ def without_wgrad(traffic: LayerTraffic) -> LayerTraffic:
 
 
 class DelayedWgrad:
-    """Schedules the delayed computation of the experts' weight gradients in one step.
+    """Simulates when the experts' delayed weight gradients are computed within one training step.
 
-    `exchanges` is whether the step uses experts on other clusters.
+    Pass `exchanges=True` if the step sends tokens to experts on other clusters.
     """
 
     def __init__(self, traffic: LayerTraffic, candidate: Candidate, fleet: Fleet, *, exchanges: bool) -> None:
@@ -56,10 +61,12 @@ class DelayedWgrad:
         self._unfilled_s = first_s - forward_s + candidate.micro_batches * (forward_s + backward_s)
 
     def split(self, took_s: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Split each cluster's delayed weight-gradient time by when the work runs.
+        """Split the delayed weight-gradient computation into three parts, by when it runs.
 
-        `took_s` is the duration of the micro-batches without that work. Returns the seconds that run during
-        communication waits, that lengthen the backward pass, and that remain after the backward pass.
+        `took_s` is each cluster's time for all micro-batches, excluding the delayed computation.
+
+        Returns three arrays of seconds per cluster. The first part runs while waiting for communication. The second
+        part lengthens the backward pass. The third part runs after the backward pass.
         """
         filled_s = np.clip(took_s - self._unfilled_s, 0.0, self._all_s)
         left_s = np.minimum(self._all_s - filled_s, self._most_s)

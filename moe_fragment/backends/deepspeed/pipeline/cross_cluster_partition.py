@@ -10,7 +10,11 @@ from moe_fragment.placement import Placement
 
 @dataclass(frozen=True)
 class ClusterPartition:
-    """The layer partition of a cross-cluster pipeline, identical on all ranks. Fields are in pipeline order."""
+    """The assignment of decoder layers to the clusters of a cross-cluster pipeline.
+
+    Each field is a tuple with one entry per cluster, from the start of the pipeline to its end. All ranks hold the same
+    assignment.
+    """
 
     members: tuple[int, ...]
     """Indices of the clusters that hold layers."""
@@ -53,7 +57,10 @@ class ClusterPartition:
         )
 
     def outline(self, names: Sequence[str]) -> str:
-        """Describe each cluster's layers and warm-up micro-batches for the log."""
+        """Return a log line that lists the layers on each cluster.
+
+        The line also gives the number of micro-batches that each cluster runs to fill the pipeline.
+        """
         descriptions = []
         for cluster, warmup in zip(self.members, self.behind, strict=True):
             held = self.held(cluster)
@@ -64,8 +71,9 @@ class ClusterPartition:
 
 
 def to_pipeline_layers(held: range, layers: int) -> range:
-    """Convert a range of decoder layers to pipeline layer indices.
+    """Convert the decoder layer indices `held` to pipeline layer indices.
 
-    A range with the first decoder layer gains the embedding, and a range with the last gains the final norm and head.
+    The pipeline consists of the embedding, `layers` decoder layers, the final norm and the head. The embedding is
+    included with the first decoder layer. The final norm and the head are included with the last decoder layer.
     """
     return range(held.start + 1 if held.start else 0, held.stop + (1 if held.stop < layers else 3))

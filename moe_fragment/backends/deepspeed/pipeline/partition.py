@@ -26,10 +26,13 @@ from moe_fragment.settings.deepspeed import BY_TYPE, MEASURED, partition_method,
 
 
 def partition(model: Any, config: Mapping[str, Any], local_layers: range | None = None) -> list[int]:
-    """Return the stage boundaries for a complete model: stage s runs the layers [bounds[s], bounds[s + 1]).
+    """Split a model's layers into pipeline stages and return the boundaries.
 
-    All experts count towards a layer's size, so that every cluster gets the same result. `pipeline.partition: measured`
-    acts like `uniform` here. In a cross-cluster pipeline, `local_layers` selects this cluster's layers.
+    Stage `s` runs `layers[bounds[s]:bounds[s + 1]]`. If the pipeline spans clusters, pass this cluster's layer range as
+    `local_layers`.
+
+    `model` must still have all its experts, so that every cluster computes the same layer sizes. This function does not
+    time layers, so it treats `pipeline.partition: measured` as `uniform`.
 
     Raises:
         ConfigError: the model cannot be partitioned as configured.
