@@ -97,10 +97,12 @@ def hang_up(connection: socket.socket) -> None:
 
 
 def enable_keepalive(connection: socket.socket, timeout_s: float) -> None:
-    """Enable TCP_NODELAY, and keepalives that drop an idle connection if the peer's host is down for `timeout_s`.
+    """Enable TCP keepalives and TCP_NODELAY on a socket.
 
-    The peer's kernel answers keepalives even if its process is busy. Connections with data in flight need
-    `is_unreachable` instead. Object-store connections are local socket pairs and are left unchanged.
+    An idle connection is then dropped once the peer's host has been down for about `timeout_s`. A busy peer process is
+    safe, because its kernel answers the keepalives. For connections with data in flight, use `is_unreachable`.
+
+    Unix sockets, which relay traffic through an object store, are left unchanged.
     """
     if connection.family == socket.AF_UNIX:
         return

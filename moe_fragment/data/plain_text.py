@@ -136,9 +136,10 @@ class TextFile:
 
 
 def text_files(path: Path) -> Iterator[TextFile]:
-    """Yield the file at `path`, or the members of a zip archive in name order. Read each before taking the next.
+    """Yield a `TextFile` for `path`, or one for each member if `path` is a zip archive.
 
-    Raises `NotText` if the file is unreadable or is a zip-based Office document.
+    Members are yielded in name order. Read each member before advancing the iterator, which closes the archive when it
+    ends. Raises `NotText` if the file is unreadable or is a zip-based Office document.
     """
     try:
         with path.open("rb") as file:

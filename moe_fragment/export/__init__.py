@@ -47,11 +47,12 @@ def export(
     Args:
         run: the run directory, with one directory per cluster.
         out: the directory to write; it must be empty or absent.
-        step: the checkpoint; default the latest that is complete.
-        dtype: of the written weights. "auto" keeps the base model's, and is fp32 without a base or for an adapter.
+        step: the step of the checkpoint to export. Default: the latest complete checkpoint.
+        dtype: the dtype of the written weights. "auto" uses the dtype of the pretrained base model. For an adapter or
+            a model trained from scratch, "auto" means fp32.
         adapter: write only the LoRA adapter, in peft's format.
-        base: directory or hub name of the base model, if it has moved since training. For a script with frozen
-            parameters, the default is the name that the script passed to `from_pretrained`.
+        base: directory or hub name of the base model, if it has moved since training. If a custom training script
+            froze parameters, the default is the name that the script passed to `from_pretrained`.
 
     Raises:
         ConfigError: a checkpoint is missing or damaged, trunk replicas differ, the base model is unavailable or

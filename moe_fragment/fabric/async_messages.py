@@ -21,11 +21,14 @@ _TIMEOUT_S = 7 * 24 * 3600.0
 
 
 class Mailbox:
-    """Sends and receives ordered messages. For each peer, one thread may send while another receives.
+    """Exchanges ordered point-to-point messages with the gateways of other clusters.
+
+    For each peer, one thread may send while another receives.
 
     Args:
-        links: links for the exclusive use of this mailbox, by cluster index.
-        meter, channel: the byte meter, and the name from `wire.KINDS` under which it records the traffic.
+        links: connections for the exclusive use of this mailbox, by cluster index.
+        meter: counts the bytes sent and received.
+        channel: the traffic category under which the bytes are counted, one of `wire.KINDS`.
         emulator: delays messages to emulate slow links, if given.
     """
 

@@ -26,10 +26,12 @@ class ClusterGroup:
 
     @contextmanager
     def busy(self, limit_s: float, *, loading: bool = False) -> Iterator[None]:
-        """Keep other clusters from timing out during local work, for at most `limit_s` seconds. Not collective.
+        """Return a context in which slow local work does not make other clusters time out.
 
-        Set `loading` while reading a model or checkpoint, which can hold the GIL. The coordinator then also tolerates
-        late heartbeats. See `Activity`.
+        The protection lasts at most `limit_s` seconds. This call is not collective.
+
+        Set `loading` while reading a model or checkpoint. Reading can hold the GIL and delay this process's heartbeats,
+        so the fleet's coordinator is told to tolerate late ones. See `Activity`.
         """
         # Only the first rank knows when the cluster is itself waiting for the coordinator.
         with (

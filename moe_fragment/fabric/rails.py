@@ -41,7 +41,10 @@ class ExchangeError(RuntimeError):
 
 @dataclass(frozen=True)
 class PostedExchange:
-    """A handle to an exchange whose outgoing messages are queued."""
+    """A handle to an unfinished all-to-all between gateways.
+
+    `Rail.post` returns it after queuing the outgoing messages. Pass it to `Rail.collect` to receive the incoming ones.
+    """
 
     frame: Frame
     """The header that identifies the exchange. Its size field is unused."""
@@ -84,7 +87,10 @@ class Rail:
         self._sequence = 0
 
     def stage_links(self, links: Mapping[int, Link]) -> None:
-        """Store new links that take effect at the next `begin_step`. A transfer in flight keeps its old links."""
+        """Store new connections to the other clusters for use from the next training step.
+
+        They replace the current connections when `begin_step` is called, so a transfer in progress is not interrupted.
+        """
         self._close_staged()
         self._staged = {**links}
 
@@ -94,7 +100,11 @@ class Rail:
             link.close()
 
     def begin_step(self, step: int) -> None:
-        """Tag later exchanges with `step`, restart their numbering, and activate any links from `stage_links`."""
+        """Prepare the rail for a training step.
+
+        Later messages carry `step` and a sequence number that restarts here. If `stage_links` has stored new
+        connections, they now replace the current ones.
+        """
         self._step, self._sequence = step, 0
         if self._staged is not None:
             self.drop()
@@ -117,13 +127,16 @@ class Rail:
                 link.hang_up(reason)
 
     def drop(self, reason: str = "", *, lost: bool = False) -> None:
-        """Close the active links so that peers fail at once with `reason`. `lost` tells them that the step failed."""
+        """Close the current connections, so that waiting peers fail at once instead of timing out.
+
+        Peers receive `reason` for their error messages. Set `lost` to also tell them that the training step has failed.
+        """
         links, self.links, self._connected = self.links, {}, len(self._names) == 1
         for link in links.values():
             link.close(reason, lost=lost)
 
     def close(self) -> None:
-        """Close the active links and any links staged for the next step."""
+        """Close all connections of this rail, including replacements that are not in use yet."""
         self._close_staged()
         self.drop()
 
@@ -157,7 +170,11 @@ class Rail:
     def post(
         self, kind: str, send_C: list[torch.Tensor], channel: str, *, to: Collection[int] | None = None
     ) -> PostedExchange:
-        """Start an all-to-all by queuing its messages, without sending yet. Raise ExchangeError if disconnected."""
+        """Queue the outgoing messages of an all-to-all between gateways, without sending them yet.
+
+        `send_C` holds one byte buffer per cluster. Pass the returned handle to `send` and `collect` to complete the
+        transfer. Raises ExchangeError if the rail is disconnected.
+        """
         self._sequence += 1
         sent = {cluster: data for cluster, data in enumerate(send_C) if to is None or cluster in to}
         timeout_s = self._patience_s if self._sequence == 1 else self._timeout_s
@@ -209,9 +226,10 @@ class Rail:
         source: Collection[int] | None = None,
         sending: Collection[Link] = (),
     ) -> list[torch.Tensor]:
-        """Receive the messages of an exchange started by `post`, and return them by cluster index.
+        """Wait for the incoming messages of an all-to-all that `post` started.
 
-        While waiting, also send the data queued on the links in `sending`.
+        Returns one byte buffer per cluster. `source` limits which clusters to wait for, and `expect_C` gives the
+        expected bytes from each cluster. The links in `sending` transmit their queued data during the wait.
         """
         header = posted.frame
         receiving = {

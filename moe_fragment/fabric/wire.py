@@ -18,7 +18,10 @@ MAX_MESSAGE_BYTES = 2**40
 
 @dataclass(frozen=True)
 class Frame:
-    """A message header. `sequence` numbers the exchanges within a step, and `kind` is an index into `KINDS`."""
+    """The header of a message between gateways.
+
+    `sequence` identifies the transfer within the training step. `kind` is the message type, as an index into `KINDS`.
+    """
 
     step: int
     sequence: int

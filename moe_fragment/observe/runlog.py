@@ -1,8 +1,11 @@
 """The combined logs of all clusters of a run, as pandas DataFrames and numpy arrays.
 
-Array axes: steps (`step_numbers`, the union over clusters), C clusters in topology order, L MoE layers, E experts, K
-channels (categories of WAN traffic). A step that a cluster missed is zero in arrays and omitted from DataFrames, even
-if the cluster logged it just before failing.
+The first axis of an array covers the steps that any cluster recorded (`step_numbers`). The other axes are named C for
+clusters, L for MoE layers, E for experts and K for categories of WAN traffic. Clusters are ordered as in the topology
+file.
+
+If a cluster missed a step, its entries are zero in arrays and omitted from DataFrames. This holds even if the cluster
+logged the step just before failing.
 """
 
 from __future__ import annotations
@@ -62,7 +65,10 @@ class RunLog:
 
     @property
     def cluster_lists(self) -> list[tuple[int, tuple[str, ...]]]:
-        """Each cluster list of the run with the step after which it applied, oldest first."""
+        """The history of the fleet's membership, as (step, cluster names) pairs, oldest first.
+
+        Each pair names the clusters that made up the fleet after that step.
+        """
         return self._cached("cluster_lists", self._merge_cluster_lists)
 
     @property
@@ -267,7 +273,11 @@ class RunLog:
         )
 
     def _is_member(self, cluster: str, steps: npt.NDArray[np.int64]) -> npt.NDArray[np.bool_]:
-        """Return whether the run had the cluster at each step. A retired cluster's log never learns of a rollback."""
+        """Return whether `cluster` belonged to the fleet at each of `steps`.
+
+        The cluster's own log cannot answer this. A run may resume from an earlier checkpoint without the cluster, whose
+        log then still contains the discarded steps.
+        """
         mask = np.ones(len(steps), dtype=bool)
         for after_step, clusters in self.cluster_lists[1:]:
             mask[steps > after_step] = cluster in clusters
@@ -326,7 +336,10 @@ class RunLog:
         )
 
     def _participated(self, cluster: str) -> pd.DataFrame:
-        """Return a cluster's metrics, excluding steps for which its peers reported it absent."""
+        """Return a cluster's metrics for the steps in which it took part.
+
+        A cluster can log a step just before failing. Such a step is excluded if the others reported the cluster absent.
+        """
         steps, missed = self._logs[cluster].steps_among(self.clusters), self._missed.get(cluster)
         if len(self.cluster_lists) > 1:
             steps = steps[self._is_member(cluster, steps["step"].to_numpy())]

@@ -1,12 +1,15 @@
-"""The parameter server ("syncer") of the asynchronous strategies. One runs per rail, on one cluster's gateway.
+"""The parameter server ("syncer") of the asynchronous sync strategies.
 
-As in Decoupled DiLoCo (arXiv 2604.21428), a fragment takes an outer step once a quorum of K clusters has pushed it and
-a grace period has passed. Late pushes go into the next outer step. A push that covers T tokens in n steps has weight T
-* T / n, discounted by its staleness. A classic parameter server is the case K = 1 with no grace period and bounded
-staleness.
+Each rail has one server, which runs on one of its gateways. Clusters send ("push") it a pseudo-gradient for one
+fragment of the model at a time.
 
-Unlike in the paper, a cluster that misses an outer step counts as a zero update. Pushes from all C clusters thus move
-the global weights equally far whether they are applied one by one or together, instead of C times as far with K = 1.
+As in Decoupled DiLoCo (arXiv 2604.21428), the server waits until K clusters have pushed a fragment. After a further
+grace period, it applies an outer step to that fragment. Late pushes go into the next outer step. A push that covers T
+tokens in n steps has weight T^2/n, or less if it is stale. A classic parameter server is the case K = 1 with no grace
+period and bounded staleness.
+
+Unlike in the paper, a cluster that misses an outer step counts as a zero update. Otherwise, applying the pushes of C
+clusters one by one would move the global weights C times as far as applying them together.
 
 `Syncer` has no threads, clock or transport. The caller passes in the time, so that its decisions can be tested.
 """
@@ -37,16 +40,20 @@ IntervalPiece = tuple[str, int, int]
 
 @dataclass(frozen=True)
 class Policy:
-    """Configures when and how the parameter server applies pushed pseudo-gradients.
+    """Configures when and how the parameter server applies pseudo-gradients.
+
+    Clusters send ("push") a pseudo-gradient for one fragment of the model at a time.
 
     Attributes:
         outer: the outer optimizer.
         quorum: the number of clusters that must push a fragment before its outer step.
-        grace: how long to wait for more pushes after reaching the quorum, as a fraction of the time left until
-            `overlap` steps have passed since the first push.
-        overlap: the number of training steps that a push may take.
-        merge: `average`, or `rda` for radial-directional averaging of each tensor except embeddings and the head.
-        staleness: how many pushes a cluster may lead the slowest by before its replies are delayed; None for no limit.
+        overlap: the time budget of a push, in training steps.
+        grace: the fraction of the remaining time budget to spend waiting for more pushes once `quorum` is reached.
+            The budget starts at the first push.
+        merge: how to combine pushes. `average` takes their weighted mean. `rda` averages each tensor's norm and
+            direction separately, except for embeddings and the output head.
+        staleness: how many pushes a cluster may be ahead of the slowest cluster. Beyond that, the server delays its
+            replies to the cluster. None means no limit.
     """
 
     outer: OuterSGD
@@ -81,12 +88,15 @@ class Push:
 
 @dataclass(frozen=True)
 class ServerState:
-    """The parameter server's state for one rail's slice of every fragment; saved in its host's checkpoints.
+    """The state of one rail's parameter server, saved in the checkpoints of the cluster that runs the server.
+
+    The model is synchronized in parts called fragments, and each rail handles one slice of every fragment. The lists
+    below have one entry per fragment. Outer steps replace the tensors instead of modifying them in place.
 
     Attributes:
-        weights, velocities: global weights and outer momentum, fp32. Outer steps replace these tensors and never modify
-            them. A velocity is None before the first outer step or without momentum.
-        counts: how many sequences per cluster each fragment's weights were trained on, int64 [clusters].
+        weights: the global weights, fp32.
+        velocities: the outer momentum, fp32. An entry is None before the first outer step or without momentum.
+        counts: the number of training sequences that each cluster has contributed, int64 [clusters].
     """
 
     weights: list[torch.Tensor]
@@ -94,7 +104,10 @@ class ServerState:
     counts: list[torch.Tensor]
 
     def state(self, index: int, vector: RailVector) -> Iterator[StoredPiece]:
-        """Yield the global weights and momentum of fragment `index` for a checkpoint."""
+        """Yield the global weights and outer momentum of one model fragment, for saving in a checkpoint.
+
+        `index` selects the fragment. `vector` describes which parameters its flattened values belong to.
+        """
         yield from split_interval(vector, SERVED, self.weights[index])
         if (velocity := self.velocities[index]) is not None:
             yield from split_interval(vector, SERVED_VELOCITY, velocity)
@@ -106,7 +119,10 @@ class ServerState:
         holds: Callable[[str, str], bool],
         counts: Callable[[], torch.Tensor],
     ) -> ServerState | None:
-        """Load the parameter server's state from a cluster's checkpoint, or return None if it contains none."""
+        """Load the parameter server's state from a cluster's checkpoint.
+
+        Returns None if the checkpoint has no server state.
+        """
 
         def stored(kind: str, vector: RailVector) -> torch.Tensor | None:
             held = any(holds(kind, name) for name in vector.vector.starts)
@@ -120,7 +136,7 @@ class ServerState:
 
 @dataclass
 class _PendingRound:
-    """The pushes collected for a fragment's next outer step."""
+    """The pseudo-gradients received for one part of the model, waiting for its next outer step."""
 
     since_s: float
     pushes: dict[int, Push] = field(default_factory=dict)
@@ -128,12 +144,16 @@ class _PendingRound:
 
 
 class Syncer:
-    """The parameter server's update logic: applies pushed pseudo-gradients to one rail's slice of the global weights.
+    """The parameter server's logic for applying the clusters' pseudo-gradients to the global weights.
+
+    The model is synchronized in parts called fragments. Each rail has its own `Syncer`, which updates one slice of
+    every fragment.
 
     Args:
-        served: the initial state.
+        served: the initial global weights and outer optimizer state.
         pieces: for each fragment, the (name, offset, size) of every parameter within this rail's slice.
-        pushed: each cluster's initial push count for the staleness bound, derived from its current step.
+        pushed: how many updates each cluster has already sent, derived from its current step. These counts are used
+            to limit how far a cluster can run ahead of the others.
     """
 
     def __init__(
@@ -164,7 +184,11 @@ class Syncer:
         """The averaging weight of each cluster's latest push, before the staleness discount."""
 
     def served(self) -> ServerState:
-        """Return the global weights and momentum, and how many sequences per cluster they were trained on."""
+        """Return a snapshot of the parameter server's state.
+
+        It holds the global weights, the outer momentum and the number of training sequences that each cluster has
+        contributed.
+        """
         return ServerState(list(self.weights), list(self.velocities), list(self.counts))
 
     def offer(self, push: Push, now_s: float) -> None:
@@ -182,7 +206,10 @@ class Syncer:
             self._update_deadline(pending, now_s)
 
     def _update_deadline(self, pending: _PendingRound, now_s: float) -> None:
-        """Once enough clusters have pushed a fragment, set the time at which to stop waiting for more pushes."""
+        """Schedule the next outer step of a model fragment, if enough clusters have sent their updates.
+
+        The step is due at once if all active clusters have sent an update. Otherwise, the rest get a grace period.
+        """
         if len(pending.pushes) < min(self._policy.quorum, max(1, len(self._active))):
             return
         if self._active <= pending.pushes.keys():
@@ -206,7 +233,11 @@ class Syncer:
         return min(deadlines, default=None)
 
     def merge(self, now_s: float) -> list[tuple[int, int]]:
-        """Apply the outer steps that are due, and return the (cluster, fragment) pairs that should get a reply now."""
+        """Apply the outer optimizer steps that are due at time `now_s`.
+
+        Returns (cluster, model fragment) pairs that say which updated weights to send to which cluster. A cluster that
+        is too far ahead of the slowest one is left out until a later call.
+        """
         due = [
             fragment
             for fragment, pending in self._pending.items()

@@ -52,9 +52,10 @@ class HeldOutEvaluator(Callback):
 
 
 def evaluation_batch_size(recipe: Recipe, replicas: Sequence[int], vocabulary: int) -> int:
-    """Return the number of sequences per evaluation forward, at most `_MAX_BATCH`.
+    """Return the number of sequences per forward pass during evaluation.
 
-    This is the smallest training micro-batch size of any cluster, or more if the logits stay within `_SMALL_LOGITS`.
+    The starting point is the smallest training micro-batch size of any cluster. The size is increased as long as the
+    logits tensor has at most `_SMALL_LOGITS` elements. The result is capped at `_MAX_BATCH`.
     """
     trained = min(
         math.ceil(batch / (recipe.train.accumulation * max(1, count)))
@@ -80,7 +81,9 @@ def evaluate(
     batch_size: int = _MAX_BATCH,
     layout: Layout = "padded",
 ) -> tuple[float, int]:
-    """Return the mean cross-entropy (nats per token) and the number of tokens; collective over the fleet.
+    """Return the mean cross-entropy (nats per token) on held-out data, and the number of tokens.
+
+    Every rank of the fleet must call this function.
 
     Args:
         sequences: int64 tokens [n, sequence length + 1] held by all clusters, or the result of `ClusterData.held_out`.
@@ -89,15 +92,16 @@ def evaluate(
         replica: data-parallel index of this rank in its cluster.
         filler: the id of the padding token.
         layout: whether a batch pads its sequences or concatenates them; see `Batch.of`.
-        retries: maximum number of retries after a failed exchange.
-        wait_for_peers: called before each attempt, for clusters that may be at different steps.
+        retries: how many times to retry the evaluation if communication between clusters fails.
+        wait_for_peers: waits for clusters that may be at other steps. Called at the start and before each retry.
         shares: the (start, end) sequence indices of each of this rank's batches. Only for a cross-cluster pipeline,
             where every cluster runs all sequences.
-        recompute: the integrity check; called on every rank with the same sequence, while tokens can be dispatched.
+        recompute: a callback that checks whether the ranks compute consistent results. Every rank calls it with the
+            same sequence. It may send tokens to other clusters' experts.
         batch_size: sequences per forward, the same on all ranks.
 
     Raises:
-        FleetError: every attempt failed.
+        FleetError: the evaluation and all its retries failed.
     """
     groups = [HeldOut(fabric.all_clusters, sequences)] if isinstance(sequences, torch.Tensor) else sequences
     common = [group.sequences for group in groups if group.clusters == fabric.all_clusters]
@@ -136,10 +140,13 @@ def evaluate(
 def _assign(
     groups: Sequence[HeldOut], sizes: Sequence[int], fabric: Fabric, replicas: Sequence[int], replica: int
 ) -> tuple[torch.Tensor, int]:
-    """Return the held-out sequences that this rank evaluates, and an upper bound on their number on any rank.
+    """Divide the held-out sequences among the ranks of the fleet.
 
-    Each group is dealt round-robin to the ranks of the clusters that hold it. Every rank thus evaluates every dataset
-    of its cluster, which matters when the trunk's weights differ between clusters.
+    Returns this rank's sequences and an upper bound on the number of sequences per rank.
+
+    Each entry of `groups` holds sequences that certain clusters can read. They are assigned round-robin to those
+    clusters' ranks, so every rank evaluates a part of every dataset of its cluster. This matters when the trunk's
+    weights differ between clusters.
     """
     local, counts = [groups[0].sequences[:0]], [0] * len(replicas)
     for group, size in zip(groups, sizes, strict=True):

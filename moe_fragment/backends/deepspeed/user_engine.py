@@ -32,9 +32,10 @@ class _Stage0Backend(PyTorchBackend):
 
 
 def wrap_engine(engine: Any, module: Any, optimizer: Any, accumulation: int | None) -> Backend:
-    """Build the back end for a user's DeepSpeed engine, or raise ValueError if its settings are unsupported.
+    """Wrap a user's DeepSpeed engine in the `Backend` interface that fleet training uses.
 
-    `module` is the model inside the engine, as returned by `FleetManager.fragment`.
+    `module` is the model inside the engine, as returned by `FleetManager.fragment`. Raises ValueError if the engine's
+    settings are unsupported.
     """
     _check_engine(engine, optimizer, accumulation)
     backend: Backend

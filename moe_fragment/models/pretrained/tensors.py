@@ -56,12 +56,15 @@ class LazyTensor(Protocol):
     def dtype(self) -> torch.dtype: ...
 
     def read(self, index: int | None = None) -> torch.Tensor:
-        """Read the whole tensor, or one matrix of a stack of experts."""
+        """Read the tensor's values.
+
+        If the tensor stacks the weight matrices of several experts, pass `index` to read only that expert's matrix.
+        """
 
 
 @dataclass(frozen=True)
 class FileTensor:
-    """A tensor as a weight file stores it."""
+    """A handle to a tensor in a weight file. The values are read on demand."""
 
     shape: tuple[int, ...]
     dtype: torch.dtype
@@ -104,9 +107,10 @@ def open_tensors(files: Sequence[Path]) -> dict[str, FileTensor]:
 
 
 def fingerprint(tensors: Mapping[str, FileTensor]) -> str:
-    """Hash the key, shape, dtype and a sample of every tensor: 64 MiB in all, but at least 4 KiB of each.
+    """Return a hash that identifies a model's weights without reading all of them.
 
-    The result does not depend on paths or sharding. It tells models apart; it is not an integrity check.
+    The hash covers each tensor's key, shape and dtype, and a sample of its data. The samples total about 64 MiB, with
+    at least 4 KiB per tensor. The result does not depend on paths or sharding. It is not an integrity check.
     """
     sample_bytes = max(_PAGE_BYTES, _SAMPLE_BYTES // len(tensors))
     windows = min(_WINDOWS, sample_bytes // _PAGE_BYTES)

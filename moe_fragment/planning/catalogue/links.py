@@ -67,7 +67,7 @@ class RegionLink(Entry):
 
 @dataclass(frozen=True, kw_only=True)
 class PathFigures:
-    """One direction of a link catalogue entry. Unknown values are None."""
+    """The bandwidth and egress price from one cloud region to another. Unknown values are None."""
 
     name: str
     """The entry's key in the catalogue."""
@@ -83,7 +83,10 @@ def links(own: str | Path | None = None) -> dict[str, RegionLink]:
 
 
 def find_path(rows: Mapping[str, RegionLink], source: str, target: str) -> PathFigures | None:
-    """Look up the path from region `source` to `target`, or return None. Later entries, such as the user's, win."""
+    """Look up the network link from region `source` to region `target` in the catalogue `rows`.
+
+    Returns None if no entry matches. If several match, the last is used, so user entries override built-in ones.
+    """
     for name, row in reversed(list(rows.items())):
         if set(row.between) != {source, target}:
             continue

@@ -1,7 +1,9 @@
-"""Divides a cluster's work: ranks and layers per pipeline stage, and tokens per rank.
+"""Computes how a cluster's layers and tokens are divided among its pipeline stages and ranks.
 
-Memory and compute estimates derive from these counts. Layers are split evenly, with the remainder on the first
-stages; DeepSpeed partitions by parameter count and may differ by a layer. Routing is uniform, apart from
+Memory and compute estimates derive from these counts. Layers are split evenly, and the first stages get the remainder.
+DeepSpeed splits by parameter count instead, so its stages may differ by a layer.
+
+Tokens are assumed to choose experts uniformly. To allow for uneven routing, the busiest rank's load is multiplied by
 `IMBALANCE`.
 """
 
@@ -45,7 +47,10 @@ class StageLayers(NamedTuple):
         return self.dense * counts.one_dense_layer + self.sparse * sparse_layer
 
     def end_parameters(self, counts: Parameters | TrainableParameters, *, tied: bool) -> int:
-        """Count the stage's parameters outside decoder layers; a `tied` embedding is on the last stage too."""
+        """Count this pipeline stage's parameters in the embedding, final norm and output head.
+
+        `tied` means that the head shares the embedding's weights. The last stage then holds the embedding too.
+        """
         embedding = counts.embedding if self.is_first or (self.is_last and tied) else 0
         return embedding + (counts.head + counts.last_norm if self.is_last else 0)
 
@@ -79,9 +84,11 @@ def micro_batch_tokens(job: Job, site: Site, candidate: Candidate, cluster: int)
 def stages(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[StageLayers, ...]:
     """Return the pipeline stages of one cluster.
 
-    Under 1F1B (arXiv:2104.04473, section 2.2), stage s of p has at most p - s micro-batches in flight. In a
-    cross-cluster pipeline, that limit grows by the stages of all later clusters, and by `candidate.cover` extra
-    micro-batches for each later link, which hide its transfer time.
+    Each stage records how many micro-batches it can have in flight. Under 1F1B, that is p - s for stage s of p
+    (arXiv:2104.04473, section 2.2).
+
+    If the pipeline spans clusters, p includes the stages of all later clusters. Each later link between clusters also
+    adds `candidate.cover` micro-batches, to hide its transfer time.
     """
     part = cluster_partition(shape, candidate, cluster)
     return _stages(shape.num_layers, shape.dense_layers, *part, candidate.stages, candidate.micro_batches)
@@ -90,7 +97,10 @@ def stages(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[Stage
 def trainable_stages(
     shape: ModelShape, candidate: Candidate, cluster: int
 ) -> list[tuple[StageLayers, TrainableParameters]]:
-    """Return the distinct stages of a cluster, each with the trainable parameters of its own layers."""
+    """Return a cluster's pipeline stages, each paired with its counts of trainable parameters.
+
+    If several stages have the same layer counts and parameter counts, only the first is returned.
+    """
     parts = stages(shape, candidate, cluster)
     if shape.trainable is None:
         trained = count_trainable(shape)
@@ -106,7 +116,10 @@ def trainable_stages(
 
 
 def has_frozen_stage(shape: ModelShape, candidate: Candidate) -> bool:
-    """Return whether any stage leaves DeepSpeed without trainable parameters, which `launch` rejects."""
+    """Return whether the DeepSpeed engine of any pipeline stage would have no trainable parameters.
+
+    The `launch` command rejects such configurations.
+    """
     if shape.trainable is None:
         return False
     for cluster, pinned in enumerate(candidate.pinned):
@@ -119,9 +132,10 @@ def has_frozen_stage(shape: ModelShape, candidate: Candidate) -> bool:
 
 
 def cluster_partition(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[int, int, int]:
-    """Return a cluster's first layer, its layer count, and the warm-up micro-batches of its last stage.
+    """Return which part of the model a cluster runs, as (first layer, layer count, warm-up count).
 
-    Warm-up micro-batches are the forward passes that a pipeline stage runs ahead before 1F1B starts to alternate.
+    The warm-up count is the number of forward passes that the cluster's last pipeline stage runs before 1F1B starts to
+    alternate. It is 0 unless the pipeline spans clusters.
 
     Raises:
         FieldError: there are more stages than layers, or `candidate.layers` does not match the model.
@@ -151,7 +165,10 @@ def cluster_partition(shape: ModelShape, candidate: Candidate, cluster: int) -> 
 
 
 def boundary_bytes(job: Job, candidate: Candidate) -> tuple[float, float]:
-    """Return the activation and gradient bytes per micro-batch between two clusters of a pipeline."""
+    """Return the bytes that adjacent clusters of a pipeline exchange per micro-batch.
+
+    The result is (activation bytes sent forward, gradient bytes sent backward).
+    """
     rows = candidate.sequences * job.sequence_length / candidate.micro_batches
     forward, backward = ROW_LEVELS[job.rows].row_bytes(job.model.hidden_size, ITEM_BYTES[job.dtype])
     return rows * forward, rows * backward
@@ -164,7 +181,11 @@ def _first_layer(layers: int, stages: int, stage: int) -> int:
 
 @functools.lru_cache(maxsize=4096)
 def distinct_stages(stages: tuple[StageLayers, ...]) -> tuple[StageLayers, ...]:
-    """Deduplicate stages with equal layers, keeping the first, which has the most micro-batches in flight."""
+    """Return the pipeline stages without duplicates.
+
+    Stages are duplicates if they hold the same number of layers of each type. The earliest duplicate is kept, because
+    it stores activations for the most micro-batches.
+    """
     kinds = {(stage.dense, stage.sparse, stage.is_first, stage.is_last): stage for stage in reversed(stages)}
     return tuple(kinds.values())
 
@@ -173,7 +194,11 @@ def distinct_stages(stages: tuple[StageLayers, ...]) -> tuple[StageLayers, ...]:
 def _stages(
     num_layers: int, dense_layers: int, first: int, held: int, warmup: int, count: int, micro_batches: int
 ) -> tuple[StageLayers, ...]:
-    """Split the `held` layers that start at index `first` into `count` pipeline stages."""
+    """Split a cluster's layers evenly into `count` pipeline stages.
+
+    The cluster holds `held` consecutive layers, starting at index `first`. `warmup` is the number of extra
+    micro-batches that each stage keeps in flight when the pipeline continues in other clusters.
+    """
     result = []
     for stage in range(count):
         low, high = (first + _first_layer(held, count, at) for at in (stage, stage + 1))
@@ -191,7 +216,11 @@ def _stages(
 
 
 def check_experts(shape: ModelShape, candidate: Candidate, experts_held: int, cluster: int) -> None:
-    """Raise `FieldError` if the candidate's expert counts are inconsistent with the model or the clusters."""
+    """Validate the expert placement of a training configuration.
+
+    `experts_held` is the number of experts per layer on `cluster`. Raises `FieldError` if an expert count is out of
+    range, or if there is not one count per cluster.
+    """
     _check_cluster(candidate, cluster)
     clusters, experts = len(candidate.batches), shape.num_experts
     if len(candidate.pinned) != clusters:

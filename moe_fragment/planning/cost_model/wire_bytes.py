@@ -59,7 +59,10 @@ def bits_per_parameter(codec: str) -> float:
 
 @functools.lru_cache(maxsize=64)
 def describe_codec(codec: str | None) -> str:
-    """Convert a recipe's codec name to the notation of `bits_per_parameter`."""
+    """Expand a codec name into a description from which `bits_per_parameter` can compute the encoded size.
+
+    For a blockwise quantizer, the description includes the scales, as in `int4, fp32 scale per 128`.
+    """
     block = getattr(read_codec(codec).values, "block", None)
     return f"{codec}, fp32 scale per {block}" if block else codec or LOSSLESS
 

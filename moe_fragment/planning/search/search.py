@@ -55,7 +55,11 @@ class Screened:
 
     @property
     def merit(self) -> tuple[float, ...]:
-        """The ranking key; larger is better. The criteria have the same order as in `PlanRow.better`."""
+        """The key for ranking training configurations; larger is better.
+
+        Configurations that hide some of a pretrained model's experts from its router rank last. The next criterion is
+        meeting the budget and deadline, followed by the score. `PlanRow.better` uses the same order.
+        """
         return -self.masks_pretrained, -self.excess, self.score
 
 
@@ -131,8 +135,8 @@ class Search:
     def _best_per_subset(self, ranked: list[Screened], shown: set[tuple[Site, ...]]) -> Iterator[Screened]:
         """Yield the best training configuration for each subset of clusters.
 
-        With more than `MAX_EXHAUSTIVE` clusters, only single clusters and the subsets already selected for the results
-        (`shown`) are considered.
+        A fleet of more than `MAX_EXHAUSTIVE` clusters has too many subsets to list. In that case, only single clusters
+        and the subsets in `shown` are covered. `shown` holds the subsets that already appear in the search results.
         """
         few, known = len(self._fleet.sites) <= MAX_EXHAUSTIVE, set()
         for entry in ranked:
@@ -142,11 +146,16 @@ class Search:
                 yield entry
 
     def _subsets(self, clusters: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
-        """Yield the subsets of clusters for which configurations are scored.
+        """Yield the subsets of clusters that the search considers training on.
 
-        A small fleet is searched exhaustively. A large one yields every subset of its fastest clusters, each
-        cluster alone, the whole fleet with and without its slowest cluster, and well-connected groups. The worst
-        cluster is then dropped from the best subset repeatedly, for as long as that helps.
+        A small fleet yields all its subsets. A large fleet has too many, so it yields only these:
+
+        * Every subset of the `MAX_EXHAUSTIVE` fastest clusters.
+        * Each cluster alone.
+        * The whole fleet, with and without its slowest cluster.
+        * Groups of clusters that are joined by fast links.
+
+        Weak clusters are then removed from the best-scoring group one at a time, until its score stops improving.
         """
         fastest = sorted(clusters, key=lambda index: -self._speed(self._fleet.sites[index]))
         for size in range(min(MAX_EXHAUSTIVE, len(clusters)), 0, -1):
@@ -166,7 +175,11 @@ class Search:
             current = best
 
     def _groups(self) -> Iterator[tuple[int, ...]]:
-        """Yield growing groups of well-connected clusters, by single-linkage clustering on transfer time."""
+        """Yield groups of clusters that are joined by fast links.
+
+        Each cluster starts in a group of its own. The two groups with the fastest link between them are then merged
+        repeatedly (single-linkage clustering). Each merged group is yielded.
+        """
         group: dict[int, tuple[int, ...]] = {site: (site,) for site in range(len(self._fleet.sites))}
 
         for first, other in sorted(
@@ -178,7 +191,11 @@ class Search:
                 yield joined
 
     def _worst(self, chosen: tuple[int, ...]) -> set[int]:
-        """Return the slowest, the least available, the least cost-efficient and the worst-connected cluster."""
+        """Return the clusters that the search should try removing from `chosen`.
+
+        The result has the worst cluster by each of four measures: speed, downtime, cost per token and transfer time to
+        the other clusters.
+        """
         sites = self._fleet.sites
         prices = [(site.usd_per_hour or 0.0) * site.ranks / self._speed(site) for site in sites]
         return {
@@ -204,7 +221,10 @@ class Search:
         return max((entry.merit for entry in self._screen(chosen)), default=(-math.inf,))
 
     def _screen(self, chosen: tuple[int, ...]) -> list[Screened]:
-        """Score all feasible candidates on the `chosen` clusters. Subsets with identical hardware share a result."""
+        """Estimate a score for every feasible training configuration on the `chosen` clusters.
+
+        Results are cached. Sets of clusters with identical hardware and links share one cache entry.
+        """
         fleet = self._fleet.only(chosen)
         sites = tuple(replace(site, name="", flops_source="") for site in fleet.sites)
         twin = (sites, tuple(replace(path, source="") for path in fleet.paths.values()))
@@ -229,9 +249,10 @@ class Search:
             yield from self._pipelines(fleet)
 
     def placements(self, fleet: Fleet) -> Iterator[Candidate]:
-        """Yield a configuration for each expert placement and each way of reaching remote experts.
+        """Yield training configurations that differ in how the experts are spread over the clusters.
 
-        Placements range from one cluster per expert to every expert on every cluster. The parallelism inside clusters
+        Placements range from one copy of each expert to a copy on every cluster. Each placement is combined with each
+        way to use other clusters' experts, such as sending tokens or fetching weights. The parallelism inside clusters
         is chosen later.
         """
         experts = self._job.model.num_experts
@@ -257,9 +278,10 @@ class Search:
                         yield candidate
 
     def with_layouts(self, fleet: Fleet, start: Candidate) -> Iterator[Candidate]:
-        """Yield `start` with each promising choice of intra-cluster parallelism that fits in memory.
+        """Yield variants of the training configuration `start` that differ in the parallelism inside clusters.
 
-        The batch is split so that the clusters take equally long.
+        Only promising variants that fit in memory are yielded. Each divides the global batch so that the clusters' step
+        times are about equal.
         """
         for layout in self.layouts.best(fleet, start, every=len(self._fleet.sites) == 1):
             balanced = self._balance(fleet, layout)
@@ -271,13 +293,20 @@ class Search:
             yield balanced
 
     def _with_overlapped_reduce(self, fleet: Fleet, candidate: Candidate) -> Candidate:
-        """Enable the overlapped gradient all-reduce if the job asks for it and the candidate supports it."""
+        """Return the training configuration with its gradient all-reduce overlapped with compute, if possible.
+
+        The job must request the overlap. The configuration must support it and still fit in memory. Otherwise,
+        `candidate` is returned unchanged.
+        """
         if self._job.early and len(fleet.sites) > 1 and can_overlap_reduce(self._job, candidate):
             return self._if_fits(fleet, replace(candidate, early=True), candidate)
         return candidate
 
     def _if_fits(self, fleet: Fleet, wanted: Candidate, otherwise: Candidate) -> Candidate:
-        """Return the candidate `wanted` if it fits in memory, and the fallback candidate `otherwise` if not."""
+        """Return the training configuration `wanted` if it fits in memory.
+
+        If it does not fit, return the fallback configuration passed as `otherwise`.
+        """
         fits = wanted == otherwise or math.isfinite(self.layouts.slowest_s(fleet, wanted))
         return wanted if fits else otherwise
 
@@ -297,7 +326,10 @@ class Search:
         return strategies(candidate, self._job.model.num_layers, tokens / self._job.tokens_per_step)
 
     def _possible(self, candidate: Candidate) -> bool:
-        """Return whether any allowed sync strategy suits this expert placement and way of reaching remote experts."""
+        """Return whether a partial training configuration works with any allowed sync strategy.
+
+        So far, `candidate` specifies where the experts are placed and how clusters use each other's experts.
+        """
         return any(map(self._allowed, self._strategies(candidate)))
 
     def _pipelines(self, fleet: Fleet) -> Iterator[Screened]:
@@ -315,7 +347,10 @@ class Search:
             yield self._score(fleet, best, Screen(self._job, fleet, best))
 
     def _balance(self, fleet: Fleet, candidate: Candidate) -> Candidate:
-        """Split the batch so that clusters take equally long, preferring whole micro-batches."""
+        """Divide the global batch among the clusters so that their step times are about equal.
+
+        Returns `candidate` with the new batch sizes. Sizes that divide evenly into micro-batches are preferred.
+        """
         if len(fleet.sites) == 1:
             return candidate
         weights = [float(batch) for batch in candidate.batches]
@@ -362,7 +397,10 @@ class Search:
 
 
 def with_stage_rails(fleet: Fleet, candidate: Candidate) -> Fleet:
-    """Return the fleet with its rail count rounded to a multiple of the stages, so that every stage has a rail."""
+    """Return a copy of `fleet` in which every pipeline stage has the same number of rails.
+
+    The rail count is rounded down to a multiple of the stage count, with at least one rail per stage.
+    """
     return replace(fleet, rails=max(1, fleet.rails // candidate.stages) * candidate.stages)
 
 

@@ -1,4 +1,7 @@
-"""The settings to try for each sync strategy, and whether a paper has measured the strategy's effect on the loss."""
+"""The settings that the planner tries for each sync strategy.
+
+This module also records which strategies have published measurements of their effect on the loss.
+"""
 
 from __future__ import annotations
 
