@@ -30,9 +30,10 @@ class Progress:
     `data_split` that applied until then."""
 
     def position_of(self, cluster: str, *, share: int, own_share: int) -> int:
-        """Return another cluster's data position, or estimate it from this cluster's if it was not recorded.
+        """Return how many training sequences `cluster` has consumed.
 
-        `share` and `own_share` are the sequences per step of that cluster and of this one.
+        If no count was recorded, estimate it by scaling the local cluster's count by `share / own_share`. `share` is
+        the number of sequences per step on `cluster`, and `own_share` is that number on the local cluster.
         """
         if cluster in self.consumed_by:
             return self.consumed_by[cluster]

@@ -101,10 +101,13 @@ class Codec(CodecConfig):
         weight: float = 1.0,
         counts: torch.Tensor | None = None,
     ) -> None:
-        """Add `weight` times the decoded payload to `total` (fp32 [n]) in place, without densifying sparse payloads.
+        """Decode `payload` and add `weight` times the result to `total` in place.
 
-        The payload may be on any device. `counts` (fp32 [n]) is incremented by `weight` at each index in the
-        payload, so `total / counts` is the mean over the contributors to that index.
+        `total` and `counts` are fp32 vectors of the uncompressed length. The payload may be on any device. A sparse
+        payload is added without building a dense copy.
+
+        If `counts` is given, `weight` is added to it at each index that the payload contains. After several calls,
+        `total / counts` is then the weighted mean of the values received for each index.
 
         Raises:
             ValueError: the payload is corrupt. `total` and `counts` are left unchanged.

@@ -42,7 +42,10 @@ class Activity:
 
     @contextmanager
     def loading(self) -> Iterator[None]:
-        """Tell the coordinator to tolerate late heartbeats while the block runs."""
+        """Tell the coordinator to tolerate late heartbeats during the `with` block.
+
+        Use this while loading a model or checkpoint. Loading can hold the GIL and delay the heartbeat thread.
+        """
         self.is_loading = True
         self.send_heartbeat()
         try:
@@ -52,15 +55,18 @@ class Activity:
             self.send_heartbeat()
 
     def poll(self, *, waiting: bool) -> bool:
-        """Return whether there was progress since the last call.
+        """Return whether this gateway has made progress since the last call.
 
-        Args:
-            waiting: whether this gateway is waiting for its peers. `busy` blocks then do not count as progress, so two
-                waiting clusters cannot extend each other's time-outs.
+        Sending or receiving data always counts as progress. Local work inside `with self.busy(...)` counts only if the
+        gateway is not `waiting` for other clusters. Otherwise, two clusters that wait for each other would keep
+        extending each other's time-outs.
         """
         transferred, self._transferred = self._transferred, False
         return transferred or (not waiting and time.monotonic() < max(self._deadlines_s, default=-math.inf))
 
     def remaining_s(self, since_s: float, timeout_s: float) -> float:
-        """Return what is left of a time-out that started at `since_s` and restarts when a peer makes progress."""
+        """Return the seconds left until a wait for other clusters times out.
+
+        The wait began at the monotonic time `since_s`. The time-out restarts whenever another gateway reports progress.
+        """
         return max(since_s, self.peer_progress_at_s) + timeout_s - time.monotonic()

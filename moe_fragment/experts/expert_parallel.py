@@ -1,10 +1,13 @@
 """Expert parallelism within a cluster: each of the cluster's experts lives on one of its ranks.
 
-A local or received token is sent once to every rank that holds any of its experts, and one weighted sum comes back.
-Unlike the cross-cluster dispatcher, this does not overlap communication, because the local network is fast.
+A token is sent once to every rank that holds any of its selected experts. Each of these ranks returns the weighted sum
+of its experts' outputs. Tokens from other clusters are handled in the same way. Communication is not overlapped with
+computation, because the local network is fast.
 
-Legend: T tokens, K experts per token, D model width, S slots (one index per expert of the cluster, plus one for all
-experts held elsewhere), R ranks, N rows sent (one per token and rank), M rows received.
+A slot is an expert's index within the cluster. One extra slot stands for all experts on other clusters.
+
+Shape suffixes: T tokens, K experts per token, D model width, S slots, R ranks, N token copies sent, M token copies
+received.
 """
 
 from __future__ import annotations
@@ -60,7 +63,10 @@ class ExpertParallel:
 
 
 class ParallelPath:
-    """Dispatches one layer's tokens among the ranks of a cluster. Time spent waiting for them is added to `clock`."""
+    """Sends the tokens of one MoE layer to the ranks of this cluster that hold their experts.
+
+    The time spent waiting for other ranks is added to `clock`.
+    """
 
     def __init__(self, parallel: ExpertParallel, experts: int, clock: WaitClock) -> None:
         self._parallel = parallel
@@ -81,7 +87,12 @@ class ParallelPath:
         return self._tables[device]
 
     def counts(self, slots_TK: torch.Tensor) -> torch.Tensor:
-        """Count the tokens sent to each rank, followed by the token-expert pairs for each rank: int64 [2 * ranks]."""
+        """Count the work that this rank's tokens create for each rank of the cluster.
+
+        `slots_TK` holds each token's selected experts, as indices into the cluster's experts. The result is int64 [2 *
+        ranks]. Its first half counts the tokens sent to each rank. Its second half counts the token-expert pairs that
+        each rank computes.
+        """
         rank_TK = self._tables_on(slots_TK.device)[0][slots_TK]
         rows_R = wanted_rows(rank_TK, self.ranks + 1, skip=self.ranks).sum(1)[: self.ranks]
         return torch.cat([rows_R, occurrences(rank_TK, self.ranks + 1)[: self.ranks]])
@@ -94,9 +105,14 @@ class ParallelPath:
         compute: Compute,
         counts: Sequence[int],
     ) -> torch.Tensor:
-        """Return each token's weighted sum over this cluster's experts, [T, D]. Collective over the cluster.
+        """Run this cluster's experts and return the weighted sum of their outputs for each token.
 
-        `compute` runs this rank's experts, and `counts` is the result of `self.counts(slots_TK)`.
+        All ranks of the cluster must call this together. The result has the shape of `hidden_TD`.
+
+        Args:
+            slots_TK: each token's selected experts, as indices into the cluster's experts.
+            compute: the function that runs this rank's experts.
+            counts: the result of `self.counts(slots_TK)`.
         """
         rank_S, slot_S = self._tables_on(slots_TK.device)
         rank_TK = rank_S[slots_TK]
@@ -115,7 +131,10 @@ class ParallelPath:
 
 
 class _Splits:
-    """Split sizes of one all-to-all within the cluster. Construction exchanges them between the ranks."""
+    """The number of tokens that this rank sends to and receives from each rank of its cluster.
+
+    These are the split sizes of an all-to-all. The constructor is a collective call: the ranks exchange their counts.
+    """
 
     def __init__(
         self,
@@ -172,7 +191,10 @@ class _DispatchRows(torch.autograd.Function):
 
 
 class _CombineRows(torch.autograd.Function):
-    """Combines expert outputs within the cluster. Saves no tensors, so recomputation stops before this node."""
+    """Sends expert outputs back to each token's rank within the cluster, and sums them per token.
+
+    No tensors are saved for the backward pass, so activation checkpointing need not repeat this all-to-all.
+    """
 
     @staticmethod
     def forward(ctx: Any, sums_MD: torch.Tensor, tokens: int, splits: _Splits) -> torch.Tensor:

@@ -11,7 +11,11 @@ import torch
 
 
 def wanted_rows(destination_TK: torch.Tensor, destinations: int, skip: int) -> torch.Tensor:
-    """Return a mask [P, T] of the destinations that hold any of each token's experts, except destination `skip`."""
+    """Return a [destinations, tokens] mask of where each token must be sent.
+
+    A destination is a cluster or a rank. `destination_TK` gives the destination that holds each of a token's K selected
+    experts. No token is sent to destination `skip`.
+    """
     wanted_TP = torch.zeros(
         destination_TK.shape[0], destinations, dtype=torch.bool, device=destination_TK.device
     )
@@ -23,9 +27,15 @@ def wanted_rows(destination_TK: torch.Tensor, destinations: int, skip: int) -> t
 def group_rows(
     wanted_PT: torch.Tensor, destination_TK: torch.Tensor, rows: int
 ) -> tuple[torch.Tensor, torch.Tensor]:
-    """List the N = `rows` (destination, token) pairs that are True in `wanted_PT`, sorted by destination.
+    """List the tokens to send in an all-to-all, sorted by destination (a cluster or a rank).
 
-    Returns each pair's token index [N], and a mask [N, K] of which of the token's K experts are at that destination.
+    Args:
+        wanted_PT: a [destinations, tokens] mask that is True where a token must be sent.
+        destination_TK: the destination that holds each of a token's K selected experts.
+        rows: the number of True entries in `wanted_PT`. Each entry becomes one row to send.
+
+    Returns:
+        The token index of each row, and a [rows, K] mask of the selected experts that the row's destination holds.
     """
     destination_N, token_N = true_at(wanted_PT, rows).unbind(1)
     return token_N, destination_TK[token_N] == destination_N[:, None]
@@ -47,6 +57,10 @@ def occurrences(indices: torch.Tensor, size: int) -> torch.Tensor:
 def add_rows(
     total_TD: torch.Tensor, token_N: torch.Tensor, rows_ND: torch.Tensor, sent: Sequence[int]
 ) -> None:
-    """Add `rows_ND` to `total_TD[token_N]` in place, one destination at a time so that the sum is deterministic."""
+    """Add the expert outputs `rows_ND` to `total_TD[token_N]` in place.
+
+    The outputs are grouped by the cluster or rank that computed them, and `sent` holds the group sizes. A token can
+    occur in several groups, so the groups are added one at a time to keep the sum deterministic.
+    """
     for tokens, rows in zip(token_N.split(sent), rows_ND.split(sent), strict=True):
         total_TD.index_add_(0, tokens, rows)

@@ -58,13 +58,15 @@ class ReplicaSpec:
 
 
 class LayerReplicas:
-    """The frozen replicas that a cluster has in one MoE layer. They are zero until `write` fills them.
+    """Read-only copies (replicas) of other clusters' experts in one MoE layer.
+
+    The weights are zero until `write` fills them.
 
     Args:
         module: the layer's experts module, which provides the activation function and the weight layout.
         experts: global ids of the replicated experts, the same on all ranks that run this layer.
-        specs: the format of each stacked parameter, by attribute name.
-        parallel: shards the replicas over those ranks. None if there is only one.
+        specs: the shape and storage format of each expert parameter, by attribute name.
+        parallel: shards the replicas over the ranks that run this layer. None if a single rank runs it.
     """
 
     def __init__(
@@ -112,9 +114,12 @@ class LayerReplicas:
         return self._stacks[attribute][self.held.index(expert)].to("cpu", copy=True)
 
     def work(self, slots_TK: torch.Tensor) -> torch.Tensor:
-        """Count the token-expert pairs that these replicas compute, given indices `slots_TK` into `self.experts`.
+        """Count the token-expert pairs that this layer's expert replicas must compute.
 
-        If the replicas are sharded, return the number of tokens for each rank, then the number of pairs for each rank.
+        `slots_TK` holds each token's selected experts, as indices into `self.experts`.
+
+        With a single rank, the result has one element. With replicas sharded over R ranks, it has 2R elements: the
+        number of tokens for each rank, followed by the number of pairs for each rank.
         """
         if self.local_path is not None:
             return self.local_path.counts(slots_TK)

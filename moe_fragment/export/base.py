@@ -15,15 +15,18 @@ _REMEDY = "pass the directory or hub name of the original base model with --base
 
 
 def find_base(manifest: Manifest, given: str | Path | None) -> tuple[Pretrained | None, list[str]]:
-    """Open the base model: `given` if set, and otherwise the one that the checkpoint's manifest names.
+    """Open the pretrained model that training started from.
 
-    A full fine-tune has all its weights in the checkpoint, so it stays exportable after its base is gone.
+    `given` overrides the model named in the checkpoint's manifest. A full fine-tune can be exported without this base
+    model, because its checkpoint has all the weights.
 
     Returns:
-        (base model, []) if the base was opened. Otherwise (None, descriptions of what the export omits without it).
+        The base model, or None if none is available, and a list of notes for the user.
+        The notes say what the export will lack because the base model is missing.
 
     Raises:
-        CheckpointError: a base that is given or required is unavailable, or is not the one used in training.
+        CheckpointError: the base model is unavailable although it is required or was passed as `given`.
+            Also raised if it differs from the model used in training.
     """
     record = manifest.base
     if record is None and not manifest.model.get("_name_or_path"):
@@ -42,10 +45,16 @@ def find_base(manifest: Manifest, given: str | Path | None) -> tuple[Pretrained 
 
 
 def find_script_base(manifest: Manifest, given: str | Path | None, unsaved: Sequence[str]) -> Pretrained:
-    """Open the model that a script loaded, with the script's changes to its configuration applied.
+    """Open the pretrained model that a user's own training script started from.
+
+    Any changes that the script made to the model's configuration are applied again.
+
+    Args:
+        given: a model name or path to use instead of the one in `manifest`.
+        unsaved: the names of frozen parameters that the checkpoint omits, for the error message.
 
     Raises:
-        CheckpointError: If the model, which holds the `unsaved` frozen parameters, is unknown or does not match.
+        CheckpointError: the pretrained model cannot be found or does not match the checkpoint.
     """
     problem = "the model was not loaded with from_pretrained"
     if name := str(given or manifest.model.get("_name_or_path") or ""):

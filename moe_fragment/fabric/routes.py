@@ -1,11 +1,18 @@
-"""A route records how a batch of tokens was dispatched, so that expert outputs and gradients follow the same path.
+"""Transfers tokens to experts on other clusters, and brings the results back.
 
-Dispatch opens a route and combine reverses it. In the backward pass, output gradients travel to the experts and input
-gradients come back. Receivers infer the number of rows (dispatched tokens) from the size of the first message.
+A `Route` records how many tokens went to each cluster. Expert outputs and gradients then follow the same path.
+Receivers infer the number of tokens from the size of the first message.
 
-Why this cannot deadlock: in a transfer, (1) the ranks that share a gateway all-gather their counts, (2) the gateway
-gathers their rows, (3) the gateways exchange rows, (4) the gateway broadcasts the received counts and (5) scatters the
-rows. Every rank runs steps 1, 2, 4 and 5 even if step 3 fails: a failure yields no rows or zeros, never an exception.
+A transfer has five steps:
+
+1. The ranks that share a gateway all-gather their token counts.
+2. The gateway gathers the tokens of these ranks.
+3. The gateways of all clusters exchange tokens.
+4. Each gateway broadcasts to its ranks how many tokens it received.
+5. Each gateway scatters the received tokens to its ranks.
+
+If step 3 fails, it produces zeros or an empty result instead of raising. Every rank therefore still runs the other
+steps, so a failure cannot cause a deadlock.
 
 A transfer is a generator that yields in step 3, once its messages are queued. The rest can run on another thread
 while this thread starts the next transfer.
@@ -57,7 +64,10 @@ class Route:
         return sum(self.arrived_C)
 
     def with_label(self, error: ExchangeError) -> ExchangeError:
-        """Prefix the error with this dispatch's label, such as its layer, unless a peer has already labeled it."""
+        """Return `error` with `self.where`, such as a layer name, in front of its message.
+
+        If another cluster has already reported the failure, the error is returned unchanged.
+        """
         if not self.where or error.lost:
             return error
         return ExchangeError(f"{self.where}: {error}", silent=error.silent)
@@ -66,9 +76,10 @@ class Route:
 
 
 class RouteTable:
-    """Runs one rank's part of token transfers: to and from its gateway, and across clusters if it is the gateway.
+    """Transfers this rank's tokens to and from other clusters.
 
-    A failed exchange calls `on_failure`, after which `healthy()` must return False until the next step.
+    Each rank passes its tokens to its gateway, and the gateways exchange them. If that exchange fails, the `on_failure`
+    callback is called. The `healthy` callback must then return False until the next training step.
     """
 
     def __init__(
@@ -101,9 +112,10 @@ class RouteTable:
         return route, (yield from self._forward(route, rows, channel, opening=True))
 
     def forward(self, route: Route, rows: torch.Tensor, channel: str) -> TwoPhase[torch.Tensor]:
-        """Send more data in the direction of an earlier dispatch: uint8 [route.sent, b] in, [route.arrived, b] out.
+        """Send more per-token data, such as gradients, to the ranks that received the tokens of an earlier dispatch.
 
-        Each row holds the b bytes of one token.
+        `route` describes that dispatch. `rows` is uint8 [tokens sent, bytes per token]. Return the data that arrives at
+        this rank, as uint8 [tokens received, bytes per token].
         """
         return self._forward(route, rows, channel, opening=False)
 
@@ -134,7 +146,10 @@ class RouteTable:
     def _post(
         self, route: Route, kind: str, send_C: list[torch.Tensor], channel: str
     ) -> PostedExchange | None:
-        """Queue one outgoing buffer per cluster on the rail. Return None if this dispatch or the step failed."""
+        """Queue `send_C[c]` for sending to each cluster c, and return a handle to the exchange.
+
+        Return None if queuing fails, or if an earlier transfer of these tokens or in this training step has failed.
+        """
         if route.failed or not self._healthy():
             return None
         assert self.rail is not None
@@ -184,7 +199,11 @@ class RouteTable:
         return arrived_C
 
     def _announce(self, route: Route, *, ok: bool) -> None:
-        """Broadcast how many token rows the gateway received from each cluster, and compute this rank's share."""
+        """Tell the ranks that share a gateway how many tokens it received from each cluster.
+
+        The tokens are divided among these ranks, and each rank stores its own counts in `route`. The gateway passes
+        `ok=False` if the exchange between clusters failed. All counts are then zero.
+        """
         if self._lane.is_gateway and not ok:
             route.gateway_arrived_C = [0] * self._clusters
         report = [int(ok), *route.gateway_arrived_C] if self._lane.is_gateway else None
@@ -198,9 +217,10 @@ class RouteTable:
             start += total
 
     def reverse(self, route: Route, rows: torch.Tensor, channel: str) -> TwoPhase[torch.Tensor]:
-        """Return results to their senders, in dispatch order: uint8 [route.arrived, b] in, [route.sent, b] out.
+        """Send one result per received token back to the rank that sent the token.
 
-        Each row holds the b bytes of one token. A failed exchange produces zeros.
+        `rows` holds the results as uint8 [tokens received, bytes per token]. Return the results for this rank's own
+        tokens, in the order in which the tokens were sent. They are zeros if the exchange fails.
         """
         row_bytes = rows.shape[1]
         shares = [
@@ -235,7 +255,11 @@ def join(parts: list[torch.Tensor]) -> torch.Tensor:
 def group_by_cluster(
     members: list[torch.Tensor], counts_LC: list[list[int]], clusters: int
 ) -> list[torch.Tensor]:
-    """Regroup the token rows gathered on a gateway into one uint8 buffer per destination cluster, in rank order."""
+    """Regroup the tokens that a gateway gathered into one uint8 buffer per destination cluster.
+
+    `members[r]` holds the tokens of rank r, sorted by destination. `counts_LC[r][c]` of them go to cluster c. Within
+    each buffer, the tokens are ordered by rank.
+    """
     split = [torch.split(rows, counts) for rows, counts in zip(members, counts_LC, strict=True)]
     return [join([pieces[cluster] for pieces in split]).reshape(-1) for cluster in range(clusters)]
 
@@ -243,9 +267,10 @@ def group_by_cluster(
 def split_by_member(
     answers_C: list[torch.Tensor], counts_LC: list[list[int]], row_bytes: int
 ) -> list[torch.Tensor]:
-    """Split the results received from each cluster into one uint8 [n, row_bytes] per rank that uses this gateway.
+    """Split the results that a gateway received among the ranks that sent the tokens.
 
-    Each rank's rows are in the order in which that rank dispatched its tokens.
+    `answers_C[c]` holds the results from cluster c. `counts_LC[r][c]` is the number of tokens that rank r sent there.
+    Return one uint8 [tokens, row_bytes] tensor per rank, in the order in which that rank sent its tokens.
     """
     per_cluster = [
         torch.split(answer.view(-1, row_bytes), [counts[cluster] for counts in counts_LC])

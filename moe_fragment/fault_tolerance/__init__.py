@@ -1,13 +1,18 @@
-"""Resuming a run, rejoining a running fleet, failover of experts, and changes of the cluster list.
+"""Resumes runs, lets clusters join or leave, and moves a failed cluster's experts to other clusters.
 
-`Resume` starts a fleet, and `Rejoin` adds a cluster to one that is training. State reaches a cluster on two paths:
+`Resume` starts a fleet. `Rejoin` adds a cluster to a fleet that is already training. A cluster gets its training state
+in one of two ways:
 
-* Restore (`restore.py`) is shared by both. Peers rebuild any missing checkpoint (`peer_restore.py`), the cluster loads
-  it, and all clusters vote on the result. This works in every case, including a lost disk, but the fleet waits.
-* Live catch-up (`catch_up.py`) lets the fleet keep training. It requires the newcomer's own checkpoint for its experts.
+* From a checkpoint, while the fleet waits (`restore.py`). Both `Resume` and `Rejoin` use this. If the checkpoint is
+  missing, other clusters rebuild it (`peer_restore.py`), so this works even after a disk is lost. All clusters then
+  vote on whether loading succeeded.
+* From the running clusters, while they keep training (`catch_up.py`). The joining cluster still needs a checkpoint of
+  its own experts.
 
-`CatchUp` has three implementations because the state to copy changes at different times. Under all-reduce, weights and
-moments change in every step, so they are sent inside steps. Under DiLoCo, global weights are constant between outer
-steps, so a thread streams them. Asynchronous sync already broadcasts them at each rendezvous, so nothing more is sent.
-Gossip averaging and cross-cluster pipelines have no global weights, so they always restore.
+The second way depends on how the trunk is synchronized:
+
+* All-reduce: weights and optimizer moments change in every step, so they are sent as part of the training steps.
+* DiLoCo: the global weights are constant between outer steps, so a background thread sends them.
+* Asynchronous sync: every synchronization already broadcasts the global weights, so nothing more is sent.
+* Gossip averaging and cross-cluster pipelines: there are no global weights, so only the first way is available.
 """

@@ -37,7 +37,10 @@ _CATCH_UPS: dict[type, type[CatchUp]] = {
 
 
 def build_catch_up(sync: SyncStrategy) -> CatchUp:
-    """Return the `CatchUp` that updates rejoining clusters during training, or a no-op if `sync` supports none."""
+    """Create the object that sends current weights to a rejoining cluster while training continues.
+
+    If the sync strategy does not support this, the returned object does nothing.
+    """
     is_pipeline = sync.layout.shards.engine.shared is not None
     return CatchUp(sync) if is_pipeline else _CATCH_UPS.get(type(sync), CatchUp)(sync)
 
@@ -124,9 +127,10 @@ class Rejoin(Restorer):
     def _start_catch_up(
         self, step: int, newcomers: Sequence[int], progress: Progress, loaded_step: int | None = None
     ) -> bool:
-        """Start sending weights to the rejoining clusters while the fleet trains, and return whether that is possible.
+        """Try to start sending weights to the rejoining clusters, `newcomers`, while training continues.
 
-        Return False if the sync strategy does not support this, or if one of the `newcomers` has no usable checkpoint.
+        Return whether the transfer started. It requires a sync strategy that supports it, and a usable checkpoint on
+        every rejoining cluster. A rejoining cluster passes the step of its checkpoint as `loaded_step`.
         """
         if not self._catch_up.is_live:
             return False

@@ -127,7 +127,10 @@ def _measured_links(entries: Sequence[Any], measured: Topology) -> list[Any]:
 
 
 def _directed_entries(entry: Any, measured: Topology) -> Iterator[Any]:
-    """Yield a YAML link entry with its measurement, split into one entry per direction if it covers both."""
+    """Add the benchmark results from `measured` to one entry of a topology file's `links` list.
+
+    Yield one entry per direction. A two-way entry (`between`) thus becomes two entries with `from` and `to`.
+    """
     if "between" not in entry:
         entry["measured"] = measured.link(entry["from"], entry["to"]).write()["measured"]
         yield entry

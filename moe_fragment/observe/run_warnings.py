@@ -1,4 +1,8 @@
-"""The warnings with which commands end: untrained, stale or masked experts, and saved steps that are left out."""
+"""Warnings that commands print about a run when they finish.
+
+They report experts that missed training steps or that the router could not select. They also report checkpoints that
+are newer than the one that the command used.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +15,12 @@ from moe_fragment.observe.layout import GONE, MASKED, RunLogError
 
 
 def run_warnings(run: Path, step: int | None = None) -> list[str]:
-    """Return the warnings about the model at `step`, by default the latest. A missing or damaged log raises nothing.
+    """Return warnings about experts that missed training or were unavailable up to `step`.
 
-    The metrics of an uneventful run are not read, so a preempted process can call this before it exits.
+    `step` defaults to the latest step. A missing or damaged log does not raise an error.
+
+    The per-step metrics are read only if the event log shows a possible problem. The call is therefore normally fast
+    enough for a process that is being preempted.
     """
     events = [event for log in read_events(run).values() for event in log]
     if not any(event["kind"] in (GONE, MASKED) or "experts_step" in event["fields"] for event in events):
@@ -27,10 +34,13 @@ def run_warnings(run: Path, step: int | None = None) -> list[str]:
 
 
 def later_step_warnings(run: Path, step: int, saved: Mapping[str, Sequence[int]]) -> list[str]:
-    """Return a warning if any cluster has saved a step after `step`, with the way to get that step.
+    """Return a warning if any cluster has a checkpoint newer than `step`.
+
+    The warning tells the user how to obtain the newer checkpoint.
 
     Args:
-        saved: the checkpoints within reach, by cluster. The logs in `run` tell of those on other machines.
+        run: the run directory. Its logs are used to find checkpoints that were saved on other machines.
+        saved: for each cluster, the steps whose checkpoints are available on this machine.
     """
     known, logs = {name: set(steps) for name, steps in saved.items()}, read_events(run)
     for name, steps in known.items():

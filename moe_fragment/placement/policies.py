@@ -92,7 +92,10 @@ def place_experts(
 
 
 def fail_over(placement: Placement, clusters: Collection[str]) -> Placement:
-    """Return a placement that also spreads the experts held only by `clusters` evenly over the other clusters.
+    """Return a placement in which the remaining clusters take over the experts of the failed `clusters`.
+
+    Each expert without a surviving copy is added to the remaining cluster that has the fewest experts in that layer.
+    The failed clusters keep their entries in the placement.
 
     Raises:
         PlacementError: a cluster is unknown, or no other cluster remains.
@@ -117,7 +120,7 @@ def fail_over(placement: Placement, clusters: Collection[str]) -> Placement:
 def apportion(total: int, weights: Sequence[Fraction]) -> list[int]:
     """Split `total` in proportion to `weights` by the largest-remainder method. Ties go to the earlier entry.
 
-    `total` must be at least `len(weights)`. A share that would be zero takes one from the largest share.
+    If `total` is at least `len(weights)`, no share is zero: an empty share gets one unit from the largest share.
     """
     quotas = [total * weight / sum(weights) for weight in weights]
     shares = [math.floor(quota) for quota in quotas]

@@ -141,7 +141,11 @@ class ExpertsConfig(RecipeSection):
 
     @property
     def local_routing_setting(self) -> str | None:
-        """The recipe setting that restricts some or all steps to local experts, quoted for error messages, or None."""
+        """The setting that keeps tokens from being routed to other clusters, or None if there is none.
+
+        The value is text for error messages, such as "experts.exchange: local". A setting that affects only some steps
+        also counts.
+        """
         if self.exchange_every > 1:
             return f"experts.exchange_every: {self.exchange_every}"
         return "experts.exchange: local" if self.exchange == "local" else None

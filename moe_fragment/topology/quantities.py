@@ -37,17 +37,26 @@ class UnitFormat:
 
 
 def rate_as(name: str) -> UnitFormat:
-    """Annotate a field in bytes per second that YAML gives under `name` as a rate, such as `5 Gbit/s`."""
+    """Return the annotation for a config field that holds a data rate.
+
+    In YAML, the field has the key `name` and a value such as `5 Gbit/s`. It is stored in bytes per second.
+    """
     return UnitFormat(name, parse_rate, exact_rate)
 
 
 def duration_as(name: str) -> UnitFormat:
-    """Annotate a field in seconds that YAML gives under `name` as a duration, such as `30 ms`."""
+    """Return the annotation for a config field that holds a duration.
+
+    In YAML, the field has the key `name` and a value such as `30 ms`. It is stored in seconds.
+    """
     return UnitFormat(name, parse_duration, exact_duration)
 
 
 def size_as(name: str) -> UnitFormat:
-    """Annotate a field in bytes that YAML gives under `name` as a nonzero size, such as `64 MiB`."""
+    """Return the annotation for a config field that holds a nonzero size.
+
+    In YAML, the field has the key `name` and a value such as `64 MiB`. It is stored in bytes.
+    """
 
     def parse(text: object) -> float:
         size = parse_size(text)
@@ -59,7 +68,10 @@ def size_as(name: str) -> UnitFormat:
 
 
 def fraction_as(name: str) -> UnitFormat:
-    """Annotate a field between 0 and 1 that YAML gives under `name` as a fraction, such as `0.1 %`."""
+    """Return the annotation for a config field that holds a fraction.
+
+    In YAML, the field has the key `name` and a value such as `0.1 %`. It is stored as a number between 0 and 1.
+    """
     return UnitFormat(name, parse_fraction, exact_fraction)
 
 

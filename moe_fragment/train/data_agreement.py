@@ -31,7 +31,11 @@ from moe_fragment.train.model_builder import configuration_of
 
 
 def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterData:
-    """Open the datasets that a cluster reads. A run that began without BOS tokens continues without them."""
+    """Open the datasets that `cluster` reads.
+
+    `add_bos` allows adding beginning-of-sequence (BOS) tokens. It is ignored when resuming a run that was started
+    without BOS tokens, so that the tokenization stays the same.
+    """
     layout: Layout = "padded"
     if isolates_examples(configuration_of(recipe)):
         # FlashAttention separates examples only in a batch of one row, and skips the masked blocks.
@@ -92,7 +96,11 @@ def agree_on_data(recipe: Recipe, data: ClusterData, fabric: Fabric) -> tuple[Re
 
 
 def record_data(recipe: Recipe, data: ClusterData) -> None:
-    """Save the agreed data fingerprints and step count, for the launcher and for restarts with a cluster missing."""
+    """Save the dataset hashes and the number of training steps in this cluster's run directory.
+
+    The launcher reads this record. A restart also uses it if a cluster is absent and cannot describe its own data.
+    Nothing is saved unless `train.epochs` is set or some data is local to a cluster.
+    """
     if recipe.train.epochs or data.is_site_local:
         record = DataRecord(domains=data.records, steps=recipe.train.steps, settings=step_settings(recipe))
         if recipe.train.epochs:
@@ -101,7 +109,10 @@ def record_data(recipe: Recipe, data: ClusterData) -> None:
 
 
 def data_notes(recipe: Recipe, data: ClusterData) -> list[tuple[str, str]]:
-    """Return the events that describe the data at the start of a run, as kind and message."""
+    """Return messages about the datasets, to be logged at the start of a run.
+
+    Each item is a pair `("data", message)`, where "data" is the event type in the run log.
+    """
     notes = [
         f"dataset {name}: {domain.summary()}"
         for name, domain in data.opened.items()

@@ -195,10 +195,13 @@ class _Search:
         return self._best(lambda at, low, high: (high - low) / sizes[at])[1]
 
     def utilization(self, at: int, low: int, high: int, warmups: Sequence[int]) -> float:
-        """Return the fraction of its usable memory that a first-stage rank needs if its cluster holds the given layers.
+        """Estimate the fraction of usable memory that a cluster needs to hold decoder layers [`low`, `high`).
 
-        `at` is the cluster's position in the pipeline, [`low`, `high`) its decoder layers, and `warmups` the number of
-        extra warm-up micro-batches for each link between consecutive clusters.
+        The estimate is for a rank in the cluster's first pipeline stage, which stores the most activations.
+
+        Args:
+            at: the cluster's position in the pipeline.
+            warmups: the number of extra warm-up micro-batches for each link between consecutive clusters.
         """
         memory_bytes, stages = self._profiles[at].memory_bytes, self._stages_C[at]
         if memory_bytes is None:

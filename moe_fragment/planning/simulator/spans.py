@@ -32,9 +32,11 @@ class Span:
 
 
 def spans(job: Job, fleet: Fleet, candidate: Candidate, *, before: int, seconds: float) -> tuple[Span, ...]:
-    """Return `seconds` of steady-state timeline, starting `before` steps ahead of a sync.
+    """Simulate the training configuration `candidate` and return a timeline of its steady state.
 
-    If the job limits token traffic to a fraction of link bandwidth, convert that limit to bytes with
+    The timeline starts `before` steps before a trunk synchronization and is `seconds` long.
+
+    A limit on cross-cluster token traffic must be in bytes. If `job` gives it as a fraction of link bandwidth, call
     `with_byte_budget` first.
     """
     simulator = Simulator(job, fleet, candidate)
@@ -54,7 +56,10 @@ def spans(job: Job, fleet: Fleet, candidate: Candidate, *, before: int, seconds:
 
 
 def _cluster_spans(simulator: Simulator, earlier: StepState, now_s: float) -> list[Span]:
-    """Return the compute and wait spans of the step that was just simulated."""
+    """Split the last simulated step into time spans for computing and for waiting, averaged over clusters.
+
+    `earlier` is the simulator's state before the step. `now_s` is the time at which the step began.
+    """
     end_s, timeline = float(simulator.now.mean()), []
     waits = {cause: seconds - earlier.waits[cause] for cause, seconds in simulator.waits.items()}
     waited: dict[Activity, float] = {"exchange": waits["exchange"], "sync": waits["sync"] + waits["meeting"]}
@@ -66,10 +71,13 @@ def _cluster_spans(simulator: Simulator, earlier: StepState, now_s: float) -> li
 
 
 def _link_spans(simulator: Simulator, earlier: StepState, queued: np.ndarray) -> list[Span]:
-    """Return the time span in which the busiest link transmits for the step that was just simulated.
+    """Return the time span in which the busiest link sends the data of the last simulated step.
 
-    A blocking transfer is drawn as finishing at the end of the step, and a background transfer as starting there.
-    `queued` holds the times at which each link's earlier background transfers end.
+    A blocking transfer is placed just before the end of the step. A background transfer is placed after the step.
+
+    Args:
+        earlier: the simulator's state before the step.
+        queued: for each link, the time at which the background transfers of previous steps finish.
     """
     links, end_s = simulator.links, float(simulator.now.mean())
     busy = (links.sent - earlier.sent) / links.rate

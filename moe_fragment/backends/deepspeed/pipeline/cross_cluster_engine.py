@@ -1,8 +1,10 @@
-"""Back ends for one cluster of a cross-cluster pipeline, using ZeRO or a local pipeline.
+"""DeepSpeed engines that run one cluster's part of a pipeline that spans clusters.
 
-All stages of all clusters run 1F1B: one warm-up forward per later stage, then alternating forwards and backwards. A
-link between clusters counts as extra stages (`planning.pipeline_partition`), so that a gradient has arrived when its
-backward is due.
+A cluster runs its layers either as a single pipeline stage that uses ZeRO, or as several pipeline stages.
+
+Every stage follows the 1F1B schedule. It runs one warm-up forward pass per later stage, then alternates forward and
+backward passes. Stages before a link between clusters run extra warm-up passes, which gives gradients time to cross the
+link. See `planning.pipeline_partition`.
 
 This cannot deadlock: sends never block, and no stage has fewer micro-batches in flight than the next stage. So when a
 stage waits for a gradient, it has already sent every activation that the next stage needs to produce that gradient.
@@ -89,7 +91,11 @@ class CrossClusterPipelineEngine(PipelineClusterEngine):
         backward = engine._INSTRUCTION_MAP[BackwardPass]
 
         def backward_buffered_loss(engine: Any, buffer_id: int) -> None:
-            """Backpropagate the loss in `buffer_id`, not the most recent loss, which DeepSpeed's last stage uses."""
+            """Run the backward pass for the micro-batch in pipeline buffer `buffer_id`.
+
+            DeepSpeed's last stage always backpropagates the most recent loss. Here, that loss may belong to a later
+            micro-batch, so the buffer's loss is put back first.
+            """
             engine.loss = engine.pipe_buffers["outputs"][buffer_id]
             backward(engine, buffer_id=buffer_id)
 

@@ -134,10 +134,13 @@ def _profile(model: Any, stage: StageRange, sample: tuple[int, int]) -> tuple[fl
 
 
 def balance(costs_CN: Sequence[Sequence[Cost]], stages: int, micro_batches: int) -> list[int]:
-    """Choose the stage boundaries that minimize the slowest stage's time, breaking near ties by peak memory.
+    """Return the layer boundaries that make the slowest pipeline stage as fast as possible.
 
-    `costs_CN` is indexed by cluster and layer. Clusters wait for each other in every layer, so one partition must suit
-    all. Under 1F1B, a stage keeps the activations of one micro-batch for itself and one for each later stage.
+    `costs_CN[c][n]` is the cost of layer n on cluster c. All clusters use the same boundaries, because they wait for
+    each other in every layer.
+
+    Among partitions that are almost equally fast, the one with the lowest peak memory wins. The estimate assumes 1F1B:
+    a stage stores the activations of one micro-batch, plus one more for each later stage.
     """
     count = len(costs_CN[0])
 
