@@ -37,7 +37,11 @@ class ValueFormat(ValueFormatOptions):
         scratch: Scratch,
         seed: int,
     ) -> None:
-        """Encode `values`, optionally weighting each error by the loss `gradient` [n]. The default ignores it."""
+        """Encode `values` like `encode`, with a hint about which values matter most.
+
+        `gradient` is the loss gradient, with one element per value. A subclass may use it to weight each value's
+        quantization error. The default implementation ignores `gradient`.
+        """
         self.encode(values, out, scratch, seed)
 
     @abstractmethod
@@ -50,11 +54,17 @@ class Sparsifier(SparsifierOptions):
 
     @abstractmethod
     def select(self, vector: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor]:
-        """Return the ascending indices of the selected values, int64 [m], and their uint8 encoding."""
+        """Choose which elements of `vector` to send.
+
+        Returns the chosen indices twice: as an ascending int64 tensor, and encoded as uint8 bytes for the payload.
+        """
 
     @abstractmethod
     def locate(self, payload: torch.Tensor, size: int, scratch: Scratch) -> tuple[torch.Tensor, int]:
-        """Decode the indices at the end of `payload`. Return them as int64 [m], with their encoded size in bytes.
+        """Decode the indices of the elements that a sparse payload contains.
+
+        The indices are stored at the end of `payload`. Returns an int64 tensor of indices and the number of payload
+        bytes that they occupy.
 
         Raises:
             ValueError: the payload is truncated, or invalid for a vector of `size` elements.

@@ -18,7 +18,7 @@ _COLUMN_NAME = re.compile(r"[^\W\d][\w.-]*")
 
 @dataclass(frozen=True)
 class Header:
-    """A line of a file, split into column names."""
+    """A possible header line of a CSV or TSV file, split into column names."""
 
     line: int
     separator: str
@@ -33,7 +33,11 @@ class Header:
 
 
 def find_header(file: TextFile, is_wanted: Callable[[Sequence[str]], bool]) -> Header | None:
-    """Find the CSV header whose names satisfy `is_wanted`, or else the likeliest header. None if the file is empty."""
+    """Find the header line of a CSV or TSV file, or return None if the file is empty.
+
+    `is_wanted` receives the column names of each possible header, and the first match is returned. Without a match, the
+    result is the line that looks most like a header.
+    """
     csv.field_size_limit(sys.maxsize)  # documents exceed the default limit
     usual = "," if file.ending == ".csv" else "\t"
     separators = sorted(_SEPARATORS, key=lambda separator: separator != usual)
@@ -62,8 +66,8 @@ def read_cells(
 ) -> Iterator[tuple[int, list[str]]]:
     """Yield the line number and cells of each row.
 
-    Spaces after a separator belong to the cell (RFC 4180), unless `skip_spaces` is set or the file is valid only
-    without them, as with the row `1, "a, b"`.
+    By default, spaces after a separator belong to the cell (RFC 4180). `skip_spaces` drops them. They are also dropped
+    if the file cannot be parsed otherwise, as with the row `1, "a, b"`.
 
     Raises:
         NotText: a row does not match the header, or a quote is not closed.

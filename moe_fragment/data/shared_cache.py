@@ -19,7 +19,13 @@ T = TypeVar("T")
 
 
 def cache_folder(cache_dir: str | None) -> Path:
-    """Create and return `cache_dir`, by default in the user's cache. Raises `ConfigError` if it is not writable."""
+    """Create the cache directory and return its path.
+
+    `cache_dir` defaults to `moe_fragment` under `$XDG_CACHE_HOME` or `~/.cache`.
+
+    Raises:
+        ConfigError: the directory is not writable.
+    """
     cache = Path(cache_dir or Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache", "moe_fragment"))
     try:
         cache = cache.expanduser()

@@ -80,7 +80,11 @@ class WgradQueue:
 
 
 class _InterceptMode(TorchFunctionMode):
-    """Intercepts grouped matmuls in transformers' experts, whose gates, biases and layouts vary by model family."""
+    """Intercepts grouped matmuls so that their weight gradients can be computed later.
+
+    The expert modules in transformers have different gates, biases and layouts in each model family. Intercepting the
+    matmul works without changing those modules.
+    """
 
     def __init__(self, enqueue: Callable[..., None]) -> None:
         super().__init__()

@@ -27,9 +27,10 @@ Hooks = tuple[Any, Any]
 
 @dataclass(frozen=True)
 class _Scheduler:
-    """State shared by the interleaved parts of a micro-batch.
+    """State shared by the forward passes that take turns on one thread.
 
-    Holds the scheduling greenlet, and how many torch dispatch modes and saved-tensor hooks are common to all parts.
+    A pass pauses by switching to `greenlet`. `modes` and `hooks` count the torch dispatch modes and saved-tensor hooks
+    that were active before the passes started. Those stay active across switches.
     """
 
     greenlet: greenlet
@@ -41,7 +42,11 @@ _scheduler: ContextVar[_Scheduler | None] = ContextVar("scheduler", default=None
 
 
 def yield_control() -> None:
-    """Pause this forward, so an overlapped backward or other micro-batch parts can run until they too must wait."""
+    """Pause the current forward pass so that other work can run while its tokens are in transit.
+
+    The other work is an overlapped backward pass, or the forward pass of another slice of the micro-batch. Control
+    returns when that work has to wait too.
+    """
     if (overlap := current_overlap.get()) is not None:
         overlap.yield_to_backward()
     if (scheduler := _scheduler.get()) is not None:
@@ -87,7 +92,11 @@ def run_interleaved(parts: Sequence[Callable[[], T]], on_switch: Callable[[int],
 
 @contextmanager
 def _suspend_checkpointing(scheduler: _Scheduler) -> Iterator[None]:
-    """Suspend one micro-batch part's checkpointing hooks and torch dispatch modes while the other parts run."""
+    """Temporarily remove the current forward pass's activation checkpointing state from the thread.
+
+    Several forward passes take turns on one thread. The saved-tensor hooks and torch dispatch modes of a paused pass
+    must not affect the other passes.
+    """
     modes = _get_current_dispatch_mode_stack()[scheduler.modes :]
     for mode in reversed(modes):
         mode.__exit__(None, None, None)

@@ -44,10 +44,13 @@ def connect(
         cluster: the name of this rank's cluster in `topology`.
         coordinator: the coordinator's `host:port`, or the fleet's folder in an object store.
         facts: named JSON-serializable values that must be equal on all clusters.
-        adopted: clusters whose experts are known to have failed over. `Fabric.failed_over` is the fleet-wide union.
-        side: whether to open a second set of links (the side rail) for syncs that overlap with training steps.
-        copies: the expert-backup callback, `Fabric.on_backup_links`. Either all clusters pass one or none does.
-        replicas: whether to open links for the updates of frozen replicas; see `Fabric.on_replica_links`.
+        adopted: the clusters whose experts have been taken over by other clusters. The lists from all clusters are
+            merged into `Fabric.failed_over`.
+        side: whether to open a second set of links for syncs that overlap with training steps.
+        copies: a callback that receives the links for expert backups; see `Fabric.on_backup_links`. Either all
+            clusters pass a callback or none does.
+        replicas: whether to open links for updating read-only copies of other clusters' experts; see
+            `Fabric.on_replica_links`.
         stages: the number of pipeline stages in each cluster. Ranks are numbered stage by stage.
         address: this machine's address as seen by other clusters. Defaults to the address in the topology.
 

@@ -126,7 +126,10 @@ class RendezvousClient(ClusterGroup):
 
     @property
     def contributing(self) -> tuple[int, ...]:
-        """The indices of the clusters that train on data: the fleet's members, except those still catching up."""
+        """The indices of the clusters that currently train on data.
+
+        A cluster that has rejoined the fleet is excluded while it is still receiving the trunk weights.
+        """
         return tuple(cluster for cluster in self.present if cluster not in self.catching_up)
 
     def filter_present(self, clusters: Sequence[int]) -> tuple[int, ...]:
@@ -142,7 +145,7 @@ class RendezvousClient(ClusterGroup):
         """Do nothing. Kept for backward compatibility; every exchange carries its own step number."""
 
     def begin_step(self, step: int) -> None:
-        """Start `step`, running a rendezvous first if one is due after a failure.
+        """Start `step`, first reconnecting the clusters if communication has failed.
 
         Collective over all clusters currently in the fleet.
 
@@ -159,16 +162,19 @@ class RendezvousClient(ClusterGroup):
         self._begin_exchanges()
 
     def update_membership(self, step: int) -> None:
-        """Run any pending rendezvous now, so that `self.present` lists the clusters that will take part in `step`.
+        """Update `self.present` to list the clusters that will take part in `step`.
 
-        Collective over all clusters currently in the fleet.
+        If communication has failed, the clusters reconnect first. Collective over all clusters currently in the fleet.
         """
         self.begin_step(step)
         self._keeps_failure = True
 
     @property
     def has_waiting_joiner(self) -> bool:
-        """Whether a cluster is still waiting to join the fleet, as reported during a commit vote."""
+        """Whether a cluster is waiting to join the fleet.
+
+        The members learn of a waiting cluster when they vote on whether to apply a step.
+        """
         return self._joiner_waiting
 
     def _begin_exchanges(self) -> None:
@@ -178,18 +184,20 @@ class RendezvousClient(ClusterGroup):
             self._rail.begin_step(self._step)
 
     def _apply_quorum(self) -> None:
-        """Apply the membership from the last rendezvous, if it has not taken effect yet."""
+        """Update `present` and `lost_clusters` to the membership that the clusters last agreed on."""
         self._votes_to_skip = 0
         if self._pending_quorum is not None:
             (self.present, self.lost_clusters), self._pending_quorum = self._pending_quorum, None
 
     def rendezvous(self, step: int, *, apart: bool = False) -> tuple[int, tuple[int, ...]]:
-        """Rendezvous before `step` if a cluster failed or is waiting to join.
+        """Update the fleet's members and reconnect before `step`, if a cluster failed or is waiting to join.
 
         Collective over all clusters currently in the fleet.
 
-        Set `apart` in asynchronous training, where clusters may be at different steps and no commit vote reports
-        membership changes. If `has_new_quorum` is then true, call `begin_async` next.
+        Args:
+            apart: set this in asynchronous training, where clusters may be at different steps. Such clusters do not
+                report membership changes after each step, so this method checks for changes itself. If
+                `has_new_quorum` is true afterwards, call `begin_async` next.
 
         Returns:
             The step at which the newly admitted clusters start, and their indices. They have no training state yet.
@@ -219,20 +227,25 @@ class RendezvousClient(ClusterGroup):
 
     @property
     def has_new_quorum(self) -> bool:
-        """Whether a rendezvous has taken place since the last `begin_async`."""
+        """Whether the clusters have reconnected since the last `begin_async` call, possibly with different members."""
         return self._quorum_id != self._async_quorum_id
 
     @property
     def needs_rendezvous(self) -> bool:
-        """Whether asynchronously training clusters must call `begin_async` again before their next exchange."""
+        """Whether `begin_async` must be called before asynchronous training can communicate again.
+
+        This is true if the clusters need to reconnect, or have reconnected since the last `begin_async` call.
+        """
         return self._rendezvous_due or self.has_new_quorum
 
     def begin_async(self, step: int) -> None:
         """Start a phase in which clusters train asynchronously, each at its own step.
 
-        Collective over all clusters currently in the fleet.
+        The clusters first agree on the fleet's members and open new links, unless they have just done so. Collective
+        over all clusters currently in the fleet.
 
-        This runs a rendezvous unless one has just completed, and raises FleetError if too few clusters remain.
+        Raises:
+            FleetError: too few clusters remain.
         """
         self.failure, self._lost, self._step = None, False, 0
         if self._rendezvous_due or not self.has_new_quorum:
@@ -253,15 +266,19 @@ class RendezvousClient(ClusterGroup):
         return tuple(cluster for cluster, report in reports.items() if "joins" in report)
 
     def _rendezvous(self, report: dict[str, Any], *, welcomes: bool = False) -> dict[int, dict[str, Any]]:
-        """Run a rendezvous and return each cluster's report. With `welcomes`, waiting clusters may be admitted.
+        """Agree with the other clusters on the fleet's members, and open new links.
 
-        A report is a dict that describes a cluster's state. This method adds the last two keys to `report`:
+        Each cluster submits a `report` of its state, and all reports are returned by cluster index. With `welcomes`,
+        clusters that are waiting to join may be admitted.
+
+        The reports also help to settle an interrupted commit vote, in which clusters decide whether to apply a step. A
+        report has these keys:
 
         * `step`: the cluster's current step. A cluster that asks to be admitted sets `joins` instead.
-        * `undecided`: present if a commit vote was interrupted, and True if that vote can be repeated.
-        * `apart`: present if the clusters may be at different steps.
-        * `verdict`: the id of the last commit vote that the cluster started.
-        * `decided`: the cluster's last complete vote result.
+        * `undecided`: present if a vote was interrupted. True if that vote can be repeated.
+        * `apart`: present in asynchronous training, where clusters may be at different steps.
+        * `verdict`: the id of the last vote that the cluster started. Added by this method.
+        * `decided`: the result of the last vote that the cluster completed. Added by this method.
 
         Raises:
             FleetError: too few clusters remain, or the clusters are at different steps.
@@ -353,13 +370,15 @@ class RendezvousClient(ClusterGroup):
         return self._member is not None and self._member.client.is_evicted
 
     def gather(self, key: str, value: Any, *, kept: bool = False, among: Sequence[str] = ()) -> list[Any]:
-        """All-gather local rank 0's JSON-serializable `value` across clusters, through the coordinator.
+        """All-gather one JSON-serializable value per cluster through the coordinator.
+
+        Each cluster contributes the `value` of its local rank 0.
 
         Args:
             key: a unique name for this exchange.
-            kept: keep the result, so that late or restarted clusters receive the values originally submitted.
-            among: the clusters whose ranks all call this, in the order of the result. Defaults to all clusters
-                currently in the fleet.
+            kept: store the result on the coordinator. Late or restarted clusters then receive the original values.
+            among: the names of the participating clusters, in the order of the result. All their ranks must call this
+                method. Defaults to all clusters currently in the fleet.
 
         Raises:
             FleetError: a cluster did not respond within the join timeout.
@@ -392,15 +411,19 @@ class RendezvousClient(ClusterGroup):
             self._replica_mailbox.hang_up(None if cluster == self.cluster else cluster, why)
 
     def force_reconnect(self, cluster: int, why: str) -> None:
-        """Close this gateway's per-step link to `cluster`, so that the next exchange fails and all links reopen."""
+        """Make the fleet reopen all its links.
+
+        This closes the gateway's main link to `cluster`. The next exchange then fails, which makes all clusters
+        reconnect.
+        """
         if self._rail is not None and self._rail.is_intact:
             self._rail.hang_up(cluster, why)
 
     def _fail(self, error: ExchangeError, *, lost: bool = True) -> None:
         """Record the step's first communication error, and close the links so that peers stop waiting.
 
-        `lost` tells the peers that the step is certain to be discarded. Pass False if they may already have received
-        this cluster's vote to commit.
+        With `lost=True`, peers are told that the step will be discarded. Pass False if this cluster may already have
+        sent its vote to apply the step, because peers could then still apply it.
         """
         with self._failure_lock:
             if self.failure is not None:  # a concurrent exchange failed first
@@ -421,7 +444,11 @@ class RendezvousClient(ClusterGroup):
         thread: ThreadPoolExecutor | None = None,
         after: Callable[[], object] = lambda: None,
     ) -> Transfer[T]:
-        """Run and time `act` on a background thread, once earlier transfers and the `after` callback have finished."""
+        """Run `act(*arguments)` in the background and measure its duration.
+
+        By default, `act` runs on the communication thread once earlier transfers have finished. Pass `thread` to use
+        another executor. `after` is called first and may block to delay the start.
+        """
 
         def timed() -> tuple[T, float]:
             after()
@@ -441,5 +468,5 @@ class RendezvousClient(ClusterGroup):
 
 
 def _step_of(reports: Mapping[int, dict[str, Any]]) -> int:
-    """Return the lowest step that an existing member reported at a rendezvous."""
+    """Return the lowest training step in the clusters' reports, ignoring clusters that are just joining."""
     return min(peer["step"] for peer in reports.values() if "joins" not in peer)

@@ -36,12 +36,16 @@ def serialize_checkpoint(
     half_moments: bool = False,
     local: bool = False,
 ) -> Iterator[bytes]:
-    """Yield a JSON header, then safetensors files of bounded size with the parameters `names`.
+    """Serialize the parameters `names` of a checkpoint for transfer.
+
+    Yields a JSON header, then safetensors files of bounded size.
 
     Args:
-        buffers: include the model's buffers. A cross-cluster pipeline always sends just those of the requested layers.
+        buffers: include the model's buffers. Ignored if the clusters form a pipeline. In that case, a buffer is sent
+            only if its layer has a parameter in `names`.
         half_moments: send optimizer moments in bf16.
-        local: the copy stays on this cluster, so keep its residuals, and its local weights beside the global ones.
+        local: whether the copy is for this same cluster. If so, keep the error-feedback residuals and the cluster's
+            locally trained weights. Otherwise, the fleet's last synced weights replace the local weights.
     """
     manifest, wanted = checkpoint.manifest, set(names)
     fields: dict[str, Any] = manifest.to_json() | {"user_state": {}}

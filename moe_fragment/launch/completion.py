@@ -48,7 +48,10 @@ class ScriptAttempt:
             reset_script_state(config.run_directory / name)
 
     def failed_in_first_step(self, launcher: Launcher) -> bool:
-        """Return whether the script raised an error before its cluster logged any step in this attempt."""
+        """Return whether the training script raised an error before logging its first step.
+
+        Steps logged by earlier executions of the script do not count.
+        """
         if launcher.cluster not in self._stepped:
             latest = Follower(
                 self._config.run_directory, [launcher.cluster], self._start_time

@@ -39,7 +39,10 @@ def check_not_adapted(module: nn.Module, name: str) -> None:
 
 
 def guard_experts(model: nn.Module, name: str) -> None:
-    """Make the model's forward raise if peft later wraps the experts module called `name`."""
+    """Add a forward hook that raises `ValueError` if peft has wrapped the experts module `name`.
+
+    Wrapped experts cannot be sharded over clusters. The hook catches adapters that are added after this call.
+    """
     model.get_submodule(name.rpartition(".")[0]).register_forward_pre_hook(partial(_check_block, name))
 
 

@@ -53,11 +53,13 @@ def orthogonalize(matrices_NRC: torch.Tensor) -> torch.Tensor:
 
 
 def orthogonalize_reproducibly(matrices_NRC: torch.Tensor) -> torch.Tensor:
-    """Orthogonalize in fp64, bit-identically on all hardware, for replicas that clusters update separately.
+    """Orthogonalize a batch of matrices with bit-identical results on all hardware.
 
-    Rounding makes a dot product depend on the summation order, which differs between processors. Here no sum is
-    rounded: factors are multiples of 2^-24 and row norms are below 4, so every sum fits in fp64's 53 bits. Elementwise
-    operations round identically everywhere.
+    This keeps copies of a parameter identical when each cluster updates its own copy.
+
+    A rounded dot product depends on the summation order, which differs between processors. To avoid rounding, matmul
+    inputs are kept at multiples of 2^-24, with row norms below 4. Every sum then fits exactly in fp64's 53 bits.
+    Elementwise operations round identically everywhere.
     """
     a, b, c = COEFFICIENTS
     is_tall = matrices_NRC.shape[1] > matrices_NRC.shape[2]
@@ -90,7 +92,11 @@ def directions(matrices_NRC: torch.Tensor, *, reproducible: bool = False) -> tor
 
 
 class MuonAdamW(AdamW):
-    """AdamW with extra Muon groups, whose gradients the caller prepares with `add_momentum` and `directions`."""
+    """An optimizer that uses Muon for some parameter groups and AdamW for the rest.
+
+    Under ZeRO, the caller must turn each Muon gradient into an update before `step`. To do so, call `add_momentum` on
+    the gradient, then orthogonalize the result with `directions`.
+    """
 
     unsharded_layouts: Sequence[MatrixLayout] = ()
     """Without ZeRO, the layout of each Muon parameter in order. If set, `step` prepares the gradients itself."""
@@ -116,7 +122,8 @@ class MuonAdamW(AdamW):
         """Update the Muon groups and the AdamW groups.
 
         Raises:
-            RuntimeError: a Muon gradient skipped `add_momentum`, so the step would be plain gradient descent.
+            RuntimeError: `add_momentum` was not called for a Muon parameter. Applying its raw gradient would be plain
+                gradient descent.
         """
         groups = self.param_groups
         muon = [
@@ -142,7 +149,11 @@ class MuonAdamW(AdamW):
             self.param_groups = groups
 
     def _prepare_unsharded(self, parameter: Any, matrices: MatrixLayout) -> None:
-        """Replace an unsharded gradient with its Muon update, expert by expert and bit-identically on every rank."""
+        """Replace the gradient of an unsharded parameter with its Muon update.
+
+        If the parameter stacks several experts, each is orthogonalized separately. The result is bit-identical on every
+        rank.
+        """
         self.add_momentum(parameter, parameter.grad)
         for values in parameter.grad.view(-1, matrices.numel):
             view_NRC = matrices.view(values)

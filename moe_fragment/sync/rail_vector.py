@@ -1,11 +1,11 @@
-"""Gathers a sharded vector from a cluster's ranks onto its gateways, and scatters it back.
+"""Gathers sharded parameters from a cluster's ranks onto its gateways, and scatters them back.
 
-The flat parameter vector is split into one contiguous slice (`interval` in the code) per rail, and only these slices
-are sent between clusters. `collect` gathers each gateway's slice under any sharding. `distribute` scatters it back,
-including to ranks that hold a duplicate ("mirror"), such as a tied embedding on the last pipeline stage.
+The parameters are treated as one concatenated vector. Each gateway exchanges one contiguous slice of the vector with
+other clusters, however the ranks shard it. Scattering also updates duplicates, such as a tied embedding on the last
+pipeline stage. The code calls a slice an "interval" and a duplicate a "mirror".
 
-This cannot deadlock: ranks send in rail order, gateways receive in rank order, and all receives are posted before any
-send is awaited.
+The transfers cannot deadlock. Ranks send in rail order, and gateways receive in rank order. All receives are posted
+before any send is awaited.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from moe_fragment.sync.canonical import CanonicalVector, FlatRun, interval, merg
 
 @dataclass(frozen=True)
 class _Slice:
-    """Locates `size` consecutive elements both on the rank that holds them and on the gateway that sends them.
+    """A range of `size` elements that is copied between a rank and a gateway.
 
-    They start at `position` in the rank's buffer number `flat`, and at `offset` in the gateway's slice of the flattened
-    parameters.
+    On the rank, `flat` is the index of the buffer, and `position` is the start within that buffer. On the gateway,
+    `offset` is the start within the gateway's share of the flattened parameters.
     """
 
     flat: int
@@ -37,7 +37,10 @@ class _Slice:
 
 @dataclass(frozen=True)
 class _ExchangePlan:
-    """The ranges of flattened parameters that this rank exchanges with each rank of its cluster, by local rank."""
+    """The parameter ranges that this rank exchanges with the ranks of its cluster.
+
+    Both lists are indexed by the peer's local rank.
+    """
 
     local: list[list[_Slice]]
     """Ranges of this rank's buffers that belong to each gateway's slice of the vector."""
@@ -55,13 +58,14 @@ def _slices(runs: Sequence[FlatRun], low: int, high: int) -> list[_Slice]:
 
 
 class RailVector:
-    """Gathers flattened parameters or gradients from a cluster's ranks onto its gateways, and scatters them back.
+    """Moves sharded parameters or gradients between a cluster's ranks and its gateways.
 
-    Each gateway gets one contiguous slice of the vector. All methods are collective over the cluster.
+    The tensors are treated as one concatenated vector, and each gateway handles one contiguous slice. Construction,
+    `collect` and `distribute` are collective over the cluster.
 
     Args:
-        runs: the ranges that this rank owns. The cluster's ranks must cover the vector exactly once.
-        mirrors: ranges that another rank owns and this rank holds a duplicate of.
+        runs: the ranges of the vector that this rank owns. Each element must have exactly one owner in the cluster.
+        mirrors: the ranges that this rank duplicates from another rank, such as a tied embedding.
 
     Raises:
         ValueError: the ranks' ranges overlap or leave a gap.
@@ -120,7 +124,11 @@ class RailVector:
 
     @torch.no_grad()
     def collect(self, flats: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Gather this gateway's slice of the vector from all ranks' buffers (on any device) into a new CPU tensor."""
+        """Gather the sharded parameters or gradients onto the cluster's gateways.
+
+        `flats` are the flat buffers that hold this rank's shards, on any device. Each gateway returns its slice of the
+        full vector as a new CPU tensor. Other ranks return an empty tensor.
+        """
         buffer = torch.empty(self.size, dtype=self.dtype)
         sent = [HostCopy.of(_cat(flats, slices, self.dtype)) for slices in self._owned.local]
         expected = [torch.empty(_length(slices), dtype=self.dtype) for slices in self._owned.remote]

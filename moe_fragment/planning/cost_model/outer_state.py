@@ -30,11 +30,14 @@ class OuterState:
 
 
 def outer_state(candidate: Candidate, parameters: float, *, cluster: int, rails: int) -> OuterState:
-    """Estimate the host bytes that one gateway needs to sync its share, `parameters / rails`, across clusters.
+    """Estimate the host memory that one gateway needs to sync parameters across clusters.
 
-    Persistent state per parameter is 4 bytes for local SGD, 8 for DiLoCo and none for gradient all-reduce.
-    Asynchronous strategies keep 4 bytes. Cluster 0 hosts their parameter server, which adds 4 bytes, or 8 with
-    momentum.
+    Each gateway handles `parameters / rails` parameters. The persistent state per parameter depends on the strategy:
+
+    * Gradient all-reduce: none.
+    * Local SGD: 4 bytes.
+    * DiLoCo: 8 bytes.
+    * Asynchronous strategies: 4 bytes. The parameter server on cluster 0 needs another 4 bytes, or 8 with momentum.
     """
     if candidate.fragments < 1:
         raise FieldError("fragments", f"expected at least 1, got {candidate.fragments}")

@@ -1,9 +1,12 @@
-"""An optimized equivalent of the reference engine that skips periodic behaviour.
+"""A faster equivalent of the simulator's `ReferenceEngine`.
 
-If all clocks and queues, relative to the current time, match those of an earlier layer or micro-batch, events
-repeat until a pass or the 1F1B steady state ends, and those periods are skipped. If they match a state of an
-earlier step, that step's result is reused. Times are compared at a resolution of 0.1 microseconds; nothing else is
-rounded.
+Layers and micro-batches often repeat the same timing. This engine detects a repetition by comparing its state with
+earlier states. A state holds the times at which stages and links become free, relative to the current time.
+
+Repeating layers are skipped up to the end of the forward or backward pass. Repeating micro-batches are skipped up to
+the end of the 1F1B steady state. If an earlier step reached the same state, that step's result is reused.
+
+Times are compared at a resolution of 0.1 microseconds. Nothing else is rounded.
 """
 
 from __future__ import annotations
@@ -22,7 +25,10 @@ _MIN_LAYERS_TO_SKIP = 8
 
 
 class _StageState:
-    """A pipeline stage's clocks and position in its 1F1B schedule."""
+    """The progress of one simulated pipeline stage.
+
+    Holds the stage's position in its 1F1B schedule, and the simulated time that it has reached on each cluster.
+    """
 
     def __init__(self, stage: int, stages: int, micro_batches: int, now: np.ndarray) -> None:
         self.program = schedule_1f1b(stage, stages, micro_batches)
@@ -44,7 +50,10 @@ class _StageState:
 
 
 class _Snapshot(NamedTuple):
-    """The time and counters at a simulator state that may recur."""
+    """The simulator's time and counters at one moment.
+
+    If the simulation reaches the same state again, comparing with the snapshot gives the cost of one repetition.
+    """
 
     start_s: float
     counts: tuple[int, ...]
@@ -55,7 +64,10 @@ class _Snapshot(NamedTuple):
 
 
 class _Remainder(NamedTuple):
-    """The cached outcome of a step's remaining micro-batches, with times relative to the state they start from."""
+    """The cached result of simulating from the middle of a training step to its end.
+
+    A later step that reaches the same simulator state reuses this result. Times are relative to that starting point.
+    """
 
     ended_s: np.ndarray
     """The finish time of each cluster."""
@@ -167,7 +179,10 @@ class FastEngine:
                 indices += self._end(index)
 
     def _end(self, index: int) -> list[int]:
-        """Finish a stage's current pass and return the stages that may now advance."""
+        """Finish the current forward or backward pass of pipeline stage `index`.
+
+        Returns the indices of the stages that may now continue: this stage and any neighbour that needs its output.
+        """
         stage = self._running[index]
         direction, batch = stage.program[stage.position]
         work = self.stages[index][direction]
@@ -183,7 +198,11 @@ class FastEngine:
         return [index, target]
 
     def _skip(self, start_s: float, index: int) -> bool:
-        """Fast-forward over repeating events, and return whether any were skipped."""
+        """Fast-forward the simulation over micro-batches or layers whose timing repeats.
+
+        Called when pipeline stage `index` reaches a layer's first all-to-all, at time `start_s`. Returns whether
+        anything was skipped.
+        """
         stage = self._running[index]
         direction, _ = stage.program[stage.position]
         work = self.stages[index][direction]
@@ -194,9 +213,10 @@ class FastEngine:
         return work.layers >= _MIN_LAYERS_TO_SKIP and self._skip_layers(start_s, index)
 
     def _skip_layers(self, start_s: float, index: int) -> bool:
-        """Fast-forward over layers whose timing repeats, and return whether any were skipped.
+        """Fast-forward the simulation over layers that repeat the timing of earlier layers.
 
-        Stops before any running forward or backward pass ends.
+        No pipeline stage is moved past the end of its current forward or backward pass. Returns whether any layers were
+        skipped.
         """
         running = self._running
         key = (
@@ -222,7 +242,11 @@ class FastEngine:
         return True
 
     def _state(self, start_s: float) -> tuple[object, ...]:
-        """Return a hashable state of all stages, relative to the micro-batch that is starting at `start_s`."""
+        """Return a hashable key that describes the progress of the whole simulated pipeline.
+
+        Times are relative to `start_s`, and micro-batch numbers are relative to the micro-batch that starts then. A
+        repeating pattern therefore produces equal keys.
+        """
         running, first = self._running, self._running[self._first]
         _, batch = first.program[first.position]
         waiting = [
@@ -238,7 +262,11 @@ class FastEngine:
         )
 
     def _skip_rest(self, start_s: float, state: tuple[object, ...]) -> bool:
-        """Skip the remaining micro-batches if an earlier step reached `state`. Return whether they were skipped."""
+        """Finish simulating this step from a cached result, if there is one.
+
+        A result is cached if an earlier step reached the same simulator `state` at the same micro-batch. Returns
+        whether the cache was used.
+        """
         links, position = self.links, self._running[self._first].position
         if links.free[1].max() > start_s:
             return False
@@ -256,7 +284,11 @@ class FastEngine:
         return True
 
     def _skip_steady_state(self, start_s: float, state: tuple[object, ...]) -> bool:
-        """Skip repeating micro-batches of the 1F1B steady state. Return whether any were skipped."""
+        """Fast-forward the simulation over repeating micro-batches in the 1F1B steady state.
+
+        Micro-batches repeat if the simulator's current `state` already occurred in this step. Returns whether any were
+        skipped.
+        """
         running, first, links = self._running, self._running[self._first], self.links
         if not all(stage.steady_start <= stage.position < stage.steady_end for stage in running):
             return False
@@ -285,18 +317,20 @@ class FastEngine:
         return True
 
     def _waits_until(self, start_s: float) -> float:
-        """Return the cumulative wait time at `start_s`, adjusted so that two snapshots can be compared.
+        """Return a running total of the pipeline stages' wait time at simulated time `start_s`.
 
-        `self.waits` includes only finished forward and backward passes. The elapsed time of running passes is added,
-        because it can differ between two moments at which the simulator's state is otherwise the same.
+        The total is only meant for taking differences between two repetitions of a simulator state. `self.waits` alone
+        is not enough, because it counts only finished forward and backward passes. Unfinished passes may have run
+        longer in one repetition, so their elapsed time is added.
         """
         begun = [stage.begun_s / len(stage.clock) - start_s for stage in self._running if stage.layers]
         return self.waits - sum(begun)
 
     def _view(self, start_s: float) -> bytes:
-        """Return a key for detecting repeated simulator states.
+        """Return a key for detecting when the simulation's timing repeats.
 
-        The key holds the clocks and link queues relative to `start_s`, and which links carry a background transfer.
+        The key records how long after `start_s` each pipeline stage and each link becomes free. It also records which
+        links carry a background transfer.
         """
         queue, background = self.links.free
         clocks = np.array([stage.clock for stage in self._running])
