@@ -59,10 +59,15 @@ def measure(
     exchange_every: int = 1,
     observations: torch.Tensor | None = None,
 ) -> Measurements:
-    """Aggregate the metrics of a step and its outer steps in one all-reduce; collective over the cluster.
+    """Aggregate the metrics of one training step over this cluster's ranks.
 
-    `names` lists all clusters, and `codec_loss` holds the squared norms that measure this rank's gradient compression
-    error (`SyncStrategy.codec_loss`). `observations` is an extra tensor to sum in the same all-reduce.
+    Every rank of the cluster must call this function, which runs one all-reduce.
+
+    Args:
+        syncs: the reports of the outer steps that belong to this training step.
+        names: the names of all clusters.
+        codec_loss: squared norms that measure this rank's gradient compression error (`SyncStrategy.codec_loss`).
+        observations: an extra tensor to sum in the same all-reduce.
     """
     waits = [report.step_s, report.wan_wait_s, report.wan_hidden_s, report.local_wait_s, report.sync_s]
     pairs = [
@@ -134,7 +139,11 @@ def measure(
 
 
 def _stage_times(fabric: Fabric, report: StepReport) -> torch.Tensor:
-    """Return a [ranks, 3] tensor with this rank's pipeline busy time, WAN wait and end time; other rows are zero."""
+    """Return this rank's pipeline timings as one row of a [ranks, 3] tensor.
+
+    The columns are the seconds spent busy, the seconds spent waiting for other clusters, and the finish time. All other
+    rows are zero, so a sum over the ranks gathers the full table.
+    """
     times_R = torch.zeros(fabric.local_ranks, 3, dtype=torch.float64)
     if report.stage is not None:
         local = [report.stage.busy_s, report.wan_wait_s, report.stage.until_s]
@@ -143,9 +152,10 @@ def _stage_times(fabric: Fabric, report: StepReport) -> torch.Tensor:
 
 
 def _pipeline_metrics(times_R: torch.Tensor, stages: int, micro_batches: int) -> dict[str, float]:
-    """Return the pipeline bubble fraction and each stage's idle and WAN wait times; empty without a pipeline.
+    """Return the pipeline's bubble fraction, and each stage's idle time and WAN wait time.
 
-    A stage is idle whenever it neither computes nor waits for tokens, until the last rank ends its last backward.
+    Idle time is measured until the last rank finishes its last backward pass. Waiting for a token exchange does not
+    count as idle. The result is empty if there is only one stage.
     """
     if stages == 1:
         return {}

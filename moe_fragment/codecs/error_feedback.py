@@ -49,7 +49,10 @@ class ErrorFeedback:
 
     @pending.setter
     def pending(self, state: torch.Tensor | None) -> None:
-        """Restore the pending residual from a checkpoint that was saved during a sync round."""
+        """Restore the compression error of a sync that was still running when a checkpoint was saved.
+
+        The error takes effect at the next `commit`. Pass None if there is no such error.
+        """
         self.discard()
         if state is None:
             return
@@ -95,5 +98,8 @@ class ErrorFeedback:
         self._pending = False
 
     def discard(self) -> None:
-        """Drop the pending residual after a failed sync round, and keep the committed one."""
+        """Forget the compression error of the last `encode`, after a failed sync.
+
+        The error accumulated in earlier, successful syncs is kept.
+        """
         self._pending = False

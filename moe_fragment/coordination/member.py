@@ -278,7 +278,11 @@ class Member:
     def _missing_error(
         self, reply: Message, among: Sequence[str], lacks: str, timeout_s: float, setting: str
     ) -> FleetError:
-        """Build an error that names the clusters that were lost or timed out."""
+        """Build the error for an exchange that failed because clusters were lost or did not respond in time.
+
+        `among` names the clusters that were expected. For a timeout, the phrase `lacks` says what they failed to do,
+        and `setting` names the config field that sets `timeout_s`.
+        """
         if "gone" in reply:
             lost = " and ".join(f"cluster {name} is gone: {reason}" for name, reason in reply["gone"].items())
             least = reply.get("least", len(self._names))

@@ -75,7 +75,7 @@ class Batch:
         return columns_S < columns_S.new_tensor(self.lengths).unsqueeze(1)
 
     def spans(self) -> list[slice]:
-        """Return the positions of each sequence in the flattened batch."""
+        """Return one slice per sequence that selects its tokens from `input_ids.flatten()`."""
         rows, width = self.input_ids.shape
         spans, start = [], 0
         for length in self.lengths or [width] * rows:
@@ -94,7 +94,10 @@ class Batch:
         )
 
     def parts(self, count: int) -> list[Batch]:
-        """Split the sequences, in order, into `count` batches. A batch that gets no sequence is a placeholder."""
+        """Split this batch into `count` smaller batches, keeping the order of the sequences.
+
+        If there are too few sequences, some of the batches are placeholders with one token and no loss.
+        """
         if count == 1:
             return [self]
         filler = Batch(self.input_ids[:1, :1], torch.full_like(self.labels[:1, :1], IGNORED), filler=True)
@@ -116,7 +119,10 @@ class Batch:
         ]
 
     def split(self, values_BS: torch.Tensor, count: int) -> list[torch.Tensor]:
-        """Split a tensor [B, S, ...] as `parts` splits the batch. A placeholder batch gets an empty tensor."""
+        """Split a per-token tensor [batch, sequence, ...] into `count` pieces.
+
+        The pieces match the batches that `self.parts(count)` returns. A piece that gets no sequence is empty.
+        """
         if self.lengths is None or not self.is_flat:
             return [values_BS[first:end] for first, end in self._bounds(count)]
         return list(values_BS.split([sum(self.lengths[first:end]) for first, end in self._bounds(count)], 1))
@@ -131,12 +137,14 @@ class Batch:
 
     @staticmethod
     def of(sequences: torch.Tensor, filler: int, layout: Layout = "padded") -> Batch:
-        """Collate encoded sequences.
+        """Build a micro-batch from sequences of token ids.
+
+        Without sequences, the result is a placeholder with one token and no loss. This lets a rank without data still
+        run the model.
 
         Args:
-            sequences: int64 [n, sequence_length + 1]. With n = 0 the batch is one token without loss, so that every
-                rank runs.
-            filler: token id of that placeholder and of padding.
+            sequences: int64 [number of sequences, sequence_length + 1].
+            filler: the token id for padding and for the placeholder.
             layout: `padded` gives each sequence its own row, `flat` concatenates all in one row, and `auto` picks the
                 cheaper of the two. Ignored for unpacked plain text.
         """

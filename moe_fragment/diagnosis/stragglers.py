@@ -62,19 +62,30 @@ class StepTimes:
         self.total_s = float(self.duration.sum().max())
 
     def baseline_of(self, seconds: pd.DataFrame) -> pd.DataFrame:
-        """Return, for each step, the 25th percentile of `seconds` over steps with the same kind of communication."""
+        """Return the normal value of a timing for each step and cluster.
+
+        The normal value is the 25th percentile of `seconds` over steps with similar communication. For example, steps
+        with a sync are compared only with other steps with a sync.
+        """
         counted = seconds.where(self.duration.notna())
         return counted.apply(
             lambda column: column.groupby(self._kinds[column.name]).transform("quantile", 0.25)
         )
 
     def is_significant(self, lost: pd.Series, factor: float = 1.0) -> bool:
-        """Return whether a slowdown is worth reporting. `lost` is seconds lost per step; `factor` scales thresholds."""
+        """Return whether a slowdown is large enough to report.
+
+        `lost` holds the extra seconds that each slow step took. Either one long stall or a large total delay is enough.
+        `factor` multiplies the minimum number of seconds for both.
+        """
         stall = (lost >= _STALL_S * factor) & (lost >= _STALL_RATIO * self.baseline.max(axis=1)[lost.index])
         return bool(stall.any() or lost.sum() >= factor * max(_MIN_LOST_S, _MIN_FRACTION * self.total_s))
 
     def anomaly(self, lost: pd.Series, clusters: Sequence[str]) -> Anomaly:
-        """Build the anomaly that reports a slowdown. `lost` holds the seconds lost, indexed by slow step."""
+        """Build a report entry that compares the duration of slow steps with the normal step time.
+
+        The index of `lost` gives the slow steps, and `clusters` names the affected clusters.
+        """
         steps = lost.index
         duration, baseline = (
             frame.loc[steps, list(clusters)].max(axis=1).median() for frame in (self.duration, self.baseline)
@@ -85,7 +96,11 @@ class StepTimes:
 
 
 def find_stragglers(evidence: Evidence) -> tuple[list[Suspect], list[Anomaly]]:
-    """Return the suspected causes of slow steps, and anomalies for the slow steps that remain unexplained."""
+    """Find the slow steps of a run and their likely causes.
+
+    Returns two lists: the suspected causes, such as a slow disk or link, and the slowdowns for which no cause was
+    found.
+    """
     if not evidence.has("step_s"):
         return [], []
     timing = StepTimes(evidence)
@@ -132,7 +147,11 @@ def _saving(timing: StepTimes) -> Iterator[Suspect]:
 
 
 def _links(timing: StepTimes) -> Iterator[Suspect]:
-    """Detect slow links. Thresholds are lower than for slow steps, because host load barely affects transfer times."""
+    """Detect links between clusters that were temporarily slower than usual.
+
+    Transfer times are less noisy than step times, because host load barely affects them. This check therefore reports
+    smaller delays than the check for slow steps.
+    """
     threshold = np.maximum(timing.baseline / 10, _SLOW_S / 2)
     names = timing.evidence.log.clusters
     links: dict[tuple[str, ...], list[tuple[str, pd.Series, str]]] = {}

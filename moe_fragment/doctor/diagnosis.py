@@ -168,7 +168,11 @@ def before_start(
 
 
 def _script_failure_notes(config: FleetConfig) -> Iterator[str]:
-    """Describe what happens to other clusters' experts, as far as that is known without the script's model."""
+    """Yield notes that tell the user what happens to the run if a cluster is lost.
+
+    The notes are for runs with a custom training script. They rely only on the config, because the model is unknown
+    until the script builds it.
+    """
     experts, topology = config.experts, config.fleet()
     if len(topology.names) == 1 or config.placement.policy == "replicated":
         return

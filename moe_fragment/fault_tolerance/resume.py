@@ -76,7 +76,14 @@ class Resume(Restorer):
     def _select(
         self, saved: list[list[int]], absent: dict[int, set[int]]
     ) -> tuple[int | None, list[int], list[str]]:
-        """Return the step to resume from, the clusters that lack it, and the corruptions found. Updates `absent`."""
+        """Choose the checkpoint step from which to resume.
+
+        `saved` lists each cluster's checkpoint steps. `absent` maps a step to the clusters that missed it, and may be
+        updated in place.
+
+        Returns the step (None to start from scratch), the clusters without a checkpoint of that step, and messages
+        about corrupt checkpoints.
+        """
         saved = self._usable(saved, absent)
         has_common = any(saved) and bool(set.intersection(*map(set, filter(None, saved))))
         if self._config.sync.is_asynchronous and self._config.train.checkpoints_by_time:
@@ -107,7 +114,14 @@ class Resume(Restorer):
         before: Sequence[str],
         errors: Sequence[str],
     ) -> Progress:
-        """Bring all clusters to `step`, at which the run had the clusters `before`."""
+        """Restore the training state of `step` on all clusters, and return the run's progress.
+
+        Args:
+            missing: the clusters without a usable checkpoint of `step`. They receive the state from other clusters.
+            absent: the clusters that were not training at `step`.
+            before: the run's cluster names at `step`, which may differ from the current ones.
+            errors: messages about corrupt checkpoints, to include in the error if restoring fails.
+        """
         moved, change = self._changed_placements(step, missing), None
         if [*before] != [*self._clusters]:
             moved = [cluster for cluster in self._fabric.present if cluster not in missing]
@@ -137,7 +151,11 @@ class Resume(Restorer):
         return self._start_from(step, rebuild)
 
     def _usable(self, saved: list[list[int]], absent: Absent) -> list[list[int]]:
-        """Filter each cluster's saved steps down to those from which the run may resume."""
+        """Return the checkpoint steps from which each cluster may resume.
+
+        `saved` lists each cluster's checkpoint steps, and `absent` maps a step to the clusters that missed it. With
+        asynchronous sync, a cluster's checkpoint is left out if the other clusters reached that step without it.
+        """
         if not self._config.sync.is_asynchronous:
             return saved
         # Ignore a lost cluster's checkpoint of a step that its peers later reached without it.
@@ -146,7 +164,11 @@ class Resume(Restorer):
     def _check_staleness(
         self, step: int, missing: Sequence[int], absent: Absent, saved: Sequence[Sequence[int]]
     ) -> str:
-        """Return a message if a cluster's saved experts are too old to resume at `step`, or else an empty string."""
+        """Check whether resuming at `step` would load experts that are too old.
+
+        A cluster that missed `step` loads its experts from an earlier checkpoint. `fabric.stale_experts` limits their
+        age in steps. Returns a message if the limit is exceeded, and an empty string otherwise.
+        """
         bound = self._config.fabric.stale_experts
         trains = self._all_gather("trainable experts", self._trains_experts, False) if missing else []
         ages = {
@@ -179,8 +201,10 @@ class Resume(Restorer):
     def _changed_placements(self, step: int, missing: Sequence[int]) -> list[int]:
         """Return the clusters whose checkpoint of `step` has a different expert placement than this run.
 
-        If the previous attempt was interrupted while moving experts, only some clusters have their new checkpoint.
-        Those first go back to the old one, so that all checkpoints are consistent.
+        The `missing` clusters have no such checkpoint and are skipped.
+
+        If the previous launch was interrupted while moving experts, only some clusters have rewritten their checkpoint.
+        This method first undoes those rewrites, so that all checkpoints have the same placement.
         """
         local: list[str] = []
         if self._fabric.local_rank == 0 and self._fabric.cluster not in missing:
@@ -204,7 +228,11 @@ class Resume(Restorer):
 
 
 class PipelineResume(Resume):
-    """Resumes a cross-cluster pipeline, preferring a step for which the layers of all stages are available."""
+    """Resumes a run in which each cluster holds different pipeline stages.
+
+    A cluster without checkpoints needs a backup of its layers from another cluster. If possible, the run goes back to
+    the step of that backup, so that all layers are from the same step.
+    """
 
     def _usable(self, saved: list[list[int]], absent: Absent) -> list[list[int]]:
         newest = max(step for steps in (*saved, [0]) for step in steps)

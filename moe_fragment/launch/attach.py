@@ -22,7 +22,11 @@ from moe_fragment.settings.fleet import FleetConfig
 
 
 class DetachInterrupt(KeyboardInterrupt):
-    """Raised on Ctrl-C while following another launcher's run, or when another launcher takes the run over."""
+    """Raised when this process stops watching a run that continues without it.
+
+    This happens if the user presses Ctrl-C while watching a run that another process launched. It also happens if a new
+    `moe-fragment launch` takes over the run.
+    """
 
 
 STARTED, ENDING, COMPLETE = "started", "ending", "complete"

@@ -19,7 +19,10 @@ _TOPK = torch.ops.aten.topk.default
 
 
 class _Record(TorchDispatchMode):
-    """Records the indices of every `topk`, and the resulting token counts, in a layer's first forward."""
+    """Records a layer's routing decisions, so that activation checkpointing can repeat them in the recomputation.
+
+    It saves the indices from every `topk` call, and the token counts that result from this routing.
+    """
 
     def __init__(self, recorded: list[torch.Tensor], routing: RoutingCache) -> None:
         super().__init__()

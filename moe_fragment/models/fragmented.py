@@ -66,7 +66,10 @@ class Fragmented:
         return None
 
     def stacked(self) -> Iterator[tuple[str, ExpertLayer, nn.Parameter]]:
-        """Yield the name, layer and value of every stacked expert parameter on this rank."""
+        """Yield (name, MoE layer, parameter) for every expert parameter on this rank.
+
+        Each parameter stacks the weights of this rank's experts along its first dimension.
+        """
         for layer in self.layers:
             for attribute, parameter in layer.stacked():
                 yield f"{layer.name}.{attribute}", layer, parameter
@@ -76,7 +79,11 @@ class Fragmented:
         return self.placement.holders(layer_index(parameter_name), expert)
 
     def replica_sets(self) -> tuple[tuple[int, ...], ...]:
-        """Return the distinct sets of clusters that replicate an expert, in the same order on every cluster."""
+        """Return the groups of clusters that hold copies of the same expert.
+
+        Each group is a tuple of at least two cluster indices and is listed once. The order is the same on every
+        cluster.
+        """
         holder_sets = {
             self.placement.holders(layer, expert)
             for layer in self.placement.layers
@@ -86,7 +93,11 @@ class Fragmented:
 
     @contextmanager
     def micro_batch(self, index: int, *, counted: bool = True) -> Iterator[None]:
-        """Mark the enclosed forward as micro-batch `index`. Pass `counted=False` to exclude it from statistics."""
+        """Return a context manager in which to run the forward pass of micro-batch `index`.
+
+        The index is used in routing statistics and error messages. With `counted=False`, the pass is left out of the
+        routing statistics, as in evaluation.
+        """
         self.statistics.micro_batch = index
         self.count(counted)
         yield
@@ -94,7 +105,10 @@ class Fragmented:
 
     @property
     def counts(self) -> bool:
-        """Whether forwards currently contribute to the routing statistics and the router load."""
+        """Whether forward passes currently record which experts their tokens are routed to.
+
+        These counts are used for metrics and for load balancing.
+        """
         return not self.statistics.paused
 
     def count(self, counts: bool) -> None:
@@ -104,10 +118,11 @@ class Fragmented:
             router.is_counting = counts
 
     def enable_token_dropping(self, dropper: TokenDropper) -> None:
-        """In training, stop sending tokens to clusters whose experts add little of their routing weight or score.
+        """Reduce training traffic by not sending a token to clusters whose experts matter little to it.
 
-        `dropper` holds the thresholds. FragmentMoe's routers reroute the token if this cluster has enough experts.
-        Otherwise the experts are dropped.
+        A cluster is skipped if its share of the token's routing weight or score is below a threshold in `dropper`. A
+        FragmentMoe model then picks other experts, provided that this cluster has enough of its own. Otherwise the
+        token goes through fewer experts.
         """
         for position, layer in enumerate(self.layers):
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
@@ -123,7 +138,10 @@ class Fragmented:
                 router.reroute = partial(path.reroute_low_value, dropper)
 
     def enable_weight_gather(self, groups: Groups) -> None:
-        """Fetch remote weights during training instead of dispatching tokens. Call before `deepspeed.initialize`."""
+        """During training, fetch the weights of other clusters' experts instead of sending tokens to them.
+
+        Call this before `deepspeed.initialize`.
+        """
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
             shapes = {attribute: parameter.shape[1:] for attribute, parameter in layer.stacked()}
@@ -141,10 +159,10 @@ class Fragmented:
         return [indices.index(layer.index) for layer in self.layers]
 
     def set_present_clusters(self, present: tuple[int, ...]) -> None:
-        """Route tokens only to the experts of the `present` clusters.
+        """Route tokens only to the experts of the clusters that are currently training.
 
-        FragmentMoe's routers select among those experts if enough remain. Otherwise unavailable experts are
-        dropped.
+        `present` holds the indices of those clusters. If at least top-k experts remain, a FragmentMoe model's routers
+        choose among them. In all other cases, routers choose as usual and unavailable experts are skipped.
         """
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
@@ -161,12 +179,14 @@ class Fragmented:
         *,
         complete: bool = False,
     ) -> None:
-        """Route tokens to frozen replicas instead of masking unreachable experts.
+        """Use frozen copies (replicas) of experts when the originals cannot be reached.
+
+        An unreachable expert without a replica receives no tokens.
 
         Args:
             replicas: this cluster's replicas by layer index.
             servers: the cluster that computes each replicated expert, by layer index and expert id.
-            complete: whether every cluster has replicas of all remote experts, so that local routing masks nothing.
+            complete: whether every cluster has replicas of all remote experts, so that tokens need not leave it.
         """
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
@@ -183,11 +203,17 @@ class Fragmented:
 
     @property
     def replicates_all(self) -> bool:
-        """Whether local routing computes remote experts from frozen replicas instead of masking them."""
+        """Whether this cluster has frozen copies of all other clusters' experts.
+
+        If so, tokens can use every expert without leaving the cluster.
+        """
         return any(getattr(layer.module, ATTRIBUTE).replicates_all for layer in self.layers)
 
     def present_experts(self) -> torch.Tensor | None:
-        """Return a mask [L, E] of the experts that present clusters hold, or None if all experts are available."""
+        """Return a [layers, experts] mask that is True for the experts that are available.
+
+        Experts can become unavailable when their cluster leaves the fleet. Returns None if all are available.
+        """
         absent = [getattr(layer.module, ATTRIBUTE).placement.absent_E for layer in self.layers]
         if all(absent_E is None for absent_E in absent):
             return None
@@ -195,10 +221,12 @@ class Fragmented:
         return torch.stack([every_E if absent_E is None else ~absent_E.cpu() for absent_E in absent])
 
     def competing_groups(self) -> list[torch.Tensor | None]:
-        """Return a mask [L, E] for each group of experts that compete for the same tokens. None means all experts.
+        """Return the groups of experts within which load can be balanced, as [layers, experts] masks.
 
-        Under local routing, a group is the experts held by the same set of present clusters. Load can be balanced
-        only within a group, because clusters may have different numbers of tokens per expert.
+        Normally all available experts form one group. None in place of a mask stands for all experts.
+
+        If each cluster routes only to its own experts, the tokens per expert can differ between clusters. Experts are
+        then grouped by the active clusters that hold them.
         """
         paths: list[ExpertPath] = [getattr(layer.module, ATTRIBUTE) for layer in self.layers]
         if not paths or not self.routes_locally or self.replicates_all:

@@ -25,7 +25,9 @@ RATE = 0.001
 
 
 class RouterBalance:
-    """Updates the selection biases of a fragmented model or pipeline stage. Construction is collective in a cluster.
+    """Balances the experts' load by adjusting the per-expert biases that routers add to their scores.
+
+    `model` is a sharded model or one pipeline stage. All ranks of a cluster must construct this object together.
 
     Args:
         rate: Bias change per step for transformers' own routers. 0 disables updates, and None selects `RATE`.
@@ -62,7 +64,11 @@ class RouterBalance:
             self._before_LE = self._fragmented.statistics.load_LE.clone()
 
     def fleet_load(self) -> torch.Tensor | None:
-        """All-reduce the tokens per expert [L, E] over the clusters that step together. Return None if disabled."""
+        """Return how many tokens each expert received in this step, as a [layers, experts] tensor.
+
+        The counts are all-reduced over the fleet. If clusters step independently or hold different layers, only this
+        cluster is counted. Returns None if load balancing with router biases is disabled.
+        """
         if not self._enabled:
             return None
         load_LE = self._fragmented.statistics.load_LE.double()
@@ -77,7 +83,10 @@ class RouterBalance:
         return self._all_reduce(load_LE)[positions]
 
     def update(self, load_LE: torch.Tensor | None) -> None:
-        """Update the selection biases once from the load that `fleet_load` returned."""
+        """Adjust the routers' per-expert biases so that overloaded experts are selected less often.
+
+        `load_LE` holds the [layers, experts] token counts from `fleet_load`. If it is None, nothing changes.
+        """
         if load_LE is None or not len(load_LE):
             return
         for group_LE in self._fragmented.competing_groups():
@@ -91,9 +100,10 @@ class RouterBalance:
 
     @torch.no_grad()
     def merge(self, step: int) -> bool:
-        """Average each expert's bias over the ranks that hold the expert. Collective over the fleet.
+        """Average the routers' load-balancing biases across clusters. Every rank of the fleet must call this.
 
-        Returns whether all clusters confirmed that the averaging succeeded. If not, no bias has changed.
+        Each expert's bias is averaged over the ranks that hold the expert. Returns True if all clusters confirmed
+        success. Otherwise returns False and leaves the biases unchanged.
         """
         fabric, fragmented = self._fabric, self._fragmented
         if self._is_fragment_moe:

@@ -32,10 +32,11 @@ class Losses:
 
 
 def micro_batch_losses(model: Any, batch: Batch, *, auxiliary: bool = True, interleave: int = 1) -> Losses:
-    """Run a causal LM, or an engine that wraps one, on a batch and return its summed losses.
+    """Run a causal LM on a batch and return its losses, summed over tokens.
 
-    `auxiliary` adds the router losses. `interleave` splits the batch into that many interleaved parts, which
-    requires `enable_interleaving`.
+    `model` may be wrapped in a training engine. `auxiliary` adds the router losses. `interleave` splits the batch into
+    that many parts, so that one part computes while another waits for remote experts. Values above 1 require calling
+    `enable_interleaving` first.
     """
     options = {"use_cache": False, **(router_options(model) if auxiliary else {})}
     if interleave == 1:
@@ -61,7 +62,10 @@ def _outputs(forward: Any, model: Any, batch: Batch, options: Mapping[str, Any])
 
 
 def batch_options(model: Any, batch: Batch, *, head: bool = True) -> dict[str, Any]:
-    """Return a batch's forward keyword arguments, such as masks, for a causal LM (or its decoder if not `head`)."""
+    """Return the keyword arguments, such as masks and position ids, for running `model` on `batch`.
+
+    Pass `head=False` when calling only the decoder, without the language-model head.
+    """
     options = {"attention_mask": batch.attention_mask}
     if batch.position_ids is not None:
         options["position_ids"] = batch.position_ids
@@ -112,9 +116,10 @@ def router_options(model: Any) -> dict[str, bool]:
 
 
 def auxiliary_loss(model: Any, outputs: Any, batch: Batch) -> torch.Tensor | None:
-    """Return the weighted router losses in `outputs`, scaled by the number of label tokens, or None without any.
+    """Return the routers' auxiliary loss for a batch, or None if `outputs` has none.
 
-    The result is a sum over layers and sequences, so each pipeline stage can add its own part.
+    The loss is multiplied by its coefficient and by the number of label tokens. It is a sum over layers and sequences,
+    so each pipeline stage can add its own part.
     """
     if weight := transformers_auxiliary_weight(model):
         logits = outputs.router_logits
@@ -126,10 +131,12 @@ def auxiliary_loss(model: Any, outputs: Any, batch: Batch) -> torch.Tensor | Non
 def _transformers_auxiliary(
     model: Any, router_logits: tuple[torch.Tensor, ...], batch: Batch
 ) -> torch.Tensor:
-    """Sum a transformers model's load-balancing loss over sequences, weighted by tokens, and average over layers.
+    """Compute the load-balancing loss of a transformers model separately for each sequence.
 
-    The model's own `aux_loss` pools all sequences and layers, so it cannot be split over micro-batches or pipeline
-    stages. Both have the same value when routing is balanced.
+    The losses are weighted by token count, summed over sequences and averaged over layers.
+
+    This replaces the model's own `aux_loss`, which pools all sequences and layers and so cannot be split over
+    micro-batches or pipeline stages. The two definitions agree when routing is balanced.
     """
     inner = unwrap_peft(getattr(model, "module", model))
     balance = sys.modules[type(inner).__module__].load_balancing_loss_func

@@ -43,7 +43,10 @@ class OuterConfig(RecipeSection):
 
 
 class GuardConfig(Section):
-    """Limits on the distance between trunk replicas before an outer step, relative to the trunk's norm."""
+    """Limits on how far the clusters' copies of the trunk may drift apart.
+
+    The distance between the copies is checked before each outer step. It is measured relative to the trunk's norm.
+    """
 
     warn: float = Field(default=0.1, gt=0, allow_inf_nan=False)
     """Relative distance above which the run logs a warning and halves the sync interval."""
@@ -242,7 +245,10 @@ class SyncConfig(RecipeSection):
 
     @property
     def is_pairwise(self) -> bool:
-        """Whether clusters only average in pairs (`rounds: one`), so that no global parameters exist."""
+        """Whether each cluster averages its parameters with only one peer per sync (`rounds: one`).
+
+        In this mode, clusters still have different parameters after a sync.
+        """
         return self.rounds == "one"
 
     @property

@@ -129,7 +129,10 @@ class _Budgets:
         )
 
     def losses(self, frame: pd.DataFrame) -> dict[str, float]:
-        """Return a run's evaluation loss after fixed steps, bytes and seconds, with keys like `loss_at_100_steps`."""
+        """Return a run's evaluation loss at each of this object's step counts, byte counts and training times.
+
+        `frame` is the run's loss curve. The keys of the result look like `loss_at_100_steps`.
+        """
         result = {f"loss_at_{budget}_steps": loss_at(frame, "step", budget) for budget in self.steps}
         result |= {
             f"loss_at_{budget / 1e6:g}_MB": loss_at(frame, "wan_bytes", budget) for budget in self.wan_bytes

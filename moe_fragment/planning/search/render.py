@@ -41,7 +41,10 @@ def as_json(plan: Plan) -> dict[str, Any]:
 
 
 def _choice_json(plan: Plan, row: PlanRow) -> dict[str, Any]:
-    """Summarize the best plan on one subset of clusters: speed, price, and totals for the job's token count."""
+    """Return a JSON summary of `row`, the best plan for one subset of the clusters.
+
+    The summary gives throughput and price. If the job has a token target, it also gives the time and cost to reach it.
+    """
     price, target = row.usd_per_billion_useful_tokens, plan.job.tokens
     return {
         "clusters": list(row.clusters),
@@ -175,10 +178,10 @@ def _print_hanging(console: Console, prefix: str, text: str) -> None:
 
 
 def _listed(plan: Plan, shown: int) -> list[tuple[int, PlanRow]]:
-    """Select the (position in the ranking, plan) pairs to print.
+    """Select the plans to print, as (position in the ranking, plan) pairs.
 
-    Similar plans are grouped, and the best plan of each of the top `shown` groups is kept. Baselines that are not among
-    them are appended for comparison.
+    Up to `shown` plans are taken from the top, skipping any that resemble a better plan. Well-known baseline strategies
+    are then appended for comparison, unless they are already listed.
     """
     best: dict[object, tuple[int, PlanRow]] = {}
     for rank, row in enumerate(plan.rows, start=1):

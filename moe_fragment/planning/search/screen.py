@@ -24,9 +24,10 @@ from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
 
 
 class Screen:
-    """Quickly estimates the step time of any sync strategy, without simulating it.
+    """Quickly estimates step times with a formula instead of a simulation.
 
-    The expert placement, the batch split and the parallelism inside clusters are fixed by `candidate`.
+    An instance is built from one training configuration, `candidate`. It can then compare sync strategies for that
+    configuration's expert placement, batch split and parallelism inside clusters.
     """
 
     def __init__(self, job: Job, fleet: Fleet, candidate: Candidate) -> None:
@@ -60,9 +61,10 @@ class Screen:
 
     @classmethod
     def within_budget(cls, job: Job, fleet: Fleet, candidate: Candidate) -> Screen:
-        """Create a step-time estimator that respects the job's traffic budget.
+        """Create a step-time estimator that applies the job's limit on cross-cluster traffic.
 
-        A budget given as a fraction of link capacity is converted to bytes using the step time without syncs.
+        The limit may be a fraction of link capacity. It is then converted to bytes per step, using the duration of a
+        step without parameter syncs.
         """
         job = with_steady_state_budget(
             job, fleet, candidate, lambda tried: cls(tried, fleet, candidate)._passes_s(candidate)
@@ -70,10 +72,11 @@ class Screen:
         return cls(job, fleet, candidate)
 
     def _pipeline_s(self, candidate: Candidate, dense_s: np.ndarray, sparse_s: np.ndarray) -> float:
-        """Estimate a cross-cluster pipeline's forward and backward time from each cluster's time per layer.
+        """Estimate the forward and backward time per step of a pipeline that spans clusters.
 
-        `dense_s` holds the seconds per dense layer, and `sparse_s` per MoE layer. A link becomes the bottleneck if it
-        is slower than the stages or has too few warm-up micro-batches.
+        `dense_s` and `sparse_s` hold each cluster's seconds per dense layer and per MoE layer. The estimate includes
+        stalls on links that are slower than the stages. It also includes stalls from having too few micro-batches in
+        flight to hide a link's latency.
         """
         traffic, links, m = self._traffic, self._links, candidate.micro_batches
         owners = [cluster for cluster, count in enumerate(candidate.stages_C) for _ in range(count)]
@@ -136,7 +139,11 @@ class Screen:
         return base + (per_round + work) / candidate.every
 
     def _sync_s(self, candidate: Candidate) -> tuple[float, float]:
-        """Return the seconds to transfer one fragment of the synced parameters, and the gateways' CPU time for all."""
+        """Return the transfer time and the CPU time of a parameter sync, in seconds.
+
+        The parameters are synced in `candidate.fragments` pieces. The transfer time is for one piece. The CPU time is
+        what the gateways spend on all pieces together.
+        """
         key, domains = (candidate.strategy, candidate.codec, candidate.fragments), self._traffic.domains
         if key not in self._syncs:
             transfer_s = sum(
@@ -153,8 +160,9 @@ class Screen:
     def _exchanges(self, candidate: Candidate) -> float:
         """Estimate the time that sending tokens or expert weights between clusters adds to a step.
 
-        Pipeline stages share the links, so their bytes add up but their latencies do not. If micro-batches are split
-        into interleaved chunks, computing the other chunks hides part of each chunk's wait.
+        Pipeline stages use the same links concurrently, so their bytes add up but their latencies overlap. A
+        micro-batch may be split into chunks, so that one chunk computes while another communicates. The wait hidden in
+        this way is subtracted.
         """
         traffic, m, p = self._traffic, candidate.micro_batches, candidate.stages
         parts = self._parts(candidate)
@@ -196,7 +204,10 @@ class Screen:
         return float((self._bytes_per_step(candidate) * self._usd_per_byte).sum())
 
     def _bytes_per_step(self, candidate: Candidate) -> np.ndarray:
-        """Return the mean [source, target] bytes per step."""
+        """Return the mean bytes sent between clusters per step.
+
+        Entry [i, j] of the matrix is the traffic from cluster i to cluster j.
+        """
         traffic, remote = self._traffic, 1 - np.eye(self._clusters)
         total = sum(sparse for _, sparse in traffic.layers) * candidate.micro_batches
         sent = refresh_bytes(self.job, candidate)
