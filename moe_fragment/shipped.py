@@ -34,10 +34,11 @@ def shipped(kind: Kind) -> dict[str, Path]:
 
 
 def find(named: str | Path, kind: Kind, beside: Path | None = None) -> Path:
-    """Resolve a path or the name of a shipped file. The returned path may not exist.
+    """Return the path of a configuration file, given a path or the name of a file bundled with the package.
 
-    Relative paths start at `beside` (default: the working directory). A user's file takes precedence; if there is none,
-    both `demo` and `recipes/demo.yaml` select the shipped recipe.
+    Relative paths start at the directory `beside`, which defaults to the working directory. A user's file takes
+    precedence over a bundled file. For example, `demo` and `recipes/demo.yaml` both fall back to the bundled demo
+    recipe. The returned path may not exist.
 
     Raises:
         ConfigError: a bare name matches nothing. The message lists the shipped names.

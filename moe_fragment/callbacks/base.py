@@ -29,7 +29,10 @@ class Callback:
         """Open files or connections after a start, resume, rejoin or rollback."""
 
     def post_step(self, step: Step) -> None:
-        """Handle a step that was applied or skipped. Attempts that are retried do not reach this hook."""
+        """Called after each training step, even if the optimizer update was skipped.
+
+        If a step fails and is retried, this hook runs only once, after the last try.
+        """
 
     def post_sync(self, reports: Sequence[SyncReport]) -> None:
         """Handle the outer steps that have just succeeded or failed."""

@@ -23,7 +23,10 @@ from moe_fragment.run_directory import (
 
 
 def promote_checkpoint(run: Path, step: int) -> None:
-    """Rename a finished checkpoint into place. Any that it replaces is kept until `keep_only` is called."""
+    """Rename a fully written checkpoint from its temporary path to its final path.
+
+    An existing checkpoint of the same step is moved aside. It stays on disk until `keep_only` deletes it.
+    """
     final, aside = final_path(run, step), replaced_path(run, step)
     if final.exists():
         if checkpoint_path(run, step) == final:

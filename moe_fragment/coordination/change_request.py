@@ -19,10 +19,12 @@ _STORE_TIMEOUT_S = 15.0
 
 
 def running_clusters(address: str, *, change_to: Sequence[str] = ()) -> list[str] | None:
-    """Return the cluster list of the fleet at a coordinator: empty if there is no fleet, None if there is no answer.
+    """Ask the coordinator at `address` for the names of its fleet's clusters.
 
-    If `change_to` is another list, the fleet saves a common step, the clusters that are not listed hand over their
-    experts, and all exit.
+    Returns an empty list if no fleet is running, and None if the coordinator does not answer.
+
+    Passing a different list of clusters as `change_to` also stops the fleet. All clusters save a checkpoint at the same
+    step and exit. Clusters that are not in the new list hand over their experts before they exit.
     """
     with contextlib.suppress(OSError, FleetError, AuthenticationError), contextlib.ExitStack() as stack:
         transport: Transport = TcpTransport(address)

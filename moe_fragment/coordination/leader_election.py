@@ -86,7 +86,10 @@ class LeaderElection:
 
     @property
     def failure(self) -> str:
-        """The error message if the object store has denied requests for so long that retries stopped; else empty."""
+        """The error that made this process give up on the object store, or an empty string.
+
+        The process stops retrying when the store has denied its requests for too long.
+        """
         return self._client.failure
 
     def now(self) -> float:
@@ -142,7 +145,10 @@ class LeaderElection:
             self._hosted.coordinator.stop()
 
     def _latest_term(self) -> tuple[int, str]:
-        """Return the number of the latest election and its winner's address, which is empty if the winner exited."""
+        """Return the number of the latest leader election and the address of its winner.
+
+        The address is empty if the winner has exited cleanly. The number is 0 if there has been no election.
+        """
         terms = self._client.names(_TERMS)
         if not terms:
             return 0, ""
@@ -177,7 +183,11 @@ class LeaderElection:
 
 @contextlib.contextmanager
 def _closing(client: StoreClient) -> Iterator[StoreClient]:
-    """Close `client` after the block, or after `_STORE_TIMEOUT_S` so that the block stops retrying."""
+    """Context manager that closes an object-store client on exit.
+
+    A timer closes the client early after `_STORE_TIMEOUT_S` seconds. This stops a failing request from being retried
+    any longer.
+    """
     timer = threading.Timer(_STORE_TIMEOUT_S, client.close)
     timer.start()
     try:
@@ -210,7 +220,10 @@ def clear_store(address: str) -> None:
 
 
 def is_fleet_training_in_store(address: str, heartbeat_timeout_s: float) -> bool:
-    """Return whether the store has a running fleet to rejoin. Raise FleetError if its leader does not respond."""
+    """Return whether a running fleet uses the object-store folder at `address`, so that a cluster can rejoin it.
+
+    Raises `FleetError` if the fleet's coordinator does not respond.
+    """
     election = LeaderElection(address, clusters=0, heartbeat_timeout_s=heartbeat_timeout_s)
     try:
         return election.has_leader and is_fleet_training(election, _QUERY_TIMEOUT_S)
@@ -219,7 +232,10 @@ def is_fleet_training_in_store(address: str, heartbeat_timeout_s: float) -> bool
 
 
 class _HostedCoordinator:
-    """Tries to claim a leadership term and, on success, runs the coordinator until a newer leader appears."""
+    """Runs the fleet's coordinator in this process if the process wins a leader election.
+
+    The coordinator stops when another process wins a later election.
+    """
 
     def __init__(self, client: StoreClient, term: int, clusters: int, heartbeat_s: float) -> None:
         self.term, self._client, self._heartbeat_s = term, client, heartbeat_s
@@ -251,7 +267,11 @@ class _HostedCoordinator:
                 self._delete_orphans()
 
     def _delete_orphans(self) -> None:
-        """Delete the inboxes of exited processes, after a grace period that lets new processes register."""
+        """Delete the message folders that exited processes left in the object store.
+
+        A folder is deleted only after its owner has been disconnected for a grace period. This gives new processes time
+        to connect to the coordinator.
+        """
         connected = {*self.coordinator.addresses, self._endpoint.address}
         now_s = time.monotonic()
         orphans = [name for name in self._client.names(FOLDER) if name not in connected]

@@ -34,7 +34,10 @@ def storage_key(dataset: Dataset) -> str:
 
 
 def stored_fingerprint(documents: Dataset, cache: Path) -> str:
-    """Return the content hash of a dataset. It reads every byte, so it is cached for file-backed datasets."""
+    """Return the hash of a dataset's contents.
+
+    Hashing reads the whole dataset. For a file-backed dataset, the result is therefore saved in the directory `cache`.
+    """
     if not documents.cache_files:
         return corpus_fingerprint(documents)
     path = cache / f"{storage_key(documents)}.corpus"
@@ -58,9 +61,10 @@ def stored_tokens(
     kind: str,
     bos: Sequence[int] = (),
 ) -> npt.NDArray[Any]:
-    """Return the tokens of the dataset `name`, memory-mapped from `path`, tokenizing the documents if needed.
+    """Return a dataset's tokens, memory-mapped from the cache file `path`.
 
-    Each document starts with `bos` and ends with EOS. `kind` is `data.tokenizer`; `bytes` takes a fast path.
+    The documents are tokenized first if they are not cached. Each document starts with `bos` and ends with EOS. `kind`
+    is the value of the `data.tokenizer` setting. The `bytes` tokenizer has a faster implementation.
     """
 
     def make(partial: Path) -> None:

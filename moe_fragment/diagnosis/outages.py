@@ -1,4 +1,8 @@
-"""Detectors for lost clusters, pauses of the fleet, an unreachable coordinator and masked experts."""
+"""Finds outages in the log of a training run.
+
+It reports lost clusters, pauses of the whole fleet and an unreachable coordinator. It also reports steps in which some
+experts were excluded from routing.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,11 @@ if TYPE_CHECKING:
 
 
 def find_outages(evidence: Evidence) -> Iterator[Suspect]:
-    """Yield one candidate cause per outage, and one per range of steps whose pretrained experts were masked."""
+    """Yield the outages in a run's log as possible causes of a training problem.
+
+    Also yields the step ranges in which a pretrained model routed tokens only within each cluster. As in an outage, the
+    model could not use the other clusters' experts in those steps.
+    """
     for cluster, rows in outages.absent_experts(evidence.log).groupby("cluster", observed=True):
         for first, last in step_ranges(rows["step"], gap=1):
             yield _absence(evidence, str(cluster), rows[rows["step"].between(first, last)])
@@ -31,7 +39,10 @@ def find_outages(evidence: Evidence) -> Iterator[Suspect]:
 
 
 def _absence(evidence: Evidence, cluster: str, rows: pd.DataFrame) -> Suspect:
-    """Describe one outage, given its rows of `outages.absent_experts`."""
+    """Describe one period in which `cluster` was absent from the fleet.
+
+    `rows` has one row per missed step, taken from the table that `outages.absent_experts` returns.
+    """
     first, last, response = int(rows["step"].min()), int(rows["step"].max()), ""
     details = [
         event.message

@@ -28,7 +28,11 @@ class RoutingCache:
         self._reset_token: Token[RoutingCache | None] | None = None
 
     def enter(self, *, replays: bool) -> None:
-        """Activate this cache to record a layer's routing decisions and token counts, or with `replays` reuse them."""
+        """Activate this cache before an MoE layer runs.
+
+        In the first forward, pass `replays=False` to record the routing decisions and token counts. During activation
+        recomputation, pass `replays=True` to reuse them.
+        """
         self._next_counts, self._next_choice = 0 if replays else None, 0
         self._reset_token = _active_cache.set(self)
 
@@ -38,7 +42,10 @@ class RoutingCache:
         _active_cache.reset(self._reset_token)
 
     def counts(self, parts: dict[str, torch.Tensor]) -> dict[str, list[int]]:
-        """Copy count tensors to the host and record them, or return the recorded counts when replaying."""
+        """Copy an MoE layer's token counts to the host and cache them.
+
+        During activation recomputation, skip the copy and return the counts from the first forward.
+        """
         if self._next_counts is None:
             self._counts.append(_read(parts))
             return self._counts[-1]
@@ -46,7 +53,10 @@ class RoutingCache:
         return self._counts[self._next_counts - 1]
 
     def choice(self, values: torch.Tensor) -> torch.Tensor:
-        """Record and return a routing decision, or return the recorded decision when replaying."""
+        """Cache the router's decision `values` and return it.
+
+        During activation recomputation, return the decision from the first forward instead.
+        """
         if self._next_counts is None:
             self._choices.append(values)
             return values
@@ -55,7 +65,10 @@ class RoutingCache:
 
 
 def cache_exchange(exchange: Any) -> bool:
-    """Keep a layer's token transfer (`Exchange`) for activation recomputation. Return False if no cache is active."""
+    """Cache the `Exchange` object that moved an MoE layer's tokens between clusters.
+
+    Activation recomputation can then reuse the received tokens. Returns False if no `RoutingCache` is active.
+    """
     cache = _active_cache.get()
     if cache is not None:
         cache.exchange = exchange
@@ -63,7 +76,10 @@ def cache_exchange(exchange: Any) -> bool:
 
 
 def cached_exchange() -> Any:
-    """During activation recomputation, return the first forward's token transfer (`Exchange`), or None if uncached."""
+    """Return the cached `Exchange` object of the current MoE layer, or None if there is none.
+
+    The object holds the tokens that were received in the first forward. Activation recomputation reuses these tokens.
+    """
     cache = _active_cache.get()
     return None if cache is None else cache.exchange
 

@@ -67,7 +67,11 @@ class ByteMeter:
             return totals
 
     def drain(self, without: str = "") -> dict[tuple[int, str], PeerBytes]:
-        """Return and reset the counters, keyed by (peer index, channel). `without` names a channel to leave out."""
+        """Return the traffic counters and reset them.
+
+        The keys are (peer cluster index, traffic category). The category named by `without` is neither returned nor
+        reset.
+        """
         with self._lock:
             counts = {key: traffic for key, traffic in self._counts.items() if key[1] != without}
             for key in counts:

@@ -14,7 +14,10 @@ from moe_fragment.fabric import FleetError
 
 @dataclass(frozen=True)
 class Donation:
-    """A set of parameters that cluster `donor` supplies to cluster `receiver`. The two may be the same cluster."""
+    """A set of parameters that cluster `receiver` restores from the storage of cluster `donor`.
+
+    `donor` equals `receiver` if the cluster already has the parameters on its own disk.
+    """
 
     receiver: int
     donor: int
@@ -37,7 +40,10 @@ class Contents:
 
 @dataclass(frozen=True)
 class Inventory:
-    """The parameters that a cluster needs and the checkpoints that it can offer."""
+    """Lists the parameters that a cluster needs and the checkpoints that it stores.
+
+    Clusters exchange these lists to plan how to restore a cluster whose checkpoint is missing or incomplete.
+    """
 
     needs: Sequence[str]
     """The names of all parameters that the placement assigns to this cluster."""
@@ -80,10 +86,10 @@ def plan_donations(
     *,
     chain: bool = False,
 ) -> list[Donation]:
-    """Choose a donor (sending cluster) for every parameter that the `receivers` need to continue from `step`.
+    """Choose the clusters that send the parameters that `receivers` need to resume from `step`.
 
-    Each receiver prefers the next cluster in ring order, which spreads the load over donors. `chain` marks a
-    cross-cluster pipeline, where the first donor of layers also supplies the manifest.
+    To spread the load, each receiver prefers the next cluster in ring order. Set `chain` for a cross-cluster pipeline.
+    The checkpoint's metadata then comes from the first cluster that supplies any layers.
 
     Raises:
         FleetError: no present cluster has a parameter that a receiver needs.
@@ -112,9 +118,10 @@ def plan_donations(
 def _sources(
     receiver: int, inventories: Mapping[int, Inventory], step: int, clusters: Sequence[str]
 ) -> Iterator[tuple[int, Contents, str | None]]:
-    """Yield each checkpoint or expert backup that could supply `receiver`, in order of preference.
+    """Yield the checkpoints and expert backups from which cluster `receiver` could restore parameters.
 
-    Each item is (index of the cluster that stores it, its contents, name of the backed-up cluster or None).
+    The preferred source comes first. Each item is `(index of the storing cluster, contents, owner)`. For a backup,
+    `owner` names the cluster whose experts were backed up. For a checkpoint, it is None.
     """
     older: list[tuple[int, Contents, str | None]] = []
     for donor in ((receiver + distance) % len(clusters) for distance in range(len(clusters))):

@@ -86,9 +86,10 @@ def base_name(name: str) -> str:
 
 
 def add_adapters(model: Any, config: LoraConfig) -> Adapters:
-    """Freeze a model and add LoRA factors on the meta device, in place and before `fragment`.
+    """Freeze a model and add LoRA adapters to it, in place.
 
-    Adapters of routed experts take effect only in a fragmented model.
+    The new parameters are on the meta device. Call this before `fragment()`, which shards the experts over clusters.
+    The adapters of routed experts take effect only after that sharding.
 
     Raises:
         ConfigError: a target matches nothing, or something that cannot be adapted.
@@ -158,7 +159,10 @@ def _is_fused(model: Any, name: str) -> bool:
 
 
 def _stack_factors(wrapper: Any) -> None:
-    """Register the factors of a peft `ParamWrapper` on its experts module, with experts in the first dimension."""
+    """Add LoRA's A and B parameters to the experts module inside a peft `ParamWrapper`.
+
+    Both are created on the meta device. Their first dimension indexes the experts.
+    """
     module, projection, rank = wrapper.get_base_layer(), wrapper.parameter_name, wrapper.r[_ADAPTER]
     shapes = (rank, wrapper.in_features), (wrapper.out_features, rank)
     for name, shape in zip(factor_names(projection), shapes, strict=True):

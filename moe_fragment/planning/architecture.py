@@ -102,7 +102,10 @@ def _family_fields(family: str, shape: ModelShape) -> dict[str, Any]:
 
 
 def _is_same_model(actual: ModelShape, wanted: ModelShape) -> bool:
-    """Compare two shapes, ignoring the dense feed-forward width if there are no dense layers."""
+    """Return whether two model architectures are the same.
+
+    The width of the dense feed-forward layers is ignored for a model that has no such layers.
+    """
 
     def normalized(shape: ModelShape) -> dict[str, Any]:
         values = shape.model_dump()

@@ -1,6 +1,7 @@
-"""Splits the layers of a cross-cluster pipeline and counts its warm-up micro-batches, for trainer and planner alike.
+"""Splits a model's layers into pipeline stages across clusters.
 
-Shape suffix: C is clusters, in pipeline order.
+Also computes how many warm-up micro-batches each cluster needs. The trainer and the planner share this code. A name
+that ends in `_C` has one entry per cluster, in pipeline order.
 """
 
 from __future__ import annotations
@@ -38,11 +39,17 @@ def step_s(
     warmup_C: Sequence[int],
     micro_batches: int,
 ) -> float:
-    """Estimate a pipeline's step time, given enough warm-up and links that are faster than the slowest stage.
+    """Estimate the duration of one pipeline-parallel training step, in seconds.
 
-    A stage starts when the first micro-batch arrives, and its last gradient must return to the first stage. In between,
-    the stage waits for its first and its last gradient. Warm-up forward passes fill part of the first wait, and equally
-    many backward passes part of the second. For p equal stages this gives the usual bubble of p - 1 micro-batches.
+    The estimate assumes enough warm-up micro-batches, and links that are faster than the slowest stage. It adds three
+    durations for each stage and returns the largest total:
+
+    * The stage's compute time for all micro-batches.
+    * The time for the first micro-batch to arrive, and for the last gradient to return to the first stage.
+    * The idle time before the stage receives its first and its last gradient. Warm-up forward passes shorten the
+      first wait. The same number of backward passes shorten the second.
+
+    For p equal stages this gives the usual bubble of p - 1 micro-batches.
 
     Args:
         passes_C: (forward, backward) seconds per micro-batch on each stage.

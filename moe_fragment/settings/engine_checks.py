@@ -100,7 +100,11 @@ def check_overlap(recipe: FleetConfig, engines: Engines) -> None:
 
 
 def _reject_unused_fields(recipe: FleetConfig) -> None:
-    """Reject settings for trunk replicas and remote experts, because a cross-cluster pipeline has neither."""
+    """Raise `FieldError` for settings that have no effect in a cross-cluster pipeline.
+
+    Such a pipeline keeps each layer on one cluster. It neither replicates the trunk nor sends tokens to experts on
+    other clusters.
+    """
     for name, allowed in (("placement", "adopted"), ("experts", "local_parallel"), ("sync", "")):
         section = getattr(recipe, name)
         defaults = type(section)().model_dump()

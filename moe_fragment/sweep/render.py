@@ -56,7 +56,11 @@ def print_table(sweep: Sweep, table: SweepTable, console: Console | None = None)
 
 
 def _baseline_comparison(rows: pd.DataFrame) -> list[RichTable]:
-    """Tabulate losses relative to the first run (the baseline); return [] if no run shares at least 2 seeds with it."""
+    """Build a table that compares each run's loss with that of the sweep's first run.
+
+    Losses are paired by random seed. A run is included only if it shares at least two seeds with the first run. Returns
+    a list that holds the table, or an empty list if no run qualifies.
+    """
     title = Text(f"Loss above {rows['run'].iloc[0]}, paired by seed")
     rendered = RichTable(
         "run", "pairs", "mean (95 % interval)", title=title, box=SIMPLE_HEAD, padding=(0, 1, 0, 0)

@@ -1,4 +1,8 @@
-"""Broadcasts the newest global weights to all asynchronous clusters after a rendezvous."""
+"""Gives all clusters the newest global weights in asynchronous training.
+
+Clusters sync at different times, so their copies of the global weights can differ. The copies are made equal when the
+fleet regroups, for example after a cluster joins or leaves.
+"""
 
 from __future__ import annotations
 
@@ -31,11 +35,14 @@ class ReconciledState:
 def reconcile(
     fabric: Fabric, held: Sequence[tuple[torch.Tensor, torch.Tensor]], *, step: int, serves: bool
 ) -> ReconciledState:
-    """Find and broadcast the newest global weights of each fragment. Collective over the fleet.
+    """Give every cluster the newest global weights of each model fragment. Collective over the fleet.
 
-    The result is undefined if an exchange fails, which the clusters detect when they next vote. `held` lists this
-    gateway's global weights for each fragment, with the number of sequences per cluster that they were trained on, and
-    `serves` says whether it ran the parameter server.
+    If communication fails, the result is undefined. The clusters detect the failure when they next vote on success.
+
+    Args:
+        held: this gateway's `(global weights, counts)` for each fragment. `counts[c]` is the number of sequences
+            from cluster `c` that the weights were trained on.
+        serves: whether this gateway ran the parameter server until now.
     """
     table = torch.zeros(fabric.clusters, 2 + len(held) * fabric.clusters, dtype=torch.int64)
     table[fabric.cluster] = torch.cat([torch.tensor([step, serves]), *(counts for _, counts in held)])

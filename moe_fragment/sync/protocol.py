@@ -20,9 +20,13 @@ ReportHook = Callable[[Sequence[SyncReport]], None]
 class SyncStrategy(Protocol):
     """Keeps the trunk and the replicated experts in sync across clusters.
 
-    Each attempt at a step calls `reduce` first. The clusters then vote on whether to apply the step, and `finish_step`
-    receives the result. `after_step` follows unless the step is retried. Subclasses inherit defaults that send nothing
-    between clusters. Methods are collective over the fleet unless noted.
+    A training step calls these methods in order:
+
+    1. `reduce` synchronizes the gradients. The clusters then vote on whether to apply the step.
+    2. `finish_step` receives the result of the vote.
+    3. `after_step` runs any outer steps that are due. It is not called if the step failed and must be retried.
+
+    The default implementations send nothing between clusters. Methods are collective over the fleet unless noted.
     """
 
     layout: ReplicaLayout
@@ -38,7 +42,10 @@ class SyncStrategy(Protocol):
 
     @property
     def ended(self) -> bool:
-        """Whether the final sync of the run has completed or is not needed. Not collective."""
+        """Whether the clusters have finished synchronizing their weights at the end of training.
+
+        Always True for strategies that need no final synchronization. Not collective.
+        """
         return True
 
     def start(self, step: int) -> None:
@@ -46,18 +53,26 @@ class SyncStrategy(Protocol):
         return
 
     def barrier(self, step: int, *, last: bool) -> bool:
-        """Wait until all clusters reach `step`, or return False if the set of participating clusters changed first."""
+        """Wait until all clusters reach `step`.
+
+        Returns False if a cluster joined or left first. Pass `last=True` at the end of training, to announce that this
+        cluster will send no more updates.
+        """
         return True
 
     def send_bucket(self, index: int, interval: torch.Tensor, step: int) -> None:
-        """Start reducing this gateway's slice of a gradient bucket; `reduce` waits for it. Not collective."""
+        """Start summing gradient bucket `index` across clusters, without blocking.
+
+        `interval` is the slice of the bucket that this gateway sends. A later call to `reduce` waits for the result.
+        Not collective.
+        """
         return
 
     def reduce(self, flats: Sequence[torch.Tensor], *, step: int, overlap: Callable[[], None]) -> float:
-        """Synchronize this rank's flattened gradient buffers, `flats`, across clusters in place.
+        """Synchronize this rank's gradients across clusters, in place.
 
-        `overlap` is a callback that finishes computing the expert gradients. It may run while the trunk gradients are
-        being transferred.
+        `flats` holds the flattened gradient buffers. `overlap` is a callback that finishes computing the expert
+        gradients. It may run while the trunk gradients are being transferred.
 
         Returns:
             The squared norm of this gateway's slice of the summed trunk gradient, or 0 if it summed nothing.
@@ -67,7 +82,10 @@ class SyncStrategy(Protocol):
         return 0.0
 
     def finish_step(self, committed: bool) -> None:
-        """Commit or discard the state changes that `reduce` made. Not collective."""
+        """Keep or discard the changes that `reduce` made to this strategy's state.
+
+        `committed` is True if the clusters agreed to apply the training step. Not collective.
+        """
         return
 
     def after_step(
@@ -79,7 +97,9 @@ class SyncStrategy(Protocol):
         last: bool = False,
         on_reports: ReportHook = lambda _: None,
     ) -> list[SyncReport]:
-        """Run the outer steps that are due after `step`, counted from 1, and return their reports.
+        """Run the outer steps that are due after training step `step`, and return a report for each.
+
+        Training steps are numbered from 1.
 
         Args:
             tokens: the cluster's number of loss tokens in this step.
@@ -100,16 +120,16 @@ class SyncStrategy(Protocol):
         return iter(())
 
     def codec_loss(self) -> tuple[float, ...]:
-        """Return the squared norms that measure the last step's gradient compression error. Not collective.
+        """Return statistics on the error that gradient compression caused in the last step.
 
-        `GradientSync.codec_loss` documents their order.
+        The values are four squared norms, described in `GradientSync.codec_loss`. Not collective.
         """
         return (0.0, 0.0, 0.0, 0.0)
 
     def merged_positions(self) -> list[int] | None:
-        """Return how many sequences per cluster the global weights were trained on, or None if that is not tracked.
+        """Return the number of training sequences that each cluster has contributed to the global weights.
 
-        Collective over the cluster.
+        Returns None if this strategy does not track these counts. Collective over the cluster.
         """
         return None
 
@@ -127,7 +147,10 @@ class SyncStrategy(Protocol):
         return iter(())
 
     def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:
-        """Load `state_dict` and `state_tensors` saved with any rank layout. Not collective.
+        """Restore this strategy's state from a checkpoint. Not collective.
+
+        `state` is the saved result of `state_dict`. `read` reads a slice of a saved tensor, and `contains` tests
+        whether a tensor was saved. The checkpoint may have been sharded over ranks differently.
 
         Raises:
             ValueError: the checkpoint was written with another kind of strategy or number of fragments.

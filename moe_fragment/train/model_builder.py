@@ -67,9 +67,10 @@ def build_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
 def build_deferred_model(
     config: ModelConfig, tokenizer: PreTrainedTokenizerBase, base: Pretrained | None = None
 ) -> tuple[Any, Weights | None]:
-    """Build the model with its large tensors on the meta device, and return it with the source of their values.
+    """Build the model, leaving its large tensors on the meta device.
 
-    `base` is the result of `open_base`, and defaults to the latest revision of `config.pretrained`.
+    Returns the model and a `Weights` object that loads or initializes those tensors later. `base` is the pretrained
+    model to load, as returned by `open_base`. It defaults to the latest revision of `config.pretrained`.
     """
     weights: Weights | None
     if config.pretrained:

@@ -18,11 +18,18 @@ class Tolerance(Protocol):
     """Decides whether a prediction is close enough to the expected value."""
 
     def comparable(self, predicted: float) -> float:
-        """Round a prediction to the resolution of the published value. The base class does not round."""
+        """Round a planner prediction so that it can be compared with a published result.
+
+        For example, a result that was found by grid search can only be a grid point. The base class does not round.
+        """
         return predicted
 
     def holds(self, predicted: float, expected: float, *, first: bool) -> bool:
-        """Return whether the prediction is acceptable. `first` marks the case's first expected value."""
+        """Return whether `predicted` is close enough to `expected`.
+
+        A test case of `plan --check` can list several expected values, and `first` is True for the first one. Only
+        `WithinInterval` uses this flag, because its interval applies to the first value alone.
+        """
 
 
 @dataclass(frozen=True)
@@ -47,9 +54,10 @@ class Absolute(Tolerance):
 
 @dataclass(frozen=True)
 class WithinInterval(Tolerance):
-    """Requires a case's first predicted value to lie in an interval, written as `[1,2]`.
+    """A tolerance that requires a prediction to lie in an interval, written as `[1,2]`.
 
-    The remaining predictions must match their expected values within `COUNT_TOLERANCE`.
+    A test case of `plan --check` can list several expected values. The interval applies only to the first one. The
+    others are counts, which must match within `COUNT_TOLERANCE`.
     """
 
     low: float
@@ -96,9 +104,10 @@ class Cells(Tolerance):
 
 @dataclass(frozen=True)
 class Ranking(Tolerance):
-    """Requires only that predictions are in the same order as the expected values.
+    """A tolerance that checks only the order of the planner's predictions.
 
-    The order is checked by `check_file`, among cases that share an `id` prefix.
+    The predictions for related test cases must rank in the same order as their expected values. Test cases are related
+    if their `id` has the same prefix. `check_file` makes this comparison.
     """
 
     def holds(self, predicted: float, expected: float, *, first: bool) -> bool:

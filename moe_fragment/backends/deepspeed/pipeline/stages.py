@@ -118,7 +118,10 @@ def prune_to_stage(model: Any, stage: StageRange) -> None:
 
 
 def copy_layer(model: Any, index: int) -> tuple[Any, StageRange]:
-    """Copy one pipeline layer of a complete model into a standalone stage; return that model and its range."""
+    """Return a copy of `model` that contains only pipeline layer `index`.
+
+    `model` must still have all its layers. Also returns the `StageRange` needed to run the copy as a pipeline stage.
+    """
     decoder, stage = model.base_model, StageRange(index, index + 1, len(pipeline_layers(model)))
     part, part_decoder = copy.copy(model), copy.copy(decoder)
     part_decoder._modules = {**decoder._modules}
