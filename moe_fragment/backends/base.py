@@ -63,14 +63,22 @@ class Backend(ABC):
 
     @abstractmethod
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
-        """Accumulate the gradient of `loss / accumulation`; after the `last` micro-batch, average it over the ranks."""
+        """Run the backward pass of one micro-batch, and accumulate its gradients.
+
+        `loss` is divided by the number of micro-batches per step. Set `last` for the step's final micro-batch, which
+        also averages the gradients over the data-parallel ranks.
+        """
 
     @abstractmethod
     def sharded_state(self, gather: Gather, *, equal_copies: bool = False) -> ShardedState:
-        """Build the view of this rank's weights and optimizer state. Call it once; collective over the cluster.
+        """Return an object that gives access to this rank's shards of the weights and optimizer state.
 
-        `gather` all-gathers a Python object over the cluster. Set `equal_copies` if clusters sync only gradients, so
-        that their optimizer steps must be bit-identical.
+        Call this once, on all ranks of the cluster.
+
+        Args:
+            gather: all-gathers a Python object over the cluster.
+            equal_copies: whether optimizer steps must be bit-identical on all clusters. Set it if the clusters sync
+                only gradients, because their weights would otherwise drift apart.
         """
 
     def run(self, batches: Sequence[Batch], expected_tokens: float) -> tuple[float, float]:

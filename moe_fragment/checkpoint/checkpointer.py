@@ -44,10 +44,16 @@ class Checkpointer:
     def register(self, name: str, stateful: Stateful) -> None:
         """Include an object's `state_dict` in checkpoints. Call this on all ranks of the cluster, before `load`.
 
-        The state is never sent to other clusters, because it may depend on local experts or data. A rejoining cluster
-        gets it from its own latest checkpoint, which may be older than the weights. The object keeps its initial state
-        after a lost disk, if the checkpoint lacks `name`, or if the rank count changed and the state differed between
-        ranks. `restored_steps` reports the outcome.
+        The state is never sent to other clusters, because it may depend on local experts or data. A cluster that
+        rejoins the fleet loads the state from its own latest checkpoint. The state may then be older than the weights.
+
+        The object keeps its initial state in these cases:
+
+        * The cluster has lost its checkpoints.
+        * The checkpoint has no state called `name`.
+        * The ranks saved different states, and the number of ranks has changed since.
+
+        `restored_steps[name]` is the step from which the state was restored, or 0 if it was not restored.
 
         Raises:
             ConfigError: the name is invalid or taken, or the object's state cannot be saved without pickle.
@@ -71,7 +77,8 @@ class Checkpointer:
     def save(self, progress: Progress, *, scheduled: bool = True) -> None:
         """Write a checkpoint. Collective over the cluster.
 
-        `scheduled` means that all clusters save this step, so that old checkpoints may be deleted.
+        Pass `scheduled=False` if the other clusters may not save a checkpoint at this step. No old checkpoints are then
+        deleted, because the fleet may need them to resume from a common step.
 
         Raises:
             CheckpointError: the checkpoint cannot be written. Earlier ones are untouched.
@@ -122,10 +129,13 @@ class Checkpointer:
     def load(
         self, checkpoint: Checkpoint, *, residuals: bool = True
     ) -> tuple[Progress, list[tuple[str, str]]]:
-        """Load this rank's state, and return the saved progress and the (kind, message) warnings to log.
+        """Load this rank's training state from a checkpoint.
 
-        Not collective: once all ranks have succeeded, call `publish_masters` to copy the weights into the model.
-        `residuals=False` resets error feedback.
+        This method does not communicate. Once it has succeeded on all ranks, call `publish_masters` to copy the loaded
+        master weights into the model. With `residuals=False`, the codecs' error feedback is reset instead of loaded.
+
+        Returns:
+            The saved training progress, and a list of warnings to log. Each warning is (event kind, message).
 
         Raises:
             ConfigError: the checkpoint is corrupt or does not match the run.
@@ -152,7 +162,10 @@ class Checkpointer:
         return manifest.progress(), events
 
     def validate(self, checkpoint: Checkpoint, *, any_placement: bool = False) -> None:
-        """Raise `CheckpointError` if a checkpoint belongs to another cluster, model or expert placement."""
+        """Check that a checkpoint was saved by this cluster and for this model, or raise `CheckpointError`.
+
+        The assignment of experts to clusters must match too, unless `any_placement` is set.
+        """
         state, placement = self.state, None if any_placement else self.state.placement
         check_compatible(checkpoint, self._name, placement, state.shards.canonical_sizes, state.info.config)
 
@@ -168,7 +181,11 @@ class Checkpointer:
             (self.directory / GENERATION).write_bytes(self.state.info.generation_config)
 
     def confirm_step(self, step: int) -> None:
-        """Record that all clusters have reached `step` and therefore saved every checkpoint scheduled up to it."""
+        """Record that all clusters have reached `step`.
+
+        They have then all saved the periodic checkpoints up to `step`. The newest of these checkpoints is protected
+        from deletion, so that the whole fleet can resume from it.
+        """
         if self._first_unconfirmed is not None:
             self.common_step = max(saved for saved in saved_steps(self.directory) if saved <= step)
             self._first_unconfirmed = None

@@ -16,7 +16,13 @@ _RTOL = 1e-4
 
 @dataclass(frozen=True)
 class MetricComparison:
-    """One metric (`what`) in the original run (`was`) and the replay (`now`); None if missing or not finite."""
+    """The values of one metric in the original run and in a replay of the same step.
+
+    Attributes:
+        what: the name of the metric.
+        was: the original value, or None if it is missing or not finite.
+        now: the replayed value, or None if it is missing or not finite.
+    """
 
     step: int
     what: str

@@ -37,7 +37,11 @@ def transfer(
 
 
 def root_cause(errors: Mapping[int, str | None]) -> tuple[int, str] | None:
-    """Return the cluster and message of the original failure, rather than of a transfer that it interrupted."""
+    """Pick the error that caused a checkpoint transfer to fail.
+
+    A failure on one cluster makes the other clusters report a generic transfer error, so any other error is preferred.
+    Return (cluster index, message), or None if no cluster has an error.
+    """
     failures = [(cluster, error) for cluster, error in errors.items() if error]
     return min(failures, key=lambda row: row[1].startswith(_TRANSFER_ERROR_PREFIX)) if failures else None
 
@@ -45,7 +49,10 @@ def root_cause(errors: Mapping[int, str | None]) -> tuple[int, str] | None:
 def _transfer_file(
     fabric: Fabric, receiver: int, donor: int, files: Iterator[bytes] | None, inbox: Inbox | None
 ) -> tuple[bool, str | None]:
-    """Transfer one file and return (whether more files may follow, error message)."""
+    """Send the next file of `files` from cluster `donor` to cluster `receiver`.
+
+    Return (True, None) if a file was sent, (False, None) if no file was left, and (False, message) on an error.
+    """
     cause: list[str] = []
 
     def stream(rail: Rail, cluster: int, clusters: int) -> bool:
@@ -75,9 +82,10 @@ def _stream_file(
     chunks: Iterator[torch.Tensor] | None,
     inbox: Inbox | None,
 ) -> bool:
-    """Send one file from donor to receiver and return False for the empty file that ends the stream.
+    """Send one file in chunks from cluster `donor` to cluster `receiver`.
 
-    The other clusters receive one byte per chunk, so that all stay in lockstep.
+    Return whether the file had any data. An empty file signals that no more files follow. The other clusters receive
+    one byte of each chunk, so that all clusters take part in the same number of exchanges.
     """
     empty = torch.empty(0, dtype=torch.uint8)
     has_data = False

@@ -90,7 +90,11 @@ class FleetTrainerMixin(Trainer):
         self.args.average_tokens_across_devices = False  # the fleet weights micro-batches by their tokens
 
     def train(self, resume_from_checkpoint: str | bool | None = None, **kwargs: Any) -> Any:
-        """Train to the last step, after resuming or rejoining if the run has already started."""
+        """Run training until the last step.
+
+        An interrupted run resumes from its latest checkpoint, whether or not `resume_from_checkpoint` is set. If the
+        other clusters are still training, this cluster rejoins them.
+        """
         args = self.args
         if not isinstance(resume_from_checkpoint, bool | None):
             raise ConfigError(
@@ -145,7 +149,10 @@ class FleetTrainerMixin(Trainer):
             super()._save_checkpoint(model, trial)
 
     def get_train_dataloader(self) -> Any:
-        """Return the Trainer's data loader unsharded, because the fleet shards it."""
+        """Return the training data loader without letting Accelerate shard it.
+
+        `FleetManager` divides the data among the ranks instead.
+        """
         with _replaced(self.accelerator, "prepare", lambda loader: loader):
             return super().get_train_dataloader()
 
@@ -154,7 +161,10 @@ class FleetTrainerMixin(Trainer):
         return int(args.train_batch_size * args.gradient_accumulation_steps * self.fleet.topology.world_size)
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> tuple[Any, ...]:
-        """Compute the numbers of steps and epochs from the fleet's batch size. Every step has a full batch."""
+        """Compute the numbers of training steps and epochs from the total batch size of all clusters.
+
+        The computation assumes a full batch in every step, even at the end of an epoch.
+        """
         _, _, examples, _, batch_size, _, _ = super().set_initial_training_values(args, dataloader)
         fraction = 1 if self._shard_data else self.fleet.world.size / self.fleet.topology.world_size
         self._steps_per_epoch = per_epoch = examples / (batch_size * fraction)

@@ -122,7 +122,11 @@ class Launcher:
                 process.kill()
 
     def output(self) -> str:
-        """Return what was logged since this launcher started: the whole log if it was truncated, "" if it is gone."""
+        """Return the text that was logged since this launcher started.
+
+        If the log file was truncated in the meantime, return the whole file. If the file cannot be read, return an
+        empty string.
+        """
         with contextlib.suppress(OSError), self.log.open("rb") as file:
             emptied = file.seek(0, os.SEEK_END) < self.start
             file.seek(0 if emptied else self.start)
@@ -142,7 +146,11 @@ class Launcher:
 
     @property
     def is_training(self) -> bool:
-        """Whether the ranks are training or saving now. A remote cluster may be restarting or queued instead."""
+        """Whether the cluster's ranks are currently training or saving a checkpoint.
+
+        This can be False even though the launcher is running. For example, a remote cluster may be restarting or
+        waiting in a job queue.
+        """
         if self.process.poll() is not None or not self.started_training:
             return False
         _, marker, since = self.output().rpartition(_NOT_TRAINING)
@@ -293,7 +301,10 @@ class ShutdownHandler:
         raise KeyboardInterrupt
 
     def install(self) -> None:
-        """Install the signal handler. Call this again before a restart, because cleanup sets signals to be ignored."""
+        """Install this object as the handler of the termination signals.
+
+        Stopping the clusters leaves these signals ignored, so call this method again before restarting the clusters.
+        """
         for number in self._signals:
             signal.signal(number, self)
 
@@ -322,10 +333,10 @@ def stop_on_signals() -> Iterator[ShutdownHandler]:
 
 @contextlib.contextmanager
 def termination_signals_blocked() -> Iterator[None]:
-    """Block SIGTERM and SIGHUP in processes started inside the block, until they unblock the signals themselves.
+    """Make child processes that are created in this context start with SIGTERM and SIGHUP blocked.
 
-    Schedulers and shutdowns signal all processes of a job at once, but only their supervisor knows the order in which
-    they must exit. See `fault_tolerance.watchdog`.
+    A job scheduler or a system shutdown signals all processes at once. The children must instead exit in the order that
+    their supervising process chooses. A child can unblock the signals itself; see `fault_tolerance.watchdog`.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP})
     try:

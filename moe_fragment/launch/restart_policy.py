@@ -23,18 +23,18 @@ class RestartPolicy:
     """Restarts failed clusters with exponential backoff while enough other clusters keep training.
 
     Args:
-        launchers: one per cluster. A restarted cluster's entry is replaced in place.
-        start_cluster: starts a cluster by name.
-        min_clusters: how many must keep running; 0 if the rest of the fleet is not in `launchers`.
-        optional: clusters that the run can do without if they fail to start.
-        needs_all: whether training pauses while a cluster is missing, as in a cross-cluster pipeline. Giving up on a
-            cluster then ends the run.
-        is_waiting: returns whether the named running cluster has paused until a lost one returns. While any has,
-            giving up on a cluster also ends the run.
-        frozen_s: kill a cluster if one of its processes stays suspended (SIGSTOP) this long. The coordinator has
-            removed it from the fleet by then.
+        launchers: the launcher of each cluster. A restarted cluster's entry is replaced in place.
+        start_cluster: starts the cluster with the given name.
+        min_clusters: the number of clusters that must keep running. Pass 0 if `launchers` is only part of the fleet.
+        optional: clusters that may fail to start without ending the run.
+        needs_all: whether training needs every cluster, as a cross-cluster pipeline does. If so, the run ends when a
+            cluster reaches its restart limit.
+        is_waiting: returns whether the named cluster has paused to wait for a failed cluster. During such a pause,
+            reaching the restart limit also ends the run.
+        frozen_s: how long a process may stay suspended (SIGSTOP) before its cluster is killed. The fleet has already
+            dropped the cluster by then.
         report: receives status messages.
-        script: identifies the failures of a user's script that a restart would only repeat.
+        script: tracks the user's training script, to detect failures that a restart cannot fix.
     """
 
     def __init__(
@@ -109,7 +109,10 @@ class RestartPolicy:
         return is_awaited or (self._needs_all and name not in self._optional)
 
     def _has_trained(self, launcher: Launcher) -> bool:
-        """Return whether the cluster has started training during this launch, which shows that a restart can work."""
+        """Return whether the cluster has started training at least once during this launch.
+
+        If so, its setup works, and restarting it after a failure is worthwhile.
+        """
         if launcher.cluster not in self._trained and launcher.started_training:
             self._trained.add(launcher.cluster)
         return launcher.cluster in self._trained

@@ -36,7 +36,11 @@ class ExpertLayer:
                 yield attribute, parameter
 
     def others(self) -> list[str]:
-        """Return the names of the parameters and buffers that `stacked` does not yield, such as a per-expert norm."""
+        """Return the names of the experts module's tensors other than its stacked expert parameters.
+
+        A stacked parameter has one entry per expert along dimension 0. The other tensors are the buffers and any
+        remaining parameters, such as those of a per-expert norm.
+        """
         stacked = {attribute for attribute, _ in self.stacked()}
         return [
             name
@@ -76,10 +80,13 @@ def expert_layers(model: nn.Module, *, may_have_none: bool = False) -> tuple[Exp
 
 
 def placeable_layers(model: nn.Module, *, part: bool = False) -> tuple[ExpertLayer, ...]:
-    """Return the MoE layers of a model, or of a pipeline stage if `part` is set, checking that they can be sharded.
+    """Return a model's MoE layers, after checking that their experts can be divided among clusters.
+
+    Set `part` if `model` is only one pipeline stage, which may have no MoE layers.
 
     Raises:
-        ValueError: If `expert_layers` fails, or experts have state besides their projections, which is not sharded.
+        ValueError: If the model has no supported MoE layers, or its experts have tensors other than linear
+            projections. Only the projections can be divided among clusters.
     """
     layers = expert_layers(model, may_have_none=part)
     for layer in layers:

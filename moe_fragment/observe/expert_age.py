@@ -1,8 +1,12 @@
 """Finds experts that missed training steps because they were restored from an older checkpoint.
 
-The check reads the event log, which the launching host receives even if checkpoints stay on the clusters. A `healed`
-event has `experts_step` only if trainable parameters were restored, so frozen experts are never reported. Peers log
-the same fact as `peer_restored`, so every site can warn, and the record survives the loss of a run directory.
+The check reads event logs, because the launching host receives them even if checkpoints stay on the clusters.
+
+A cluster that rejoins the fleet logs a `healed` event. The event's `experts_step` field is the step from which the
+experts were restored. Frozen experts have no such field, so they are never reported.
+
+The other clusters log the same step in a `peer_restored` event. Every cluster can therefore warn, even if one run
+directory is lost.
 """
 
 from __future__ import annotations
@@ -29,7 +33,11 @@ def stale_expert_warnings(run: Path, step: int) -> list[str]:
 
 
 def staleness_warnings(logs: Mapping[str, Iterable[Mapping[str, Any]]], step: int) -> list[str]:
-    """Return the warnings of `stale_expert_warnings`, given each cluster's events in log order."""
+    """Return a warning for each cluster whose experts have missed training steps as of `step`.
+
+    Experts miss steps when they are restored from an older checkpoint. `logs` maps each cluster's name to its events,
+    in the order in which they were logged.
+    """
     gaps: dict[str, list[tuple[int, int]]] = {}
     for cluster, events in logs.items():
         restores: list[tuple[str, int, int]] = []
@@ -65,7 +73,10 @@ def _warning(cluster: str, gaps: Iterable[tuple[int, int]], step: int) -> str | 
 
 
 def recovery_advice(clusters: Sequence[str]) -> str:
-    """Say how to bring the experts of absent clusters back into training and checkpoints."""
+    """Return advice for the user on recovering the experts of `clusters`, which have left the fleet.
+
+    The user can let these clusters rejoin, or move their experts to the remaining clusters.
+    """
     return (
         f"Let {' and '.join(clusters)} rejoin, or launch with placement.failed_over=[{','.join(clusters)}]."
     )

@@ -200,7 +200,8 @@ def _to_overrides(changes: Changes) -> Iterator[str]:
 def _check(recipe: Recipe, checked: set[str]) -> None:
     """Validate a recipe as `moe-fragment launch` would.
 
-    `checked` collects the configurations whose model was validated, so that each is validated only once.
+    `checked` is a cache of the recipes validated so far, and this function adds to it. The model check is skipped for a
+    recipe that is already in the cache.
     """
     topology = recipe.fleet()
     if not topology.is_local:
@@ -228,7 +229,10 @@ def _slug(value: Any) -> str:
 
 
 def _varied(runs: Sequence[RunConfig], jobs: Sequence[SweepJob]) -> tuple[str, ...]:
-    """Return the dotted names of all leaf fields that any run overrides."""
+    """Return the names of the settings that any run of the sweep overrides, such as `train.steps`.
+
+    An override of a whole section is expanded into its individual settings.
+    """
     fields: dict[str, None] = {}
     recipes = {job.name: job.recipe for job in jobs}
     for run in runs:

@@ -16,7 +16,12 @@ from moe_fragment.sync.sharded_state import Shard, ShardedState
 
 @dataclass(frozen=True)
 class ReplicaGroup:
-    """The parameters, as element counts by name, that are replicated on exactly the clusters in `among`."""
+    """A group of parameters that are replicated on the same set of clusters.
+
+    Attributes:
+        among: the indices of these clusters.
+        sizes: the number of elements of each parameter, by name.
+    """
 
     among: tuple[int, ...]
     sizes: dict[str, int]
@@ -39,15 +44,19 @@ class ReplicaLayout:
     """
 
     def vector(self, sizes: Mapping[str, int]) -> RailVector:
-        """Return the `RailVector` that gathers the given parameters from the cluster's ranks onto its gateways."""
+        """Return a `RailVector` that gathers sharded parameters from the cluster's ranks onto its gateways.
+
+        `sizes` maps the name of each parameter to gather to its number of elements.
+        """
         vector = CanonicalVector(sizes)
         owned, mirrors = _runs(vector, self.shards.shards), _runs(vector, self.shards.mirrors)
         return RailVector(self.fabric, vector, owned, mirrors=mirrors)
 
     def window(self, group: int, start: int, size: int) -> RailVector:
-        """Return a `RailVector` that moves a range of elements between the cluster's ranks and its gateways.
+        """Return a `RailVector` that moves part of the parameters between the cluster's ranks and its gateways.
 
-        The range is [start, start + size) of the flattened parameters of `self.groups[group]`.
+        The parameters of `self.groups[group]` are treated as one concatenated vector. The part that is moved consists
+        of `size` elements of that vector, beginning at index `start`.
         """
         vector = CanonicalVector(self.groups[group].sizes)
         owned = clip(_runs(vector, self.shards.shards), start, size)
@@ -55,7 +64,11 @@ class ReplicaLayout:
         return RailVector(self.fabric, CanonicalVector({"window": size}), owned, mirrors=mirrors)
 
     def align_tied_gradients(self, flats: Sequence[torch.Tensor]) -> None:
-        """Make tied gradients bitwise equal across pipeline stages, which sum them in different orders."""
+        """Make the gradients of tied weights bitwise equal on all pipeline stages.
+
+        The stages sum these gradients in different orders, so their results differ by rounding. `flats` are this rank's
+        1-D gradient buffers, which are updated in place.
+        """
         if self._tied is not None:
             self._tied.distribute(self._tied.collect(flats), flats)
 
@@ -79,7 +92,7 @@ def replica_groups(fabric: Fabric, shards: ShardedState) -> list[ReplicaGroup]:
 
 
 def expert_holders(shards: ShardedState) -> dict[str, tuple[int, ...]]:
-    """Return the indices of the clusters that hold each of this cluster's expert parameters."""
+    """Map the name of each expert parameter on this cluster to the indices of all clusters that have a copy."""
     holders = {}
     for name in shards.sizes(experts=True):
         parameter, _, expert = name.partition("#")

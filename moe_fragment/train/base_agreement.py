@@ -1,7 +1,8 @@
 """Ensures that all clusters fine-tune the same base model.
 
-This happens after connecting, so that a cluster that downloads weights can report progress to those that wait. The
-coordinator keeps the revisions and fingerprints that clusters report, for clusters that join later.
+The check runs after the clusters have connected. A cluster that is still downloading the model can then report its
+progress to the waiting clusters. The rendezvous server stores each cluster's model revision and weight fingerprint, so
+that clusters that join later can be checked too.
 """
 
 from __future__ import annotations
@@ -57,9 +58,10 @@ def _describe(base: Pretrained, fabric: Fabric) -> dict[str, Any]:
 
 
 def _reopen(base: Pretrained, reports: Sequence[_Report]) -> Pretrained:
-    """Reopen the pretrained model with the hub revision and the `legacy_layout` that other clusters report.
+    """Reopen the pretrained model with the same settings as the clusters in `reports`.
 
-    `legacy_layout` builds the model's parameters as release 0.1 did, so that runs of that release can resume.
+    Two settings are copied: the Hugging Face Hub revision and the `legacy_layout` flag. The flag arranges the model's
+    parameters as moe_fragment 0.1 did, so that runs started with that release can resume.
     """
     if not reports:
         return base
@@ -73,7 +75,10 @@ def _reopen(base: Pretrained, reports: Sequence[_Report]) -> Pretrained:
 
 
 def _content(base: Pretrained) -> dict[str, str]:
-    """Return the properties that must match on all clusters, keyed by display name. Downloads a hub model."""
+    """Return the pretrained model's weight fingerprint and configuration values, which must match on all clusters.
+
+    The keys name these values in error messages. If the model is on the Hugging Face Hub, this call downloads it.
+    """
     return {
         "the weights": f"fingerprint {base.fingerprint}",
         **{

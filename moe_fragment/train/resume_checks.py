@@ -15,7 +15,11 @@ from moe_fragment.settings.recipe import TrainConfig
 
 
 class ScheduleCheck(Callback):
-    """Refuses a resume whose changes would invalidate the `train.epochs` count; warns if the learning rate jumps."""
+    """Checks whether the training schedule has changed when a run resumes.
+
+    If `train.epochs` sets the run's length, changes that would make the epoch count wrong are an error. A changed
+    learning rate only causes a warning.
+    """
 
     def __init__(self, recipe: Recipe) -> None:
         self._recipe = recipe
@@ -33,7 +37,11 @@ class ScheduleCheck(Callback):
 
 
 def learning_rate_warning(directory: Path, train: TrainConfig, step: int) -> str | None:
-    """Return a warning if `train` gives another learning rate at `step` than the recipe saved in `directory`."""
+    """Return a warning if resuming at `step` changes the learning rate, or None otherwise.
+
+    The new rate follows from the settings in `train`. The old rate follows from the `recipe.yaml` that the run saved in
+    `directory`.
+    """
     try:
         before = TrainConfig(**load_yaml(directory / "recipe.yaml")["train"])
     except (ConfigError, ValidationError, KeyError, TypeError):

@@ -78,9 +78,10 @@ class LocalExperts:
         return (stack for stack in self.fragmented.stacked() if stack[0] in self._parts)
 
     def layout(self) -> Iterator[tuple[str, tuple[int, ...], int, int, int]]:
-        """Yield the location in the fp32 buffers of each trainable parameter, which stacks experts along dimension 0.
+        """Yield where each trainable expert parameter is stored in the fp32 master weight buffers.
 
-        Each item is (name, global expert ids, elements per expert, buffer index, offset in that buffer).
+        Each item is (name, global expert ids, elements per expert, buffer index, offset in that buffer). One parameter
+        holds the weights of several experts, stacked along dimension 0.
         """
         for name, layer, parameter in self._trained():
             buffer, part = self._parts[name]

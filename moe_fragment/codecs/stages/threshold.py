@@ -1,6 +1,7 @@
-"""`threshold`: keeps every value whose magnitude reaches a threshold, so the payload size depends on the data.
+"""The `threshold` codec stage, which keeps the values whose magnitude reaches a threshold.
 
-The index section holds each value's offset within its block, followed by the number of values in each block.
+The payload size therefore depends on the data. To encode positions, the input is divided into blocks. The payload
+stores each kept value's offset within its block, and then the number of values kept in each block.
 """
 
 from __future__ import annotations
@@ -20,7 +21,11 @@ _SMALLEST = torch.finfo(torch.float32).tiny
 
 @stage("threshold")
 class Threshold(Sparsifier, ThresholdOptions):
-    """Sparsifier with an absolute threshold, or one relative to each block's RMS. Zeros are always dropped."""
+    """A sparsifier that keeps the values whose magnitude reaches a threshold.
+
+    The threshold is either a constant or a multiple of the root mean square of each block of values. Zeros are always
+    dropped.
+    """
 
     def select(self, vector: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor]:
         size, device = len(vector), vector.device

@@ -23,11 +23,15 @@ def bubble_fraction(stages: int, micro_batches: int, chunks: int = 1) -> float:
 
 
 def goodput(chips: float, mtbi_s: float, clusters: int, lost_s: float = LOST_S) -> float:
-    """Return the fraction of time spent training, given each chip's mean time between interruptions `mtbi_s`.
+    """Estimate the fraction of time that is spent training rather than recovering from failures.
 
-    The renewal model is `1 / (1 + chips / clusters^PARTS_EXPONENT * lost_s / mtbi_s)`, where `lost_s` is the downtime
-    per interruption. It ignores variable repair times and any minimum number of running clusters. Plans use the
-    per-cluster model in `availability` instead.
+    The estimate is `1 / (1 + chips / clusters^PARTS_EXPONENT * lost_s / mtbi_s)`. It ignores that repair times vary,
+    and that a run may need a minimum number of clusters. The planner uses the per-cluster model in the `availability`
+    module instead.
+
+    Args:
+        mtbi_s: the mean time between interruptions of one chip.
+        lost_s: the downtime per interruption.
     """
     return 1 / (1 + chips / float(clusters**PARTS_EXPONENT) * lost_s / mtbi_s)
 

@@ -1,9 +1,10 @@
 """Reduces a layer's cross-cluster traffic by swapping pairs of experts between clusters.
 
-Swaps preserve each cluster's expert count and memory use. A token costs one dispatch per remote cluster that holds
-any of its experts. That cost has plateaus: moving one of two co-selected experts saves nothing. The search
-therefore starts with a relaxed cost, in which further experts on a cluster are cheaper but not free, and anneals
-it.
+Swaps preserve each cluster's expert count and memory use.
+
+A token is sent once to each remote cluster that holds any of its experts. If two of its experts share a remote cluster,
+moving only one of them saves nothing, so a greedy search can get stuck. The search therefore begins by also charging a
+reduced cost for each additional expert on the same cluster. It then lowers that charge to zero.
 
 Shape suffixes: N tokens, K experts per token, E experts, C clusters.
 """
@@ -24,9 +25,11 @@ _EPSILON = 1e-9
 def optimize_owners(sample: RoutingSample, owner_E: Ints, limit_C: Floats) -> Ints:
     """Reassign experts to clusters to reduce cross-cluster traffic, and return each expert's new cluster.
 
-    The result never causes more traffic than the current assignment, `owner_E`.
-
-    `limit_C` caps the (token, expert) pairs per cluster, and must be at least the current load.
+    Args:
+        sample: the experts that a sample of tokens selected.
+        owner_E: the current cluster of each expert. The result never causes more traffic than this assignment.
+        limit_C: the maximum load of each cluster, which must be at least its current load. A cluster's load is the
+            number of tokens routed to each of its experts, summed over these experts.
     """
     annealed_E = owner_E
     for softness in _SOFTNESS:
@@ -62,7 +65,11 @@ def _cost(sample: RoutingSample, owner_E: Ints, softness: float) -> float:
 
 
 def _counts_and_costs(sample: RoutingSample, served_NK: Ints) -> tuple[Ints, Floats]:
-    """Return, per [token, cluster], the number of selected experts and the cost of a dispatch (0 if local)."""
+    """Return how many experts each token uses on each cluster, and the cost of sending the token there.
+
+    Both arrays have shape [tokens, clusters]. The cost is 0 for the token's own cluster. `served_NK[n, k]` is the
+    cluster of the k-th expert that token n selected.
+    """
     remote_NC = np.broadcast_to(sample.weight_N[:, None], (len(served_NK), sample.clusters)).copy()
     remote_NC[np.arange(len(served_NK)), sample.source_N] = 0.0
     return sample.counts(served_NK), remote_NC
@@ -71,9 +78,15 @@ def _counts_and_costs(sample: RoutingSample, served_NK: Ints) -> tuple[Ints, Flo
 def _improving_swaps(
     sample: RoutingSample, owner_E: Ints, limit_C: Floats, softness: float, least: float
 ) -> list[tuple[int, int]]:
-    """Return disjoint pairs of experts whose swap between clusters lowers the traffic cost, best first.
+    """Return pairs of experts that should trade clusters to reduce traffic, largest saving first.
 
-    Each swap saves more than `least`, and together they keep the clusters' loads within `limit_C`.
+    No expert appears in more than one pair.
+
+    Args:
+        owner_E: the current cluster of each expert.
+        limit_C: the maximum load of each cluster after the swaps.
+        softness: the factor that discounts each additional expert that a token uses on the same remote cluster.
+        least: the saving that a swap must exceed.
     """
     saved_EE = _savings(sample, owner_E, softness)
     load_E = sample.load()
@@ -95,13 +108,15 @@ def _improving_swaps(
 
 
 def _savings(sample: RoutingSample, owner_E: Ints, softness: float) -> Floats:
-    """Return an [expert, expert] matrix of the traffic cost saved by swapping the two experts' clusters.
+    """Return how much cross-cluster traffic each possible swap of two experts would save.
 
-    The entry is 0 for experts on the same cluster. Each further expert that a token uses on one remote cluster costs
-    `softness` times as much as the previous one.
+    Entry [i, j] is the saving if experts i and j trade clusters. It is 0 if they are on the same cluster. Tokens that
+    select both experts are unaffected by the swap, so they do not count.
 
-    Moving an expert saves its marginal cost at the source and adds one at the destination. A token that selects
-    both experts is unaffected, so its contribution is subtracted again.
+    Args:
+        owner_E: the cluster of each expert.
+        softness: the discount for a token that uses several experts on one remote cluster. These experts cost 1,
+            `softness`, `softness**2`, and so on.
     """
     served_NK = owner_E[sample.ids_NK]
     count_NC, remote_NC = _counts_and_costs(sample, served_NK)

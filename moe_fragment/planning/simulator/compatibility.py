@@ -23,7 +23,11 @@ def can_overlap_reduce(job: Job, candidate: Candidate) -> bool:
 
 
 def check(job: Job, candidate: Candidate) -> None:
-    """Raise a `FieldError` that names the field to change if the candidate's options are incompatible."""
+    """Check that the options of the training configuration `candidate` can be used together.
+
+    Raises:
+        FieldError: an option is invalid or conflicts with another. The error names the field to change.
+    """
     strategy, exchange, experts = candidate.strategy, candidate.exchange, job.model.num_experts
     placed = sum(candidate.pinned) + candidate.replicated
     if placed != experts:

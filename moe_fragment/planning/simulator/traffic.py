@@ -23,10 +23,13 @@ from moe_fragment.planning.simulator.compatibility import check
 
 @dataclass(frozen=True, kw_only=True)
 class LayerTraffic:
-    """A training configuration's compute times and message sizes, per micro-batch and layer unless noted.
+    """The compute times and message sizes that the simulator uses for one training configuration.
 
-    Compute times have shape [3, clusters]: forward, input gradients and weight gradients. Other times are per
-    cluster. In a byte matrix, entry [i, j] is what cluster i sends to cluster j.
+    Values are for one micro-batch in one layer, unless a field says otherwise.
+
+    Compute times have shape [3, clusters]. The rows are the forward pass, the input gradients and the weight gradients.
+    Other times have one entry per cluster. In a matrix of message sizes, entry [i, j] is the number of bytes that
+    cluster i sends to cluster j.
     """
 
     trunk_s: np.ndarray

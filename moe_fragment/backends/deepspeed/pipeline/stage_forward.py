@@ -1,7 +1,8 @@
 """The forward pass of one pipeline stage, inside a cluster or across clusters.
 
-Only hidden states and their gradients pass between stages. Every stage reads the micro-batch itself, and attaches its
-router losses to the hidden states through an identity function that backpropagates them.
+Only hidden states and their gradients pass between stages, so every stage reads the micro-batch itself. The routers'
+auxiliary losses are not passed on either. Each stage attaches these losses to the autograd graph of its output, so that
+its backward pass includes them.
 """
 
 from __future__ import annotations
@@ -21,7 +22,11 @@ from moe_fragment.models.loss import auxiliary_loss, batch_options, router_optio
 
 
 class _AttachLoss(torch.autograd.Function):
-    """Returns the hidden states unchanged, and gives the attached loss a gradient of 1 in backward."""
+    """An autograd function that backpropagates an auxiliary loss together with the hidden states.
+
+    The forward pass returns the hidden states unchanged. The backward pass gives the loss a gradient of 1, as if it had
+    been added to the training loss.
+    """
 
     @staticmethod
     def forward(ctx: Any, hidden_BSD: torch.Tensor, loss: torch.Tensor) -> torch.Tensor:
@@ -35,7 +40,10 @@ class _AttachLoss(torch.autograd.Function):
 
 @dataclass
 class MicroBatches:
-    """The micro-batches of one step, with the number started so far and running totals of tokens and loss."""
+    """Tracks a pipeline stage's progress through the micro-batches of one step.
+
+    The last stage also adds up the target tokens and their cross-entropy here.
+    """
 
     batches: Sequence[Batch]
     expected_tokens: float
@@ -48,8 +56,10 @@ class MicroBatches:
 class StageForward:
     """The forward function of a pipeline stage. Each call processes the next micro-batch in `self.work`.
 
-    `interleave` is the number of chunks per micro-batch; one computes while another waits for remote experts. In a
-    cross-cluster pipeline, `boundary` exchanges activations and gradients with the neighbouring clusters.
+    Args:
+        interleave: the number of chunks into which a micro-batch is split. One chunk computes while another chunk
+            waits for experts on other clusters.
+        boundary: exchanges activations and gradients with the neighbouring clusters, if the pipeline spans clusters.
     """
 
     def __init__(
@@ -97,9 +107,13 @@ class StageForward:
     def _run(
         self, batch: Batch, inputs: torch.Tensor, placeholder: torch.Tensor
     ) -> tuple[torch.Tensor | None, torch.Tensor | None]:
-        """Run one chunk of a micro-batch; return its hidden states [batch, seq, hidden] and loss. Either may be None.
+        """Run this stage on one chunk of a micro-batch, and return (hidden states, loss).
 
-        An empty chunk runs on `placeholder`, so that this rank still takes part in every token exchange.
+        The hidden states have shape [batch, seq, hidden]. They are None on the model's last stage and for an empty
+        chunk. The loss is None if this stage computes no loss.
+
+        If the chunk is empty, the model runs on the dummy input `placeholder`. This rank must still take part in every
+        collective that sends tokens to experts.
         """
         model, work = self._model, self.work
         assert work is not None
