@@ -365,9 +365,10 @@ def plan(
 
 
 def _apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[PlanQuery, Recipe]:
-    """Load the recipe, and return the query with its unset inputs taken from the recipe, and the recipe itself.
+    """Fill in the unset fields of `query` from the recipe file at `path`.
 
-    If `--model` names a pretrained model, that model replaces the recipe's.
+    Return the completed query and the loaded recipe. A pretrained model given with `--model` replaces the recipe's
+    model.
     """
     from moe_fragment.settings.recipe import Recipe
     from moe_fragment.train.preflight.planner_inputs import job_from_recipe, with_pretrained
@@ -383,7 +384,10 @@ def _apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[P
 
 
 def _recipe_advice(recipe: Recipe, job: Job) -> list[str]:
-    """Describe how the recipe itself, rather than the best plan, handles a lost cluster."""
+    """Return notes and warnings about what happens if a cluster fails during training.
+
+    They apply to the recipe as the user wrote it, which may differ from the recommended plan.
+    """
     from moe_fragment.train.preflight.dry_run import recipe_forecast
 
     try:

@@ -45,10 +45,12 @@ _SCHEMA = pa.schema(
 
 
 class Examples:
-    """The tokenized examples of a supervised dataset, in the encoding of `moe_fragment.data.batch`.
+    """The tokenized examples of a supervised fine-tuning dataset.
 
-    Examples are truncated to `width` tokens. A malformed row raises a `ConfigError` that names the recipe field
-    `where`, the file and the line.
+    Examples are truncated to `width` tokens. See `moe_fragment.data.batch` for the token format.
+
+    `where` is the name of the dataset's setting in the recipe. A malformed example raises a `ConfigError` that names
+    this setting, the file and the line.
     """
 
     def __init__(

@@ -91,7 +91,10 @@ def _norm(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def is_benign_spike(evidence: Evidence, anomaly: Anomaly) -> bool:
-    """Return whether this is a brief gradient norm spike of at most 100x the recent median, as healthy runs have."""
+    """Return whether `anomaly` is a harmless gradient norm spike.
+
+    A spike is harmless if it is brief and at most 100 times the recent median. Healthy runs have such spikes too.
+    """
     if anomaly.kind != "norm":
         return False
     table, first = evidence.table("grad_norm"), anomaly.first_step
@@ -101,7 +104,10 @@ def is_benign_spike(evidence: Evidence, anomaly: Anomaly) -> bool:
 
 
 def _sustained(outlier: pd.DataFrame, steps: int) -> pd.DataFrame:
-    """Keep only outliers that last `steps` consecutive steps; any dataset has an occasional hard batch."""
+    """Return a mask of the outliers that last for at least `steps` consecutive steps.
+
+    Shorter outliers are ignored because a single difficult batch can cause one in a healthy run.
+    """
     ends = outlier.rolling(steps).min().fillna(0.0)
     return ends[::-1].rolling(steps, min_periods=1).max()[::-1] > 0
 

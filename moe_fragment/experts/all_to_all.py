@@ -1,13 +1,14 @@
-"""Cross-cluster all-to-all dispatch and combine as autograd functions.
+"""Autograd functions that send tokens to experts on other clusters (dispatch) and return the outputs (combine).
 
-Each transfer is two autograd nodes joined by an empty "ticket" tensor: one starts the transfer and one waits for
-it, so computation between them overlaps with communication. In backward the roles swap. Autograd runs nodes in
-reverse order of creation, so the local experts' backward overlaps with the transfer of token gradients.
+Each transfer has two autograd nodes, linked by an empty "ticket" tensor. The first node starts the transfer and the
+second waits for it, so computation between them overlaps with communication. In backward the roles swap. Autograd runs
+nodes in reverse order of creation, so the local experts' backward overlaps with the transfer of token gradients.
 
-Dispatch opens a route, a record of how many rows (token vectors) go to and come from each cluster, and sends hidden
-vectors, expert ids and routing weights. Combine and both backward transfers reuse the route, so row counts are
-exchanged only once. Activation recomputation reuses the rows that the first forward received, or resends along the same
-route, so shapes match even after a failed exchange.
+Dispatch sends hidden vectors, expert ids and routing weights. It also records the number of tokens exchanged with each
+cluster in a `Route`. Combine and both backward transfers reuse these counts, so they are exchanged only once.
+
+Activation recomputation either reuses the tokens received in the first forward or resends them with the same counts.
+Shapes therefore match even after a failed transfer.
 
 Hidden vectors may be quantized on the wire. Gradients pass straight through the quantization.
 """
@@ -30,14 +31,16 @@ ID_DTYPE = torch.int16
 
 
 class Exchange:
-    """State of one MoE layer's dispatch and combine in one forward and its backward.
+    """Sends one MoE layer's tokens to remote experts and receives the outputs.
+
+    An instance lasts for one forward pass and its backward pass.
 
     Args:
-        formats: Quantization of hidden vectors. Ids, routing weights and their gradients are never quantized.
-        where: Names the layer and micro-batch in error messages.
-        repeats: The original exchange, if this forward is a recomputation. Its token counts and expert ids are reused
-            even if the transfer fails. With None, the clusters exchange new token counts.
-        after_last_rows: Called once backward has started its last transfer.
+        formats: Quantization of hidden vectors. Expert ids, routing weights and their gradients are never quantized.
+        where: The name of the layer and micro-batch, for error messages.
+        repeats: During activation recomputation, the `Exchange` of the original forward pass. Its token counts and
+            expert ids are reused, so shapes match even if a transfer fails. If None, new counts are exchanged.
+        after_last_rows: Called once the backward pass has started its last transfer.
     """
 
     def __init__(
@@ -76,7 +79,10 @@ class Exchange:
         self._overlap = current_overlap.get()
 
     def wait_in_backward(self) -> Any:
-        """Wait for a backward transfer, after letting an overlapped forward of the next micro-batch run."""
+        """Wait for the pending gradient transfer and return its result.
+
+        If forward and backward passes are overlapped, the next micro-batch's forward pass gets a turn to run first.
+        """
         if self._overlap is not None:
             self._overlap.yield_to_forward()
         return self.wait()
@@ -196,7 +202,10 @@ class _CombineStart(torch.autograd.Function):
 
 
 class _CombineWait(torch.autograd.Function):
-    """Waits for the combine. Saves no tensors for backward, so activation recomputation stops before this node."""
+    """Waits for the outputs of remote experts and adds them to the local outputs.
+
+    This function saves no tensors for backward, so activation checkpointing can stop recomputing before it.
+    """
 
     @staticmethod
     def forward(

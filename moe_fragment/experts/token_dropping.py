@@ -1,12 +1,14 @@
-"""Token dropping under a traffic budget: a token skips remote clusters whose experts would add little.
+"""Token dropping, which saves traffic by not sending a token to clusters that matter little to it.
 
-The dispatch of one token to one remote cluster has a value between 0 and 1, which measures what skipping it would lose.
-Dispatches with a value below the destination's threshold are skipped, lowest value first. After each skip, the token's
-other values are computed relative to its remaining score or routing weight.
+Each remote cluster has an importance between 0 and 1 for each token, called `value` in the code. The token skips
+clusters whose importance is below their threshold, least important first. After each skip, importance is recomputed
+relative to the token's remaining score or routing weight.
 
-FragmentMoe's router reroutes the token to the next best experts on the clusters that it still uses; the value is
-the fraction of the top-K score that this loses. With other routers the experts are dropped and the remaining
-weights rescaled; the value is the dropped fraction of the routing weight.
+With the built-in FragmentMoe model, the token is rerouted to the next best experts on the clusters that it still uses.
+Importance is the fraction of the top-K router score lost by rerouting.
+
+With other models, the skipped experts are dropped and the remaining routing weights are rescaled. Importance is the
+dropped fraction of the routing weight.
 
 Legend: T tokens, K experts per token, E experts, C clusters, B histogram bins.
 """
@@ -31,9 +33,10 @@ Bins are finer near 0, because most remote experts have a local alternative that
 
 
 class TokenDropper:
-    """Keeps a token from being sent to a cluster whose experts add little of its routing weight or score.
+    """Reduces cross-cluster traffic by letting tokens skip unimportant remote experts.
 
-    One instance serves all layers of a rank. Local experts are never dropped.
+    A token skips a remote cluster if it loses only a small fraction of its routing weight or router score by doing so.
+    Local experts are never dropped. One instance serves all layers of a rank.
     """
 
     def __init__(self, clusters: int, local_cluster: int) -> None:
@@ -42,9 +45,10 @@ class TokenDropper:
         self._histogram: torch.Tensor | None = None
 
     def set_thresholds(self, thresholds: Sequence[float]) -> None:
-        """Set the token-dropping threshold of each destination cluster, and reset the histogram.
+        """Set one token dropping threshold per destination cluster.
 
-        A token skips a cluster whose experts add less than this fraction of the token's routing weight or score.
+        With a threshold of 0.1, a token skips the cluster if that costs less than 10% of the token's routing weight or
+        router score. This call also resets the statistics in `histogram()`.
         """
         self._threshold_C = to_device(
             torch.tensor([*thresholds], dtype=torch.float32), self._threshold_C.device
@@ -52,10 +56,10 @@ class TokenDropper:
         self._histogram = None
 
     def histogram(self) -> torch.Tensor:
-        """Return token counts by destination cluster and by that cluster's importance: int64 [clusters, bins].
+        """Return a histogram of how much tokens depend on each remote cluster.
 
-        Importance is the fraction of the token's routing weight or score that the cluster's experts contribute. Both
-        sent and skipped tokens are counted.
+        The result holds int64 token counts of shape [clusters, bins]. A token is binned by the fraction of its routing
+        weight or router score that it would lose without the cluster. Both sent and dropped tokens are counted.
         """
         if self._histogram is None:
             return torch.zeros(self._clusters, BINS, dtype=torch.int64)
@@ -63,9 +67,15 @@ class TokenDropper:
 
     @torch.no_grad()
     def drop_mask(self, owner_TK: torch.Tensor, weights_TK: torch.Tensor, *, counts: bool) -> torch.Tensor:
-        """Return a mask [T, K] of the remote experts to drop because their cluster gets too little routing weight.
+        """Return a [tokens, top_k] mask that is True for the selected experts to drop.
 
-        With `counts`, each remote cluster's share of each token's weight is also recorded in `self.histogram()`.
+        A token drops all its experts on a remote cluster if their share of its routing weight is below that cluster's
+        threshold.
+
+        Args:
+            owner_TK: The cluster that computes each selected expert.
+            weights_TK: The routing weight of each selected expert.
+            counts: Whether to record the shares in `self.histogram()`.
         """
         threshold_C = self._thresholds_on(owner_TK.device)
         part_TC = torch.zeros(len(owner_TK), self._clusters, device=owner_TK.device)
@@ -95,16 +105,18 @@ class TokenDropper:
         *,
         counts: bool,
     ) -> torch.Tensor:
-        """Select K experts per token, [T, K], avoiding remote clusters whose experts add little router score.
+        """Select each token's top-K experts while avoiding remote clusters that matter little to it.
 
-        A token skips a cluster if the fraction of its top-K score that this loses is below the cluster's threshold.
+        Avoiding a cluster means using the next best experts elsewhere, which loses a fraction of the token's total
+        router score. The cluster is avoided if that fraction is below its threshold. The result holds expert ids of
+        shape [tokens, K].
 
         Args:
-            select: The router's top-K selection, which takes scores like `choice_TE`.
+            select: The router's top-K function, which maps selection scores to expert ids.
             choice_TE: Selection scores, -inf for excluded experts. At least K local experts must be eligible.
-            scores_TE: Non-negative unbiased scores, from which the lost fraction is computed.
+            scores_TE: Non-negative scores without the load-balancing bias, used to compute the lost fraction.
             owner_E: The cluster that computes each expert.
-            counts: Whether to record the fractions in `self.histogram()`.
+            counts: Whether to record the lost fractions in `self.histogram()`.
         """
         threshold_C = self._thresholds_on(owner_E.device)
         ids_TK = select(choice_TE)
@@ -139,9 +151,10 @@ class TokenDropper:
         select_among: Callable[[torch.Tensor], tuple[torch.Tensor, torch.Tensor]],
         allowed_TC: torch.Tensor,
     ) -> Sequence[torch.Tensor]:
-        """Sort each token's remote clusters by the router score lost if the cluster is skipped, lowest loss first.
+        """Sort the remote clusters from least to most important, separately for each token.
 
-        The i-th returned tensor [T] holds the i-th cluster of every token.
+        Importance is the router score that the token would lose without the cluster's experts. Each returned tensor
+        holds one cluster index per token. The first tensor holds the least important clusters.
         """
         others = [cluster for cluster in range(self._clusters) if cluster != self._local_cluster]
         remote_TR = torch.cat(
@@ -160,10 +173,12 @@ class TokenDropper:
         return self._threshold_C
 
     def _bins(self, cluster_T: torch.Tensor, value_T: torch.Tensor, sent_T: torch.Tensor) -> torch.Tensor:
-        """Return each token's index into the flattened [clusters, bins] histogram of dispatch values.
+        """Return each token's index into the flattened [clusters, bins] histogram.
 
-        `value_T` is the fraction of the token's routing weight or score that destination `cluster_T` contributes.
-        Tokens that are False in `sent_T` get the index one past the end.
+        Args:
+            cluster_T: Each token's destination cluster, which selects the histogram row.
+            value_T: The fraction of routing weight or score lost by skipping that cluster, which selects the bin.
+            sent_T: Whether the token was routed to that cluster. If not, its index is one past the histogram's end.
         """
         bin_T = cluster_T * BINS + (value_T.sqrt() * BINS).long().clamp_(0, BINS - 1)
         return torch.where(sent_T, bin_T, self._clusters * BINS)

@@ -39,7 +39,11 @@ _RECIPE_FIELDS = {
 def write_model_card(
     exported: Exported, manifest: Manifest, base: Pretrained | None, cluster_directory: Path
 ) -> None:
-    """Write `README.md` with hub metadata, a usage example, the training settings and what was left out."""
+    """Write the model card (`README.md`) of an exported model.
+
+    The card has Hugging Face Hub metadata, a usage example and the training settings. It also lists anything that the
+    export omitted.
+    """
     title = re.sub(r"[^\w.-]+", " ", exported.path.resolve().name)
     kind = "A LoRA adapter for a" if exported.adapter else "A"
     blocks = [

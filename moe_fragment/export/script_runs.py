@@ -27,7 +27,11 @@ def is_script_run(cluster_directory: Path) -> bool:
 
 
 def canonical_name(name: str) -> str:
-    """Normalize a saved parameter name: drop peft's `modules_to_save` part and use `default` as the adapter name."""
+    """Normalize a parameter name saved from a PEFT model.
+
+    `head.modules_to_save.NAME.weight` becomes `head.weight`. LoRA adapters are renamed to `default`, so
+    `q.lora_A.NAME.weight` becomes `q.lora_A.default.weight`.
+    """
     name = re.sub(r"\.modules_to_save\.[^.]+", "", name)
     return re.sub(r"(\.lora_[AB])\.[^.]+", r"\1.default", name)
 

@@ -88,9 +88,11 @@ class ExpertBackup:
             self._changed.notify_all()
 
     def meet(self, mailbox: Mailbox | None, partners: Sequence[int] = ()) -> None:
-        """Restart backup transfers over the new connection `mailbox` after the clusters have reconnected.
+        """Restart backup transfers after the clusters have reconnected.
 
-        `partners` are the indices of the clusters to exchange backups with; the first stores this cluster's backup.
+        Args:
+            mailbox: the new connection to the other clusters, or None to stop all transfers.
+            partners: the indices of the clusters to exchange backups with. This cluster's backup goes to `partners[0]`.
         """
         with self._changed:
             previous, self._mailbox = self._mailbox, mailbox
@@ -199,7 +201,10 @@ class ExpertBackup:
 
 
 def unreplicated_parameters(manifest: Manifest) -> list[str]:
-    """Return the parameters that only this checkpoint's cluster holds: all of them in a cross-cluster pipeline."""
+    """Return the names of the parameters in a cluster's checkpoint that no other cluster holds.
+
+    With pipeline parallelism across clusters, each cluster has its own layers, so all names are returned.
+    """
     if manifest.chain:
         return [*manifest.sizes]
     return held_only_by(manifest.placement, [manifest.cluster], manifest.sizes)
@@ -219,7 +224,10 @@ def held_only_by(placement: Placement, clusters: Collection[str], names: Iterabl
 
 
 def store_copy(directory: Path, inbox: Inbox) -> None:
-    """Make the files that `inbox` has received, if any, the only checkpoint in `directory`."""
+    """Store a backup received from another cluster as a checkpoint in `directory`.
+
+    All other checkpoints in `directory` are deleted. `inbox` holds the received files; if it is empty, nothing changes.
+    """
     manifest = Manifest.from_json(inbox.header["manifest"], f"from {inbox.name}")
     if not inbox.paths:
         return

@@ -1,4 +1,8 @@
-"""The steps that resume and rejoin share: rebuild a checkpoint from peers, load it, and vote on whether to start."""
+"""Shared code for resuming a run and for rejoining a running fleet.
+
+A cluster that lacks the required checkpoint first rebuilds it from the other clusters. After loading, the clusters
+confirm to each other that training can start.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,10 @@ class StartListener(Protocol):
 
 
 class Restorer:
-    """The base class of `Resume` and `Rejoin`. Methods are collective over the fleet unless noted."""
+    """Base class that restores the training state when a cluster resumes a run or rejoins the fleet.
+
+    Methods are collective over the fleet unless noted.
+    """
 
     def __init__(self, config: FleetConfig, checkpointer: Checkpointer, listener: StartListener) -> None:
         self._config, self._checkpointer, self._listener = config, checkpointer, listener
@@ -60,7 +67,11 @@ class Restorer:
         return [values.get(cluster, default) for cluster in self._fabric.all_clusters]
 
     def _staleness_violation(self, ages: Mapping[int, int], limit: int | None) -> str:
-        """Return a message if a cluster's unreplicated experts are more than `limit` steps old. Not collective."""
+        """Return an error message if restored experts would be too old, or "" otherwise.
+
+        `ages` maps a cluster index to the number of steps by which its saved experts lag the fleet. `limit` is the
+        largest allowed lag. It applies only to clusters that hold the only copy of an expert. Not collective.
+        """
         for cluster, age in ages.items():
             if limit is not None and age > limit and self._state.placement.is_sole_holder(cluster):
                 return (
@@ -87,9 +98,14 @@ class Restorer:
         is_donor: bool = True,
         change: TopologyChange | None = None,
     ) -> None:
-        """Rebuild the checkpoint of `step` on the `receivers` from their peers, and queue a log entry about it.
+        """Rebuild the checkpoint of `step` on clusters that lack it, using data from the other clusters.
 
-        `earlier` is a receiver's own older checkpoint, if any. `is_donor` says whether this cluster has saved `step`.
+        An entry about the rebuild is queued for the event log.
+
+        Args:
+            receivers: the indices of the clusters that need the checkpoint.
+            earlier: this cluster's own older checkpoint, if this cluster is a receiver and has one.
+            is_donor: whether this cluster has the checkpoint of `step` and can send from it.
         """
         restore = PeerRestore(
             self._config, self._checkpointer, step, receivers, earlier, is_donor=is_donor, change=change
@@ -100,10 +116,11 @@ class Restorer:
         self._peer_steps = restore.peer_steps
 
     def _start_from(self, step: int | None, rebuild: CheckpointTransaction | None = None) -> Progress:
-        """Load the checkpoint of `step`, confirm that all clusters can start, and return the training progress.
+        """Load the checkpoint of `step` and return the training progress.
 
-        Only after that confirmation is the run log opened and a checkpoint rebuilt from peers (`rebuild`) made
-        permanent.
+        The run log is opened only after all clusters confirm that they can start. If the checkpoint was rebuilt from
+        other clusters, `rebuild` is the transaction that wrote it. The transaction is also committed only after the
+        confirmation.
         """
         with self._loading():
             error = try_on_cluster(self._fabric, self._load_and_check, step)
@@ -124,19 +141,32 @@ class Restorer:
         return self._progress
 
     def _confirm_start(self) -> None:
-        """On an already running cluster, take part in the votes that rejoining clusters hold in `_start_from`."""
+        """Confirm to rejoining clusters that training can continue.
+
+        Clusters that are already training call this method while the rejoining clusters call `_start_from`. It raises
+        if any cluster reports an error or the clusters' replicated state differs.
+        """
         if refusal := self._compare(None) or vote(self._fabric, "log status", None, {}):
             raise refusal
 
     def _compare(self, error: Exception | None, *, fresh: bool = False) -> Exception | None:
-        """Vote on starting. Return an exception if any cluster has an error or the replicas differ, else None."""
+        """Check with the other clusters that training can start.
+
+        `error` is this cluster's startup error, if any. Return an exception if any cluster has an error or the
+        clusters' replicated state differs, and None otherwise. Set `fresh` for a new run, so that the initial trunk
+        weights are compared too.
+        """
         fingerprint = self._state.sync.fingerprint()
         if (fresh or self._state.sync.reduces_gradients) and not self._state.info.pipeline_layers:
             fingerprint["trunk"] = trunk_checksum(self._state.shards, self._fabric)
         return vote(self._fabric, "begin", error, fingerprint)
 
     def _load_and_check(self, step: int | None) -> None:
-        """Lock the run directory, load `step` and validate the start. Not collective; may raise on a single rank."""
+        """Load the checkpoint of `step` and check that training can start from it.
+
+        The run directory is locked first. Nothing is loaded if `step` is None. This method is not collective and may
+        raise on a single rank.
+        """
         self._checkpointer.lock()
         if step is not None:
             path, verified, self._verified = checkpoint_path(self._directory, step), self._verified, None
@@ -151,7 +181,10 @@ class Restorer:
             )
 
     def _log_peer_restores(self, step: int) -> None:
-        """Record the stale experts of other clusters, whose logs this site may never see."""
+        """Log which other clusters restored their experts from a checkpoint older than `step`.
+
+        This is recorded locally because the logs of those clusters may not be accessible from here.
+        """
         for cluster, restored in self._peer_steps.items():
             name = self._clusters[cluster]
             message = f"cluster {name} continues after step {step} with experts from step {restored}"

@@ -36,6 +36,9 @@ def write_log(text: str) -> None:
 
 
 def phase_of(lines: str) -> int:
-    """Return the index of the furthest startup phase that a launcher log mentions."""
+    """Return how far startup has progressed, as an index into `PHASES`.
+
+    `lines` is the text of the launcher log, in which each phase is announced when it begins.
+    """
     reported = [line.removeprefix(_PREFIX) for line in lines.splitlines() if line.startswith(_PREFIX)]
     return max((PHASES.index(phase) for phase in reported if phase in PHASES), default=0)

@@ -277,7 +277,11 @@ class FleetManager:
 
     @property
     def restored_steps(self) -> Mapping[str, int]:
-        """The step from which each object in `prepare(state=...)` was restored, or 0 if it kept its initial state."""
+        """The checkpoint step from which each user object was restored, by name.
+
+        The objects are those passed as `state` to `prepare`. After this cluster rejoins the fleet, they may be older
+        than the model. A value of 0 means that the object was not restored.
+        """
         return self._loop.checkpointer.restored_steps
 
     def steps(self) -> Iterator[Step]:
@@ -292,9 +296,10 @@ class FleetManager:
         return self._loop.steps()
 
     def single_step(self) -> Iterator[Step]:
-        """Yield only the next step, and yield it again for each retry.
+        """Yield the next training step only.
 
-        Unlike `steps`, this does not admit rejoining clusters, evaluate or save checkpoints.
+        If the step fails on any cluster, it is yielded again so that the caller can retry it. Unlike `steps`, this
+        method does not admit rejoining clusters, evaluate or save checkpoints.
         """
         return self._loop.attempts()
 
@@ -331,7 +336,11 @@ class FleetManager:
         return self.fabric.should_stop(alone=not self._loop.executor.lockstep)
 
     def request_restart(self, reason: str) -> None:
-        """Tell a running fleet that this cluster wants to join, then ask this cluster's launcher to restart it."""
+        """Ask the launcher to restart this cluster after it exits.
+
+        Use this method when the cluster cannot join the running fleet yet, such as a pipeline that started without it.
+        The other clusters are first told that this cluster wants to join.
+        """
         self.fabric.join()
         if self.rank.is_first:
             make_directory(self.directory)

@@ -1,9 +1,12 @@
-"""Keeps dispatch traffic within `experts.traffic_budget` or `experts.traffic_budget_fraction` by token dropping.
+"""Limits the traffic to and from remote experts by dropping tokens.
 
-Each pair of clusters has a threshold; a token is not sent to a cluster whose experts contribute a smaller fraction of
-its routing weight or score. After each step, clusters share the bytes sent and a histogram of these fractions, so all
-ranks derive the same thresholds: those that would have met the budget in the last step. Excess traffic, as in the first
-step, is a debt that lowers the budget of later steps.
+The limit is `experts.traffic_budget` or `experts.traffic_budget_fraction`. Each pair of clusters has a dropping
+threshold. With a threshold of 0.1, a token skips the remote cluster if that costs less than 10% of the token's routing
+weight or router score.
+
+After each step, the clusters share their byte counts and a histogram of these costs. All ranks then move the thresholds
+towards the values that would have met the budget. Traffic above the budget, as in the first step, is deducted from the
+budget of later steps.
 """
 
 from __future__ import annotations
@@ -69,7 +72,10 @@ class TrafficBudget:
         return " ".join(self._topology.names[index] for index in sorted((one, other)))
 
     def begin(self) -> None:
-        """Apply the current token dropping thresholds, and start counting the traffic of a step attempt."""
+        """Apply the current token dropping thresholds and start measuring traffic.
+
+        Call this method at the start of every training step, including a retry of a failed step.
+        """
         self._began_s.append(time.monotonic())
         self._sent_before = self._fabric.meter.sent(_CHANNELS)
         local = self._fabric.cluster
@@ -78,10 +84,14 @@ class TrafficBudget:
         )
 
     def vote_values(self) -> list[float]:
-        """Return the measurements that this rank attaches to the clusters' vote on applying the step.
+        """Return this rank's traffic statistics for the step, as one list.
 
-        They are the mean step time divided by the cluster's rank count, the bytes sent to each cluster, and for each
-        cluster a histogram of the fraction of a token's routing weight or score that its experts contribute.
+        The clusters exchange these lists when they vote on whether to apply the optimizer step.
+
+        The list contains, in order:
+            1. The mean step time, divided by the cluster's rank count so that it can be summed over ranks.
+            2. The bytes sent to each cluster.
+            3. The flattened `TokenDropper.histogram()`, which shows how much tokens depend on each cluster.
         """
         sent = self._fabric.meter.sent(_CHANNELS)
         bytes_C = [
@@ -92,9 +102,10 @@ class TrafficBudget:
         return [mean_s / self._fabric.local_ranks, *bytes_C, *scores]
 
     def update(self, vote: VoteResult, first: int) -> None:
-        """Update the token dropping thresholds after an applied step, from the traffic that clusters report in `vote`.
+        """Adjust the token dropping thresholds after a successful optimizer step.
 
-        `first` is the index at which the result of `vote_values` starts in each cluster's list of values.
+        `vote` holds a list of numbers that each cluster reported at the end of the step. The traffic statistics start
+        at index `first` of each list, in the format of `vote_values`.
         """
         clusters = self._fabric.clusters
         reports = {cluster: vote.values_CV[cluster][first:] for cluster in vote.present}
@@ -125,9 +136,10 @@ class TrafficBudget:
         self._over_budget = tuple(over_budget)
 
     def _allowed(self, source: int, target: int, last_s: float) -> float:
-        """Return the byte budget from cluster `source` to cluster `target` for a step that dispatches tokens.
+        """Return how many bytes of expert traffic cluster `source` may send to cluster `target` in one step.
 
-        `last_s` is the recent step time in seconds, used if the budget is a fraction of the link's bandwidth.
+        If tokens cross clusters only every N steps, such a step gets the budget of all N. `last_s` is the recent step
+        time in seconds. It is used if the budget is a fraction of the link's bandwidth.
         """
         if self._config.link_bytes is not None:
             per_step: float = self._config.link_bytes
@@ -153,16 +165,23 @@ class TrafficBudget:
 
 
 def next_debt(debt: float, usage: float) -> float:
-    """Return the accumulated excess traffic after a step that sent `usage`, both relative to the per-step budget."""
+    """Return the accumulated traffic in excess of the budget after one more step.
+
+    `debt` is the excess so far, and `usage` is the step's traffic. All values are multiples of the per-step budget.
+    """
     return float(np.clip(debt + usage - 1, *_DEBT_BOUNDS))
 
 
 def next_threshold(scores_B: npt.NDArray, threshold: float, usage: float, debt: float = 0.0) -> float:
-    """Return the token dropping threshold for the next step, moved towards the one that would have met the budget.
+    """Return the token dropping threshold for the next step.
 
-    `scores_B` is the last step's histogram of the fraction of a token's routing weight or score that the remote cluster
-    contributes. `usage` is that step's traffic and `debt` the accumulated excess traffic, both divided by the per-step
-    budget.
+    A higher threshold drops more tokens. It is moved towards the value that would have met the traffic budget.
+
+    Args:
+        scores_B: the last step's token counts, binned by the threshold above which the token would be dropped.
+        threshold: the current threshold.
+        usage: the last step's traffic, as a multiple of the per-step budget.
+        debt: the accumulated traffic in excess of the budget, in the same unit.
     """
     usage /= 1 - debt / _PAYBACK_STEPS
     total = float(scores_B.sum())

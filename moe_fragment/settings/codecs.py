@@ -39,12 +39,18 @@ class CodecConfig:
 
     @property
     def value_bits(self) -> int:
-        """Bits per transmitted value, excluding scales and indices. Two or fewer require error feedback."""
+        """Bits per transmitted value, excluding scales and indices.
+
+        A codec with at most two bits per value requires error feedback.
+        """
         return self.values.value_bits
 
     @property
     def bits(self) -> float:
-        """Average bits per element of a large vector, including scales and indices; an estimate for `threshold`."""
+        """Average encoded bits per element of a large vector, including scales and indices.
+
+        With the `threshold` sparsifier this is an estimate, because the number of values sent depends on the data.
+        """
         if self.sparsifier is None:
             return self.values.bits
         return self.sparsifier.density * self.values.bits + self.sparsifier.index_bits

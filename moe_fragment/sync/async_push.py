@@ -1,4 +1,8 @@
-"""A cluster's per-fragment state under asynchronous sync, including its unanswered push to the parameter server."""
+"""The state that a cluster keeps for asynchronous sync with a parameter server.
+
+The model is synced in parts, called fragments. This module tracks each fragment's global weights and any
+pseudo-gradient that still awaits the server's reply.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,10 @@ class PendingPush:
     answer: Future[SyncerAnswer] | None
 
     def metadata(self) -> dict[str, Any]:
-        """Return the JSON-serializable fields, which are equal on all ranks of a cluster."""
+        """Return the scalar fields as a JSON-serializable dict for checkpoints.
+
+        The result is the same on all ranks of a cluster.
+        """
         return {name: getattr(self, name) for name in ("fragment", "healthy", "tokens", "steps")}
 
 
@@ -66,16 +73,15 @@ class AsyncFragment:
     def unmerged_update(
         self, local: torch.Tensor, pushed: PendingPush | None, counts: torch.Tensor
     ) -> torch.Tensor:
-        """Return the part of this cluster's local update that is not yet included in the new global weights.
+        """Return the local weight change that the parameter server's new global weights do not include yet.
 
-        If a push got no reply, `counts` shows whether the server applied it. Its error-feedback residual is kept or
-        discarded accordingly.
-
-        The update is zero if the pushed weights were not finite. Collective over the cluster if `pushed` is given.
+        The last pseudo-gradient sent to the server may have received no reply. In that case, `counts` shows whether the
+        server applied it, and the error-feedback residual is updated to match. The result is zero if that
+        pseudo-gradient came from non-finite weights.
 
         Args:
             local: this gateway's slice of the local fp32 weights.
-            pushed: this fragment's unanswered push, if any.
+            pushed: the pseudo-gradient without a reply, if any. If given, the call is collective over the cluster.
             counts: how many sequences per cluster the new global weights were trained on.
         """
         if pushed is None:
@@ -91,7 +97,10 @@ class AsyncFragment:
         return local - (pushed.captured if merged else self.base)
 
     def state(self, pushed: PendingPush | None) -> Iterator[StoredPiece]:
-        """Yield this gateway's checkpoint tensors for the fragment and for its unanswered push, if any."""
+        """Yield the tensors that this gateway saves in a checkpoint for this model fragment.
+
+        `pushed` is an update that still awaits the parameter server's reply, if any. Its state is saved too.
+        """
         yield from split_interval(self.vector, OUTER, self.base)
         if self.feedback is not None:
             yield from split_interval(self.vector, FEEDBACK, self.feedback.state)

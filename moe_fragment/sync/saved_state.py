@@ -7,9 +7,10 @@ from typing import Any
 
 
 def with_clusters(state: Mapping[str, Any], before: Sequence[str], after: Sequence[str]) -> dict[str, Any]:
-    """Return a sync strategy's saved `state` with cluster indices converted from the list `before` to `after`.
+    """Adapt a sync strategy's saved `state` to a changed list of clusters.
 
-    This affects only unfinished outer steps, whose mean pseudo-gradients are already saved.
+    `before` and `after` are the old and new cluster names, in index order. Only the records of unfinished outer steps
+    contain cluster indices to renumber. Their averaged pseudo-gradients are already saved and do not change.
     """
     indices = {before.index(name): index for index, name in enumerate(after) if name in before}
 
@@ -36,9 +37,10 @@ def with_clusters(state: Mapping[str, Any], before: Sequence[str], after: Sequen
 
 
 def with_new_expert_groups(state: Mapping[str, Any], groups: int) -> dict[str, Any]:
-    """Return a sync strategy's saved `state` with new entries for `groups` groups of replicated experts.
+    """Adapt a sync strategy's saved `state` to a new expert placement.
 
-    They replace the old groups, follow the trunk's outer-step schedule and start without outer momentum.
+    Experts that are replicated on the same clusters are synced as a group. The returned state has `groups` new groups
+    in place of the old ones. Each new group follows the trunk's outer-step schedule and starts without outer momentum.
     """
     if not state["rounds"]:
         return {**state}

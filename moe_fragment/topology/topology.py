@@ -234,7 +234,11 @@ def _read(data: Any, base: Path) -> Any:
 
 
 def _read_links(entries: Sequence[Any], names: Sequence[str]) -> tuple[tuple[Link, ...], float | None]:
-    """Parse link entries. Return all directed links, and the per-cluster egress bandwidth from `between: all`."""
+    """Parse the `links` section of a topology file into (directed links, egress bandwidth).
+
+    An entry with `between: all` is the default for cluster pairs without their own entry. It may also set the egress
+    bandwidth, which limits each cluster's total outgoing traffic. Otherwise the egress bandwidth is None.
+    """
     read = _read_entries("links", entries, lambda entry: () if is_for_all(entry) else read_entry(entry))
     links = [(f"links[{index}]", link) for index, entry in enumerate(read) for link in entry]
     for_all, egress = [index for index, entry in enumerate(entries) if is_for_all(entry)], None

@@ -21,13 +21,14 @@ from moe_fragment.sync.sharded_state import Gather, ShardedState
 
 
 class ClusterEngine(Backend):
-    """Trains this cluster's part of a model, or one pipeline stage of it, with the result of `deepspeed.initialize`.
+    """Trains this cluster's part of a model, or one pipeline stage of it, with DeepSpeed.
 
     Args:
-        local_experts: this rank's experts under expert parallelism, which DeepSpeed does not manage.
-        matrices: how to view each parameter that Muon updates as matrices, by name; None for other optimizers.
-        interleave: number of chunks per micro-batch; one computes while another waits for remote experts.
-        overlap_forward: whether to run the next forward while a backward waits for other clusters.
+        engine: the engine returned by `deepspeed.initialize`.
+        local_experts: this rank's experts under expert parallelism. DeepSpeed does not manage them.
+        matrices: the matrix layout that the Muon optimizer uses for each parameter, by name. None for other optimizers.
+        interleave: number of chunks per micro-batch. One chunk computes while another waits for remote experts.
+        overlap_forward: whether to run the next forward pass while a backward pass waits for other clusters.
     """
 
     mirrored: frozenset[str] = frozenset()
@@ -97,7 +98,10 @@ class ClusterEngine(Backend):
 
 
 def require_zero_1_or_2(backend: object, field: str) -> ClusterEngine:
-    """Return `backend` if it runs ZeRO stage 1 or 2, and otherwise raise a ConfigError for the setting `field`."""
+    """Check that `backend` uses DeepSpeed ZeRO stage 1 or 2, and return it.
+
+    Otherwise raise a `ConfigError`. The message names `field`, the setting that needs one of these stages.
+    """
     if not isinstance(backend, ClusterEngine) or backend.deepspeed.zero_optimization_stage() not in (1, 2):
         raise ConfigError(
             f"{field}: requires DeepSpeed ZeRO stage 1 or 2. Use one of them, or remove the setting."

@@ -50,7 +50,10 @@ class OverlapCase:
         return 1 if self.strategy == "dp" else self.sync_every
 
     def due(self) -> dict[int, list[int]]:
-        """Map each step of the repeating sync schedule to the layers that it syncs, last layer first."""
+        """Return the sync schedule as a mapping from step to the indices of the layers synced in that step.
+
+        The mapping covers one period of the schedule. Layers are listed last to first, as in the backward pass.
+        """
         if self.strategy in ("dp", "diloco"):
             return {0: list(reversed(range(self.layers)))}
         fragments = math.ceil(self.layers / self.fragment_layers)
