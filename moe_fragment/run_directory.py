@@ -126,7 +126,10 @@ def _hash(fields: dict[str, Any]) -> str:
 
 
 def is_final_checkpoint(run: Path, step: int) -> bool:
-    """Return whether the checkpoint was saved after the run's final sync and has no missing or truncated file."""
+    """Return whether the checkpoint of `step` holds the final state of a finished run.
+
+    The checkpoint must have been saved after the clusters' last sync. None of its files may be missing or truncated.
+    """
     path = checkpoint_path(run, step)
     try:
         manifest, _ = read_manifest(path)
@@ -138,7 +141,10 @@ def is_final_checkpoint(run: Path, step: int) -> bool:
 
 
 def stored_clusters(directory: Path) -> list[str]:
-    """Return the cluster list in a cluster's log or, failing that, in its newest readable checkpoint."""
+    """Return the names of all clusters in the fleet, as recorded in one cluster's `directory`.
+
+    The names come from the run log. If the log is unreadable, they come from the newest readable checkpoint.
+    """
     with contextlib.suppress(RunLogError):
         return [*Schema.read(directory).clusters]
     with contextlib.suppress(OSError):
@@ -150,9 +156,10 @@ def stored_clusters(directory: Path) -> list[str]:
 
 
 def member_directories(run: Path, step: int | None = None) -> list[Path]:
-    """Return the cluster directories with checkpoints, without clusters that were retired or not yet added at `step`.
+    """Return the directories of the clusters that belonged to the fleet at `step`.
 
-    `run` is the parent of these directories. By default, the run's latest cluster list applies.
+    `run` has one subdirectory per cluster. Subdirectories without checkpoints are omitted. If `step` is None, the
+    latest membership is used.
     """
     directories = sorted(path.parent for path in run.glob("*/checkpoints"))
     manifests = []
@@ -168,7 +175,10 @@ def member_directories(run: Path, step: int | None = None) -> list[Path]:
 
 
 def read_failed_over(run: Path) -> tuple[str, ...]:
-    """Return the lost clusters whose experts have failed over, as recorded in a cluster's run directory."""
+    """Return the names of the failed clusters whose experts other clusters have taken over.
+
+    The names are read from `run`, a cluster's run directory.
+    """
     path = run / _ADOPTED
     try:
         names = json.loads(path.read_text(encoding="utf-8"))
@@ -207,16 +217,21 @@ def pop_restart_request(run: Path) -> str:
 
 
 def write_change_stop(run: Path, handed_over: Sequence[str] | None) -> None:
-    """Record that a cluster has stopped for a topology change, and which clusters handed over their experts.
+    """Record that this cluster has stopped so that clusters can be added or removed.
 
-    None resets the record. The file is overwritten, because deleting it would leave stale copies on other hosts.
+    `handed_over` names the leaving clusters that copied their experts to a remaining cluster. Pass None to clear the
+    record. Clearing overwrites the file, because deleting it would leave stale copies on other hosts.
     """
     if handed_over is not None or (run / _CHANGE_STOP).exists():
         (run / _CHANGE_STOP).write_text(json.dumps(handed_over), encoding="utf-8")
 
 
 def read_change_stop(run: Path) -> list[str] | None:
-    """Return the clusters that handed over their experts, or None unless this one stopped for a topology change."""
+    """Read the record that a cluster writes when it stops so that clusters can be added or removed.
+
+    Return the names of the leaving clusters that copied their experts to a remaining cluster. Return None if the
+    directory `run` records no such stop.
+    """
     try:
         return [*json.loads((run / _CHANGE_STOP).read_text(encoding="utf-8"))]
     except (OSError, ValueError, TypeError, RecursionError):
@@ -244,8 +259,11 @@ def is_script_finished(cluster_directory: Path) -> bool:
 
 
 def reset_script_state(cluster_directory: Path) -> None:
-    """Reset a training script's recorded step count and finished flag to 0. The files are overwritten, because deleting
-    them would leave stale copies on other hosts."""
+    """Clear the progress records of a user's training script before the script is launched.
+
+    The total step count and the finished flag are set to 0. Their files are overwritten, because deleting them would
+    leave stale copies on other hosts.
+    """
     for name in (_TOTAL_STEPS, _SCRIPT_FINISHED):
         _write_number(cluster_directory / name, 0)
 
@@ -342,7 +360,11 @@ def lock_holder(run: Path) -> LockHeldError | None:
 
 
 def _lock_exclusively(file: int, directory: Path) -> None:
-    """Lock `file`. Fail at once if another run holds the lock, but wait briefly if a status check holds it."""
+    """Take an exclusive lock on `file`, the lock file of `directory`.
+
+    Raise `BlockingIOError` at once if another run holds the lock. A process that only checks whether the directory is
+    in use also takes the lock briefly. In that case, retry for up to 5 seconds.
+    """
     deadline_s = time.monotonic() + 5.0
     while True:
         try:

@@ -12,10 +12,13 @@ from moe_fragment.backends.pytorch import PyTorchBackend
 
 
 def wrap(model: nn.Module, optimizer: Any = None, *, accumulation: int | None = None) -> Backend:
-    """Build the back end that trains a result of `FleetManager.fragment`. Collective over the default process group.
+    """Wrap a user's model and optimizer in a PyTorch or DeepSpeed training back end.
+
+    All ranks of the default process group must call this.
 
     Args:
-        model: that model on its device, or a peft model, DDP wrapper or DeepSpeed engine around it.
+        model: a model returned by `FleetManager.fragment`, already on its device. It may be wrapped in a peft model,
+            DDP or a DeepSpeed engine.
         optimizer: the torch optimizer of the model's trainable parameters. A DeepSpeed engine has its own.
         accumulation: micro-batches per step. Defaults to a DeepSpeed engine's setting, and otherwise to 1.
 
@@ -48,7 +51,11 @@ def _is_from(model: nn.Module, package: str) -> bool:
 
 
 def _find_fragmented(model: nn.Module) -> Any:
-    """Unwrap `model` to the result of `FleetManager.fragment`, and check that this holds all trainable parameters."""
+    """Return the module inside `model` that `FleetManager.fragment` prepared for cross-cluster training.
+
+    `model` may be a wrapper such as DDP. Raise `ValueError` if the model is unsupported, for example if a trainable
+    parameter is outside the prepared module.
+    """
     module: Any = next((inner for inner in model.modules() if "fragmented" in vars(inner)), None)
     if module is None:
         raise ValueError(f"{type(model).__name__} is not fragmented. Call fleet.fragment(model) first.")

@@ -131,7 +131,11 @@ class ClusterData:
         self._order = SampleOrder(self.split, cluster, sizes, self.config.seed, unread, len(self._changes))
 
     def continue_after(self, changes: Sequence[Mapping[str, Any]]) -> None:
-        """Leave out the sequences that any cluster read before these `Progress.topology_changes`."""
+        """Skip the sequences that the fleet had already read when clusters were added or removed.
+
+        `changes` comes from `Progress.topology_changes`. Each entry records how far every cluster had read at one
+        change.
+        """
         self._changes = changes
         self._select_cluster(self.cluster)
 
@@ -142,7 +146,7 @@ class ClusterData:
         return other
 
     def collate(self, sequences: torch.Tensor) -> Batch:
-        """Return the micro-batch of these sequences."""
+        """Convert a tensor of token sequences to a `Batch` for one forward pass."""
         return Batch.of(sequences, self.tokenizer.eos_token_id, self.layout)
 
     def sequences(self, start: int, count: int) -> torch.Tensor:
@@ -174,7 +178,11 @@ class ClusterData:
         return self._evaluation(self.domains if domain is None else (domain,))
 
     def held_out(self) -> list[HeldOut]:
-        """Return the evaluation data, grouped by which clusters can read it. The order is the same on all clusters."""
+        """Return the evaluation sequences of all datasets, in groups.
+
+        A dataset may be readable by only some clusters. Datasets with the same readers form one group. Every cluster
+        returns the groups in the same order.
+        """
         groups: dict[tuple[int, ...], list[str]] = {}
         for name in self.domains:
             groups.setdefault(tuple(map(self._clusters.index, self.readers[name])), []).append(name)

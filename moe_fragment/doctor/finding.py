@@ -48,7 +48,10 @@ def warning(message: str, fix: str) -> Finding:
 
 
 def skipped(message: str, fix: str) -> Finding:
-    """Report a required check that did not complete; the diagnosis then does not pass."""
+    """Report that a required check did not complete.
+
+    This prevents `moe-fragment doctor` from reporting success.
+    """
     return Finding(severity="unknown", sentence=message, cure=fix, skipped=True)
 
 

@@ -25,16 +25,20 @@ def in_recompute() -> bool:
 class ExpertStatistics:
     """Routing counters of one rank for all MoE layers of a model.
 
+    Each step also records which experts a few tokens of its first micro-batch selected. Every rank contributes a part
+    of this sample.
+
     Args:
-        top_k: Experts per token. 0 disables the sampling of routing decisions.
-        slots: The indices along S (sampled tokens) of `chosen_LSK` that this rank fills.
+        top_k: Experts per token. 0 disables the sample.
+        slots: The token positions in the sample that this rank fills.
 
     Attributes:
         traffic_LC: Tokens sent, by layer and cluster. This cluster's column counts tokens that use a local expert.
-        load_LE: Number of this rank's tokens that selected each expert.
-        chosen_LSK: Expert ids plus 1 of tokens sampled from a step's first micro-batch; 0 in unfilled entries.
+        load_LE: Number of this rank's tokens that selected each expert, by layer.
+        chosen_LSK: The sample, as 1-based expert ids with shape [layers, tokens, top_k]. Unfilled entries are 0.
         local_pairs, remote_pairs: Token-expert pairs computed in this cluster and in other clusters.
-        dropped_pairs: Pairs skipped through local routing, token dropping or the absence of a cluster.
+        dropped_pairs: Pairs that were not computed. The token was dropped, routing was limited to this cluster, or the
+            expert's cluster was down.
         remote_rows: Tokens sent, each counted once per destination cluster.
     """
 
@@ -57,7 +61,10 @@ class ExpertStatistics:
 
     @property
     def counts(self) -> bool:
-        """Whether the current training forward adds to the routing statistics. False if paused or recomputing."""
+        """Whether the current training forward pass should be counted in the routing statistics.
+
+        This is False while `self.paused` is set, and during activation recomputation.
+        """
         return not self.paused and not in_recompute()
 
     def parts(
@@ -68,10 +75,15 @@ class ExpertStatistics:
         *,
         only_here: bool = False,
     ) -> dict[str, torch.Tensor]:
-        """Compute one forward's routing counts, such as tokens per expert, on the device.
+        """Compute routing counts, such as tokens per expert, for one forward pass.
 
-        The caller copies them to the host and passes them to `add`. `here_TK` marks the selected experts that this
-        cluster computes, and `absent_TK` the dropped ones. With `only_here`, all remote experts count as dropped.
+        The counts stay on the device. The caller copies them to the host and passes them to `add`.
+
+        Args:
+            ids_TK: The experts that the router selected, with shape [tokens, top_k].
+            here_TK: Mask of the selected experts that this cluster computes.
+            absent_TK: Mask of the selected experts that are dropped instead of computed.
+            only_here: Whether to count all experts outside `here_TK` as dropped.
         """
         experts = self.load_LE.shape[1]
         if only_here:
@@ -91,16 +103,22 @@ class ExpertStatistics:
         return parts
 
     def _sample(self, ids_TK: torch.Tensor, count: int) -> torch.Tensor:
-        """Return the expert ids of `count` evenly spaced tokens, at an offset that changes every step."""
+        """Sample `count` evenly spaced tokens, and return the ids of the experts that they selected.
+
+        The position of the first sampled token changes every step.
+        """
         stride = len(ids_TK) // count
         offsets = len(ids_TK) - stride * (count - 1)
         return ids_TK[int(self._drained * _GOLDEN % 1 * offsets) :: stride][:count]
 
     def add(self, layer: int, found: Mapping[str, list[int]], *, cluster: int) -> None:
-        """Add one forward's routing counts to the totals of the `layer`-th MoE layer.
+        """Add the routing counts of one forward pass to the totals.
 
-        `found` holds the counts from `self.parts()` as lists, and optionally under "sent" the number of tokens sent to
-        each cluster.
+        Args:
+            layer: Index of the MoE layer.
+            found: The result of `self.parts()`, with tensors converted to lists. An optional "sent" entry gives the
+                number of tokens sent to each cluster.
+            cluster: Index of this rank's cluster.
         """
         local, dropped, tokens = found["pairs"]
         self.local_pairs += local

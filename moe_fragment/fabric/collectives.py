@@ -37,9 +37,10 @@ def all_reduce(
     among: Among,
     wire: torch.dtype | None = None,
 ) -> None:
-    """Sum a 1-D CPU vector across clusters in place, by reduce-scatter (in cluster order) and all-gather.
+    """Sum a 1-D CPU vector in place across the clusters in `among`.
 
-    Inputs and sums are sent in the `wire` dtype, but accumulated in the vector's own dtype.
+    This runs a reduce-scatter and then an all-gather. Values are sent in the `wire` dtype, if given. They are always
+    added in the vector's own dtype, in order of cluster index.
     """
     if cluster not in among:
         _skip_exchanges(rail, clusters, channel, 2)
@@ -92,10 +93,11 @@ def all_gather(
 def butterfly(
     rail: Rail, cluster: int, clusters: int, vector: torch.Tensor, channel: str, among: Among
 ) -> None:
-    """Sum `vector` in place by recursive doubling: round j pairs the clusters whose positions differ in bit j.
+    """Sum `vector` in place across the clusters in `among`, with a butterfly (recursive doubling) all-reduce.
 
-    Clusters beyond the largest power of two first send their vector to a partner, and receive the sum from it at the
-    end (the fold of Rabenseifner and Traff, 2004).
+    Round j pairs the clusters whose indices in `among` differ only in bit j. This needs a cluster count that is a power
+    of two. Each extra cluster sends its vector to a partner first, and receives the sum at the end (Rabenseifner and
+    Traff, 2004).
     """
     count = len(among)
     power = 1 << (count.bit_length() - 1)
@@ -144,7 +146,10 @@ def send_recv(
 def _swap(
     rail: Rail, clusters: int, vector: torch.Tensor, channel: str, *, to: int | None, source: int | None
 ) -> torch.Tensor:
-    """Send `vector` to cluster `to` and return the one from `source`, or an empty tensor if `source` is None."""
+    """Send `vector` to cluster `to`, and return a vector of the same size received from cluster `source`.
+
+    If `to` is None, nothing is sent. If `source` is None, the result is empty.
+    """
     size = vector.numel() * vector.element_size()
     received = rail.exchange(
         "trunk",
@@ -168,10 +173,11 @@ def _fold(
     *,
     back: bool,
 ) -> None:
-    """Shrink a butterfly all-reduce to `power` participants, a power of two, or undo that step if `back` is True.
+    """Handle the extra clusters of a butterfly all-reduce whose cluster count is not a power of two.
 
-    Each cluster at position `power + i` of `among` sends its vector to position i, which adds it to its own. With
-    `back`, position i sends the final sum to position `power + i`.
+    Only the first `power` clusters of `among` run the butterfly. Beforehand (`back=False`), the vector of each extra
+    cluster `among[power + i]` is added to the vector of `among[i]`. Afterwards (`back=True`), `among[i]` sends the
+    final sum back. `position` is this cluster's index in `among`, or None if it does not participate.
     """
     extra = len(among) - power
     if position is None or extra <= position < power:
@@ -192,7 +198,11 @@ def _fold(
 
 
 def _skip_exchanges(rail: Rail, clusters: int, channel: str, exchanges: int) -> list[torch.Tensor]:
-    """Run `exchanges` empty exchanges, so that this cluster's sequence number keeps up with the participants'."""
+    """Sit out `exchanges` communication rounds of a collective, without sending or receiving data.
+
+    Gateways number their rounds, and the numbers must match across the rail. A cluster must therefore also count the
+    rounds in which it takes no part.
+    """
     empty = [torch.empty(0, dtype=torch.uint8)] * clusters
     for _ in range(exchanges):
         empty = rail.exchange("trunk", empty, channel, to=(), source=())

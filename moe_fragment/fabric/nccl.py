@@ -43,7 +43,10 @@ _ERROR_HANDLING_ENV = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
 
 
 class Nccl:
-    """This rank's NCCL version and device. Create it in the thread that selected the rank's GPU."""
+    """Holds this rank's NCCL version and GPU, and creates NCCL communicators.
+
+    Construct this object in the thread that selected the GPU, because the current CUDA device is per thread.
+    """
 
     def __init__(self) -> None:
         self.version = ""
@@ -76,10 +79,12 @@ class NcclLink(Link):
     """The message whose header has arrived and whose body NCCL is still receiving."""
 
     def negotiate(self, nccl: Nccl, *, first: bool, timeout_s: float) -> None:
-        """Enable NCCL if both ends have the same version. Raise OSError or RuntimeError on a timeout.
+        """Enable NCCL on this link if both ends have the same NCCL version.
 
-        Both ends must call this before any message, exactly one of them with `first`. A gateway must negotiate its
-        links in cluster order.
+        Both ends must call this before sending any message. Exactly one end must pass `first=True`, and that end hosts
+        the rendezvous store. A gateway with several links must negotiate them in order of the peer's cluster index.
+
+        A timeout raises `OSError` or `RuntimeError`.
         """
         connection, timeout = self._first.connection, timedelta(seconds=timeout_s)
         host, port = (connection.getsockname() if first else connection.getpeername())[0], 0
@@ -160,7 +165,11 @@ class NcclLink(Link):
         super().put(frame, body)
 
     def poll_events(self, *, sends: bool, receives: bool) -> Iterator[tuple[int, int]]:
-        """Yield the events to poll. During an NCCL receive, watch for completion or disconnection, not for headers."""
+        """Yield the (file descriptor, event mask) pairs to poll for this link.
+
+        `sends` and `receives` select the directions to wait for. While a message body is arriving over NCCL, the next
+        TCP header is not read. The link instead waits for the body to complete or for the peer to disconnect.
+        """
         in_nccl = receives and self._incoming is not None
         for fd, events in super().poll_events(sends=sends, receives=receives and not in_nccl):
             yield fd, events | select.POLLRDHUP * in_nccl

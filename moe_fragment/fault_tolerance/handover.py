@@ -1,7 +1,8 @@
-"""Hands the experts of retiring clusters over to a cluster that stays, before the topology changes.
+"""Copies the experts of a cluster that is about to be removed to a cluster that stays in the fleet.
 
-A hand-over only adds an exact copy, in `handover/CLUSTER` of the receiver's run directory. It can therefore be
-interrupted, repeated or abandoned. The topology change then distributes that copy, as it would a dead cluster's backup.
+The receiver stores an exact copy under `handover/CLUSTER` in its run directory. Nothing else changes, so the transfer
+can safely be interrupted, repeated or abandoned. When the cluster is removed, its experts are redistributed from this
+copy, just as a failed cluster's experts are redistributed from a backup.
 """
 
 from __future__ import annotations
@@ -23,10 +24,13 @@ _HANDOVER = "handover"
 def hand_over(
     fabric: Fabric, directory: Path, step: int, retiring: Sequence[str], timeout_s: float
 ) -> list[str]:
-    """Copy the experts that only `retiring` clusters have from the checkpoints of `step`. Collective over the fleet.
+    """Copy the experts of clusters that are leaving the fleet to clusters that stay.
+
+    `retiring` names the leaving clusters. Their experts are read from the checkpoints of `step`. Experts that a staying
+    cluster already holds are skipped. All ranks of the fleet must call this.
 
     Returns:
-        The retiring clusters that were present, and whose experts are now safe.
+        The names of the leaving clusters whose experts are now safe. Clusters that are down are not included.
 
     Raises:
         FleetError: a copy could not be sent or stored.
@@ -68,7 +72,11 @@ def _serialize(path: Path, retiring: Sequence[str]) -> Iterator[bytes]:
 
 
 def retired_experts(directory: Path, cluster: str, step: int) -> Checkpoint | None:
-    """Return the best intact copy of a retired cluster's experts on this file system: of `step`, or else the newest."""
+    """Find a checkpoint with the experts of `cluster`, which has been removed from the fleet.
+
+    Only intact checkpoints on this file system are considered. Prefer the checkpoint saved at `step`, and otherwise
+    take the newest. Return None if there is no intact checkpoint.
+    """
     roots = [directory.parent / cluster, directory / _HANDOVER / cluster, directory / BACKUPS / cluster]
     candidates = [(saved, root) for root in roots for saved in saved_steps(root)]
     candidates.sort(key=lambda candidate: (candidate[0] != step, -candidate[0]))
@@ -76,10 +84,14 @@ def retired_experts(directory: Path, cluster: str, step: int) -> Checkpoint | No
 
 
 def delete_obsolete_copies(directory: Path, clusters: Sequence[str], present: Sequence[str]) -> None:
-    """Delete the copies of other clusters' experts that are no longer needed once a run has started successfully.
+    """Delete stored copies of other clusters' experts that are no longer needed.
 
-    These are all copies from clusters that are no longer in `clusters`, and copies handed over by clusters that were
-    about to retire but are `present` again.
+    Call this only after the run has started successfully.
+
+    Args:
+        clusters: the fleet's current members. All copies from former members are deleted.
+        present: the clusters that are running. If one of them sent a copy in preparation for leaving the fleet, that
+            copy is deleted too.
     """
     obsolete = [path for path in (directory / BACKUPS).glob("*") if path.name not in clusters]
     obsolete += [

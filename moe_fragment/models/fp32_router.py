@@ -19,7 +19,11 @@ if TYPE_CHECKING:
 
 
 def use_routers_in_fp32(model: Any, layers: Iterable[ExpertLayer]) -> None:
-    """Patch the routers of `layers` to upcast the parameters that transformers keeps in fp32."""
+    """Make the routers of `layers` compute in fp32 if the model requires it.
+
+    Transformers marks some parameters as fp32-only, but DeepSpeed casts them anyway. Each router is patched to upcast
+    these parameters in its forward pass.
+    """
     fp32_names = getattr(model, "_keep_in_fp32_modules_strict", None)
     if not fp32_names:
         return

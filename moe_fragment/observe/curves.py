@@ -36,9 +36,10 @@ def loss_curve(log: RunLog) -> pd.DataFrame:
 
 
 def outer_steps(log: RunLog) -> pd.DataFrame:
-    """Return one row per outer step: replica distance, codec error, and whether the divergence guard rejected it.
+    """Return a table of metrics with one row per outer step.
 
-    Values that were not measured are NaN.
+    The metrics include the distance between the clusters' trunks and the codec's compression error. Values that were
+    not measured are NaN. The `refused` column marks outer steps that were rejected to prevent divergence.
     """
     fleet = log.steps.drop_duplicates("step")  # these metrics are identical on all clusters
     compared = fleet[fleet["trunk_distance"].notna()] if "trunk_distance" in fleet else fleet.iloc[:0]

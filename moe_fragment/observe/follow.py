@@ -83,11 +83,11 @@ class Follower:
         """For each evaluation step, the cluster whose log entry was reported; used to suppress duplicates."""
 
     def latest_status(self, lost: Collection[str] = ()) -> FleetStatus | None:
-        """Return the latest step that all participating clusters have written, or None if there is none yet.
+        """Return the metrics of the latest step that all running clusters have logged, or None if there is none yet.
 
         Args:
-            lost: clusters known to be down, whose rows are not awaited. With local steps, their peers only record the
-                absence at the next outer step.
+            lost: clusters that are known to be down, and are therefore not waited for. The logs alone may not show that
+                a cluster is down until the next outer step.
         """
         self._read()
         complete: dict[str, dict[str, Any]] = {}
@@ -176,7 +176,10 @@ def is_waiting(directory: Path) -> bool:
 
 
 def _loss_sum(row: dict[str, Any]) -> float:
-    """Return a metrics row's loss times its token count: 0 if it has no tokens, NaN if the loss was not finite."""
+    """Return the total loss of one logged step: its mean loss times its token count.
+
+    The result is 0 if the step had no tokens, and NaN if its loss was not finite.
+    """
     loss, tokens = row.get("loss"), row["tokens"]
     return 0.0 if not tokens else math.nan if loss is None else float(loss * tokens)
 

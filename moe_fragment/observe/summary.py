@@ -31,23 +31,32 @@ _PER_CLUSTER_SECONDS = ("compute_s", "local_wait_s", "wan_wait_s", "wan_hidden_s
 
 
 def summarise(log: RunLog) -> dict[str, Any]:
-    """Summarize a run over the clusters whose logs are available. Values that were not measured are None.
+    """Summarize a run over the clusters whose logs are available.
 
-    Returns:
-        A dict with `run`, `clusters` (in topology order), `missing_clusters`, `emulated`, `steps` (the number
-        recorded), `last_step`, `tokens`, `final_loss` and `eval_loss` (token-weighted nats at the last complete step
-        and the last evaluation), `elapsed_s` (summed step times of the slowest cluster), `tokens_per_second`,
-        `wan_bytes` (sent, by channel), `remote_fraction`, `exchange_every` (steps between cross-cluster dispatches;
-        None if always or never), `dedup_ratio`, `merges`, `failed_merges` and `refused_merges` (outer step counts),
-        mean `trunk_distance`, `codec_error` and `error_feedback_norm`, `per_cluster` (seconds and tokens; for pipelines
-        also `bubble`, `bubble_expected` and `stages`), `absences`, `events`, `discarded_steps`, `skipped_steps`,
-        `masked_steps`, `replica_steps` (in which frozen replicas stood in for a lost cluster), the largest
-        `replica_bytes` and `replica_age` of any cluster, `replica_exchange` (whether that mode was used), `waits` and
-        `coordinator_outages` (see `observe.outages`), and `warnings` (about untrained, stale or masked experts).
-        Each absence has `cluster`, `first_step`, `last_step`, `back` (whether the cluster rejoined) and `experts_step`
-        (the step from which its experts were restored).
-        `remote_fraction` is the share of (token, expert) pairs served by another cluster, and `dedup_ratio` the number
-        of such pairs per token vector sent.
+    Return a dict with the following keys. Values that were not measured are None.
+
+    * `run`, `emulated`: the run's name, and whether its links were emulated.
+    * `clusters`, `missing_clusters`: all clusters in topology order, and the clusters without a log.
+    * `steps`, `events`, `tokens`: the recorded totals. `last_step` is the number of the last step.
+    * `final_loss`, `eval_loss`: nats per token at the last complete step and at the last evaluation.
+    * `elapsed_s`, `tokens_per_second`: total time and throughput. Each step counts the slowest cluster's time.
+    * `wan_bytes`: bytes sent between clusters, by traffic category.
+    * `remote_fraction`: the share of (token, expert) pairs that another cluster computed.
+    * `dedup_ratio`: the number of such pairs per token vector sent.
+    * `exchange_every`: steps between cross-cluster token dispatches. None if tokens are sent always or never.
+    * `merges`, `failed_merges`, `refused_merges`: the numbers of recorded, failed and rejected outer steps.
+    * `trunk_distance`: the mean relative distance between the clusters' trunks.
+    * `codec_error`, `error_feedback_norm`: the mean compression error and error feedback residual.
+    * `per_cluster`: each cluster's times and tokens. Pipelines add `bubble`, `bubble_expected` and `stages`.
+    * `absences`: one dict per outage, with `cluster`, `first_step` and `last_step`. Its `back` tells whether the
+      cluster rejoined, and `experts_step` is the step from which the cluster's experts were restored.
+    * `discarded_steps`, `skipped_steps`: the numbers of steps that were discarded or skipped.
+    * `masked_steps`: the number of steps in which some experts were unavailable to the router.
+    * `replica_steps`: the number of steps in which read-only copies stood in for a lost cluster's experts.
+    * `replica_bytes`, `replica_age`: the peak size and age in steps of any cluster's read-only expert copies.
+    * `replica_exchange`: whether the run used `experts.exchange: replicas`.
+    * `waits`, `coordinator_outages`: see `observe.outages`.
+    * `warnings`: messages about untrained, stale or unavailable experts.
 
     Raises:
         RunLogError: if no step has been recorded yet.
@@ -114,7 +123,11 @@ def summarise(log: RunLog) -> dict[str, Any]:
 
 
 def has_replica_exchange(log: RunLog) -> bool:
-    """Return whether any step used `experts.exchange: replicas`, which keeps frozen replicas without an outage."""
+    """Return whether any step of the run used the setting `experts.exchange: replicas`.
+
+    With this setting, clusters keep read-only copies of each other's experts during normal training. Steps in which
+    such copies stood in for a failed cluster do not count.
+    """
     rows = log.steps.reindex(columns=[REPLICA_BYTES, FAILOVER_REPLICAS])
     return bool(((rows[REPLICA_BYTES] > 0) & rows[FAILOVER_REPLICAS].isna()).any())
 
@@ -179,9 +192,11 @@ def _weighted_loss(rows: pd.DataFrame) -> float | None:
 
 
 def _fleet_count(events: pd.DataFrame, kind: str, absences: list[dict[str, Any]]) -> int:
-    """Count the events of `kind` that every participating cluster logs, without counting them once per cluster.
+    """Count how often a fleet-wide event of type `kind` occurred.
 
-    The run is split wherever a cluster leaves or rejoins, and the highest per-cluster counts of the parts are summed.
+    Every running cluster logs the same event, but a cluster misses the events during its `absences`. The run is
+    therefore split into periods in which no cluster leaves or rejoins. Each period contributes the highest count of any
+    one cluster.
     """
     changes = sorted(
         step for absence in absences for step in (absence["first_step"], absence["last_step"] + 1)

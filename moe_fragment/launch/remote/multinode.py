@@ -52,7 +52,10 @@ def run_on_hosts(cluster: Cluster, arguments: Sequence[str]) -> int:
 
 
 def _start_settings(cluster: Cluster) -> Start:
-    """Return settings that start Python on the other hosts with this process's interpreter and paths."""
+    """Return the settings for starting Python on the cluster's other hosts.
+
+    Those hosts use the same interpreter path, working directory and `PYTHONPATH` as this process.
+    """
     path = os.environ.get("PYTHONPATH")
     setup = [f"export PYTHONPATH={shlex.quote(path)}"] if path else []
     if cluster.start is not None and cluster.start.setup.strip():

@@ -1,13 +1,16 @@
-"""Goodput of a plan whose clusters fail or are preempted.
+"""Estimates goodput: the fraction of training throughput that remains when clusters fail or are preempted.
 
-Besides its downtime, a lost cluster costs failure detection, the discarded step, its progress since the last outer
-step, and catch-up when it rejoins. If the survivors wait for it or mask its experts, its downtime is lost for the
-whole fleet. The simulator uses the same costs.
+A failed cluster loses its downtime and its progress since the last outer step. Detecting the failure, repeating the
+interrupted step and catching up afterwards also take time. If the other clusters wait, or train without the missing
+experts, the downtime counts for the whole fleet. The simulator uses the same costs.
 
-Interruptions are independent Poisson events that do not occur during downtime; recovery time is constant. Not
-modelled: checkpoint writes, loading replicas from disk, token traffic that slows catch-up,
-`train.keep_global_batch_size`, a hung cluster (detected only after `fabric.heartbeat_timeout`) and graceful preemption
-(which does not stall the survivors).
+Failures are independent Poisson events that do not occur during downtime. Recovery time is constant. The model ignores:
+
+* Writing checkpoints, and loading copies of experts from disk.
+* Token traffic that slows the transfer of weights to a rejoining cluster.
+* The `train.keep_global_batch_size` setting.
+* Hung clusters, which are detected only after `fabric.heartbeat_timeout`.
+* Graceful preemption, which does not stall the other clusters.
 """
 
 from __future__ import annotations
@@ -50,18 +53,20 @@ def availability(
 
 
 def should_stop_all(restart: float, elastic: float) -> bool:
-    """Return whether stopping all clusters after a failure gains enough goodput to justify a manual restart.
+    """Return whether to recommend restarting the whole fleet when a cluster fails.
 
-    `restart` is the goodput if all clusters stop and restart; `elastic` is the goodput if the survivors continue.
+    `restart` is the goodput with such restarts. `elastic` is the goodput if the surviving clusters continue instead.
+    Restarts are manual, so they must improve goodput by more than the fraction `WORTH_A_STOP`.
     """
     return restart > elastic * (1 + WORTH_A_STOP)
 
 
 def restart_goodput(fleet: Fleet, step_s: float, checkpoint_every: int = 1, transfer_s: float = 0.0) -> float:
-    """Return the goodput if any failure stops all clusters, which later resume from the last checkpoint.
+    """Estimate the goodput (0 to 1) if every failure restarts the whole fleet from the last checkpoint.
 
-    The formula is `1 / (1 + sum(rate * (recovery + transfer + step * checkpoint_every / 2)))`, summed over clusters.
-    `transfer_s` is the time to resend frozen replicas.
+    A failure costs the cluster's recovery time, half a checkpoint interval of repeated steps, and `transfer_s`.
+    `transfer_s` is the time to resend the read-only copies that clusters keep of each other's experts. The result is
+    `1 / (1 + sum(failure_rate * cost))`, with the sum over clusters.
     """
     repeated_s = transfer_s + step_s * checkpoint_every / 2
     return 1 / (
@@ -72,17 +77,24 @@ def restart_goodput(fleet: Fleet, step_s: float, checkpoint_every: int = 1, tran
 def elastic_goodput(
     fleet: Fleet, candidate: Candidate, step_s: float, job: Job | None = None, memory: Sequence[Memory] = ()
 ) -> float:
-    """Return the goodput if surviving clusters keep training with unchanged batch shares and step time.
+    """Estimate the goodput (0 to 1) if the surviving clusters keep running after a failure.
 
-    The formula is `sum(share / (1 + rate * (recovery + lost + catch_up)))`, divided by `1 + sum(rate * (step / 2 +
-    NOTICE_S + rejoin_stall))`, with sums over clusters. `share` is a cluster's fraction of the batch, `rate` its
-    failures per second, and the other terms are seconds per failure. `step / 2` applies only if clusters communicate
-    in every step. If the strategy has outer steps, catch-up ends at an outer step, and with local routing also starts
-    at one. If `job` is None, the state transfer takes no time. `simulate` also models how the survivors' step time
-    changes.
+    Batch shares and step time are assumed not to change. `simulate` also models the change in step time.
 
-    If the survivors wait or mask, `recovery` moves to the second sum. Each cluster's peak `memory` decides whether
-    frozen replicas fit.
+    The formula is `sum(share / (1 + rate * away)) / (1 + sum(rate * stall))`, with sums over clusters:
+
+    * `share` is the cluster's fraction of the batch, and `rate` is its failures per second.
+    * `away` is the time that the failed cluster loses: its downtime, its unsynced steps, and the time to receive the
+      current weights. If the strategy has outer steps, that transfer ends at an outer step. If clusters use only their
+      own experts, the transfer also starts at an outer step.
+    * `stall` is the time that all clusters lose: failure detection (`NOTICE_S`) plus `rejoin_stall_s`. Half a step is
+      added if clusters communicate in every step.
+
+    Downtime counts under `stall` instead if the survivors wait for the failed cluster or train without its experts.
+
+    Args:
+        job: the training job. If None, transfers take no time.
+        memory: each cluster's peak memory use. It decides whether read-only copies of the lost experts fit.
     """
     if len(fleet.sites) == 1:
         return restart_goodput(fleet, step_s)
@@ -126,7 +138,7 @@ def takes_local_steps(candidate: Candidate) -> bool:
 
 
 def has_outer_steps(candidate: Candidate) -> bool:
-    """Return whether all clusters combine their replicas in synchronous outer steps."""
+    """Return whether the sync strategy has synchronous outer steps, as DiLoCo does."""
     return candidate.strategy != "pipeline" and STRATEGIES[candidate.strategy].acts == "rounds"
 
 
@@ -136,7 +148,10 @@ def steps_in_lockstep(candidate: Candidate) -> bool:
 
 
 def steps_lost(candidate: Candidate) -> float:
-    """Return the mean number of unsynced local steps that are lost with a cluster: half the sync interval."""
+    """Return the mean number of steps whose updates are lost when a cluster fails.
+
+    With local steps, a cluster loses its work since the last sync. On average, that is half the sync interval.
+    """
     return candidate.every / 2 if takes_local_steps(candidate) else 0.0
 
 
@@ -146,7 +161,10 @@ def rejoins_at_outer_step(candidate: Candidate) -> bool:
 
 
 def outer_step_interval(candidate: Candidate) -> float:
-    """Return the steps between the outer steps of consecutive fragments: the sync interval / the fragment count."""
+    """Return the number of training steps between consecutive outer steps.
+
+    As in Streaming DiLoCo, each model fragment has its own outer step once per sync interval.
+    """
     return candidate.every / candidate.fragments
 
 
@@ -158,8 +176,9 @@ def steps_until_outer_step(candidate: Candidate) -> float:
 def rejoin_stall_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
     """Return the seconds for which all clusters stall when cluster `site` fails and rejoins.
 
-    Asynchronous strategies all-reduce their latest weights at both membership changes. The transfer of frozen replicas
-    counts in full, although clusters with local steps can train during part of it.
+    Any read-only copies that clusters keep of each other's experts must be resent. That whole transfer counts as a
+    stall, although clusters with local steps can train during part of it. Asynchronous sync strategies also all-reduce
+    the weights twice: after the failure and after the rejoin.
     """
     clusters, replicas_s = len(fleet.sites), full_transfer_s(job, fleet, candidate)
     if clusters == 1 or not takes_local_steps(candidate) or has_outer_steps(candidate):
@@ -177,9 +196,9 @@ def rejoin_stall_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> f
 def catch_up_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
     """Return the seconds that the rejoining cluster `site` needs to receive the trunk and the replicated experts.
 
-    The other clusters keep training. The transfer gets `ARRIVAL_SHARE` of the link's time under all-reduce, and `1 -
-    P tau / H` under strategies with outer steps, where each of P fragments is in flight for tau steps of the sync
-    interval H.
+    The other clusters keep training, so the transfer shares the link with their syncs. With gradient all-reduce, the
+    transfer gets the fixed fraction `ARRIVAL_SHARE` of the bandwidth. With outer steps, the transfer runs only while no
+    sync is in flight.
     """
     if (
         len(fleet.sites) == 1
@@ -195,9 +214,10 @@ def catch_up_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float
 
 
 def catches_up_immediately(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> bool:
-    """Return whether the rejoining cluster `site` receives the current weights so fast that the others pause for it.
+    """Return whether a rejoining cluster can receive the model state within `AT_ONCE_S` seconds.
 
-    Applies only to strategies with outer steps.
+    If so, the other clusters pause for the transfer instead of training during it. `site` is the index of the rejoining
+    cluster. The result is always False for sync strategies without outer steps.
     """
     return has_outer_steps(candidate) and catch_up_s(job, fleet, candidate, site) <= AT_ONCE_S
 

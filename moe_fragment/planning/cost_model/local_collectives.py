@@ -143,10 +143,14 @@ def _zero(
     trained_parts: Sequence[tuple[int, float]],
     item: int,
 ) -> tuple[float, float]:
-    """Return a pipeline stage's ZeRO gradient-reduction and parameter-gather times per step.
+    """Return the seconds per step that a pipeline stage spends on ZeRO's (gradient reduction, parameter gathering).
 
-    `parts` holds (number of modules, parameters per module) pairs; `trained_parts` counts only trainable parameters.
-    ZeRO-3's gathers include frozen weights and use `parts`. All other collectives use `trained_parts`.
+    Args:
+        width: the number of data-parallel ranks.
+        parts: the stage's module sizes, as (number of modules, parameters per module) pairs. Used only for ZeRO-3's
+            gathers, which include frozen weights.
+        trained_parts: like `parts`, but counting only trainable parameters. Used for all other collectives.
+        item: bytes per weight.
     """
     total, micro = sum(times * part for times, part in trained_parts), candidate.micro_batches
     match candidate.zero:
@@ -184,7 +188,10 @@ def _all_reduce(site: Site, width: int, size_bytes: float) -> float:
 
 
 def _experts(job: Job, site: Site, width: int, experts_held: int, tokens: float) -> float:
-    """Return the expert-parallel dispatch and combine time for one layer and micro-batch."""
+    """Return the seconds spent sending tokens to experts and back within a cluster, per layer and micro-batch.
+
+    The layer's `experts_held` experts are spread over `width` ranks. Each rank routes `tokens` tokens.
+    """
     shape = job.model
     if width == 1 or not shape.num_experts or not experts_held:
         return 0.0

@@ -34,7 +34,10 @@ class Trace:
         self.events.append({"ph": "M", "name": kind, "pid": site, "tid": thread, "args": {"name": name}})
 
     def work(self, name: str, stage: int, starts: np.ndarray, ends: np.ndarray) -> None:
-        """Record a span on `stage` of every cluster, given per-cluster start and end times in seconds."""
+        """Record an interval of work on pipeline stage `stage` of every cluster.
+
+        `starts` and `ends` hold one time per cluster, in seconds.
+        """
         if stage not in self._stages:
             self._stages.add(stage)
             for site in range(len(self._names)):

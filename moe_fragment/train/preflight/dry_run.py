@@ -34,10 +34,11 @@ from moe_fragment.train.preflight.validate import validate_recipe
 
 
 def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
-    """Validate a recipe as `launch` would, and return the JSON-serializable report of `launch --dry-run`.
+    """Validate a recipe and return the JSON-serializable report of `launch --dry-run`.
 
-    `memory_bytes` is a cluster's highest per-rank peak, and `has_bytes` a rank's capacity. `step_s` is None if the
-    compute speed of any cluster is unknown.
+    Validation is the same as in a real launch. For each cluster, the report gives the highest predicted memory use of
+    any rank (`memory_bytes`) and the memory available per rank (`has_bytes`). The predicted step time (`step_s`) is
+    None if the compute speed of any cluster is unknown.
 
     Raises:
         ConfigError: the recipe cannot be launched.
@@ -124,7 +125,10 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
 
 
 def recipe_forecast(recipe: Recipe, job: Job) -> FailureForecast:
-    """Predict what a recipe does when a cluster is lost, even if the speed of its clusters is unknown."""
+    """Predict how the loss of each cluster would affect a recipe's training run.
+
+    The clusters' compute speeds do not need to be known.
+    """
     return forecast_failures(recipe, job, _planner_fleet(recipe, job), candidate_of(recipe, job))
 
 
@@ -171,10 +175,10 @@ def _engines(recipe: Recipe) -> tuple[Engine, ...]:
 
 
 def _pipeline_candidate(recipe: Recipe, job: Job, cover: int | None) -> Candidate:
-    """Describe a recipe's cross-cluster pipeline as a training configuration that the planner can evaluate.
+    """Convert a recipe with a cross-cluster pipeline to the planner's configuration format.
 
-    `cover` sets the extra warm-up micro-batches that hide link latency. The planner chooses it if it is None, and
-    chooses each cluster's layers unless the recipe does.
+    `cover` is the number of extra warm-up micro-batches per link, which hide the link's latency. Pass None to let the
+    planner choose the number. The planner also assigns layers to clusters if the recipe has no such assignment.
     """
     topology, given = recipe.fleet(), recipe.given_layers
     layout = Candidate(

@@ -114,11 +114,13 @@ def _links(fabric: Fabric) -> dict[str, dict[str, Any]]:
 
 
 def _measure_link(rail: Rail, cluster: int, clusters: int, source: int, target: int) -> list[float]:
-    """Measure the link from cluster `source` to cluster `target`.
+    """Measure the link from cluster `source` to cluster `target` by timing test messages.
 
-    `cluster` is the caller's cluster index, and `clusters` the number of clusters. On `source`, return the round-trip
-    time, then the transfer time for each of `_SIZES`, then the number of connections used for each size. Other clusters
-    return an empty list.
+    `cluster` is the caller's cluster index, and `clusters` is the number of clusters.
+
+    Returns:
+        `[round_trip_seconds, *transfer_seconds, *connection_counts]` on `source`, and an empty list elsewhere. There is
+        one transfer time and one connection count per message size in `_SIZES`.
     """
     empty = torch.empty(0, dtype=torch.uint8)
     times = []
