@@ -205,7 +205,10 @@ def save(
 
 
 def seal(run: Path, manifest: Manifest, parts: Sequence[Path]) -> None:
-    """Hash the tensor files received in `partial_path` and write their manifest, ready for `promote_checkpoint`.
+    """Write the manifest of a checkpoint whose tensor files are already on disk.
+
+    `parts` are those files, in the checkpoint's temporary directory. The manifest records their hashes. Call
+    `promote_checkpoint` afterwards to move the directory to its final path.
 
     Raises:
         CheckpointError: a file cannot be read, or the disk is full.

@@ -1,8 +1,10 @@
 """Saves and loads the objects that a user registers with the checkpointer, without pickle.
 
-This part of the format is optional. The manifest's `user_state` maps each name to the `step` at which it was saved and,
-in `ranks`, to the rank that wrote each rank's state; identical states are written once. The uint8 tensor
-`user|NAME/RANK|0` holds the state dict as JSON, and `user|NAME/RANK|i` holds the bytes of its i-th tensor.
+Each state dict is stored as uint8 tensors. The tensor `user|NAME/RANK|0` holds its structure as JSON, and
+`user|NAME/RANK|i` holds the bytes of its i-th tensor. If several ranks have identical state, only one writes it.
+
+The checkpoint's manifest lists the objects by name in its optional `user_state` field. In each entry, `step` is the
+step at which the object was saved, and `ranks[r]` is the rank that wrote the state of rank r.
 """
 
 from __future__ import annotations
@@ -87,7 +89,8 @@ def collect_user_state(
 def load_user_state(checkpoint: Checkpoint, name: str, stateful: Stateful, rank: int, ranks: int) -> int:
     """Load the state saved as `name` into `stateful`, and return the step at which it was saved.
 
-    Return 0 without loading if there is no such state, or if it differed between ranks and the rank count has changed.
+    Returns 0 and loads nothing if the checkpoint has no such state. State that differs between ranks is skipped in the
+    same way if the number of ranks has changed.
     """
     record = checkpoint.manifest.user_state.get(name)
     if record is None or (any(record["ranks"]) and len(record["ranks"]) != ranks):

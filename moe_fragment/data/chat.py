@@ -156,7 +156,11 @@ class ExampleEncoder:
         )
 
     def _turn_start(self, chat: Conversation, index: int, text: str) -> int:
-        """Return where the model's output begins in `text`, the conversation up to and including message `index`."""
+        """Return the character offset in `text` at which assistant message `index` begins.
+
+        `text` is the conversation as rendered by the chat template, up to and including that message. The offset points
+        after the generation prompt, where the model's own output starts.
+        """
         *earlier, previous, answer = chat.messages[: index + 1]
         prompt = self._render(chat, [*earlier, previous], add_generation_prompt=True)
         if text.startswith(prompt):

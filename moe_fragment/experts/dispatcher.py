@@ -1,10 +1,12 @@
-"""The token dispatcher of an MoE layer, in named stages. Only the `token_*` stages start transfers.
+"""Sends an MoE layer's tokens to experts on other clusters and combines their outputs.
+
+The work is split over several methods. Only `token_dispatch` and `token_combine` start transfers.
 
 A slot is a cluster-local expert index. If this cluster owns n experts, they have slots 0 to n - 1. Slot n stands for
-any expert that is not computed here, and higher slots are this cluster's frozen replicas of remote experts.
+any expert that is not computed here. Higher slots are this cluster's frozen copies of remote experts.
 
-Legend: T tokens of this rank, K experts per token, D model width, E experts, C clusters, N rows sent (one per token
-and remote cluster), M rows received.
+Tensor name suffixes give the shape: T tokens of this rank, K experts per token, D model width, E experts, C clusters, N
+vectors sent (one per token and remote cluster), M vectors received.
 """
 
 from __future__ import annotations
@@ -33,7 +35,10 @@ from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats
 
 @dataclass(frozen=True)
 class LayerPlacement:
-    """Lookup tables from a layer's expert ids to the cluster that computes each, and to its index on this cluster."""
+    """Lookup tables that say where each expert of one MoE layer is computed.
+
+    `owner_E` maps an expert id to a cluster. `slot_E` maps an expert id to an index among this cluster's experts.
+    """
 
     owner_E: torch.Tensor
     """The cluster that computes each expert, or this cluster if no present cluster holds the expert."""
@@ -52,10 +57,12 @@ class LayerPlacement:
         near: Sequence[int],
         present: Sequence[int] | None = None,
     ) -> LayerPlacement:
-        """Build `cluster`'s expert lookup tables for one layer. Remote experts map to one past the last local index.
+        """Build the tables that tell `cluster` where each expert of `layer` is computed.
 
-        A cluster uses its own replica of an expert if it has one, and otherwise the first in `near` (clusters
-        sorted by distance) that is `present`. `present=None` means all clusters.
+        An expert runs on `cluster` if that cluster holds it, and otherwise on the nearest live cluster that does.
+        `near` lists the clusters by distance. `present` lists the live clusters; None means all.
+
+        If `cluster` holds n experts, all other experts get the placeholder local index n.
         """
         experts = placement.experts_of(layer, cluster)
         owner_E = torch.tensor(placement.serving(layer, cluster, near, present))
@@ -66,10 +73,13 @@ class LayerPlacement:
         return LayerPlacement(owner_E, slot_E, len(experts), absent_E if absent_E.any() else None)
 
     def with_replicas(self, servers: Mapping[int, int], local: Sequence[int]) -> LayerPlacement:
-        """Return tables that route absent experts to their frozen replicas.
+        """Return lookup tables in which frozen copies stand in for unavailable experts.
 
-        `servers` maps expert ids to the clusters that have the replicas, and `local` lists the ids of the experts whose
-        replicas are on this cluster.
+        An expert is unavailable if no live cluster owns it.
+
+        Args:
+            servers: Maps an expert id to the cluster that has a frozen copy of the expert.
+            local: Ids of the experts whose frozen copies are on this cluster.
         """
         if self.absent_E is None or not servers:
             return self
@@ -86,9 +96,10 @@ class LayerPlacement:
         )
 
     def split_slots(self, slots_TK: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Split cluster-local expert indices into two tensors: indices into owned experts and into frozen replicas.
+        """Separate the selected experts into this cluster's own experts and its frozen copies of remote experts.
 
-        In each, an entry that refers to any other expert is set to one past the last valid index.
+        `slots_TK` holds each token's experts in a numbering that covers both groups. Returns one [T, K] tensor per
+        group, with indices into that group. Experts outside a group get the group's size as a placeholder index.
         """
         replica_TK = torch.where(slots_TK > self.local, slots_TK - self.local - 1, self.replicas)
         return slots_TK.clamp_max(self.local), replica_TK
@@ -184,10 +195,15 @@ class ExpertPath:
     def keep_local(
         self, ids_TK: torch.Tensor, weights_TK: torch.Tensor, *, training: bool
     ) -> tuple[torch.Tensor, torch.Tensor, list[int]]:
-        """Drop remote experts. Return local expert indices, rescaled weights and token counts from `self.work()`.
+        """Restrict each token to those of its selected experts that are on this cluster.
 
-        Each token's weights keep their original sum. A transformers router is unaware of clusters and may select no
-        local expert for a token, which then skips the routed experts.
+        A transformers router is unaware of clusters, so it may select only remote experts for a token. Such a token
+        skips the routed experts.
+
+        Returns:
+            1. The index of each selected expert among this cluster's experts, [T, K].
+            2. The routing weights, rescaled so that each token keeps its original sum.
+            3. The counts of token-expert pairs to compute; see `work`.
         """
         slots_TK = self._tables(ids_TK.device).slot_E[ids_TK]
         local_TK = slots_TK != self.placement.local
@@ -207,9 +223,10 @@ class ExpertPath:
     def drop_low_value(
         self, ids_TK: torch.Tensor, weights_TK: torch.Tensor, *, training: bool
     ) -> tuple[torch.Tensor, torch.Tensor | None]:
-        """In training, drop a token's experts on the remote clusters that get little of its routing weight.
+        """Reduce traffic by dropping remote experts with low routing weights. Applies only in training.
 
-        Returns the rescaled routing weights, and a mask [T, K] of the dropped experts or None if dropping is off.
+        A token skips a remote cluster if its experts there have only a small share of its routing weight. Returns the
+        rescaled routing weights and a [T, K] mask of the dropped experts. The mask is None if dropping is off.
         """
         if self.token_dropper is None or not training:
             return weights_TK, None
@@ -224,9 +241,15 @@ class ExpertPath:
         choice_TE: torch.Tensor,
         scores_TE: torch.Tensor,
     ) -> torch.Tensor:
-        """Select experts [T, K], rerouting tokens away from remote experts that add little router score.
+        """Select K experts per token, avoiding remote experts that score only slightly higher than the alternatives.
 
-        `freely` is the router's unrestricted top-K function, and `thrift` decides which tokens to reroute.
+        Returns expert ids of shape [T, K].
+
+        Args:
+            thrift: Decides which remote clusters each token skips.
+            freely: The router's ordinary top-K function.
+            choice_TE: The scores used for top-K selection.
+            scores_TE: The scores without the load-balancing bias, used to measure what a token loses by rerouting.
         """
         if self.local_only:
             return freely(choice_TE)
@@ -240,10 +263,12 @@ class ExpertPath:
         return self._device_placement
 
     def work(self, slots_TK: torch.Tensor) -> torch.Tensor:
-        """Count the token-expert pairs that this cluster computes, given local expert indices `slots_TK`.
+        """Count the token-expert pairs that this cluster must compute.
 
-        With expert parallelism, return the number of tokens for each rank, followed by the number of pairs for each
-        rank. The counts for frozen replicas, if any, are appended in the same form.
+        `slots_TK` holds each token's selected experts as cluster-local indices. The result normally has one element.
+        With expert parallelism, it has the token count of each rank, followed by the pair count of each rank.
+
+        If frozen copies of remote experts are in use, a second set of counts is appended for those copies.
         """
         if self.replicas is None or not self.placement.replicas:
             return self._owned_work(slots_TK)
@@ -258,10 +283,15 @@ class ExpertPath:
     def fetch_preprocess(
         self, ids_TK: torch.Tensor, fetched: torch.Tensor
     ) -> tuple[torch.Tensor, list[int], int]:
-        """Prepare a forward that fetches remote experts' weights, copying all its counts to the host at once.
+        """Prepare a forward pass that fetches the weights of remote experts instead of sending tokens to them.
 
-        Returns the local expert indices [T, K], the local token counts from `self.work()`, and `fetched` (the number of
-        token-expert pairs that use a fetched expert) as an int.
+        `fetched` is the number of token-expert pairs that use a fetched expert. It is copied to the CPU together with
+        all other counts, in one transfer.
+
+        Returns:
+            1. The index of each selected expert among this cluster's experts, [T, K].
+            2. The counts of token-expert pairs for this cluster's experts; see `work`.
+            3. `fetched` as an int.
         """
         tables = self._tables(ids_TK.device)
         slots_TK = tables.slot_E[ids_TK]
@@ -306,7 +336,10 @@ class ExpertPath:
     def token_dispatch(
         self, dispatch: Dispatch, hidden_TD: torch.Tensor, weights_TK: torch.Tensor
     ) -> tuple[Exchange, torch.Tensor]:
-        """Start sending tokens to remote experts. Return the `Exchange` and a handle for `dispatch_postprocess`."""
+        """Start sending tokens to the experts on other clusters.
+
+        Returns the state of the transfer and a handle. Pass both to `dispatch_postprocess` to wait for incoming tokens.
+        """
         exchange = self.exchange(hidden_TD, weights_TK, dispatch.formats)
         rows_ND = hidden_TD.index_select(0, dispatch.token_N)
         weights_NK = weights_TK.index_select(0, dispatch.token_N) * dispatch.served_NK
@@ -315,7 +348,11 @@ class ExpertPath:
     def exchange(
         self, hidden_TD: torch.Tensor, weights_TK: torch.Tensor, formats: RowFormats = ROW_LEVELS["exact"]
     ) -> Exchange:
-        """Create this forward's `Exchange` for tensors with the widths and dtypes of the given ones."""
+        """Create the object that tracks this layer's token transfers between clusters for one forward and backward.
+
+        Only the last dimension and the dtype of `hidden_TD` and `weights_TK` are used. `formats` sets how hidden
+        vectors are quantized for the transfers.
+        """
         new = partial(
             Exchange,
             self.fabric,
@@ -340,10 +377,11 @@ class ExpertPath:
         return exchange
 
     def _original_exchange(self) -> Exchange | None:
-        """During activation recomputation, return the original forward's `Exchange` if it was not cached.
+        """Find the token transfer of the forward pass that activation checkpointing is now recomputing.
 
-        This is the oldest exchange that still awaits backward, because micro-batches run backward in order.
-        Returns None under reentrant checkpointing, whose first forward builds no graph.
+        Micro-batches run backward in order, so this is the oldest transfer that still awaits backward. Returns None
+        under reentrant checkpointing, whose first forward builds no graph. Call this only if `cached_exchange` finds
+        nothing.
         """
         for reference in self._exchanges:
             exchange = reference()
@@ -355,10 +393,15 @@ class ExpertPath:
     def dispatch_postprocess(
         self, exchange: Exchange, ticket: torch.Tensor
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor, list[int]]:
-        """Wait for the M tokens that other clusters dispatched to this rank.
+        """Wait for the M tokens that other clusters sent to this rank.
 
-        Returns their hidden vectors [M, D], cluster-local expert indices [M, K], routing weights [M, K], and the token
-        counts from `self.work()`.
+        `exchange` and `ticket` are the results of `token_dispatch`.
+
+        Returns:
+            1. The tokens' hidden vectors, [M, D].
+            2. The index of each selected expert among this cluster's experts, [M, K].
+            3. The routing weights, [M, K].
+            4. The counts of token-expert pairs to compute; see `work`.
         """
         rows_MD, ids_MK, weights_MK = exchange.dispatched_rows(ticket)
         slots_MK = torch.where(ids_MK < 0, self.placement.local, self.placement.slot_E[ids_MK.clamp_min(0)])

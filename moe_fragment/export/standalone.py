@@ -1,4 +1,7 @@
-"""Exports a model from its checkpoints alone, as after training from scratch."""
+"""Exports a model in Hugging Face format using only its training checkpoints.
+
+No files of a pretrained base model are needed. This suits models that were trained from scratch.
+"""
 
 from __future__ import annotations
 

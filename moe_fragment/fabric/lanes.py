@@ -1,9 +1,11 @@
-"""A lane is the set of ranks in a cluster that share one gateway and reach it over the local network.
+"""Communication between a gateway and the ranks that reach other clusters through it.
 
-With R rails, local rank r uses gateway r mod R. With pipeline parallelism, ranks are numbered stage by stage and the
-rails are divided equally among stages. The rule then applies within each stage, so a rail connects ranks that hold
-the same layers. A single-rank lane needs no communication. All ranks of a lane must issue its collectives in the
-same order.
+A gateway and its ranks are called a lane, and communicate over the cluster's local network. All ranks of a lane must
+issue its collectives in the same order. A lane of one rank needs no communication.
+
+With R rails, local rank r uses gateway r mod R. With pipeline parallelism, ranks are numbered stage by stage, and each
+stage gets an equal share of the rails. Gateways are then assigned within each stage, so a rail connects ranks that hold
+the same layers.
 """
 
 from __future__ import annotations
@@ -45,10 +47,13 @@ class LaneLayout:
 
 
 class Lane:
-    """Gathers and scatters packed token rows (uint8 [n, b]) between a gateway and the ranks that use it.
+    """Gathers and scatters token data between a gateway and the ranks that use it.
 
-    `group` is a gloo group of these ranks, or None for a single rank. `back` is a second group for traffic from the
-    gateway, so that one thread can scatter while another gathers.
+    The data is a uint8 tensor of shape [tokens, bytes per token].
+
+    Args:
+        group: the gloo process group of these ranks, or None if there is only one rank.
+        back: a second group for traffic from the gateway, so that one thread can scatter while another gathers.
     """
 
     def __init__(

@@ -28,7 +28,10 @@ class SelectionBias:
 
     @property
     def values(self) -> torch.Tensor:
-        """The bias added to router scores for top-k selection: one value per expert, in the model family's shape."""
+        """The per-expert bias that is added to router scores for top-k selection.
+
+        The tensor has one element per expert. Its shape depends on the model architecture.
+        """
         return self.owner.get_buffer(self.name)
 
     @torch.no_grad()

@@ -121,9 +121,12 @@ def shape_of_dict(config: Mapping[str, Any]) -> ModelShape | None:
 def _count(
     model: Any, experts: Sequence[ExpertLayer], *, trainable_only: bool = False
 ) -> tuple[Counter[int], Counter[int], int]:
-    """Return parameter counts: non-expert per layer, routed-expert per layer, and outside the decoder layers.
+    """Count the model's parameters in three categories.
 
-    Shared experts count as non-expert. The last count excludes the embedding and the LM head.
+    Returns:
+        1. The trunk parameters of each decoder layer, including shared experts.
+        2. The parameters of each layer's routed experts.
+        3. The parameters outside the decoder layers, excluding the embedding and the LM head.
     """
     embedding, head = model.get_input_embeddings().weight, model.get_output_embeddings().weight
     stacks = {f"{layer.name}.{name}": layer.index for layer in experts for name, _ in layer.stacked()}

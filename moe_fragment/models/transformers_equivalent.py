@@ -176,7 +176,11 @@ def _to_qwen2_moe(config: FragmentMoeConfig, state: StateDict) -> StateDict:
 
 
 def _to_grouped_sigmoid(config: FragmentMoeConfig, state: StateDict) -> StateDict:
-    """Convert a state dict to Dots1 or Glm4Moe, adding a zero bias and zero-width shared experts if missing."""
+    """Convert a state dict to the layout of transformers' Dots1 and Glm4Moe models.
+
+    Both require a router bias and shared experts. A missing bias is filled with zeros, and missing shared experts get
+    width 0.
+    """
     out = dict(state)
     for layer in range(config.first_k_dense, config.num_hidden_layers):
         prefix = f"model.layers.{layer}.mlp."

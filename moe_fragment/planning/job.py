@@ -73,7 +73,10 @@ class Job(Section):
         return self.sequence_length * self.batch
 
     def excess(self, useful_tokens_per_s: float, usd_per_hour: float | None) -> float:
-        """Return the factor by which a run at this speed and price overshoots its budget or deadline; 1 if neither."""
+        """Return the factor by which a run at this speed and price would exceed the job's limits.
+
+        The factor is the larger of `duration / deadline` and `cost / budget`. It is 1 if the run meets both limits.
+        """
         seconds = (self.tokens or 0.0) / useful_tokens_per_s
         usd = seconds / 3600 * (usd_per_hour or 0.0)
         return max(1.0, seconds / (self.deadline_s or math.inf), usd / (self.budget_usd or math.inf))

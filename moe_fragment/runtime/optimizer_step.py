@@ -1,19 +1,20 @@
-"""One distributed optimizer step, from the micro-batches to the clusters' vote on applying it (the commit vote).
+"""Runs one optimizer step across clusters.
 
 Every rank of every cluster follows the same order:
 
-1. Begin the step, with a rendezvous if the previous attempt failed.
+1. Begin the step. After a failed step, the clusters first rendezvous to agree on which of them are still alive.
 2. Run all forward and backward passes. MoE layers dispatch tokens; the back end reduces gradients inside the cluster.
 3. With gradient sync, finish all-reducing the trunk's gradients across clusters while expert gradients are completed.
-4. Hold the commit vote, which also carries each cluster's token count, loss and squared gradient norms.
+4. Vote on whether to apply the step. Each cluster's vote includes its token count, loss and squared gradient norms.
 5. Apply or discard the step everywhere. A failed step is retried; one that is non-finite or has no targets is skipped.
 
 A peer's failure never raises between 1 and 5, so the back end always ends at a gradient accumulation boundary.
 
-With gradient sync, the objective is the mean over the fleet's tokens, and clipping uses the whole model's norm. With
-parameter sync such as DiLoCo, the trunk and fully replicated experts use the mean over the cluster's tokens, other
-experts the mean over all tokens, and each cluster clips its own parameters. If routing is also local, clusters step
-independently, without rendezvous or vote.
+With gradient sync, gradients are averaged over the fleet's tokens, and clipping uses the whole model's norm.
+
+With parameter sync such as DiLoCo, each cluster clips its own gradients. Gradients of the trunk and of fully replicated
+experts are averaged over the cluster's tokens. Other experts' gradients are averaged over the fleet's tokens. If tokens
+also never leave their cluster, the clusters step independently, without rendezvous or vote.
 
 With `exchange_every: k`, tokens are dispatched in steps 0, k, 2k, ... and routed locally otherwise. Only the step index
 decides this, so retries, resumes and rejoining clusters agree. Locally routed steps vote too, so that expert
@@ -44,7 +45,11 @@ from moe_fragment.sync.strategies import build_sync_strategy
 
 @dataclass(frozen=True)
 class StepReport:
-    """The outcome and timings of a step. If clusters step independently, fleet-wide values cover only this cluster."""
+    """The outcome and timings of a training step.
+
+    `loss` and `tokens` normally cover the whole fleet. If clusters do not communicate in every step, these fields cover
+    only this cluster.
+    """
 
     outcome: int
     loss: float
@@ -70,7 +75,10 @@ class StepReport:
     """Indices of the clusters that contributed data to this step."""
 
     def plus(self, sync_s: float, clock: WaitClock) -> StepReport:
-        """Return a copy that includes the duration and wait times of the outer steps."""
+        """Return a copy of this report with the time spent in outer steps added.
+
+        `sync_s` is the duration of the outer steps in seconds. `clock` holds their communication wait times.
+        """
         return replace(
             self,
             step_s=self.step_s + sync_s,
@@ -83,7 +91,10 @@ class StepReport:
 
 @dataclass
 class StepTotals:
-    """The token count and summed loss that a rank accumulates in one attempt, and the attempt's result."""
+    """The token count and summed loss that a rank accumulates over the micro-batches of a step.
+
+    `report` is set when the step ends. A retried step starts with new totals.
+    """
 
     tokens: float = 0
     loss: float | torch.Tensor = 0.0
@@ -91,7 +102,10 @@ class StepTotals:
 
 
 class StepExecutor:
-    """Runs optimizer steps: synchronizes gradients, votes on whether to apply them, then clips and applies them.
+    """Runs optimizer steps across clusters.
+
+    A step synchronizes gradients first. The clusters then vote on whether to apply them, because a transfer may have
+    failed or a gradient may be non-finite. Accepted gradients are clipped and applied.
 
     Args:
         expected_tokens: approximate tokens per step in the fleet. It scales gradients until the exact count is known.
@@ -166,7 +180,10 @@ class StepExecutor:
         )
 
     def step(self, number: int, batches: Sequence[Batch], *, learning_rate: float) -> StepReport:
-        """Run one attempt at step `number` with the built-in loss; collective over the fleet."""
+        """Run training step `number` on the micro-batches `batches`, using the built-in loss.
+
+        A failed step is not retried here; check the outcome in the returned report. Collective over the fleet.
+        """
         if len(batches) != self.engine.accumulation:
             raise ValueError(
                 f"expected {self.engine.accumulation} micro-batches, got {len(batches)}; "
@@ -180,7 +197,9 @@ class StepExecutor:
 
     @contextmanager
     def open_step(self, number: int) -> Iterator[StepTotals]:
-        """Context manager for one attempt at step `number`. Run all forward and backward passes inside it.
+        """Context manager that wraps the forward and backward passes of training step `number`.
+
+        On exit, the gradients are reduced and the step is applied or discarded. The caller must retry a failed step.
 
         Raises:
             FleetError: the rendezvous with the other clusters failed.
@@ -279,16 +298,21 @@ class StepExecutor:
         self._norm_shards = [shard for shard in self.shards.shards if shard.name in first]
 
     def _summed_gradient(self, flat: int) -> torch.Tensor:
-        """Return this rank's 1-D gradient buffer number `flat` as a sum, not a mean, over the cluster's ranks."""
+        """Return one of this rank's flattened gradient buffers, summed over the cluster's ranks.
+
+        `flat` is the index of the buffer. If the back end averaged the buffer, it is rescaled in place to a sum.
+        """
         gradient, width = self.shards.gradient(flat), self.engine.width
         is_mean = flat < self.shards.num_zero_flats and width > 1
         return gradient.mul_(width) if is_mean else gradient
 
     def _sync_and_measure(self, number: int) -> tuple[list[torch.Tensor], float, float]:
-        """Reduce the gradients; return them and the squared gradient norms of the trunk and of this rank's experts.
+        """Reduce the gradients and compute their squared norms.
 
-        With parameter sync such as DiLoCo, fully replicated experts count as trunk. Expert gradients are finalized
-        while the trunk's gradients are in transit, so that they do not delay that transfer.
+        Returns (gradient buffers, squared norm of the trunk, squared norm of this rank's experts). With parameter sync
+        such as DiLoCo, experts that every cluster holds count as trunk.
+
+        Expert gradients are finalized while the trunk's gradients are in transit, so as not to delay that transfer.
         """
         flats = [
             self._summed_gradient(flat) if flat in self._trunk_flats else master[:0]

@@ -69,9 +69,9 @@ class OuterSteps:
             callback.post_sync(reports)
 
     def wait_for_peers(self, *, last: bool = False) -> None:
-        """Wait until all asynchronous clusters have reached this step, and admit clusters that rejoin meanwhile.
+        """With asynchronous sync, wait until the other clusters have reached this cluster's step.
 
-        Set `last` for the wait before the run's final outer step.
+        Lost clusters can rejoin during the wait. Pass `last=True` when waiting before the run's final outer step.
         """
         while not self._executor.sync.barrier(self._fleet.progress.step, last=last):
             if self._fabric.should_stop(alone=True):
@@ -81,7 +81,10 @@ class OuterSteps:
             self._admit()
 
     def average_router_biases(self) -> None:
-        """Average the router biases if they drift apart between clusters, with retries."""
+        """Average the routers' load-balancing biases across clusters, retrying on failure.
+
+        The biases diverge only when each cluster updates them independently. Otherwise, this method does nothing.
+        """
         if not self._executor.balance.drifts:
             return
         step, attempts = self._fleet.progress.step, self._config.fabric.max_retries + 1

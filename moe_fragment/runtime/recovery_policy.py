@@ -51,7 +51,10 @@ class RecoveryPolicy(ABC):
         return steps()
 
     def cluster_report(self, report: StepReport) -> StepReport:
-        """Adapt a step report for this cluster's log. By default, the report is returned unchanged."""
+        """Return the step report that this cluster should log.
+
+        The default is `report` itself. Subclasses can override this method to adjust the loss or the token count.
+        """
         return report
 
     def wait_for_experts(self) -> None:
@@ -59,12 +62,19 @@ class RecoveryPolicy(ABC):
         return
 
     def report(self, kind: str, message: str) -> None:
-        """Log an event that follows from a membership change, after logging the change itself."""
+        """Log an event that was caused by a cluster leaving or joining.
+
+        Any newly lost clusters are logged first, so that the cause precedes the effect in the log.
+        """
         self.record_lost_clusters(self._loop.progress.step)
         self._fleet.log_event(kind, message)
 
     def record_lost_clusters(self, step: int, consequence: str = "training continues without it") -> None:
-        """Log newly lost clusters, and rewind their data position to the last completed outer step."""
+        """Log each cluster that was lost since the last call.
+
+        Its training since the last completed outer step is lost too, so its position in the data is reset to that
+        point. `consequence` tells the reader of the log what happens next.
+        """
         if self._fabric.present == self._present:
             return
         progress, pushed = self._loop.progress, self._loop.executor.sync.merged_positions()
@@ -152,7 +162,11 @@ class ContinuePolicy(RecoveryPolicy):
 
     @property
     def _can_admit(self) -> bool:
-        """Whether a cluster may join now: neither an outer step nor another cluster's catch-up is in progress."""
+        """Return whether a cluster may join the fleet now.
+
+        Joining must wait while an outer step is in progress, or while a cluster that joined earlier is still catching
+        up.
+        """
         return not (
             self._loop.executor.sync.in_flight or self._fabric.filter_present(self._fabric.catching_up)
         )
@@ -171,9 +185,9 @@ class ContinuePolicy(RecoveryPolicy):
         return self._rejoin.rollback_reason
 
     def _send_state(self, joining: Sequence[int], step: int) -> bool:
-        """Send rejoining clusters the training state for `step`, and return whether they have joined.
+        """Send the training state to the clusters in `joining`, and return whether they rejoined successfully.
 
-        With asynchronous sync, the sender may be ahead of that step.
+        `step` is the step at which they resume. With asynchronous sync, this cluster may already be at a later step.
         """
         loop, names = self._loop, [self._fabric.names[cluster] for cluster in joining]
         subject = f"cluster {' and '.join(names)}"

@@ -67,7 +67,10 @@ def check_arguments(
 
 
 def as_backend(model: Any, optimizer: Any, accumulation: int | None) -> Backend:
-    """Wrap a user's model and optimizer. If unsupported, raise `ConfigError`, which the launcher does not retry."""
+    """Wrap the user's model and optimizer in a `Backend`.
+
+    An unsupported model or optimizer raises `ConfigError`, so that the launcher does not restart the run.
+    """
     try:
         return model if isinstance(model, Backend) else wrap(model, optimizer, accumulation=accumulation)
     except ValueError as error:
@@ -77,7 +80,11 @@ def as_backend(model: Any, optimizer: Any, accumulation: int | None) -> Backend:
 def agree_on_schedule(
     config: FleetConfig, fabric: Fabric, *, max_grad_norm: float, **counts: int
 ) -> FleetConfig:
-    """Check that the steps, batch sizes and clipping are valid and equal on all clusters, and add them to `config`."""
+    """Return a copy of `config` with the given training settings, after validating them.
+
+    `counts` holds the integer settings, such as the number of steps and the global batch size. These
+    values and `max_grad_norm` must be equal on all clusters.
+    """
     for name, count in counts.items():
         if not isinstance(count, int) or count < 1:
             raise ConfigError(f"FleetManager.prepare: {name} must be a positive integer, got {count!r}")
@@ -104,7 +111,10 @@ def agree_on_schedule(
 
 
 def describe_model(model: Any) -> ModelInfo:
-    """Derive the `ModelInfo` of a result of `FleetManager.fragment` that is not split into pipeline stages."""
+    """Collect a model's metadata, such as its configuration and whether its experts are frozen.
+
+    `model` must come from `FleetManager.fragment`, and must not be split into pipeline stages.
+    """
     return ModelInfo(
         config=model.config.to_dict(),
         frozen_experts=not has_trainable_experts(model),
@@ -144,10 +154,12 @@ def build_executor(
 
 
 def build_replica_policy(fleet: FleetManager, state: TrainState, report: Report) -> ReplicaPolicy:
-    """Choose when this cluster uses frozen copies of other clusters' experts: always, if a cluster is lost, or never.
+    """Build the policy for using frozen copies of other clusters' experts.
 
-    Warns if the settings keep the router from selecting other clusters' pretrained experts. Collective over the
+    Depending on the settings, the copies are used always, only while a cluster is lost, or never. Collective over the
     cluster.
+
+    Warns if a pretrained model is restricted to each cluster's own experts, because that harms its quality.
     """
     config, experts = fleet.config, fleet.config.experts
     if config.chain is not None or state.placement.is_fully_replicated:

@@ -175,8 +175,10 @@ class DataConfig(Section):
         return {name: [cluster for cluster in clusters if mixtures[cluster][name]] for name in self.domains}
 
     def readers(self, clusters: Sequence[str], *, everywhere: bool = False) -> dict[str, list[str]]:
-        """Map each dataset (domain) to the clusters that load it, normally those that train on it. All clusters load a
-        built-in dataset, and with `everywhere` they load every dataset.
+        """Map each dataset name to the clusters that load the dataset.
+
+        A cluster loads the datasets that it trains on, plus any built-in datasets in the configuration. With
+        `everywhere=True`, every cluster loads every dataset.
 
         Raises:
             ConfigError: the mixture or the paths by cluster do not fit the fleet.

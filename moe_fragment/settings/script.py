@@ -31,7 +31,11 @@ _TRAINER_FEATURES = {
 
 
 def reject_trainer_fields(data: Mapping[str, Any]) -> None:
-    """Raise `FieldError` if `data`, a raw config with internal field names, has a field that scripts cannot use."""
+    """Raise `FieldError` if the configuration has a setting that only the built-in trainer supports.
+
+    This check is for runs that use the user's own training script. `data` is the configuration before validation, with
+    its keys already translated to internal field names.
+    """
     given = dict(data)
     for name, section in data.items():
         if isinstance(section, Mapping):

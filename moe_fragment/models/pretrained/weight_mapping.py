@@ -36,7 +36,10 @@ _EXPERT = re.compile(r"\.experts\.(\d+)\.")
 
 
 class _Header:
-    """Stands in for a stored tensor, so that transformers loads only its shape."""
+    """A placeholder that has the shape of a checkpoint tensor but none of its data.
+
+    It lets `from_pretrained` build the model on the meta device without reading any weights.
+    """
 
     def __init__(self, shape: Sequence[int]) -> None:
         self.shape = tuple(shape)
@@ -62,10 +65,13 @@ class TensorGroup:
 
 
 class StoredWeights:
-    """The weights of a pretrained model.
+    """Reads a pretrained model's weights from its checkpoint files on demand.
 
-    `model` is on the meta device, except for buffers that no file has. `loading_info` is transformers' report.
-    Tensors that the model does not use, such as a vision tower, are in none of the `groups`.
+    Attributes:
+        model: the model on the meta device. Only buffers that are absent from the files hold data.
+        loading_info: the report of missing and unexpected keys from `from_pretrained`.
+        groups: the sets of checkpoint tensors that are converted together, such as the experts of one layer.
+            Unused tensors, such as those of a vision tower, are left out.
 
     Args:
         tensors: the checkpoint's tensors by key.
@@ -138,7 +144,11 @@ class StoredWeights:
                 self._sources.setdefault(name, self._sources[other])
 
     def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
-        """Read a parameter or buffer in the model's layout, or only the experts in `rows`; None if not stored."""
+        """Read the parameter or buffer `name` from the checkpoint, converted to the model's layout.
+
+        For a parameter that stacks a layer's experts, `rows` selects the experts to read. Returns None if the
+        checkpoint does not contain `name`.
+        """
         if name not in self._sources:
             return None
         name, group = self._sources[name]
@@ -192,7 +202,11 @@ class StoredWeights:
         return self._orient(key, torch.empty(self._tensors[key].shape, dtype=dtype, device="meta"))
 
     def _target(self, key: str) -> tuple[str, str | None]:
-        """Return the name of the first parameter that checkpoint tensor `key` loads into, and its converter pattern."""
+        """Find the model parameter that the checkpoint tensor `key` loads into.
+
+        Returns the parameter's name and the pattern of the transformers `WeightConverter` that matches `key`, if any.
+        If the tensor is split into several parameters, the first name is returned.
+        """
         key, prefix = self._text_keys[key], self.model.base_model_prefix
         target, pattern = rename_source_key(key, self._renamings, self._converters, prefix, self._state)
         if target not in self._state and key in self._state:
@@ -216,7 +230,10 @@ class StoredWeights:
 
 
 def _are_copies(first: LazyTensor, second: LazyTensor) -> bool:
-    """Return whether two stored tensors are equal in a sample of rows. Whole embeddings can take gigabytes."""
+    """Return whether two checkpoint tensors appear to be equal.
+
+    Only a sample of rows is compared, because a whole embedding can take gigabytes.
+    """
     if not (isinstance(first, FileTensor) and isinstance(second, FileTensor)) or first.shape != second.shape:
         return False
     rows = range(0, first.shape[0], max(1, first.shape[0] // 256))
@@ -225,7 +242,10 @@ def _are_copies(first: LazyTensor, second: LazyTensor) -> bool:
 
 @contextmanager
 def _silence_transformers() -> Iterator[None]:
-    """Hide the progress bar and the report of a load that reads no weights."""
+    """Temporarily hide the progress bars and warnings of transformers.
+
+    They would be misleading when `from_pretrained` is given only tensor shapes and reads no weights.
+    """
     verbosity = logging.get_verbosity()
     logging.set_verbosity_error()
     hook = logging.set_tqdm_hook(lambda factory, args, kwargs: factory(*args, **kwargs | {"disable": True}))

@@ -55,7 +55,11 @@ class ReferenceEngine:
         return np.asarray(np.maximum.reduce(self._clocks))
 
     def _stage(self, stage: int) -> Iterator[float]:
-        """Run one pipeline stage, yielding its clock before each all-to-all and `inf` while it awaits a neighbour."""
+        """Simulate the forward and backward passes of one pipeline stage.
+
+        The generator yields the simulated time before each all-to-all, so that the caller can advance the stages in
+        chronological order. It yields `inf` while waiting for input from an adjacent stage.
+        """
         count, clocks = len(self.stages), self._clocks
         for direction, batch in schedule_1f1b(stage, count, self.micro_batches):
             source = stage - 1 if direction == "F" else stage + 1

@@ -103,7 +103,11 @@ class Simulator:
         self._update_arrivals = deque([self.now] * self.refresh_delay)
 
     def view(self) -> bytes:
-        """Serialize the clocks, queues and in-flight transfers relative to now. Equal states evolve identically."""
+        """Return a key for detecting when the simulation starts to repeat itself.
+
+        The key encodes the clusters' clocks, the link queues and the transfers in flight, relative to the current time.
+        Two states with equal keys evolve identically.
+        """
         first = float(self.now.min())
         pending = (*self.due.values(), list(self._update_arrivals))
         in_flight = (ticks(np.maximum(0.0, arrival - first)) for due in pending for arrival in due)
@@ -148,7 +152,11 @@ class Simulator:
         return self.candidate.uses_remote_experts and index % self.candidate.exchange_every == 0
 
     def sync_free_steps(self, index: int, end: int) -> int:
-        """Count the steps from `index`, up to `end`, before the next outer sync or replica update starts or is due."""
+        """Return how many consecutive steps in `range(index, end)` come before the next sync event.
+
+        A sync event is the start of an outer step, or a wait for its result. Returns 0 if clusters wait for updates to
+        their copies of remote experts, because those updates are sent in every step.
+        """
         if self.refresh_delay:
             return 0
         every = self.candidate.every
@@ -227,9 +235,10 @@ class Simulator:
         self.waits["exchange"] += cached[3] / len(self.traffic.layers)
 
     def _run_delayed_wgrad(self, exchanges: bool, begun: np.ndarray) -> np.ndarray | float:
-        """Simulate the step's delayed weight gradients. Return each cluster's seconds of work left after backward.
+        """Simulate the computation of expert weight gradients that were delayed to fill communication waits.
 
-        `exchanges` is whether the step uses experts on other clusters.
+        `begun` is the time at which each cluster started the step. `exchanges` is whether the step uses experts on
+        other clusters. Returns the seconds of this computation that remain on each cluster after backward.
         """
         if not self.candidate.defer:
             return 0.0
@@ -241,9 +250,10 @@ class Simulator:
         return left_s
 
     def _run(self, exchanges: bool) -> tuple[np.ndarray, float]:
-        """Run a step's micro-batches. Return each cluster's finish time and the wait summed over stages.
+        """Simulate the forward and backward passes of a step's micro-batches.
 
-        `exchanges` is whether the step uses experts on other clusters.
+        `exchanges` is whether the step uses experts on other clusters. Returns each cluster's finish time, and the
+        seconds spent waiting for transfers between clusters. The waiting time is summed over pipeline stages.
         """
         engine = self._engines[exchanges]
         if isinstance(engine, PipelineEngine):
