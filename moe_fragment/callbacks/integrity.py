@@ -44,9 +44,11 @@ class BigramModel:
         self._rng = np.random.default_rng(0)
 
     def surprise(self, batches: Sequence[Batch]) -> tuple[float, float]:
-        """Return the batches' mean bigram negative log-likelihood (nats), and its increase when tokens are shuffled.
+        """Score how unusual `batches` are, then add their bigrams to the model's counts.
 
-        The batches are then added to the counts. Both values are NaN during warm-up or without target tokens.
+        Returns two values in nats. The first is the mean negative log-likelihood of the bigrams. The second is how much
+        that mean rises when the tokens are shuffled. Both are NaN during the first `_WARMUP_STEPS` steps, or if the
+        batches have no target tokens.
         """
         real = [(batch, batch.labels != IGNORED) for batch in batches if batch.tokens]
         if not real:
@@ -101,7 +103,10 @@ class IntegrityMonitor:
         self._shards.before_step, self._shards.after_publish = self._before_update, self._clear_checksums
 
     def read(self, batches: Callable[[], list[Any]]) -> list[Any]:
-        """Call `batches`, record the time that it takes, and keep its result for the bigram check."""
+        """Load training data by calling `batches()`, and return the result.
+
+        The loading time is recorded. The data is kept so that `observe` can check whether it differs from earlier data.
+        """
         began_s = time.monotonic()
         read = batches()
         self._batches = [batch for batch in read if isinstance(batch, Batch)]
@@ -109,10 +114,14 @@ class IntegrityMonitor:
         return read
 
     def observe(self) -> torch.Tensor:
-        """Return an fp64 [ranks, 5] tensor with this rank's integrity measurements of the step; other rows are zero.
+        """Return this rank's measurements of the current step as an fp64 [ranks, 5] tensor.
 
-        The columns are the data read time in seconds, the two results of `BigramModel.surprise`, the applied learning
-        rate, and the number of weight checksum mismatches.
+        Only this rank's row is filled, so that a sum over ranks gives the full table. The columns are:
+
+        * the time spent reading data, in seconds;
+        * two scores of how unusual the data is, from `BigramModel.surprise`;
+        * the applied learning rate;
+        * the number of weight checksum mismatches.
         """
         self._verify_checksums()  # a skipped step has not verified them yet
         local = [self._read_s, *self._bigrams.surprise(self._batches), self._rate, len(self._changes)]
@@ -141,10 +150,10 @@ class IntegrityMonitor:
         return scalars
 
     def changes(self, observations: torch.Tensor) -> list[dict[str, Any]]:
-        """Return the weight corruptions that checksums revealed on any rank; collective over the cluster.
+        """Return one record for each corrupted weight tensor found in this cluster.
 
-        Each has the `rank`, the tensor's name (`weights`) and the flipped `bit`. `observations` is the result of
-        `observe`, summed over ranks.
+        A record holds the `rank`, the tensor's name under `weights`, and the flipped `bit`. `observations` is the
+        result of `observe`, summed over ranks. All ranks of the cluster must call this method.
         """
         if not observations[:, -1].any():
             return []
@@ -160,7 +169,11 @@ class IntegrityMonitor:
         self._recomputed = cross_entropy / tokens if tokens else math.nan
 
     def recomputed(self) -> dict[str, Any]:
-        """Return each rank's loss from `recompute`, with the trunk's checksum; collective over the cluster."""
+        """Gather the loss that each rank computed for the same batch in `recompute`.
+
+        Differing losses can reveal faulty hardware. The result also holds a checksum of the trunk weights. All ranks of
+        the cluster must call this method.
+        """
         if self._fabric.cluster not in self._fabric.contributing or self._engine.shared is not None:
             return {}
         return {

@@ -1,7 +1,7 @@
-"""The order in which a cluster reads the sequences of a mixture, also after the cluster list has changed.
+"""The order in which each cluster reads training sequences from a mixture of datasets.
 
-After a change, the new clusters first divide the sequences that the current epoch has not reached, and then continue
-with whole epochs. The sequences that were read follow from each cluster's data position, so no list of them is stored.
+When clusters are added or removed, the rest of the current epoch is divided among the new set of clusters. Whole epochs
+follow. No list of read sequences is stored, because it can be recomputed from each cluster's sample count.
 """
 
 from __future__ import annotations
@@ -46,11 +46,13 @@ class Split:
 
 
 class SampleOrder:
-    """The order in which one cluster reads its datasets (domains) between two changes of the cluster list.
+    """The order in which one cluster reads its training sequences.
+
+    An order is valid until clusters are added to or removed from the topology.
 
     Args:
-        sizes: the number of training sequences of each domain that is available here.
-        unread: by domain, the sequences that the fleet reads before its next whole epoch.
+        sizes: the number of training sequences in each dataset that is available locally.
+        unread: for each dataset, the sequences still unread at the last topology change. They are read first.
         changes: the number of topology changes so far.
     """
 
@@ -108,9 +110,10 @@ class SampleOrder:
 def unread_sequences(
     changes: Sequence[Mapping[str, Any]], sizes: Mapping[str, int], seed: int
 ) -> dict[str, Indices]:
-    """Return, by dataset, the indices of sequences that were read less often than others, least read first.
+    """Return the indices of the sequences that remain to be read in each dataset's current epoch.
 
-    Reads are counted up to the last of `changes`, the run's past changes of its cluster list.
+    `changes` lists the run's past topology changes. Reads are counted up to the latest change. A sequence remains if it
+    was read less often than the dataset's most-read sequence. The least-read sequences come first.
     """
     reads = {name: np.zeros(size, dtype=np.int32) for name, size in sizes.items()}
     unread: dict[str, Indices] = {}

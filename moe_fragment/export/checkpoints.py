@@ -14,9 +14,13 @@ from moe_fragment.run_directory import member_directories
 
 
 def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint]:
-    """Open the clusters' checkpoints of `step`, by default the latest complete one, or raise `CheckpointError`.
+    """Open the checkpoints saved at `step` and return them by cluster name.
 
-    A step is complete without a cluster that was absent from it, unless only that cluster holds some trained weights.
+    The default is the latest step that all required clusters saved. A cluster that was absent at that step is required
+    only if it holds trained weights that no other cluster has.
+
+    Raises:
+        CheckpointError: a required checkpoint is missing.
     """
     directories = member_directories(run, step)
     if not directories:
@@ -60,7 +64,11 @@ def _needed_clusters(run: Path, steps: Mapping[str, Sequence[int]], step: int) -
 
 
 def _is_complete_without(manifest: Manifest, clusters: set[str]) -> bool:
-    """Return whether `clusters` were absent, and their experts are frozen or held by other clusters too."""
+    """Return whether the model can be exported without checkpoints from `clusters`.
+
+    These clusters must have been absent when the checkpoint was saved. Their experts must also be frozen or have a copy
+    on a remaining cluster.
+    """
     placement = manifest.placement
     if manifest.chain or not clusters <= set(manifest.absent):
         return False

@@ -112,7 +112,10 @@ class DiLoCoCatchUp(CatchUp):
             self._start_transfers()
 
     def _start_transfers(self) -> None:
-        """Assign donors and start the background threads that send and receive chunks."""
+        """Start the background threads that transfer the global weights to rejoining clusters.
+
+        Each rejoining cluster is assigned an up-to-date cluster to download from.
+        """
         self._publish_pending()
         self._stopping = self._draining = self._broken = False
         self._idle = True
@@ -150,7 +153,11 @@ class DiLoCoCatchUp(CatchUp):
         self._threads[-1].start()
 
     def _pause(self, *, drain: bool = False) -> None:
-        """Stop the transfer threads after the current chunk or, with `drain`, after the last. Not collective."""
+        """Stop this rank's background threads that transfer weights to rejoining clusters.
+
+        By default, the threads finish only the current chunk of weights. With `drain`, they transfer all remaining
+        chunks first. This call is not a collective.
+        """
         with self._changed:
             self._stopping, self._draining = True, drain
             self._changed.notify_all()
@@ -164,7 +171,11 @@ class DiLoCoCatchUp(CatchUp):
             self._changed.notify_all()
 
     def _exchange_progress(self, step: int) -> None:
-        """Share catch-up progress, and let each rejoining cluster train once its weights are complete and verified."""
+        """Tell all clusters how far each rejoining cluster is with downloading the global weights.
+
+        A finished download is verified against the fleet's trunk checksum. The rejoining cluster then loads the weights
+        into its model and can start training.
+        """
         fabric, next_group = self._fabric, self._fabric.cluster_min(self._next[0])
         for _ in range(_MAX_VOTE_TRIES):
             with fabric.commit_scope(step) as scope:
@@ -206,9 +217,10 @@ class DiLoCoCatchUp(CatchUp):
             )
 
     def _next_available(self, cluster: int, group: int) -> int:
-        """Return the first replica group index, at least `group`, that an up-to-date peer can send to `cluster`.
+        """Return the index of the next parameter group that the rejoining `cluster` can download.
 
-        A replica group is the set of parameters that are replicated on the same clusters.
+        Parameters are grouped by the clusters that hold them. The search starts at index `group` and skips groups that
+        no up-to-date peer can send. If no group remains, the number of groups is returned.
         """
         return next((i for i in range(group, self._end) if self._donor(cluster, i) is not None), self._end)
 
@@ -234,7 +246,11 @@ class DiLoCoCatchUp(CatchUp):
                 return
 
     def _receive_chunks(self, mailbox: Mailbox, donor: int) -> None:
-        """Fetch the global weights and outer momentum in chunks from cluster `donor`, until the next outer step."""
+        """Download the global weights and outer momentum to this rejoining cluster.
+
+        `donor` is the index of the up-to-date cluster that sends them. Chunks are requested one at a time until the
+        sender stops for the next outer step.
+        """
         cluster = self._fabric.cluster
         groups = [index for index in range(self._end) if self._donor(cluster, index) == donor]
         wanted = _FIRST_ELEMENTS
@@ -262,15 +278,18 @@ class DiLoCoCatchUp(CatchUp):
             self._next = self._normalize_cursor(group, index, offset + size)
 
     def _mark_idle(self) -> None:
-        """Wake the threads that wait for a catch-up transfer, as soon as the transfer to any one cluster completes."""
+        """Signal that a weight transfer to a rejoining cluster has finished.
+
+        This wakes the training thread if it is waiting in `start`. Transfers to other clusters may still be running.
+        """
         self._idle = True
         self._changed.notify_all()
 
     def _normalize_cursor(self, group: int, index: int, offset: int) -> tuple[int, int, int]:
-        """Advance a transfer position that is at the end of a Streaming DiLoCo fragment to the start of the next.
+        """Return the position of the next weight to download, as (group, index, offset).
 
-        The position is element `offset` of fragment `index` in replica group `group` (parameters replicated on the same
-        clusters). The next fragment may be in a later group.
+        `group` selects a parameter group, `index` a Streaming DiLoCo fragment in that group, and `offset` an element. A
+        position at the end of a fragment moves to the start of the next fragment, which may be in a later group.
         """
         while group < self._end:
             fragments = self._sync.syncs[group].fragments
@@ -288,6 +307,10 @@ def _parts(fragment: DiLoCoFragment) -> list[torch.Tensor]:
 
 
 def _next_chunk_size(size: int, took_s: float) -> int:
-    """Return the next chunk's size, scaled towards the target transfer time."""
+    """Return how many weight elements a rejoining cluster should request next.
+
+    The previous request for `size` elements took `took_s` seconds. The size is adjusted so that a request takes about
+    `_CHUNK_S` seconds.
+    """
     factor = min(2.0, max(0.5, _CHUNK_S / max(took_s, 1e-3)))
     return min(_MAX_ELEMENTS, max(_FIRST_ELEMENTS // 16, round(size * factor)))

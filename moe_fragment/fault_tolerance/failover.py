@@ -22,9 +22,10 @@ class Failover:
     """Decides when the fleet stops waiting for a lost cluster and takes over its experts.
 
     Args:
-        needed: indices of the clusters that hold unreplicated parameters.
-        directory: this cluster's run directory, which may contain expert backups.
-        needs_backup: False if the experts are frozen and can be reloaded from the pretrained model.
+        needed: indices of the clusters to watch. Each holds parameters that no other cluster has.
+        directory: this cluster's run directory, which may contain backups of other clusters' experts.
+        needs_backup: whether a takeover requires a backup. False for frozen experts, which can be reloaded from the
+            pretrained model.
     """
 
     def __init__(
@@ -46,9 +47,10 @@ class Failover:
         fabric.can_fail_over = lambda: bool(self._ready)
 
     def agreed(self) -> Sequence[str]:
-        """Return the names of the lost clusters whose experts the remaining clusters should take over now.
+        """Return the names of the lost clusters whose experts must be taken over now.
 
-        Collective over the fleet once a failover has been requested.
+        The result is empty until a surviving cluster requests a failover. After such a request, this call is a
+        collective over the fleet.
         """
         if self._after_s is None:
             return ()

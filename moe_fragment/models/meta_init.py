@@ -49,7 +49,7 @@ class _View:
 
 @dataclass(frozen=True)
 class _Operation:
-    """A recorded in-place operation on a deferred tensor."""
+    """An in-place operation on a meta tensor, recorded so that it can be replayed on a real tensor."""
 
     op: Any
     arguments: tuple[Any, ...]
@@ -61,11 +61,14 @@ class _Operation:
 
     @property
     def is_sliceable(self) -> bool:
-        """Whether a slice of the result can be computed without the rest."""
+        """Whether the operation can be replayed on a slice of the tensor without materializing the whole tensor."""
         return self.in_chunks or (self.layout.is_full and self.op in _CONSTANT_FILLS)
 
     def run(self, tensor: torch.Tensor, state: int = 0) -> None:
-        """Replay the operation on a real tensor, from the generator state with index `state`."""
+        """Apply the recorded operation to `tensor` in place.
+
+        A random operation starts from the saved RNG state `self.states[state]`.
+        """
         options = self.options
         if self.states:
             generator = torch.Generator()
@@ -74,9 +77,10 @@ class _Operation:
         self.op(tensor, *self.arguments, **options)
 
     def run_parts(self, parts: Sequence[tuple[int, torch.Tensor]], elements: int) -> None:
-        """Replay the operation on slices of a storage, each given as (element offset, 1-D tensor to update).
+        """Replay the operation on selected slices of a flattened tensor of length `elements`.
 
-        Random numbers are generated in chunks. A chunk is generated only once, even if several slices overlap it.
+        Each item of `parts` holds a slice's start offset and a 1-D tensor to update in place. Random numbers are
+        generated in chunks. Each chunk is generated only once, even if several slices need it.
         """
         if not self.in_chunks:
             for _, part in parts:
@@ -98,14 +102,20 @@ class _Operation:
 
 
 def _chunks(elements: int) -> list[tuple[int, int]]:
-    """Return the (start, end) of each chunk of random numbers. The last chunk has at least `_BLOCK` elements."""
+    """Split a tensor of length `elements` into (start, end) ranges for generating random numbers.
+
+    The last range has at least `_BLOCK` elements, the block size of torch's normal sampler.
+    """
     starts = range(0, elements - _BLOCK + 1, CHUNK_ELEMENTS)
     return list(zip(starts, [*starts[1:], elements], strict=True))
 
 
 @dataclass
 class _History:
-    """The recorded operations that produce the values of one meta storage."""
+    """The in-place operations recorded for one meta tensor and its views.
+
+    Replaying the operations produces the tensor's initial values.
+    """
 
     held: torch.Tensor
     """Keeps the storage alive, so that its address is not reused for another storage."""
@@ -244,7 +254,11 @@ class DeferredWeights:
         self._tensors = {name: tensor.detach() for name, tensor in held if tensor.is_meta}
 
     def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
-        """Return a parameter or buffer, or only the experts in `rows`. Return None if it was not deferred."""
+        """Compute the initial values of the parameter or buffer `name`.
+
+        `rows` selects indices along the first dimension, such as experts in a stacked weight. Returns None if the
+        tensor was initialized normally instead of on the meta device.
+        """
         tensor = self._tensors.get(name)
         return None if tensor is None else self._deferred.read(tensor, rows)
 

@@ -108,7 +108,11 @@ class Fleet:
     in a running fleet."""
 
     def only(self, chosen: tuple[int, ...]) -> Fleet:
-        """Return a fleet of only the `chosen` clusters, renumbered, with the rail count that they would use alone."""
+        """Return a smaller fleet that contains only the clusters with the indices in `chosen`.
+
+        The clusters are renumbered from 0. The number of rails may change, because it is limited by the rank count of
+        the smallest cluster.
+        """
         sites, rails, paths = tuple(self.sites[index] for index in chosen), self.rails, self.paths
         if self.by_rails:
             rails = max(number for number in self.by_rails if number <= min(site.ranks for site in sites))

@@ -35,7 +35,11 @@ class Method:
     """Encoding of sync payloads."""
 
     def at(self, every: int, layout: Candidate, layers: int) -> Candidate:
-        """Apply this method, with a sync interval of `every` steps, to the candidate `layout`."""
+        """Return a copy of the training configuration `layout` that uses this method's sync strategy and codec.
+
+        `every` is the sync interval in steps. `layers` is the model's layer count, which limits the number of Streaming
+        DiLoCo fragments.
+        """
         strategy = STRATEGIES[self.strategy]
         if not strategy.has_local_steps:
             return replace(layout, codec=self.codec)

@@ -42,7 +42,10 @@ class Section(BaseModel):
 
     @classmethod
     def normalize(cls, data: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a copy of `data` with `Literal` values, also in nested sections, in their declared letter case."""
+        """Return a copy of `data` with the letter case of `Literal` values corrected.
+
+        For example, "BF16" becomes "bf16" in a field of type `Literal["bf16"]`. Nested sections are corrected too.
+        """
         normalized = dict(data)
         for name, field in cls.model_fields.items():
             key = field.alias or name
@@ -54,7 +57,10 @@ class Section(BaseModel):
 
     @classmethod
     def documented_name(cls, key: str) -> str:
-        """Return the name under which documentation and messages show the field `key`."""
+        """Return the user-facing name of the field `key`, for documentation and messages.
+
+        The default is `key` itself. Subclasses override this method for fields with a different public name.
+        """
         return key
 
     @model_validator(mode="before")

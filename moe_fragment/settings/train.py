@@ -129,7 +129,10 @@ class TrainConfig(RecipeSection):
 
     @property
     def is_diagnostic(self) -> bool:
-        """Whether the run only profiles, or repeats a step of another run, and so has no final step or checkpoint."""
+        """Whether this is a profiling run or a replay of one step of another run.
+
+        Such runs do not train to completion and save no final checkpoint.
+        """
         return self.only_measure or self.replay is not None
 
     @field_validator("betas")

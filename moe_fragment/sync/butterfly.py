@@ -19,10 +19,15 @@ from moe_fragment.sync.report import SyncReport
 
 
 class MixingSync:
-    """Averages trunk replicas pairwise every `every` steps. All methods are collective over the fleet.
+    """Periodically averages this cluster's trunk with that of one partner cluster.
 
-    Averaging is skipped while any replica is not finite, so that NaNs do not spread. `masters` returns this rank's flat
-    fp32 master weights, and `publish` copies them into the model.
+    All methods are collective over the fleet. Averaging is skipped while any cluster has non-finite trunk weights, so
+    that NaNs do not spread.
+
+    Args:
+        every: the number of steps between syncs.
+        masters: returns this rank's flattened fp32 master weights.
+        publish: copies the master weights into the model.
     """
 
     def __init__(

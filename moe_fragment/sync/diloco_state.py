@@ -53,7 +53,11 @@ class Rounds:
 
 
 class DiLoCoFragment:
-    """One fragment's outer-step state. Tensors hold this gateway's slice of it and are empty on other ranks."""
+    """The global weights, outer momentum and sync schedule of one Streaming DiLoCo fragment.
+
+    A fragment is a subset of the parameters that is synced together. Each gateway stores one slice of the fragment's
+    tensors. On other ranks the tensors are empty.
+    """
 
     def __init__(self, vector: RailVector, masters: Sequence[torch.Tensor], decay: float | None) -> None:
         self.vector = vector
@@ -70,7 +74,10 @@ class DiLoCoFragment:
         """Whether the fragment has completed the final outer step of the run."""
 
     def state(self, pending: InFlight | None) -> Iterator[StoredPiece]:
-        """Yield this gateway's checkpoint tensors for the fragment and for its outer step in flight, if any."""
+        """Yield the tensors that this gateway saves in a checkpoint for this Streaming DiLoCo fragment.
+
+        `pending` is an outer step that has started but is not yet applied. If given, its tensors are included.
+        """
         yield from split_interval(self.vector, OUTER, self.outer)
         if self.velocity is not None:
             yield from split_interval(self.vector, VELOCITY, self.velocity)
@@ -87,7 +94,10 @@ class DiLoCoFragment:
         return {name: getattr(self, name) for name in names}
 
     def adopt_schedule(self, schedule: Mapping[str, Any], *, moved: bool) -> None:
-        """Copy a peer's outer-step schedule when rejoining. If `moved`, the peer has outer momentum, so allocate it."""
+        """Copy this fragment's sync schedule from a peer when this cluster rejoins.
+
+        `moved` says whether the peer has an outer momentum buffer. If so, a zeroed buffer is allocated to receive it.
+        """
         for name, value in schedule.items():
             setattr(self, name, value)
         self.tokens = 0.0
@@ -102,9 +112,11 @@ class DiLoCoFragment:
         *,
         contributed: bool,
     ) -> None:
-        """Load the fragment, and the mean pseudo-gradient of its `pending` outer step, from a checkpoint.
+        """Load this Streaming DiLoCo fragment's state from a checkpoint.
 
-        `contributed` says whether this cluster sent a pseudo-gradient for that step and so has a pending residual.
+        `pending` is the outer step that was unfinished at save time, if any. Its mean pseudo-gradient is loaded too.
+        Set `contributed` if this cluster sent a pseudo-gradient for that step, to also load the step's error-feedback
+        residual.
         """
         for name, value in schedule.items():
             setattr(self, name, value)
@@ -121,9 +133,9 @@ class DiLoCoFragment:
 
 @dataclass
 class InFlight:
-    """The state of an outer step that has started, but that the clusters have not yet agreed to apply.
+    """The state of a DiLoCo outer step that has started but is not yet applied.
 
-    All fields except `transfer` and `mean` are saved in checkpoints under their field names.
+    Field names are part of the checkpoint format, except for `transfer` and `mean`.
     """
 
     fragment: int

@@ -71,7 +71,10 @@ class Guard:
     allowance: float = 1.0
 
     def judge(self, divergence: Divergence, every: int, shortest: int = 1) -> GuardDecision:
-        """Compare `divergence` with the thresholds. The sync interval `every` is never cut below `shortest`."""
+        """Decide whether `divergence` calls for a shorter sync interval or a skipped outer step.
+
+        `every` is the current sync interval in steps. It is never reduced below `shortest`.
+        """
         distance, cosine = divergence.distance, divergence.cosine
         if distance <= self.warn * self.allowance:
             return GuardDecision(every, False)

@@ -74,10 +74,13 @@ class LayerTimes:
     """Time for one optimizer step. Memory access time is omitted if the memory bandwidth is unknown."""
 
     def stage_s(self, *, dense: int, sparse: int, rows: float, ends: bool) -> float:
-        """Return the forward plus backward time of a stage with `rows` (token, expert) pairs per MoE layer.
+        """Return the seconds that a pipeline stage needs for one forward and backward pass.
 
-        `dense` and `sparse` count its dense and MoE layers. `ends` adds the work outside them, such as the output
-        head.
+        Args:
+            dense: the number of dense layers in the stage.
+            sparse: the number of MoE layers in the stage.
+            rows: the number of token-to-expert assignments that each MoE layer processes.
+            ends: whether to include work outside the transformer layers, such as the output head.
         """
 
         def total_s(part: PartTimes) -> float:
@@ -128,7 +131,13 @@ def layer_times(
         recomputes = candidate.recomputes(job)
 
     def times(tokens: float, flop_s: float, byte_s: float = 0.0, fp8_s: float | None = None) -> LayerTimes:
-        """Compute each model component's time from the seconds per FLOP, per byte and per FP8 matmul FLOP."""
+        """Estimate each model component's compute time for `tokens` tokens.
+
+        Args:
+            flop_s: seconds per FLOP.
+            byte_s: seconds per byte of memory traffic.
+            fp8_s: seconds per FLOP in FP8 matmuls, or None without FP8.
+        """
 
         def part(
             parameters: int,

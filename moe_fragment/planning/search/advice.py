@@ -58,7 +58,11 @@ def summarize(row: PlanRow) -> str:
 
 
 def wait_label(row: PlanRow, term: str) -> str:
-    """Describe what a plan waits for, such as "for trunk sync", given a step-time component in `Prediction.terms`."""
+    """Return a phrase that names a cause of waiting, such as "for trunk sync".
+
+    `row` is the training plan being described. `term` names one component of its step time, such as "sync". The
+    components are listed in `Prediction.terms`.
+    """
     if term == "exchange" and row.candidate.strategy == "pipeline":
         return "for other pipeline stages"
     if term == "sync" and row.candidate.exchange == "replicas":
@@ -89,7 +93,11 @@ def _memory_shortfalls(row: PlanRow) -> Iterator[str]:
 
 
 def advice(job: Job, fleet: Fleet, rows: Sequence[PlanRow], objective: str) -> tuple[str, ...]:
-    """Return recommendations for the ranked plans `rows`. `fleet` has all clusters, even those that no plan uses."""
+    """Return the planner's recommendations to the user.
+
+    `rows` holds the evaluated training plans, best first. `fleet` must include unused clusters too, so that the advice
+    can explain why they were left out.
+    """
     best = rows[0]
     return (
         *_limits(job, best),
@@ -107,7 +115,10 @@ def advice(job: Job, fleet: Fleet, rows: Sequence[PlanRow], objective: str) -> t
 
 
 def _time_and_cost(row: PlanRow) -> str:
-    """Format the time and cost of training on the job's tokens, adjusted for the loss penalty."""
+    """Format the total training time and price of the plan `row`.
+
+    If the plan is expected to worsen the loss, both figures include the extra training needed to compensate.
+    """
     seconds, price = (row.job.tokens or 0.0) / row.useful_tokens_per_s, row.usd_per_hour
     return format_duration(seconds) + (
         "" if price is None else f" and {format_usd(seconds / 3600 * price)} USD"

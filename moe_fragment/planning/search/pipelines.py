@@ -44,7 +44,10 @@ def best_pipeline(job: Job, fleet: Fleet, start: Candidate, layouts: Layouts) ->
 
 
 class Partitioner:
-    """Assigns layers to the clusters of a cross-cluster pipeline, unless `layout.layers` already does so."""
+    """Divides the model's layers among the clusters of a pipeline.
+
+    If `layout.layers` is set, those per-cluster layer counts are used unchanged.
+    """
 
     def __init__(self, job: Job, fleet: Fleet, layout: Candidate, layouts: Layouts) -> None:
         self._layout, self._fleet, self._layouts = layout, fleet, layouts
@@ -93,9 +96,10 @@ class Partitioner:
         )
 
     def fitting(self) -> Iterator[Candidate]:
-        """Yield layer partitions that fit in memory, with decreasing numbers of extra warm-up micro-batches.
+        """Yield pipeline configurations that fit in memory, from the longest 1F1B warm-up to the shortest.
 
-        The number is halved until the partition is the same as without extra warm-up.
+        Extra warm-up micro-batches hide link delay, but their memory use can force a slower split of the layers. Their
+        number is halved repeatedly, until they no longer affect the split.
         """
         no_warmup = self.with_warmup(0)
         if no_warmup is None:
@@ -132,7 +136,10 @@ class Partitioner:
         return candidate
 
     def _capacity(self, candidate: Candidate, index: int) -> int:
-        """Return the largest layer count that fits on cluster `index`, which is currently out of memory."""
+        """Return the largest number of layers that fits in the memory of cluster `index`.
+
+        The configuration `candidate` must already exceed that cluster's memory. Only smaller layer counts are tried.
+        """
         neighbour = index - 1 if index else 1
 
         def overflows(count: int) -> bool:
@@ -154,7 +161,11 @@ class Partitioner:
         return max(math.ceil(count / stages) * layer_s, count // stages * layer_s + head_s)
 
     def _partition(self, limit_C: Sequence[int]) -> tuple[int, ...]:
-        """Give each stage one layer, then add the rest greedily to minimize the slowest stage."""
+        """Return the number of layers for each cluster, at most `limit_C[i]` for cluster `i`.
+
+        Every pipeline stage gets one layer first. The remaining layers are added greedily to minimize the time of the
+        slowest stage.
+        """
         spare = self._count - sum(self._stages_C)
         offers = sorted(
             (self._stage_s(index, count), count / stages, index)

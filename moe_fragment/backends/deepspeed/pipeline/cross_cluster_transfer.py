@@ -42,10 +42,13 @@ class _RemoteLoss(torch.autograd.Function):
 
 
 class ClusterBoundary:
-    """One rank's transfers to and from the previous and the next cluster of a cross-cluster pipeline.
+    """Exchanges one rank's activations and gradients with the neighbouring clusters of a pipeline.
 
-    `rows` holds the quantization formats in which activations and their gradients are sent during training. `width`,
-    `dtype` and `device` describe the hidden states.
+    Args:
+        rows: the quantization formats for sending activations and gradients during training.
+        width: the hidden size of the model.
+        dtype: the data type of the activations.
+        device: the device of the activations.
     """
 
     def __init__(
@@ -77,7 +80,9 @@ class ClusterBoundary:
 
     @contextmanager
     def open(self, batches: Sequence[Batch], *, training: bool) -> Iterator[None]:
-        """Open the transfers for `batches` and finish them on exit. Collective over the pipeline's clusters.
+        """Set up the exchange of activations and gradients for the micro-batches in `batches`.
+
+        Every cluster of the pipeline must enter this context manager. The transfers are completed on exit.
 
         Raises:
             BrokenChainError: a cluster of the pipeline is absent.
