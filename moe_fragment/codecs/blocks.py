@@ -19,10 +19,15 @@ _LARGEST = torch.finfo(torch.float32).max
 def by_block(
     block: int | None, per_block: torch.Tensor, *vectors: torch.Tensor
 ) -> Iterator[tuple[torch.Tensor, ...]]:
-    """Yield matrix views of all full blocks, and then of the partial last block if there is one.
+    """Split `vectors` into quantization blocks, viewed as matrices with one block per row.
 
-    Each item holds the matching rows [b, ...] of `per_block` (such as the scales), followed by a [b, w] view of each
-    of the contiguous `vectors`. `block` is the block size; None treats a whole vector as one block.
+    One tuple is yielded for all full blocks, and another for a shorter last block if there is one. Each tuple is
+    `(matching rows of per_block, *matrices)`.
+
+    Args:
+        block: the number of elements per block. None treats a whole vector as one block.
+        per_block: a tensor with one row per block, such as the scales.
+        vectors: contiguous 1-D tensors of equal length.
     """
     size = len(vectors[0])
     width = max(size, 1) if block is None else block

@@ -36,16 +36,26 @@ class CatchUp:
         """Return the JSON-serializable state that rejoining clusters need for `start`. Collective over the cluster."""
 
     def start(self, newcomers: Sequence[int], step: int, metadata: Any) -> None:
-        """Begin the catch-up of the clusters that have joined after `step`."""
+        """Start bringing rejoining clusters up to date.
+
+        Args:
+            newcomers: the indices of the rejoining clusters.
+            step: the last step that the fleet completed before they joined.
+            metadata: the result of `metadata()` on an up-to-date cluster.
+        """
 
     def begin_step(self, step: int) -> None:
         """Start the transfers to rejoining clusters that run during `step`. Called again if the step is retried."""
 
     def vote(self, meeting: CommitScope, outcome: int, values: Sequence[float]) -> VoteResult:
-        """Vote across clusters on whether to apply this step, sending any catch-up progress along with `values`.
+        """Vote with the other clusters on whether to apply this step.
 
-        `outcome` is this rank's `OK`, `OVERFLOW` or `FAILED`. `values`, such as metrics, are all-gathered with the
-        vote.
+        Subclasses also use the vote to report the progress of rejoining clusters.
+
+        Args:
+            meeting: the context that runs this step's vote.
+            outcome: this rank's result of the step: `OK`, `OVERFLOW` or `FAILED`.
+            values: numbers to all-gather with the vote, such as metrics.
         """
         return meeting.vote(outcome, values)
 
@@ -53,19 +63,19 @@ class CatchUp:
         """Continue the catch-up after a completed step. `synced` says whether an outer step followed that step."""
 
     def wait_for_donor(self, step: int) -> None:
-        """On a rejoining cluster that is not training yet, wait until the peer that sends it weights reaches `step`.
+        """Wait until the peer that sends weights to this cluster has reached `step`.
 
-        Collective over the cluster.
+        Called while this cluster is rejoining the fleet and does not train yet. Collective over the cluster.
         """
 
     def finish(self, step: int, retries: int) -> None:
         """Complete all catch-ups before the final checkpoint, retrying failed transfers up to `retries` times."""
 
     def _donor(self, cluster: int, group: int) -> int | None:
-        """Choose the up-to-date cluster that sends replica group `group` to the rejoining `cluster`, if there is one.
+        """Choose an up-to-date cluster to send weights to the rejoining `cluster`; return None if there is none.
 
-        A replica group is the set of parameters that are replicated on the same clusters. Choosing the next cluster in
-        ring order spreads the load when several clusters rejoin.
+        `group` is the index of the set of replicated parameters to send. The next cluster in ring order that holds them
+        is chosen, which spreads the load when several clusters rejoin.
         """
         holders = set(self._fabric.filter_present(self._layout.groups[group].among)) - self._pending.keys()
         return min(holders, key=lambda holder: (holder - cluster) % self._fabric.clusters, default=None)
@@ -75,9 +85,10 @@ class CatchUp:
 
 
 class AsyncCatchUp(CatchUp):
-    """Catch-up under asynchronous sync: a rejoining cluster only discards the local updates that it never synced.
+    """Brings a rejoining cluster up to date under asynchronous sync.
 
-    It then receives the newest global weights from the broadcast in `SyncStrategy.start`.
+    This class only discards the cluster's unsynced local updates. No transfer is needed here, because
+    `SyncStrategy.start` then broadcasts the newest global weights.
     """
 
     is_live = True

@@ -1,11 +1,14 @@
-"""Live catch-up under gradient all-reduce: a rejoining cluster receives the trunk while the fleet trains.
+"""Sends the trunk to a rejoining cluster while the fleet keeps training with gradient all-reduce.
 
-The newcomer runs its experts on other clusters' tokens from its first step, because they do not depend on the trunk. It
-reads no data yet, so its stale trunk affects nothing, but it applies every optimizer step with the fleet's summed
-gradients. In each step an up-to-date cluster (the donor) sends it one contiguous range (window) of weights and moments
-from before that step. The newcomer's own updates then keep that window bitwise equal to the donor's, so nothing is sent
-twice. Windows are sized to fit in a step and never split a matrix that Muon updates as a whole. Replicated experts are
-transferred the same way.
+The rejoining cluster reads no data yet, so its stale trunk affects nothing. Its experts do not depend on the trunk, so
+they process other clusters' tokens from the first step.
+
+In each step, an up-to-date cluster (the donor) sends one contiguous range (a window) of weights and optimizer moments.
+The values are from before that step. The rejoining cluster applies every optimizer step with the fleet's summed
+gradients. Received windows therefore stay bitwise equal to the donor's, and nothing is sent twice.
+
+A window is sized so that its transfer fits in one step. It never splits a matrix that the Muon optimizer updates as a
+whole. Replicated experts are transferred in the same way.
 """
 
 from __future__ import annotations
@@ -102,9 +105,10 @@ class AllReduceCatchUp(CatchUp):
                 self._start_transfer(donor, cluster, window, step)
 
     def _receive_window(self, *, blocking: bool = False) -> bool:
-        """Wait for this step's range of weights and moments, store it locally and return whether it arrived.
+        """On a rejoining cluster, receive and store the next range of weights and optimizer moments.
 
-        With `blocking`, training is paused, so the next range is made larger regardless of the transfer time.
+        Return False if the transfer failed. The transfer time normally sets the size of the following range. `blocking`
+        means that training is paused for the transfers, so the size grows regardless of the time.
         """
         window = self._pending.get(self._fabric.cluster)
         if window is None:
@@ -141,9 +145,13 @@ class AllReduceCatchUp(CatchUp):
         return verdict
 
     def _record_progress(self, verdict: VoteResult) -> None:
-        """Record the catch-up progress that each cluster sent with its vote on a step, and verify trunk checksums.
+        """Record which parameters each rejoining cluster needs next. Not collective.
 
-        Not collective.
+        The clusters report this progress when they vote on whether to apply a step. `verdict` is the result of that
+        vote.
+
+        Raises:
+            FleetError: this cluster has received the whole trunk, but its checksum differs from an up-to-date peer's.
         """
         if verdict.outcome == FAILED:
             return
@@ -177,9 +185,10 @@ class AllReduceCatchUp(CatchUp):
             self._shards.publish_masters()
 
     def _first_window(self, group: int) -> _Window:
-        """Return the first parameter range to request from replica group `group`, or from the next non-empty group.
+        """Return the first range of parameters that a rejoining cluster requests from replica group `group`.
 
-        A replica group is the set of parameters that are replicated on the same clusters.
+        A replica group is the set of parameters that are replicated on the same clusters. If `group` is empty, the next
+        non-empty group is used.
         """
         for index, size in enumerate(self._sizes[group:], start=group):
             if size:
@@ -187,7 +196,11 @@ class AllReduceCatchUp(CatchUp):
         return self._end
 
     def _window(self, group: int, start: int, size: int) -> _Window:
-        """Return the next range to transfer: `size` elements from `start`, extended to keep Muon's matrices whole."""
+        """Return the range of flattened parameters to send to a rejoining cluster next.
+
+        The range covers `size` elements from offset `start` of parameter group `group`. The Muon optimizer updates a
+        matrix as a whole, so a range that would split such a matrix is extended to the matrix's end.
+        """
         vector, end = CanonicalVector(self._layout.groups[group].sizes), start + size
         for name, first in vector.starts.items():
             if first < end < first + vector.sizes[name] and self._shards.is_orthogonalized(name):
@@ -207,9 +220,9 @@ class AllReduceCatchUp(CatchUp):
             self._incoming = vector, values, transfer
 
     def _flats(self) -> list[list[torch.Tensor]]:
-        """Return this rank's flattened master weight buffers, followed by a matching list for each optimizer moment.
+        """Return this rank's training state as `[master weights, first moments, second moments]`.
 
-        Moments that the optimizer does not keep are zeros.
+        Each item is a list of flattened buffers. Moments that the optimizer does not keep are filled with zeros.
         """
         masters = self._shards.masters()
         buffers = [(self._moments(flat), master) for flat, master in enumerate(masters)]
@@ -219,7 +232,10 @@ class AllReduceCatchUp(CatchUp):
         ]
 
     def _moments(self, flat: int) -> dict[str, torch.Tensor]:
-        """Return the optimizer moments of the flattened weight buffer at index `flat`; zeros before the first step."""
+        """Return the optimizer moments for one of this rank's flattened weight buffers.
+
+        `flat` is the buffer's index. Before the first optimizer step, the moments are zeros.
+        """
         held, master = self._shards.moments(flat), self._shards.masters()[flat]
         return (
             {**held} if held else {kind: torch.zeros_like(master) for kind in self._shards.moment_kinds(flat)}

@@ -104,7 +104,10 @@ class ClusterLog:
 
     @property
     def absent(self) -> _Absences:
-        """The steps that other clusters missed according to this log, as parallel arrays of steps and cluster names."""
+        """Which clusters missed which training steps, according to this log.
+
+        The result is two arrays `(steps, names)`: cluster `names[i]` missed step `steps[i]`.
+        """
         return self._metrics.absent()
 
     @property
@@ -125,7 +128,9 @@ class ClusterLog:
         index: Any = ...,
         clusters: Sequence[str] = (),
     ) -> None:
-        """Copy the binary records of `steps` into `out`, leaving the entries of unrecorded steps unchanged.
+        """Read the values logged at `steps` from a binary log file into `out`.
+
+        `out` has one row per step. The rows of steps that were not logged stay unchanged.
 
         Args:
             name: the record file, such as `traffic.bin`.
@@ -147,7 +152,11 @@ class ClusterLog:
                     np.moveaxis(out, axis, 0)[clusters.index(peer)][rows] = values
 
     def steps_among(self, clusters: Sequence[str]) -> pd.DataFrame:
-        """Return `steps`, with the peers in the columns `link_<index>_s` numbered as in `clusters`."""
+        """Return the table of per-step metrics, with peer clusters numbered by their position in `clusters`.
+
+        Each peer has a column named `link_<index>_s`. The logged indices need renumbering because the list of clusters
+        can change during a run.
+        """
         if tuple(clusters) == self.schema.clusters and not self.schema.earlier:
             return self.steps
         frame = self.steps.drop(columns=self.steps.filter(regex=r"^link_\d+_s$").columns)
@@ -158,7 +167,11 @@ class ClusterLog:
         return frame
 
     def _by_segment(self, steps: npt.NDArray[np.int64]) -> list[tuple[Schema, npt.NDArray[np.intp]]]:
-        """Return each readable segment with the indices of the `steps` that belong to it."""
+        """Group `steps` by log segment, and return (segment schema, indices into `steps`) pairs.
+
+        A segment is a part of the run during which the list of clusters stayed the same. Unreadable segments are
+        omitted.
+        """
         segments, numbers = self.schema.segments(), np.zeros(len(steps), dtype=np.int64)
         for number, segment in enumerate(segments):
             numbers[steps > segment.after_step] = number
@@ -267,14 +280,20 @@ class _StepRows:
         return True
 
     def _parse(self, data: bytes) -> tuple[dict[str, npt.NDArray[Any]], _Absences]:
-        """Parse JSON lines into numeric columns and the clusters absent from each step, skipping corrupt lines."""
+        """Parse JSON lines of per-step metrics, skipping corrupt lines.
+
+        Return one numeric array per metric, and a record of which clusters missed which steps.
+        """
         try:
             return self._columns(data)
         except ValueError:
             return self._columns(_valid_lines(self._tail, data))
 
     def _columns(self, data: bytes) -> tuple[dict[str, npt.NDArray[Any]], _Absences]:
-        """Parse JSON lines into numeric columns and the clusters absent from each step; raise ValueError if corrupt."""
+        """Parse JSON lines of per-step metrics, raising ValueError if a line is corrupt.
+
+        Return one numeric array per metric, and a record of which clusters missed which steps.
+        """
         if not data:
             return {
                 "step": np.zeros(0, dtype=np.int64),
@@ -340,7 +359,11 @@ class _Records:
         self.values: npt.NDArray[Any] = np.zeros((0, *record["values"].shape), dtype=record["values"].base)
 
     def refresh(self) -> None:
-        """Memory-map the file again if `self.stale` is set. The flag saves about a hundred `stat` calls per plot."""
+        """Memory-map the file again to pick up new records.
+
+        Does nothing unless the caller has set `self.stale`. Checking the file on every read would cost about a hundred
+        `stat` calls per plot.
+        """
         if not self.stale:
             return
         self.stale = False

@@ -116,7 +116,11 @@ class TrainLoop:
             self.back_up()
 
     def steps(self) -> Iterator[Step]:
-        """Yield each remaining step, and again for each retry. The state is saved before a `FleetError` propagates."""
+        """Yield each remaining training step for the caller to run.
+
+        A step that fails is yielded again. If a `FleetError` ends training, a checkpoint is saved before the error
+        propagates.
+        """
         self._is_running = True
         try:
             yield from self.policy.run(self._remaining_steps)
@@ -133,7 +137,7 @@ class TrainLoop:
             raise FleetError(str(error)) from None
 
     def warn_if_unsaved(self) -> None:
-        """Log a warning if the caller left `steps` early and completed steps will be lost. Not collective."""
+        """Warn if the user's training loop exited early without a checkpoint of its latest step. Not collective."""
         if self._is_running and self.progress.step and not self.is_saved:
             log.warning(
                 "the training loop ended after step %d, which is not saved; to exit the loop early, call "
@@ -166,7 +170,11 @@ class TrainLoop:
         self.stop_for_change(can_train=False)
 
     def attempts(self) -> Iterator[Step]:
-        """Yield attempts at the next step until one is applied or skipped."""
+        """Yield the next training step for the caller to run, and yield it again if it fails.
+
+        A step can fail when a link to another cluster breaks. It is retried up to `fabric.max_retries` times. A step
+        that is skipped because its gradients overflowed is not retried.
+        """
         if self._rank.cluster_index in self._fabric.catching_up and not self.executor.lockstep:
             self._pass_step()
             return
@@ -235,7 +243,10 @@ class TrainLoop:
         self._check_outer_steps(step.syncs)
 
     def _pass_step(self) -> None:
-        """Count a step without training, while this rejoining cluster still receives the trunk's weights (DiLoCo)."""
+        """Advance the step counter without training.
+
+        Under DiLoCo, a rejoining cluster does this to keep up with the fleet until it has received the trunk.
+        """
         self.progress.step += 1
         self.executor.catch_up.wait_for_donor(self.progress.step)
         readers = self._fabric.contributing
@@ -244,7 +255,11 @@ class TrainLoop:
         self._check_outer_steps(syncs)
 
     def _update_progress(self, readers: Sequence[int], syncs: Sequence[SyncReport]) -> None:
-        """Advance every cluster's data position. If a cluster is lost before its next outer step, this is undone."""
+        """Update the number of sequences that each cluster has read, after a step.
+
+        `readers` are the clusters that read data in the step. The counts become final when `syncs` reports a successful
+        outer step. If a cluster is lost before then, its count is rolled back.
+        """
         config, fabric, progress = self._config, self._fabric, self.progress
         self.policy.record_lost_clusters(progress.step - 1)
         consumed, shares = progress.consumed_by, self.balancer.shares(readers)
@@ -296,7 +311,10 @@ class TrainLoop:
             self._route_for_training()
 
     def skips_evaluation(self) -> bool:
-        """Return whether an evaluation would be meaningless because experts are missing, and log that."""
+        """Return whether evaluation must be skipped because a lost cluster's experts are unavailable.
+
+        If so, also log the reason.
+        """
         if problem := self.replicas.problem:
             message = (
                 f"step {self.progress.step} is not evaluated without a lost cluster's experts: {problem}"
@@ -318,7 +336,10 @@ class TrainLoop:
         self.executor.catch_up.finish(self.progress.step, self._config.fabric.max_retries)
 
     def admit(self) -> None:
-        """Admit the clusters that wait to rejoin, and restart the fleet if they cannot join while it runs."""
+        """Let waiting clusters rejoin the fleet.
+
+        If they cannot join during training, save a checkpoint and restart all clusters.
+        """
         if reason := self.policy.admit():
             self.restart(reason)
 
@@ -345,7 +366,10 @@ class TrainLoop:
             self.restart(f"the remaining clusters take over the {part} of cluster {' and '.join(lost)}")
 
     def stop_for_change(self, *, can_train: bool) -> None:
-        """Save and raise `TrainingStopped` if the fleet is ready for a requested topology change."""
+        """Stop training if a topology change, such as adding a cluster, was requested and the fleet is ready for it.
+
+        Stopping saves a checkpoint and raises `TrainingStopped`. `can_train` is False once no training steps remain.
+        """
         if message := self._changes.prepare_if_due(can_train=can_train):
             self._stop("stopped", message)
 
@@ -385,9 +409,10 @@ class TrainLoop:
             self.save(scheduled=scheduled)
 
     def save(self, *, scheduled: bool = True) -> None:
-        """Save, back up and log a checkpoint; collective over the cluster only.
+        """Save a checkpoint, start its backup and log the event. Collective over the cluster only.
 
-        Nothing is saved while the model does not match the current step, as during a rollback or a rejoin.
+        Nothing is saved during a rollback or while this cluster rejoins the fleet, because the weights do not match the
+        step counter then. `scheduled` means that all clusters save this same step.
         """
         if not self.policy.has_valid_state or self._rank.cluster_index not in self._fabric.contributing:
             return
@@ -401,11 +426,17 @@ class TrainLoop:
             callback.post_checkpoint(checkpoint_path(self.fleet.directory, step))
 
     def write_checkpoint(self, *, scheduled: bool) -> None:
-        """Write the checkpoint files. If `scheduled`, all clusters save this step, so old checkpoints may be pruned."""
+        """Write this cluster's checkpoint files.
+
+        `scheduled` means that all clusters save this same step, which makes it safe to delete old checkpoints.
+        """
         with self._fabric.busy(self._config.fabric.join_timeout_s):  # peers with faster disks wait
             self.checkpointer.save(self.progress, scheduled=scheduled)
 
     def back_up(self) -> None:
-        """If backups are enabled, start copying the checkpointed experts that only this cluster holds to a peer."""
+        """Start copying experts from the current checkpoint to another cluster, if backups are enabled.
+
+        Only the experts that no other cluster holds are copied.
+        """
         if self._backup is not None:
             self._backup.saved(checkpoint_path(self.fleet.directory, self.progress.step))

@@ -92,7 +92,11 @@ def check_deepspeed_config(config: Mapping[str, Any], where: str, *, on_cpu: boo
 
 
 def _defers_to_recipe(key: str, value: Any) -> bool:
-    """Return whether a value is `auto`, or an AdamW or scheduler section whose parameters are all `auto`."""
+    """Return whether a DeepSpeed setting leaves its value to the training recipe.
+
+    A plain value does so if it is `auto`. A section does so if all its `params` are `auto`. The `optimizer` section
+    must also have the type AdamW.
+    """
     if not isinstance(value, Mapping):
         return is_auto(value)
     if key == "optimizer" and str(value.get("type")).lower() != "adamw":
@@ -159,8 +163,11 @@ def pipeline_stages(config: Mapping[str, Any]) -> int:
 
 
 def partition_method(config: Mapping[str, Any]) -> str | list[int]:
-    """Return DeepSpeed's `pipeline.partition` setting: a name in `METHODS`, `type:REGEX`, or a list of layer counts per
-    stage. The value `best` is replaced by the default method."""
+    """Return how layers are split into pipeline stages: DeepSpeed's `pipeline.partition` setting.
+
+    The result is a method name such as `uniform`, a `type:REGEX` pattern, or a list of layer counts per stage. `best`
+    is returned as `parameters`, the default method.
+    """
     method: str | list[int] = config.get("pipeline", {}).get("partition", METHODS[0])
     return METHODS[0] if method == "best" else method
 

@@ -86,10 +86,11 @@ def files_changed(recipe: Recipe, cluster: str) -> bool:
 
 
 def total_steps(recipe: Recipe, cluster: str | None = None) -> int:
-    """Return the steps of the whole run, or 0 if the ranks have not yet derived them from `train.epochs`.
+    """Return the total number of training steps, or 0 if it is not known yet.
 
-    The derived number is read from `data.json` in the run directory of `cluster`. Without `cluster`, the newest such
-    file is used, because that of a cluster that has left the run may be stale.
+    With `train.epochs`, the ranks compute the number at startup and write it to each cluster's `data.json`. `cluster`
+    selects whose file is read. The default is the newest file, because a cluster that has left the run may have a stale
+    file.
     """
     if recipe.train.steps:
         return recipe.train.steps
@@ -124,9 +125,10 @@ def steps_for_epochs(recipe: Recipe, sequences: Mapping[str, int]) -> int:
 
 
 def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
-    """Check that the steps derived from `train.epochs` are valid for a run that resumes. Writes nothing.
+    """Check that a run whose length is set by `train.epochs` can resume with `recipe`. Writes nothing.
 
-    `directory` is a cluster's run directory, which still has the previous recipe. `step` is the checkpoint's step.
+    `recipe` is compared with the previous recipe, which is stored in the cluster's run `directory`. `step` is the
+    checkpoint's step.
 
     Raises:
         ConfigError: the number of sequences that a step takes from a dataset has changed, or the run is already past

@@ -40,7 +40,10 @@ class SyncerAnswer:
 
 
 def pack_push(push: Push, payload: torch.Tensor) -> torch.Tensor:
-    """Serialize a push's header and its encoded pseudo-gradient `payload` to bytes."""
+    """Serialize an update for the parameter server to bytes.
+
+    `push` supplies the header fields, and `payload` is the encoded pseudo-gradient.
+    """
     header = [push.fragment, push.version, push.tokens, push.steps, push.step_s, push.read]
     return torch.cat([torch.tensor(header, dtype=torch.float64).view(torch.uint8), payload])
 
@@ -61,12 +64,15 @@ def unpack_answer(body: torch.Tensor, clusters: int) -> SyncerAnswer:
 
 
 class SyncerHost:
-    """Runs the parameter server (`Syncer`) in background threads until the clusters next rendezvous. Thread-safe.
+    """Runs the parameter server in background threads. Thread-safe.
 
-    One thread serves each peer cluster, and another applies the outer steps.
+    One thread serves each peer cluster, and another applies the outer steps. A new instance is created whenever the
+    clusters reconnect.
 
-    This object has exclusive use of `syncer`. `mailbox` connects it to the same rail's gateways in the clusters
-    `peers`.
+    Args:
+        syncer: the server's state and logic. No other code may use it while this object runs.
+        mailbox: the connection to the other gateways on this rail.
+        peers: the indices of the other clusters.
     """
 
     def __init__(self, syncer: Syncer, mailbox: Mailbox, codec: Codec, peers: list[int]) -> None:

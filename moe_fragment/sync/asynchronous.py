@@ -98,10 +98,13 @@ class AsynchronousSync:
         self._step_s, self._last_s = 0.0, time.monotonic()
 
     def begin(self, step: int, *, last: bool = False) -> None:
-        """Rendezvous with the other clusters, adopt the newest global weights and, unless `last`, restart the server.
+        """Start or resume asynchronous training from the newest global weights that any cluster has.
+
+        This waits for the other clusters and then restarts the parameter server. `last` means that training has
+        finished, so the server is not restarted.
 
         Raises:
-            FleetError: the rendezvous failed.
+            FleetError: the clusters could not exchange the weights.
         """
         fabric = self._fabric
         for _ in range(_MAX_RENDEZVOUS_TRIES):
@@ -129,7 +132,10 @@ class AsynchronousSync:
         self._last_s = time.monotonic()
 
     def _stop_messaging(self) -> None:
-        """Wait for the threads that used the previous rendezvous's links, which are already closed."""
+        """Stop the parameter server if it runs here, and wait for the messaging threads to finish.
+
+        The connections that these threads use must already be closed.
+        """
         if self._host is not None:
             self._served, self._host = self._host.end(), None
         self._thread.submit(int).result()
@@ -209,14 +215,18 @@ class AsynchronousSync:
         return True
 
     def merged_positions(self) -> list[int]:
-        """Return how many sequences per cluster the global weights were trained on. Collective over the cluster."""
+        """Return, for each cluster, how many of its training sequences have contributed to the global weights.
+
+        Collective over the cluster.
+        """
         counts_FC = torch.stack([fragment.counts for fragment in self._fragments])
         return self._fabric.cluster_broadcast([int(read) for read in counts_FC.amax(0)])
 
     def discard_local_updates(self) -> None:
-        """Reset to the last known global weights before a rejoin. Call `begin` next.
+        """Reset the local weights to the last global weights that this cluster received.
 
-        The discarded updates never reached the other clusters, so their data is trained on again.
+        Call this before `begin` when the cluster rejoins the fleet. The discarded updates never reached the other
+        clusters, so the data that produced them is read again.
         """
         self._pushed = self._served = None
         for fragment in self._fragments:
@@ -299,7 +309,10 @@ class AsynchronousSync:
         return unpack_answer(self._mailbox.receive(self._server), self._fabric.clusters)
 
     def _apply_reply(self, step: int) -> list[SyncReport]:
-        """Wait for the server's reply and apply it. If it fails, request a rendezvous after this step."""
+        """Wait for new global weights from the parameter server, and apply them to the model.
+
+        If the transfer fails, ask all clusters to reconnect after this step.
+        """
         pushed = self._pushed
         assert pushed is not None
         fragment, fabric = self._fragments[pushed.fragment], self._fabric
@@ -377,7 +390,10 @@ class AsynchronousSync:
         return SyncReport(step, index, "merged", poisoned=poisoned)
 
     def state(self) -> Iterator[StoredPiece]:
-        """Yield this gateway's checkpoint tensors. Call `metadata` first, which snapshots the server."""
+        """Yield the tensors that this gateway saves in a checkpoint.
+
+        Call `metadata()` first. That call takes the snapshot of the parameter server that is included here.
+        """
         for index, fragment in enumerate(self._fragments):
             yield from fragment.state(
                 self._pushed if self._pushed and self._pushed.fragment == index else None
@@ -390,9 +406,13 @@ class AsynchronousSync:
     def metadata(self) -> dict[str, Any]:
         """Return the JSON-serializable state, equal on all ranks. Collective over the cluster.
 
-        The `counts` key has one entry per local rank, None unless that rank is a gateway. An entry says how many
-        sequences, by [fragment, cluster], have contributed to the gateway's copy of the global weights (`own`) and to
-        the parameter server's (`served`). Early releases stored numbers of pushes instead of sequences.
+        The `counts` key records how many sequences the global weights were trained on. It has one entry per local rank,
+        which is None except on gateways. An entry holds tables of shape [fragments, clusters]:
+
+        * `own`: for the gateway's copy of the global weights.
+        * `served`: for the parameter server's copy, if the server runs on that gateway.
+
+        Early releases counted the updates sent to the server instead of sequences.
         """
         counts: dict[str, Any] | None = None
         if self._fabric.is_gateway:
@@ -412,9 +432,14 @@ class AsynchronousSync:
         }
 
     def restore(self, read: Reader, numbers: Mapping[str, Any], *, holds: Callable[[str, str], bool]) -> None:
-        """Load `state` and `metadata` saved with any rank layout. Not collective; call `begin` next.
+        """Restore the sync state from a checkpoint. Not collective; call `begin` next.
 
-        `holds(kind, name)` says whether the checkpoint contains that tensor.
+        The checkpoint may have been saved with a different rank layout.
+
+        Args:
+            read: reads the tensors that `state()` yielded.
+            numbers: the saved result of `metadata()`.
+            holds: returns whether the checkpoint contains a tensor, given its kind and name.
         """
         self._pushes, self.ended = numbers["pushes"], numbers["ended"]
         local_FC = self._saved_counts(numbers["counts"], "own")
@@ -431,12 +456,14 @@ class AsynchronousSync:
             )
 
     def _saved_counts(self, ranks: Sequence[Mapping[str, Any] | None], key: str) -> torch.Tensor:
-        """Return how many sequences the saved global weights were trained on, with shape [fragments, clusters].
+        """Read from a checkpoint how many sequences the global weights were trained on, as [fragments, clusters].
 
-        `ranks` holds each rank's checkpoint entry. `key` selects the gateway's copy of the weights (`own`) or the
-        parameter server's (`served`).
+        Each gateway saved its own counts. If this rank saved no counts or the number of ranks has changed, the
+        elementwise minimum over all gateways is used.
 
-        If the rank count has changed or this rank saved none, return the elementwise minimum over all saved gateways.
+        Args:
+            ranks: the counts that each rank saved; None for ranks that were not gateways.
+            key: `own` for the gateway's copy of the global weights, or `served` for the parameter server's copy.
         """
         fabric = self._fabric
         local = ranks[fabric.local_rank] if len(ranks) == fabric.local_ranks else None

@@ -40,7 +40,10 @@ class SyncReport:
     behind: int | None = None
 
     def judged(self, judgement: GuardDecision) -> SyncReport:
-        """Return a copy of this report that includes the divergence guard's decision."""
+        """Return a copy of this report with the result of the check for diverging replicas.
+
+        The copy takes its `reason` from `judgement`. If the check rejected the outer step, `outcome` becomes `refused`.
+        """
         if not judgement.refuses:
             return replace(self, reason=judgement.reason)
         return replace(self, outcome="refused", reason=judgement.reason, error_feedback_norm=None)

@@ -166,7 +166,10 @@ class DiLoCoStrategy(SyncStrategy):
 
 
 class GossipStrategy(SyncStrategy):
-    """Averages the trunk with one partner per sync, following the stages of a butterfly exchange."""
+    """Averages the trunk with one other cluster per sync.
+
+    The partner changes from sync to sync, in the same order as in a butterfly all-reduce.
+    """
 
     def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
         if len(layout.groups) > 1:
@@ -257,9 +260,10 @@ class AsyncStrategy(SyncStrategy):
 
 
 def without_local_progress(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of a peer's sync `state_dict` with its counts of unsynced tokens and steps reset to zero.
+    """Return a copy of a peer's sync `state_dict` for a cluster that restarts from the global weights.
 
-    Any unanswered push is dropped too. The copy is for a cluster that restarts from the global weights.
+    Such a cluster has no local updates, so the counts of tokens and steps since the last sync are set to zero. Any
+    update that still awaits the parameter server's reply is dropped.
     """
     rounds = [
         {**group, "own": [{**fragment, "tokens": 0.0} for fragment in group["own"]]}

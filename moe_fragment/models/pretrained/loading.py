@@ -154,7 +154,11 @@ class Pretrained:
                 )
 
     def _check_experts(self) -> None:
-        """Raise a `ConfigError` that names the expert with a missing or differently shaped tensor, if there is one."""
+        """Check that all experts of a layer have the same tensor names and shapes in the checkpoint.
+
+        Raises:
+            ConfigError: an expert's tensor is missing or has a different shape. The message names the tensor.
+        """
         shapes: dict[tuple[str, str], dict[int, list[int]]] = defaultdict(dict)
         experts: dict[str, set[int]] = defaultdict(set)
         for key, tensor in self.tensors.items():

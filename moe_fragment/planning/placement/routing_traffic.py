@@ -80,19 +80,27 @@ class RoutingSample:
         return self.per_expert(np.broadcast_to(self.weight_N[:, None], self.ids_NK.shape))
 
     def per_expert(self, values_NK: Floats) -> Floats:
-        """Return each expert's sum of `values_NK`, which has one value per (token, expert) pair."""
+        """Sum `values_NK` by expert.
+
+        `values_NK[n, k]` is added to the total of the k-th expert that token n selected.
+        """
         return _sums(self.ids_NK, values_NK, self.experts)
 
     def counts(self, served_NK: Ints) -> Ints:
-        """Count each token's experts on each cluster, given the cluster that serves each (token, expert) pair."""
+        """Return how many of each token's selected experts run on each cluster, with shape [tokens, clusters].
+
+        `served_NK[n, k]` is the cluster that runs the k-th expert of token n.
+        """
         indices_NK = np.arange(len(served_NK))[:, None] * self.clusters + served_NK
         totals = np.bincount(indices_NK.ravel(), minlength=len(served_NK) * self.clusters)
         return totals.reshape(-1, self.clusters)
 
     def visits(self, serving_CE: Ints) -> Floats:
-        """Return the tokens routed per step as [source, target cluster], including local ones on the diagonal.
+        """Return a matrix whose entry [i, j] is the number of tokens that cluster i sends to cluster j per step.
 
-        `serving_CE` gives the target cluster for each source cluster and expert.
+        The diagonal counts the tokens that use an expert of their own cluster.
+
+        `serving_CE[source cluster, expert]` is the cluster that runs the expert for tokens from that source.
         """
         touched_NC = self.counts(serving_CE[self.source_N[:, None], self.ids_NK]) > 0
         visits_CC = np.zeros((self.clusters, self.clusters))
@@ -108,7 +116,12 @@ class RoutingSample:
         return np.asarray(touched_NC.sum(axis=1) - touched_NC[np.arange(len(touched_NC)), self.source_N])
 
     def crossing(self, serving_CE: Ints) -> float:
-        """Return the total number of cross-cluster dispatches per step."""
+        """Return the number of tokens sent between clusters per step.
+
+        A token counts once for each remote cluster that it is sent to.
+
+        `serving_CE[source cluster, expert]` is the cluster that runs the expert for tokens from that source.
+        """
         return float((self.weight_N * self.fan_out(serving_CE)).sum())
 
     def work(self, serving_CE: Ints) -> Floats:

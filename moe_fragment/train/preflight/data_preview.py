@@ -135,7 +135,10 @@ def _describe(recipe: Recipe, name: str, cluster: str, tokenizer: PreTrainedToke
 
 
 def _reason_to_skip(recipe: Recipe, name: str, cluster: str) -> str | None:
-    """Return why the preview does not tokenize dataset `name`, or None for supervised data, which it does tokenize."""
+    """Return the reason why the preview skips dataset `name`, or None if the dataset should be tokenized.
+
+    The preview skips plain text, and datasets whose format is unknown until they are downloaded.
+    """
     config, plain = recipe.data, "plain text, with a loss on every token"
     domain, paths = config.domains[name], config.paths(name, cluster)
     if domain.source == "builtin":
