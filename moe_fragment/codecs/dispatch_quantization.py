@@ -1,11 +1,15 @@
 """Quantizes the hidden vectors that expert dispatch and combine send between clusters.
 
-Each row (token) has its own scales, so its encoding is independent of the batch and is reproduced exactly under
-activation checkpointing. An integer format stores one byte for the row's exponent, one byte per block for the offset
-of its scale below that exponent (eight steps per factor of 2), and the codes. A row with NaN or infinity gets the
-maximum exponent: all its channels decode as non-finite, and the commit vote discards the step.
+Each token is one row and has its own scales. Its encoding therefore does not depend on the batch, and activation
+checkpointing reproduces it exactly.
 
-Legend: N rows, D channels, B blocks of W channels.
+Integer formats split a row into blocks. Besides the quantized values, they store one byte for the row's exponent and
+one byte for each block's scale. The scale is an offset below the exponent, with eight steps per factor of 2.
+
+A row with NaN or infinity gets the maximum exponent. All its channels then decode as non-finite, so the fleet discards
+the training step.
+
+Shapes: N rows, D channels, B blocks of W channels.
 """
 
 from __future__ import annotations
@@ -58,11 +62,18 @@ class VectorLayout:
         return self._layout.row_bytes
 
     def start(self, rows_ND: torch.Tensor, *beside: torch.Tensor) -> HostCopy:
-        """Quantize and pack the rows into uint8 [N, row_bytes], and start copying them to host memory."""
+        """Quantize hidden vectors [N tokens, D], and start copying them to host memory.
+
+        `beside` holds per-token tensors to include unquantized, such as expert ids. Everything is packed into one uint8
+        tensor [N, row_bytes].
+        """
         return self._layout.start(*self._coder.encode(rows_ND), *beside)
 
     def unpack(self, packed: torch.Tensor, device: torch.device) -> tuple[torch.Tensor, ...]:
-        """Return the dequantized hidden vectors and the extra columns, on `device`."""
+        """Decode packed token data on `device`.
+
+        Return the dequantized hidden vectors, followed by the tensors that were packed with them, such as expert ids.
+        """
         columns, coded = self._layout.unpack(packed, device), len(self._coder.columns)
         return self._coder.decode(*columns[:coded]), *columns[coded:]
 
@@ -77,7 +88,10 @@ class _Coder(Protocol):
     columns: tuple[Column, ...]
 
     def encode(self, rows_ND: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        """Encode hidden vectors [N, D] as one tensor per entry of `columns`, such as the scales and the codes."""
+        """Encode hidden vectors [tokens, hidden size] as the tensors to send, such as scales and quantized values.
+
+        `self.columns` gives the width and dtype of each returned tensor.
+        """
 
     def decode(self, *columns: torch.Tensor) -> torch.Tensor:
         """Reconstruct the hidden vectors [N, D] from their encoded columns."""
@@ -155,7 +169,10 @@ class _Integers:
         return matrix.reshape(-1, self._blocks, self._block)
 
     def _pack(self, levels: torch.Tensor) -> torch.Tensor:
-        """Bit-pack int8 quantization levels [N, D or more] for the wire."""
+        """Pack quantized values into bytes for sending.
+
+        `levels` is int8 with one row per token. A row may have padding beyond the hidden size.
+        """
         num_bytes = packed_bytes(self._width, self._bits)
         if self._bits == 8:
             return levels[:, :num_bytes]
@@ -184,7 +201,10 @@ def _apply_in_chunks(
 
 
 def _power(exponent_N1: torch.Tensor) -> torch.Tensor:
-    """Convert fp32 exponent fields to the numbers they represent: a power of two, 0 or infinity."""
+    """Convert biased fp32 exponents to powers of two, `2 ** (exponent - 127)`.
+
+    As in IEEE 754, exponent 0 gives 0 and exponent 255 gives infinity.
+    """
     return (exponent_N1.to(torch.int32) << _EXPONENT).view(torch.float32)
 
 

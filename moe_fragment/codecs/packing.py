@@ -25,7 +25,10 @@ class RowLayout:
         return sum(width * dtype.itemsize for width, dtype in self.columns)
 
     def join(self, *tensors: torch.Tensor) -> torch.Tensor:
-        """Concatenate one [n, width] tensor per column into uint8 [n, row_bytes], on the tensors' device."""
+        """Pack `tensors` into one row of bytes per token, without leaving their device.
+
+        Pass one [tokens, width] tensor for each field of the layout. The result is uint8 [tokens, row_bytes].
+        """
         parts = [
             tensor.detach()
             .to(dtype)
@@ -38,11 +41,14 @@ class RowLayout:
         return parts[0] if len(parts) == 1 else torch.cat(parts, dim=1)
 
     def pack(self, *tensors: torch.Tensor) -> torch.Tensor:
-        """Pack the columns and copy the rows to host memory, which is pinned if they come from a GPU."""
+        """Pack `tensors` into one row of bytes per token, and return the result in host memory.
+
+        The result is pinned if the tensors are on a GPU.
+        """
         return self.start(*tensors).wait()
 
     def start(self, *tensors: torch.Tensor) -> HostCopy:
-        """Pack the columns and start an asynchronous copy of the rows to host memory."""
+        """Pack `tensors` into one row of bytes per token, and start copying the result to host memory."""
         return HostCopy.of(self.join(*tensors))
 
     def unpack(self, rows: torch.Tensor, device: torch.device) -> tuple[torch.Tensor, ...]:
@@ -51,7 +57,10 @@ class RowLayout:
         return tuple(self.column(rows, index) for index in range(len(self.columns)))
 
     def column(self, rows: torch.Tensor, index: int) -> torch.Tensor:
-        """Extract column `index` from packed rows as [n, width], on their current device."""
+        """Extract one field, such as the expert ids, from packed token data.
+
+        `rows` has one row of bytes per token. The result is [tokens, width of field `index`], on the same device.
+        """
         start = sum(width * dtype.itemsize for width, dtype in self.columns[:index])
         width, dtype = self.columns[index]
         column = rows[:, start : start + width * dtype.itemsize].clone(memory_format=torch.contiguous_format)

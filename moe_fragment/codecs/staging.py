@@ -38,7 +38,10 @@ class HostCopy:
         return self._data
 
     def answer(self, data: torch.Tensor) -> torch.Tensor:
-        """Prepare the CPU tensor `data` for a non-blocking copy back to the source device, pinning it if needed."""
+        """Prepare a CPU tensor for a non-blocking copy to the device that this `HostCopy` came from.
+
+        Return `data` in pinned memory if that device supports non-blocking copies. Otherwise return `data` unchanged.
+        """
         if self._device.type not in _ASYNC_DEVICES or data.is_pinned():
             return data
         return host_empty(data.shape, data.dtype, self._device).copy_(data)

@@ -46,10 +46,13 @@ _NATIVE_FORMATS = ("json", "csv", "text", "parquet", "arrow")  # Read by `format
 def file_documents(
     pattern: str, text_column: str, where: str, cache: Path, *, row_format: str = "text", field: str = "files"
 ) -> Dataset:
-    """Load a file, a directory tree or a glob (including `**`) as a dataset, in name order.
+    """Load local files as a dataset, in order of file name.
 
-    Plain text is returned in the `TEXT` column; supervised rows have no such column. If nothing matches or a file
-    is unreadable, a `ConfigError` names the recipe field `{where}.{field}`.
+    `pattern` is a file, a directory or a glob, which may contain `**`. Plain text is returned in the `TEXT` column.
+    Fine-tuning examples, such as chats, have no such column.
+
+    Raises a `ConfigError` if nothing matches or a file is unreadable. The error names the recipe field
+    `{where}.{field}`.
     """
     where = f"{where}.{field}"
     path = Path(pattern).expanduser()
@@ -68,7 +71,10 @@ def file_documents(
 
 
 def has_supervised_rows(pattern: str, text_column: str, row_format: str, where: str) -> bool:
-    """Return whether `file_documents` would find supervised rows, without reading all the files."""
+    """Return whether the files matching `pattern` hold fine-tuning examples rather than plain text.
+
+    The answer agrees with `file_documents`, but does not require reading all the files.
+    """
     files, path = _matching_files(pattern, where), Path(pattern).expanduser()
     if _is_saved(path):
         files = [file for file in files if file.suffix == ".arrow"]
@@ -76,7 +82,10 @@ def has_supervised_rows(pattern: str, text_column: str, row_format: str, where: 
 
 
 def _are_supervised(paths: Sequence[Path], column: str, row_format: str, where: str) -> bool:
-    """Return whether the files hold supervised examples, judging by the first file that has columns."""
+    """Return whether the files hold fine-tuning examples rather than plain text.
+
+    If `row_format` is `auto`, the answer comes from the column names of the first file that has columns.
+    """
     for path in paths[:_DETECTION_FILES] if row_format == "auto" else ():
         name = str(path)
         try:
@@ -113,11 +122,13 @@ def hub_documents(
     *,
     row_format: str = "text",
 ) -> Dataset:
-    """Load a split of a hub dataset, a `save_to_disk` directory, or a directory of files with splits.
+    """Load one split of a Hugging Face dataset.
 
-    `path`, `name` and `split` (such as `train[:1%]`) are as in `datasets.load_dataset`. Plain text is returned in
-    the `TEXT` column; supervised rows have no such column. On failure, a `ConfigError` names the recipe field
-    `where`.
+    `path`, `name` and `split` are as in `datasets.load_dataset`. `path` may also be a `save_to_disk` directory or a
+    directory of data files. Plain text is returned in the `TEXT` column. Fine-tuning examples, such as chats, have no
+    such column.
+
+    `where` is the recipe field to name in a `ConfigError`.
     """
     folder = Path(path).expanduser()
     # Prepared datasets go to our cache if that of `datasets` is read-only. Downloads are cached separately.
@@ -156,7 +167,11 @@ def hub_documents(
 
 
 def _split_files(folder: Path, name: str | None, options: dict[str, str]) -> dict[str, list[Path]]:
-    """Return each split's files, based on file names or the README. Empty if only `datasets` can read them."""
+    """Map each split of a dataset directory, such as `train`, to its files.
+
+    The splits are inferred from the file names or from the dataset's README.md. The result is empty if the files have a
+    format that only the `datasets` library can read.
+    """
     if name is None and not (folder / "README.md").exists():
         splits = DataFilesDict.from_patterns(get_data_patterns(str(folder)), base_path=str(folder))
     else:
@@ -225,7 +240,11 @@ def _cached_dataset(paths: Sequence[Path], column: str, where: str, cache: Path,
 
 
 def _batches(paths: Sequence[Path], column: str | None, where: str) -> Iterator[pa.Array]:
-    """Yield batches of `column`, or of supervised rows if it is None. Small files share a batch to reduce overhead."""
+    """Read the files and yield their documents in batches.
+
+    `column` names the text column. If it is None, whole fine-tuning examples are read instead. Small files share a
+    batch to reduce overhead.
+    """
     waiting: list[pa.Array] = []
     size = 0
     with tqdm(desc=f"Reading {where}", unit=" documents", delay=2, mininterval=1) as progress:

@@ -1,6 +1,7 @@
 """Advice on fixing a diagnosed problem.
 
-It suggests only settings that are valid for the run and not yet in use, and replays only of steps that support one.
+A setting is suggested only if it is valid for the run and not yet in use. `diagnose --replay` is suggested only for
+steps that can be run again.
 """
 
 from __future__ import annotations

@@ -11,7 +11,13 @@ _NUMERICAL: tuple[Kind, ...] = ("loss", "norm", "drift", "not_finite", "starving
 
 @dataclass(frozen=True)
 class Cause:
-    """A root cause: its display title, the anomaly kinds it can explain, and a remedy that suits every run."""
+    """A possible root cause of problems in a training run.
+
+    Attributes:
+        title: the name shown to the user.
+        explains: the kinds of anomaly that this cause can produce.
+        advice: a general remedy that does not depend on the run's settings.
+    """
 
     title: str
     explains: tuple[Kind, ...]
@@ -118,7 +124,9 @@ RESPONSES = {"masked": "experts masked", "replicas": "served by frozen replicas"
 
 @dataclass(frozen=True)
 class Suspect:
-    """A candidate cause for which the run log has evidence over an inclusive range of steps.
+    """A suspected cause of a training problem, with evidence from the run log.
+
+    The evidence covers `first_step` to `last_step`, inclusive.
 
     Attributes:
         cause: a key of `CAUSES`.
@@ -126,7 +134,8 @@ class Suspect:
         standalone: whether to report the cause even if it explains no anomaly.
         anomalies: the anomalies attributed to the cause.
         lost_s: training time lost, in seconds.
-        response: for a lost cluster, a key of `RESPONSES`, or empty if the fleet did not depend on it.
+        response: how the fleet handled a lost cluster, such as by pausing, as a key of `RESPONSES`. Empty if the
+            fleet did not depend on that cluster.
     """
 
     cause: str

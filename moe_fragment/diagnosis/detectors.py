@@ -149,10 +149,10 @@ def _is_shuffled(surprise: pd.Series, order: pd.Series) -> pd.Series:
 
 
 def recomputations(evidence: Evidence) -> Iterator[tuple[int, dict[tuple[str, int], float], float]]:
-    """Yield (step, loss by cluster and rank, relative tolerance) for each group of ranks whose losses should match.
+    """Yield the losses that different ranks computed for the same input.
 
-    To detect faulty hardware, ranks compute the loss of the same sequence at each evaluation. A group consists of ranks
-    with identical trunk (non-expert) weights.
+    To detect faulty hardware, ranks compute the loss of the same sequence at each evaluation. Ranks with identical
+    trunk weights should agree. For each such group, yield (step, {(cluster, rank): loss}, relative tolerance).
     """
     diverged = bool(evidence.events(SYNC_REFUSED))  # expert replicas may differ even if trunks match
     for step, events in groupby(evidence.events("evaluation"), key=lambda event: event.step):
@@ -201,8 +201,8 @@ def _lr_jump(evidence: Evidence) -> Iterator[Suspect]:
 def _stale(evidence: Evidence) -> Iterator[Suspect]:
     """Detect clusters whose asynchronous updates were computed from outdated weights.
 
-    Staleness is measured both in missed outer steps and in local steps since the last sync. The first measure alone is
-    unreliable: a fast cluster misses few outer steps, and a cluster that pauses only briefly misses several.
+    Counting the outer steps that a cluster missed is not enough. A fast cluster misses few of them, and even a brief
+    pause can miss several. The detector therefore also counts the cluster's local steps since its last sync.
     """
     others, behind = max(1, len(evidence.log.clusters) - 1), evidence.table("trunk_behind")
     trained = (evidence.table("tokens") > 0).cumsum()
@@ -252,7 +252,11 @@ def _codec(evidence: Evidence) -> Iterator[Suspect]:
 
 
 def _outer(evidence: Evidence) -> Iterator[Suspect]:
-    """Detect outer steps that raised every cluster's loss or that the divergence guard rejected."""
+    """Detect harmful outer optimizer steps.
+
+    An outer step is reported if it raised every cluster's loss. It is also reported if it was rejected because the
+    trunk replicas were too far apart.
+    """
     loss, distance = evidence.table("loss"), evidence.table("trunk_distance").mean(axis=1)
     earlier = loss.rolling(3).median()
     rise = loss.shift(-1) - earlier

@@ -109,11 +109,13 @@ class Fabric(CommitVoter):
     def open_route(
         self, rows: torch.Tensor | HostCopy, sent_C: list[int], channel: str = "dispatch", where: str = ""
     ) -> Transfer[tuple[Route, torch.Tensor]]:
-        """Start dispatching tokens in an all-to-all that sends `sent_C[c]` of them to each cluster c.
+        """Start an all-to-all that dispatches `sent_C[c]` tokens to each cluster c.
 
-        `rows` is uint8 [sum(sent_C), bytes per token], grouped by destination. The transfer returns a `Route`, which
-        lets `forward` and `reverse` reuse the token counts, and the received rows. `where` is a prefix for error
-        messages, such as the layer's name.
+        `rows` has one uint8 row per token, grouped by destination. `where` is a prefix for error messages, such as the
+        layer's name.
+
+        The transfer returns a `Route` and the received rows. The `Route` records the token counts, so that `forward`
+        and `reverse` can send more data for the same tokens.
         """
         if self.stage is not None:
             where = f"stage {self.stage}, {where}"
@@ -125,16 +127,18 @@ class Fabric(CommitVoter):
         return self._start_transfer(phases, rows)
 
     def forward(self, route: Route, rows: torch.Tensor | HostCopy, channel: str) -> Transfer[torch.Tensor]:
-        """Start sending more data in the direction of an earlier dispatch, such as gradients of the expert outputs.
+        """Start sending more data for tokens that were already dispatched, such as gradients of the expert outputs.
 
-        `rows` is uint8 [route.sent, b], with b bytes per token. The transfer returns uint8 [route.arrived, b].
+        `route` holds the token counts of that dispatch. `rows` has one uint8 row per token that this rank sent. The
+        transfer returns one row of the same width per token that this rank received.
         """
         return self._start_on_route(self._routes.forward, route, rows, channel)
 
     def reverse(self, route: Route, rows: torch.Tensor | HostCopy, channel: str) -> Transfer[torch.Tensor]:
         """Start returning results, such as expert outputs, to the ranks that dispatched the tokens.
 
-        `rows` is uint8 [route.arrived, b], with b bytes per token. The transfer returns uint8 [route.sent, b].
+        `route` holds the token counts of that dispatch. `rows` has one uint8 row per token that this rank received. The
+        transfer returns one row of the same width per token that this rank sent.
         """
         return self._start_on_route(self._routes.reverse, route, rows, channel)
 
@@ -177,7 +181,10 @@ class Fabric(CommitVoter):
             send()
 
     def _receive_phase(self, phases: TwoPhase[T], began_s: float, done: Future[tuple[T, float]]) -> None:
-        """Run a transfer's receive phase. Its reported duration excludes any overlap with the previous transfer."""
+        """Receive the data of a transfer that has finished sending, and set `done` to (result, seconds taken).
+
+        The seconds exclude any overlap with the previous transfer, so that no time is counted twice.
+        """
         try:
             next(phases)
         except StopIteration as end:
@@ -189,12 +196,14 @@ class Fabric(CommitVoter):
     def collective(
         self, act: Callable[..., T], *arguments: Any, side_step: int | None = None
     ) -> Transfer[tuple[bool, T | None]]:
-        """Start the collective `act(rail, cluster, clusters, *arguments)` in the background. Gateways only.
+        """Start a cross-cluster collective in the background. Call it only on gateways.
 
-        The transfer returns (succeeded, result), and a failure discards the current step. If `side_step` is given, the
-        collective instead runs on the second set of links, opened by `connect(side=True)`, and is tagged with that step
-        number. It may then span several steps, and its failure affects none of them. `begin_step` must have been called
-        first.
+        The collective runs as `act(rail, cluster, clusters, *arguments)`. Waiting on the returned handle gives
+        (succeeded, result). By default, a failure discards the current training step.
+
+        To let the collective span several steps, pass `side_step`, the step number with which to tag its messages. A
+        failure then discards no step. This mode uses the second set of links that `connect(side=True)` opens, and
+        requires an earlier call to `begin_step`.
         """
         if side_step is None:
             return self._submit(self._collective, act, arguments)
@@ -241,7 +250,10 @@ class Fabric(CommitVoter):
                 self._side.hang_up(peer, str(error))
 
     def run_on_rail(self, act: Callable[[Rail], T]) -> T | None:
-        """Run `act` on this gateway's rail in the calling thread. Return its result, or None if the step has failed."""
+        """Call `act(rail)` with this gateway's rail, in the calling thread.
+
+        Return the result of `act`, or None if communication has failed in the current training step.
+        """
         return self._collective(lambda rail, *_: act(rail), ())[1]
 
     def _collective(self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
@@ -257,7 +269,10 @@ class Fabric(CommitVoter):
     def _side_collective(
         self, act: Callable[..., T], arguments: tuple[Any, ...], step: int
     ) -> tuple[bool, T | None]:
-        """Run a collective on the side rail (the links for overlapped syncs). One thread runs all such calls."""
+        """Run a collective on the second set of links, and return (succeeded, result).
+
+        These links carry the syncs that overlap with training steps. A single thread makes all calls to this method.
+        """
         assert self._side is not None, "this transfer needs a second set of links; use connect(side=True)"
         try:
             self._side.begin_step(step)
@@ -268,11 +283,14 @@ class Fabric(CommitVoter):
             return False, None
 
     def mailbox(self, channel: str = "trunk", *, outlasts: bool = False) -> Mailbox:
-        """Return a `Mailbox` for point-to-point messages to other clusters. Gateways only.
+        """Return a `Mailbox` for point-to-point messages to other clusters. Call it only on gateways.
 
-        The mailbox takes over the second set of links, opened by `connect(side=True)`, which then carries no
-        collectives. Any previous mailbox must no longer be in use. Traffic is counted under `channel`. The next
-        rendezvous shuts the mailbox down unless `outlasts` is True.
+        The mailbox needs exclusive use of the second set of links that `connect(side=True)` opens. No collective or
+        earlier mailbox may use those links any more.
+
+        Args:
+            channel: the name under which the traffic is counted.
+            outlasts: keep the mailbox open at the fleet's next rendezvous, which would otherwise shut it down.
         """
         assert self._side is not None, "this transfer needs a second set of links; use connect(side=True)"
         self._side.begin_step(self._step)
@@ -301,7 +319,10 @@ class Fabric(CommitVoter):
         return self.cluster_broadcast(address)
 
     def take_coordinator_outages(self, *, ongoing: bool = False) -> list[float]:
-        """Return the result of `Member.take_outages` on a gateway, and an empty list on other ranks."""
+        """Return the seconds of each coordinator outage that has ended since the last call.
+
+        `ongoing` also includes an outage that has not ended. The list is empty on ranks that are not gateways.
+        """
         return [] if self._member is None else self._member.client.take_outages(ongoing=ongoing)
 
     def close(self) -> None:

@@ -188,7 +188,10 @@ class Link:
         return message
 
     def _close_error(self, frame: Frame) -> LinkError:
-        """Read the peer's reason for closing the link and return it as an error. The short text needs only one read."""
+        """Read the peer's reason for closing the link, and return it as a `LinkError`.
+
+        The reason is a short string, so a single `recv` is enough.
+        """
         try:
             text = self._first.connection.recv(min(frame.size, _MAX_REASON_BYTES))
             reason = text.decode(errors="replace")
@@ -210,7 +213,11 @@ class Link:
             hang_up(stream.connection)
 
     def close(self, reason: str = "", *, lost: bool = False) -> None:
-        """Close the link. If `reason` is given, send it to the peer, with `lost` set if the current step has failed."""
+        """Close the link.
+
+        A non-empty `reason` is first sent to the peer. If `lost` is True, that message also tells the peer that the
+        current training step has failed.
+        """
         if reason and not self._first.outgoing:
             text = reason.encode()[:_MAX_REASON_BYTES]
             with contextlib.suppress(OSError):

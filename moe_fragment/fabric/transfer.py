@@ -96,7 +96,10 @@ class WaitClock:
 
     @contextmanager
     def waiting(self, *, local: bool = False) -> Iterator[None]:
-        """Count the block's duration as exposed cross-cluster wait time, or as intra-cluster wait time if `local`."""
+        """Record the duration of a `with` block as time spent waiting for communication.
+
+        The wait counts as intra-cluster if `local` is True, and as cross-cluster otherwise.
+        """
         before = Timestamp(self.device)
         yield
         self._end_wait(before, None if local else 0.0)

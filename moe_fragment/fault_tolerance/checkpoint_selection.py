@@ -13,12 +13,16 @@ Absent = Mapping[int, Collection[int]]
 def newest_common(
     run: str, clusters: Sequence[str], saved: Sequence[Sequence[int]], absent: Absent | None = None
 ) -> tuple[int | None, list[int]]:
-    """Return the newest common step (None for a new run) and the clusters that have no checkpoint of it.
+    """Find the newest checkpoint step from which the fleet can resume.
 
-    `saved` lists each cluster's steps. A cluster may lack the step if it was absent then or has saved nothing at all.
+    `saved` lists each cluster's checkpoint steps. Every cluster must have the chosen step, with two exceptions:
+    clusters that were out of the fleet at that step (`absent`), and clusters with no checkpoints at all.
+
+    Returns:
+        The step, or None for a new run, and the indices of the clusters that lack its checkpoint.
 
     Raises:
-        FleetError: checkpoints exist, but no step is common.
+        FleetError: checkpoints exist, but no step qualifies.
     """
     if not any(saved):
         return None, []
@@ -40,9 +44,14 @@ def newest_intact(
     verify: Callable[[int], Sequence[str | None]],
     absent: Absent | None = None,
 ) -> tuple[int | None, list[int], list[str]]:
-    """Return the newest common step that is intact, the clusters that lack it, and the corruptions found on the way.
+    """Find the newest checkpoint step from which the fleet can resume, skipping corrupt checkpoints.
 
-    `verify(step)` returns an error message or None for each cluster, and is called at most once per step.
+    `saved` lists each cluster's checkpoint steps. `verify(step)` returns an error message or None for each cluster. It
+    is called at most once per step.
+
+    Returns:
+        The step, the indices of the clusters that lack its checkpoint, and a message per corrupt checkpoint found.
+        The step is None for a new run.
 
     Raises:
         FleetError: checkpoints exist, but none is usable.

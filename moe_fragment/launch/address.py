@@ -13,10 +13,13 @@ from moe_fragment.topology import Cluster, Topology
 
 
 def start_coordinator(config: FleetConfig) -> CoordinatorProcess | None:
-    """Start the fleet's coordinator, or return None if the launcher is not responsible for one.
+    """Start the fleet's coordinator (its rendezvous server), unless it is managed elsewhere.
 
-    No coordinator is started if the address `topology.coordinator` is in use on this machine, if it belongs to a host
-    on which no cluster is started, or if remote clusters use an object store and elect their own coordinator.
+    Return None without starting a coordinator in these cases:
+
+    * The address `topology.coordinator` is already in use on this machine.
+    * That address belongs to another host, on which the launcher starts no cluster.
+    * Remote clusters communicate through an object store and elect their own coordinator.
     """
     topology = config.fleet()
     clusters = len(topology.names)

@@ -65,7 +65,11 @@ def is_for_all(entry: object) -> bool:
 
 
 def read_for_all(entry: Mapping[str, Any]) -> tuple[Link, float | None]:
-    """Parse a `between: all` entry into a template link and the optional egress bandwidth of each cluster."""
+    """Parse a topology's `between: all` entry, which sets the default link between any two clusters.
+
+    Return the link, with placeholder cluster names, and the egress bandwidth. The egress bandwidth limits each
+    cluster's total outgoing bytes per second. It is None if not set.
+    """
     form = {**entry, "between": ("one", "other")}
     egress = form.pop("egress_bandwidth", None)
     if egress is None:
@@ -80,7 +84,10 @@ def read_for_all(entry: Mapping[str, Any]) -> tuple[Link, float | None]:
 
 
 def read_entry(entry: object) -> tuple[Link, ...]:
-    """Parse a YAML link entry into two links for `between`, or one for `from` and `to`."""
+    """Parse one entry of a topology's `links` list into one-way links.
+
+    An entry with `between: [a, b]` gives two links, one in each direction. An entry with `from` and `to` gives one.
+    """
     if not isinstance(entry, Mapping):
         return (Link.read(entry),)
     if "latency" in entry:
@@ -151,7 +158,10 @@ def _one_way(entry: Mapping[str, Any]) -> float:
 
 
 def check_pairs(names: Sequence[str], pairs: Iterable[tuple[str, str, str]]) -> None:
-    """Check that each ordered pair of clusters has exactly one link, given (field path, source, target) per link."""
+    """Check that there is exactly one link from each cluster to every other cluster.
+
+    `pairs` holds (field, source, target) for each link. `field` is the configuration field to name in an error.
+    """
     given: dict[tuple[str, str], str] = {}
     for field, source, target in pairs:
         for name in (source, target):

@@ -62,7 +62,10 @@ class RecipeTrainer:
             record_data(recipe, self.data)
 
     def train(self) -> None:
-        """Run the remaining steps, or only those that `profile` or `diagnose --replay` asks for."""
+        """Run the remaining training steps.
+
+        Under the `profile` and `diagnose --replay` commands, run only the steps to be measured or replayed.
+        """
         if self.recipe.train.only_measure:
             profile(self.recipe, self.fleet, self.step)
         elif self.recipe.train.replay is not None:

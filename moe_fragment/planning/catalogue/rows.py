@@ -1,4 +1,4 @@
-"""Loads catalogue entries from built-in and user-supplied YAML files."""
+"""Loads the planner's catalogue of accelerators, links and models from built-in and user-supplied YAML files."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ _HERE = Path(__file__).parent
 
 
 class Entry(Section):
-    """A catalogue entry, which cites the `source` of its figures and their date (`2026-11` or `2026-11-30`)."""
+    """Base class for entries in the planner's catalogue, such as an accelerator's specifications.
+
+    `source` says where the figures come from. `as_of` is their date, such as `2026-11` or `2026-11-30`.
+    """
 
     source: str = Field(min_length=1)
     as_of: str = Field(pattern=r"^\d{4}-\d{2}(-\d{2})?$")
@@ -24,7 +27,9 @@ class Entry(Section):
 
 
 def read_rows(row: type[Row], section: str, own: str | Path | None) -> dict[str, Row]:
-    """Load the built-in entries of `<section>.yaml`, extended or overridden by the user's file `own`.
+    """Load one section of the planner's catalogue, such as `accelerators`, as `row` objects keyed by name.
+
+    The built-in entries come from `<section>.yaml`. `own` is an optional user file that adds or replaces entries.
 
     Raises:
         ConfigError: a file is unreadable or has an invalid entry.

@@ -1,4 +1,7 @@
-"""Types of `plan --check` case that predict the throughput and cost of complete training runs."""
+"""Predicts the throughput and cost of complete training runs.
+
+`plan --check` compares these predictions with expected values.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,10 @@ from moe_fragment.schema import Count, FieldError, NonNegative, Positive, Share,
 
 
 class Throughput(Inputs):
-    """Inputs of a `plan --check` case for the throughput and MFU that follow from a measured step time."""
+    """Inputs for computing throughput and MFU from a measured step time.
+
+    `plan --check` compares the results with expected values.
+    """
 
     model: Shape
     gpu: str | None = None
@@ -53,10 +59,11 @@ FIELD_ALIASES = {
 
 
 class TrainingCost(Inputs):
-    """The GPU hours and price of a training run.
+    """Inputs for predicting the GPU hours and price of a training run.
 
-    Hours come from `GPU_HOUR_FORMULAS` if one applies. Otherwise they follow from `tokens`, the model size (`model`
-    or `active_params`) and the speed (`tflops_per_gpu`, or `gpu` and `mfu`).
+    If possible, the hours are computed directly, for example from `gpus` and `days` (see `GPU_HOUR_FORMULAS`).
+    Otherwise they are estimated from `tokens`, the model size and the GPU speed. Give the size as `model` or
+    `active_params`. Give the speed as `tflops_per_gpu`, or as `gpu` and `mfu`.
     """
 
     gpu_hours: Positive | None = None

@@ -44,8 +44,9 @@ def _common_bytes(shape: ModelShape, itemsize: int) -> float:
 def dense_layer_bytes(shape: ModelShape, itemsize: int) -> float:
     """Return the activation bytes per token of a dense layer.
 
-    The sum is `D (4 + 2 b)` per norm, attention, and `4 b I` for gate, up, activation and their product. Here b is
-    `itemsize`, D the hidden size and I the feed-forward block's intermediate size.
+    The total covers the norms, attention and the feed-forward block. Each norm saves `4 + 2 * itemsize` bytes per
+    hidden channel. The feed-forward block saves four vectors of its intermediate size: the gate projection, the up
+    projection, the activation and the gated product.
     """
     return _common_bytes(shape, itemsize) + itemsize * 4 * (shape.intermediate_size or 0)
 
@@ -60,9 +61,10 @@ def sparse_layer_bytes(shape: ModelShape, itemsize: int) -> float:
 
 
 def row_bytes(shape: ModelShape, itemsize: int) -> float:
-    """Return the activation bytes per (token, expert) pair, `b (2 D + 4 I)`: input, output and the gated block.
+    """Return the activation bytes that one expert saves for one token.
 
-    Here b is `itemsize`, D the hidden size and I the expert's intermediate size.
+    The input and the output have the model's hidden size. Four more vectors have the expert's intermediate size: the
+    gate projection, the up projection, the activation and the gated product.
     """
     return itemsize * (2 * shape.hidden_size + 4 * (shape.moe_intermediate_size or 0))
 

@@ -63,7 +63,10 @@ class Links:
         self._shares: dict[object, float] = {}
 
     def messages(self, payload: np.ndarray | float) -> Messages:
-        """Build an all-to-all with `payload` bytes per link. Messages share egress in proportion to their size."""
+        """Return the message sizes and transfer times of an all-to-all with `payload` bytes per link.
+
+        A cluster's outgoing bandwidth is divided among its messages in proportion to their sizes.
+        """
         size = np.where(self._off_diagonal, payload + FRAME_BYTES * self.rails, 0.0)
         rate = self.rate
         if np.isfinite(self.egress).any():
@@ -75,9 +78,10 @@ class Links:
     def exchange(
         self, starts: np.ndarray, messages: Messages, name: str = "", *, side: bool = False
     ) -> np.ndarray:
-        """Run an all-to-all from the per-cluster `starts`, and return when each cluster has received everything.
+        """Simulate an all-to-all, and return the time at which each cluster has received all its messages.
 
-        `side` selects the background queue, and `name` labels the messages in the trace.
+        `starts` holds each cluster's start time. `side` marks a background transfer, which uses a separate queue.
+        `name` labels the messages in the trace.
         """
         if len(starts) == 1:
             return starts
@@ -105,9 +109,10 @@ class Links:
         side: bool,
         concurrent: tuple[int, ...] = (),
     ) -> float:
-        """Send `payload` bytes over the (source, target) `link` at time `start`, and return the arrival time.
+        """Simulate sending `payload` bytes at time `start`, and return the arrival time.
 
-        `side` selects the background queue. `concurrent` lists other targets that share the source's egress
+        `link` is the (source, target) pair of clusters. `side` marks a background transfer, which uses a separate
+        queue. `concurrent` lists other clusters that the source sends to at the same time. They share its outgoing
         bandwidth.
         """
         size = payload + FRAME_BYTES * self.rails
@@ -132,7 +137,10 @@ class Links:
         return self._shares[link, concurrent]
 
     def relative(self, now: float) -> bytes:
-        """Serialize the queues relative to `now`, for detecting repeated states."""
+        """Return a cache key that encodes how long each link stays busy after `now`.
+
+        The simulator uses the key to recognize a state that it has already simulated.
+        """
         return b"".join(ticks(np.maximum(0.0, free - now)) for free in self.free)
 
 

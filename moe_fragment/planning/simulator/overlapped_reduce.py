@@ -20,7 +20,10 @@ from moe_fragment.settings.sync import MAX_BUCKETS, MIN_BUCKET_ELEMENTS
 
 
 def lead_s(job: Job, backward: Pass) -> np.ndarray:
-    """Return, per cluster, how long before the end of `backward` the first gradient bucket can be sent."""
+    """Return the seconds of the backward pass that the gradient all-reduce can overlap, per cluster.
+
+    The overlap begins when the first gradient bucket can be sent.
+    """
     if backward.exchanges:
         last = backward.exchanges[-1]
         arrival_s = (last.messages.serial_s + last.messages.latency_s).max(axis=0)

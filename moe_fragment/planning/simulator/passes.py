@@ -43,7 +43,10 @@ class Work:
 
     @cached_property
     def seconds(self) -> np.ndarray:
-        """The total time on each cluster, or a single 0 if there is no work."""
+        """The total compute time, as an array with one value per cluster.
+
+        If there are no computations, the array is `[0]`.
+        """
         return np.asarray(self.layers * sum((seconds for _, seconds in self.parts), np.zeros(1)))
 
     def share(self, share: float) -> Work:
@@ -51,11 +54,18 @@ class Work:
         return Work(tuple((name, share * seconds) for name, seconds in self.parts), self.layers)
 
     def then(self, other: Work) -> Work:
-        """Concatenate two single-layer sequences of work."""
+        """Return a `Work` that runs these computations and then those of `other`.
+
+        Both must describe a single layer, because their `layers` repeat counts are ignored.
+        """
         return Work(self.parts + other.parts)
 
     def run(self, start: np.ndarray, stage: int, trace: Trace | None) -> np.ndarray:
-        """Return each cluster's finish time for work that begins at `start`, and record it in `trace` if given."""
+        """Simulate these computations and return each cluster's finish time.
+
+        `start` holds each cluster's start time. If `trace` is given, the computations are recorded under pipeline stage
+        `stage`.
+        """
         if trace is None:
             return start + self.seconds
         for name, seconds in self.layers * self.parts:
@@ -92,13 +102,19 @@ class Pass:
     """Compute after the last MoE layer."""
 
     def parts(self) -> Iterator[tuple[str, np.ndarray]]:
-        """Yield the name and per-cluster time of every computation, for a pass with no cross-cluster all-to-all."""
+        """Yield (name, seconds per cluster) for each computation of this pass, in order.
+
+        Use this method only if the pass has no cross-cluster all-to-all.
+        """
         for work in (self.before, *self.layers * (self.tail,), self.after):
             yield from work.layers * work.parts
 
     @cached_property
     def end_s(self) -> np.ndarray:
-        """Per-cluster compute time after the last cross-cluster all-to-all, or from the first MoE layer on if none."""
+        """Each cluster's compute time after the last cross-cluster all-to-all of this pass.
+
+        If the pass has no such all-to-all, the time counts from the start of the first MoE layer.
+        """
         return (1 if self.exchanges else self.layers) * self.tail.seconds + self.after.seconds
 
     @cached_property
@@ -113,11 +129,12 @@ class Pass:
 def passes(
     traffic: LayerTraffic, candidate: Candidate, links: Links, *, exchanges: bool
 ) -> list[dict[PassDirection, Pass]]:
-    """Build every pipeline stage's forward and backward pass.
+    """Build the simulated forward and backward pass of every pipeline stage.
 
-    Autograd computes input and weight gradients together, so both finish before an input gradient is sent.
+    Set `exchanges` if the training step uses experts on other clusters.
 
-    `exchanges` is whether the step uses experts on other clusters.
+    A backward pass sends an input gradient only after the weight gradients are also done, because autograd computes
+    both together.
     """
     mode = candidate.exchange if exchanges else "local"
     forward, forward_tail = _interleave(*_forward(traffic, mode, links), candidate.interleave)
@@ -203,10 +220,13 @@ def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[Lay
 def _interleave(
     exchanges: tuple[LayerExchange, ...], tail: Work, parts: int
 ) -> tuple[tuple[LayerExchange, ...], Work]:
-    """Adjust a layer's cross-cluster all-to-alls for a micro-batch that is interleaved in `parts` chunks.
+    """Model the overlap gained by splitting a micro-batch into `parts` chunks.
 
-    While one chunk communicates, the others compute, so all but `1 / parts` of the subsequent work overlaps. A
-    chunk waits only for its own share of a message, although the whole message occupies the link.
+    `exchanges` are one layer's cross-cluster all-to-alls, and `tail` is the compute after them. Return both with
+    adjusted times.
+
+    While one chunk communicates, the others compute. Only `1 / parts` of the compute after an all-to-all therefore has
+    to wait for it. A chunk waits only for its own share of a message, but the whole message occupies the link.
     """
     if parts == 1 or not exchanges:
         return exchanges, tail
