@@ -35,15 +35,16 @@ class _Forward(Generic[T]):
 
 
 class ForwardBackwardOverlap(Generic[T]):
-    """Runs a rank's micro-batches, switching between a backward and the next forward whenever one would wait.
+    """Runs a rank's micro-batches, overlapping each backward pass with the next forward pass.
 
-    A yield point is where a forward would wait for a transfer. A segment is the computation up to the next yield point.
+    When a pass would wait for a cross-cluster transfer, it pauses and the other pass computes. The places where a
+    forward pauses are its yield points.
 
     Args:
-        lead: Each forward's head start: how many segments it runs while the previous forward is paused at its last
-            yield point. The previous forward resumes only when no backward is running.
-            With 0, a forward starts after the previous one has finished.
-        pauses: Number of yield points in one forward.
+        lead: the head start of each forward, counted in yield points. The forward runs this far while the previous
+            forward is paused at its last yield point. The previous forward resumes only when no backward is running.
+            With 0, a forward starts after the previous forward has finished.
+        pauses: the number of yield points in one forward.
     """
 
     def __init__(self, device: torch.device, *, lead: int = 0, pauses: int = 0) -> None:
@@ -81,12 +82,18 @@ class ForwardBackwardOverlap(Generic[T]):
             raise
 
     def yield_to_forward(self) -> None:
-        """Run the pending forward, if any, to its next yield point. Backward calls this before it waits."""
+        """Let the next micro-batch's forward pass, if any, compute until it has to wait for a transfer.
+
+        The backward pass calls this before waiting for a transfer of its own, so that the device stays busy.
+        """
         if self._started and not (self._lead and self._started[0].segments == self._pauses):
             self._advance(self._started[0], until=self._started[0].segments + 1)
 
     def yield_to_backward(self) -> None:
-        """Suspend the calling forward until it is scheduled again. Forward calls this before it waits."""
+        """Pause the calling forward pass so that another pass can compute.
+
+        A forward pass calls this before waiting for a transfer. The call returns when it is this pass's turn again.
+        """
         self._resume_backward.release()
         self._wait_until_scheduled()
 
@@ -100,7 +107,11 @@ class ForwardBackwardOverlap(Generic[T]):
         self._threads.shutdown(wait=False)
 
     def _start(self, forward: Callable[[], T], segments: int) -> None:
-        """Start a forward in a worker thread, and run it until it has paused `segments` times (at least once)."""
+        """Start a forward pass in a worker thread.
+
+        The pass pauses whenever it would wait for a transfer. This call resumes it until it has paused `segments` times
+        or has finished. A `segments` of 0 counts as 1.
+        """
         context, resume = copy_context(), threading.Semaphore(0)
         context.run(current_overlap.set, self)
         context.run(_resume.set, resume)
@@ -115,7 +126,11 @@ class ForwardBackwardOverlap(Generic[T]):
         self._advance(started, until=max(1, segments))
 
     def _advance(self, forward: _Forward[T], until: int | None = None) -> None:
-        """Resume a paused forward until it has been scheduled `until` times in total or has finished."""
+        """Resume a paused forward pass, and block while it runs.
+
+        The pass pauses whenever it would wait for a transfer. `until` is the number of the pause to stop at, counted
+        from the start of the pass. With None, the pass runs to its end.
+        """
         while not forward.result.done() and (until is None or forward.segments < until):
             forward.segments += 1
             forward.resume.release()

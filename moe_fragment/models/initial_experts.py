@@ -1,4 +1,7 @@
-"""The weights that all routed experts had before training, from which frozen replicas can be loaded later."""
+"""Access to the weights that the routed experts had before training.
+
+A cluster can use these weights later to build read-only copies of other clusters' experts.
+"""
 
 from __future__ import annotations
 
@@ -19,12 +22,15 @@ _SAMPLE = 64
 
 
 class InitialExperts:
-    """Reads the initial values of any expert. Create it before `fragment` drops the experts of other clusters.
+    """Reads the weights that any expert had before training.
+
+    Create this reader while `model` still has all experts, before `fragment()` removes those of other clusters.
 
     Args:
-        weights: the source of the expert parameters that are not kept in memory.
-        is_pretrained: whether the values come from a trained model rather than from random initialization.
-        keep: whether to keep the expert parameters that are not on the meta device in memory, until `release`.
+        weights: where to read expert weights that are not kept in memory.
+        is_pretrained: whether the weights come from a trained model rather than from random initialization.
+        keep: whether to hold the model's expert weights in CPU memory until `release()` is called. Parameters on the
+            meta device are skipped.
     """
 
     def __init__(
@@ -80,7 +86,11 @@ class InitialExperts:
 
 
 class _ReopenedWeights:
-    """Reads experts from the files that `from_pretrained` loaded, and checks them against samples of the model."""
+    """Rereads expert weights from the files that `from_pretrained` loaded the model from.
+
+    The constructor saves the first few values of each expert. Every read is compared with those values, to detect files
+    that do not match the model.
+    """
 
     def __init__(self, model: Any) -> None:
         self._name, self._revision = model.config.name_or_path, getattr(model.config, "_commit_hash", None)
@@ -94,7 +104,10 @@ class _ReopenedWeights:
         return base.open_weights()
 
     def is_readable(self) -> bool:
-        """Return whether the files hold the model's weights. A new model may have taken only their configuration."""
+        """Return whether the pretrained files can be read and match the model's initial expert weights.
+
+        They do not match if the model was randomly initialized from a pretrained model's configuration.
+        """
         try:
             return any(self.read(name, [0]) is not None for name in self._samples)
         except ConfigError:

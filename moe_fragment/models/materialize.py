@@ -22,7 +22,10 @@ class Weights(Protocol):
     """A source of values for the parameters and buffers of a complete model on the meta device."""
 
     def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
-        """Return the named tensor, or only the experts `rows` of it; None if the model already has the values."""
+        """Return the values of the parameter or buffer `name`, or None if the model already has them.
+
+        Expert weights are stacked along the first dimension. If `rows` is given, only those experts are read.
+        """
 
 
 @dataclass(frozen=True)

@@ -52,9 +52,14 @@ class WorldError(ConfigError):
 class World:
     """Identifies this process: its cluster, its rank there, the cluster's size and the coordinator's address.
 
-    Four fields apply if one launcher starts the whole fleet: `store` connects all processes, `ranks` is their number,
-    `hosts` says whether this process serves the store, and `hosted` is the coordinator that this process runs, if any.
-    `address` is this host's address in the cluster's `outer_network`, if that is set.
+    `address` is this host's address for cross-cluster traffic, if the cluster sets `outer_network`.
+
+    These fields are used only if a single launcher starts the whole fleet:
+
+    * `store`: the `TCPStore` that connects all processes.
+    * `ranks`: the number of processes in the fleet.
+    * `hosts`: whether this process is the server of `store`.
+    * `hosted`: the coordinator that runs in this process, if any.
     """
 
     cluster: str
@@ -241,9 +246,10 @@ def _is_on_one_host(environment: Mapping[str, str]) -> bool:
 
 
 def _check_launcher(store: dist.TCPStore, rank: int, port: int) -> None:
-    """Raise `WorldError` if the store belongs to another run, judged by the launcher PID that rank 0 recorded.
+    """Raise `WorldError` if this rank has connected to the `TCPStore` of another run.
 
-    Only rank 0 notices that the port is taken; without this check, the other ranks would join the wrong run.
+    If another run already uses `port`, only rank 0 notices, and the other ranks would join the wrong run. Rank 0
+    therefore writes its launcher's PID to the store. Ranks on the same host compare it with their own launcher's PID.
     """
     host, launcher = socket.gethostname(), os.getppid()
     if rank == 0:

@@ -48,7 +48,7 @@ def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
 def has_checkpoint(recipe: Recipe) -> bool:
     """Return whether the run has a checkpoint on this host.
 
-    If so, that checkpoint determines the pretrained model's revision and how its parameters are built.
+    If so, the pretrained model must be loaded with the revision and parameter layout recorded in that checkpoint.
     """
     return any(_latest_manifests(recipe))
 

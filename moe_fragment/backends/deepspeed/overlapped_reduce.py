@@ -1,10 +1,13 @@
 """Overlap the trunk's cross-cluster gradient all-reduce with the last backward pass (`sync.overlap_grad_reduce`).
 
-ZeRO exposes gradients only after the backward, so each rank also accumulates its own unsharded fp32 gradients for the
-layers that follow the first MoE layer. A completed bucket is summed over the cluster and sent. Buckets are held back
-until the step has sent all gradients of tokens dispatched to remote experts, because the backward waits for those. All
-ranks of a cluster run the same backward and therefore reach each collective at the same point. The sum over the fleet
-replaces ZeRO's gradient.
+ZeRO exposes gradients only after the backward pass, which is too late for overlap. Each rank therefore also accumulates
+unsharded fp32 gradients in its own buckets. The buckets cover the layers after the first MoE layer.
+
+A complete bucket is summed within the cluster and then across the fleet. The result replaces ZeRO's gradient. All ranks
+of a cluster run the same backward pass, so they reach each collective at the same point.
+
+The backward pass also sends activation gradients to remote experts, and it blocks on those transfers. To avoid delaying
+them, buckets are held back until the step has sent all its activation gradients.
 """
 
 from __future__ import annotations
@@ -25,11 +28,14 @@ from moe_fragment.sync import RailVector
 
 
 class OverlappedReducer:
-    """Accumulates trunk gradients in buckets and sends each bucket as soon as it is complete.
+    """Accumulates trunk gradients in buckets, and sends each complete bucket to the other clusters during backward.
 
-    Requires ZeRO stage 1 or 2 and no pipeline. Each entry of `parts` locates one bucket's parameters in its flattened
-    gradient. `send(index, values, step)` starts the cross-cluster all-reduce of `values`, this gateway's slice of the
-    flattened gradient of bucket `index`.
+    Requires ZeRO stage 1 or 2 and no pipeline.
+
+    Args:
+        parts: one entry per bucket, with the offset of each parameter in the bucket.
+        send: called as `send(bucket_index, values, step)` to start a cross-cluster all-reduce. `values` is this
+            gateway's slice of the bucket.
     """
 
     def __init__(
@@ -57,7 +63,11 @@ class OverlappedReducer:
 
     @contextmanager
     def sending(self, step: int) -> Iterator[None]:
-        """Wrap the micro-batches of `step`: send each gradient bucket once complete, and any leftovers on exit."""
+        """Return a context manager in which to run all micro-batches of `step`.
+
+        Inside it, gradient buckets are sent to the other clusters as they become complete. Any remaining buckets are
+        sent on exit, which is needed if a parameter received no gradient.
+        """
         for total in self._sums:
             total.zero_()
         self._step = step

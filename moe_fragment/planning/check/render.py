@@ -16,9 +16,13 @@ from moe_fragment.planning.check.run import Outcome, relative_error
 
 
 def as_json(outcomes: Sequence[Outcome]) -> dict[str, Any]:
-    """Return the results as `{"cases": [...], "kinds": {KIND: {"passed", "total"}}, "problems": {ID: MESSAGE}}`.
+    """Return the results of `plan --check` as a JSON object.
 
-    A case that could not be evaluated has no predictions and is listed under `problems`.
+    Each test case compares the planner's predictions with expected values. The object has three keys:
+
+    * `cases`: a list with the result of each test case.
+    * `kinds`: the `passed` and `total` counts for each kind of prediction.
+    * `problems`: error messages, by ID, of the test cases that could not be evaluated. These have no predictions.
     """
     return {
         "cases": [
@@ -40,14 +44,20 @@ def as_json(outcomes: Sequence[Outcome]) -> dict[str, Any]:
 
 
 def by_kind(outcomes: Sequence[Outcome]) -> dict[str, tuple[int, int]]:
-    """Count the passed and total cases of each kind, in file order."""
+    """Return the (passed, total) counts of `plan --check` test cases for each kind of prediction, such as goodput.
+
+    The kinds keep the order in which they first appear in `outcomes`.
+    """
     total = Counter(outcome.case.kind for outcome in outcomes)
     passed = Counter(outcome.case.kind for outcome in outcomes if outcome.passed)
     return {kind: (passed[kind], number) for kind, number in total.items()}
 
 
 def print_check(outcomes: Sequence[Outcome], console: Console | None = None) -> None:
-    """Print a table per kind of case, the pass counts, and the errors of invalid cases."""
+    """Print the results of `plan --check`, which tests the planner's predictions against published values.
+
+    Each kind of prediction gets a table. The pass counts follow, and then the errors of any invalid test cases.
+    """
     console = console or Console(emoji=False)
     kinds = by_kind(outcomes)
     for kind in kinds:
@@ -72,7 +82,10 @@ def print_check(outcomes: Sequence[Outcome], console: Console | None = None) -> 
 
 
 def _print_kind(outcomes: Sequence[Outcome], console: Console) -> None:
-    """Print the table for one kind of case. A value name or tolerance that all cases share moves to the title."""
+    """Print a table of predicted and published values for one kind of prediction, such as goodput.
+
+    If all rows predict the same quantity, its name appears only in the title. The same goes for a shared tolerance.
+    """
     if not outcomes:
         return
     names = {name for outcome in outcomes for name in outcome.predicted}

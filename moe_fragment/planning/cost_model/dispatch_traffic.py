@@ -70,7 +70,11 @@ def dispatch_counts(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndar
 
 
 def with_byte_budget(job: Job, fleet: Fleet, step_s: float) -> Job:
-    """Return the job with its budget for token traffic converted from a fraction of bandwidth to bytes per `step_s`."""
+    """Return `job` with its limit on cross-cluster token traffic expressed in bytes per step.
+
+    `job.link_share` gives the limit as a fraction of each link's bandwidth. The conversion assumes that a step takes
+    `step_s` seconds.
+    """
     if job.link_share is None:
         return job
     allowed_CC = np.zeros((len(fleet.sites),) * 2)
@@ -82,10 +86,10 @@ def with_byte_budget(job: Job, fleet: Fleet, step_s: float) -> Job:
 def with_steady_state_budget(
     job: Job, fleet: Fleet, candidate: Candidate, step_s: Callable[[Job], float]
 ) -> Job:
-    """Return the job with its budget for token traffic converted from a fraction of bandwidth to bytes per step.
+    """Return `job` with its limit on cross-cluster token traffic expressed in bytes per step.
 
-    Fewer dispatches shorten the step, which in turn shrinks the budget. This function finds the fixed point,
-    calling `step_s` to predict the step time for a given byte budget.
+    The limit is given as a fraction of bandwidth, so the allowed bytes depend on the step time. The step time in turn
+    depends on the bytes sent. This function searches for the fixed point, calling `step_s` to predict step times.
     """
     if job.link_share is None or job.link_bytes or not dispatch_counts(job, candidate)[0].any():
         return job
@@ -98,9 +102,10 @@ def with_steady_state_budget(
 
 
 def _dispatch_probability(job: Job, candidate: Candidate, pinned: int) -> float:
-    """Return the probability that a token is dispatched to a cluster that holds `pinned` experts.
+    """Return the probability that a token is sent to a remote cluster that owns `pinned` experts per layer.
 
-    Group-limited routing is taken into account only if no group is split across clusters.
+    Some routers limit each token to a few groups of experts, as in DeepSeek-V3. The estimate ignores that limit if any
+    group is split across clusters.
     """
     (groups, chosen), top_k = job.groups, job.model.top_k
     size = job.model.num_experts // groups

@@ -1,7 +1,9 @@
 """Memory, compute and traffic of frozen replicas, the read-only copies of other clusters' experts.
 
-A cluster shards its replicas over the ranks of each pipeline stage. Under `exchange: replicas`, every owner sends
-1 / H of its trainable expert parameters to every peer after each step. The time to encode an update is not modelled.
+A cluster shards its replicas over the ranks of each pipeline stage.
+
+Under `exchange: replicas`, each replica is updated once every H steps. The traffic is spread evenly: after each step, a
+cluster sends 1 / H of its trainable expert parameters to every peer. The time to encode an update is not modelled.
 """
 
 from __future__ import annotations
@@ -27,21 +29,27 @@ DEQUANTIZE_BYTES = 20.0
 
 
 def replica_count(job: Job, candidate: Candidate, cluster: int) -> int:
-    """Return the frozen replicas per layer that a cluster holds while all clusters are present."""
+    """Return how many read-only copies of other clusters' experts `cluster` holds per layer.
+
+    Copies that are loaded only after another cluster fails are not counted.
+    """
     held = candidate.replicated + candidate.pinned[cluster]
     return job.model.num_experts - held if candidate.exchange == "replicas" else 0
 
 
 def stored_bytes(job: Job) -> float:
-    """Return the memory of one replica in one layer. LoRA factors and biases are stored unquantized."""
+    """Return the bytes of memory taken by a read-only copy of one expert in one layer.
+
+    The weight matrices may be quantized. LoRA factors and biases never are.
+    """
     item, (matrices, rest) = ITEM_BYTES[job.dtype], _expert_parameters(job)
     return matrices * replica_bytes_per_parameter(job.replica_quantization, item) + rest * item
 
 
 def snapshot_bytes(job: Job) -> float:
-    """Return the bytes sent to update the frozen replica of one expert per MoE layer, summed over the layers.
+    """Return the bytes sent to update a read-only copy of one expert, times the number of MoE layers.
 
-    LoRA factors and biases take at least 8 bits per value.
+    Only trainable parameters are sent. They may be quantized, but LoRA factors and biases keep at least 8 bits.
     """
     shape, item, quantization = job.model, ITEM_BYTES[job.dtype], job.replica_quantization
     trained = count_trainable(shape).one_expert
@@ -52,18 +60,19 @@ def snapshot_bytes(job: Job) -> float:
 
 
 def _expert_parameters(job: Job) -> tuple[int, int]:
-    """Count one expert's parameters inside and outside its projection matrices."""
+    """Return two parameter counts for one expert: its projection matrices, and the rest (biases and LoRA factors)."""
     total = count(job.model).one_expert
     matrices = min(total, 3 * job.model.hidden_size * (job.model.moe_intermediate_size or 0))
     return matrices, total - matrices
 
 
 def compute_change(job: Job, site: Site, candidate: Candidate, cluster: int, *, wgrad_s: float) -> PartTimes:
-    """Return the seconds that frozen replicas add to each pass of one micro-batch through one MoE layer.
+    """Return how read-only copies of remote experts change the compute time, per micro-batch and MoE layer.
 
-    `wgrad_s` is the time to compute the experts' weight gradients without replicas.
+    The result has three differences in seconds: forward, input gradients and weight gradients. The first two are the
+    time to dequantize the copies. The third is negative, because the copies need no weight gradients.
 
-    Each pass dequantizes the rank's replicas. They need no weight gradients, so that entry is negative.
+    `wgrad_s` is the time that the experts' weight gradients take without such copies.
     """
     replicas = replica_count(job, candidate, cluster)
     if not replicas:
@@ -74,7 +83,7 @@ def compute_change(job: Job, site: Site, candidate: Candidate, cluster: int, *, 
 
 
 def refresh_steps(job: Job, candidate: Candidate) -> int:
-    """Return the refresh interval H: the steps between two updates of a replica."""
+    """Return the number of steps between updates of a read-only copy of another cluster's expert."""
     has_local_steps = candidate.strategy != "pipeline" and STRATEGIES[candidate.strategy].has_local_steps
     return job.replica_refresh_every or (candidate.every if has_local_steps else ALL_REDUCE_REFRESH_STEPS)
 

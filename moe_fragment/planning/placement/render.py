@@ -80,7 +80,11 @@ def _unit(proposal: Proposal) -> str:
 
 
 def _clusters(proposal: Proposal) -> list[dict[str, Any]]:
-    """Summarize each cluster: tokens sent, fraction of the expert load (`work`), and experts over all layers."""
+    """Return one dict per cluster that compares the current and proposed expert placements.
+
+    For both placements, `sends` has the tokens sent to other clusters, and `work` has the cluster's fraction of the
+    expert load. `experts` counts the cluster's proposed experts over all layers, and `new` counts those that it gains.
+    """
     sides, new_LC = {"now": proposal.now, "proposed": proposal.proposed}, proposal.moved()
     rows = []
     for index, name in enumerate(proposal.now.placement.clusters):

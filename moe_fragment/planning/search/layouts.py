@@ -44,9 +44,10 @@ class ClusterCost:
 
 
 def family(candidate: Candidate) -> object:
-    """Return the key by which similar single-cluster plans are grouped.
+    """Return a key for grouping similar single-cluster plans.
 
-    It covers the ZeRO stage, pipelining, activation checkpointing and optimizer offloading.
+    Two plans share a key if they agree on the ZeRO stage and on whether to use pipelining, activation checkpointing and
+    optimizer offloading.
     """
     return candidate.zero, candidate.stages > 1, candidate.recompute, candidate.offload
 
@@ -99,14 +100,17 @@ class Layouts:
         return self._cache[key]
 
     def best(self, fleet: Fleet, candidate: Candidate, *, every: bool = False) -> list[Candidate]:
-        """Return copies of `candidate` with the most promising layouts that fit in memory, fastest first.
+        """Return copies of the plan `candidate` with the most promising layouts that fit in memory, fastest first.
 
-        A layout is a choice of parallelism and memory settings inside clusters.
+        A layout is a choice of parallelism and memory settings inside clusters. By default, the result has:
 
-        Two layouts are selected: the fastest, and the one with the fewest micro-batches, because each micro-batch may
-        cross the WAN. With token dispatch, this selection is repeated among the layouts that can overlap dispatch with
-        compute (ZeRO below 3). If `every` is set, the result is instead the fastest layout of each group defined by
-        `family()`.
+        * The fastest layout.
+        * The layout with the fewest micro-batches, because each micro-batch may cross the WAN.
+        * If tokens are sent between clusters, the same two picks among ZeRO-1 and ZeRO-2 layouts. Only those can
+          overlap token transfers with compute.
+
+        With `every`, the result instead has the fastest layout for each combination of ZeRO stage, pipelining,
+        activation checkpointing and optimizer offloading.
         """
         timed: list[tuple[float, Candidate]] = []
         roomy: set[Candidate] = set()
@@ -169,9 +173,10 @@ class Layouts:
         return [replace(layout, micro_batches=count) for count in chosen if fits(count)]
 
     def _overflows(self, fleet: Fleet, candidate: Candidate) -> bool:
-        """Return whether the first cluster that runs out of memory cannot even hold its model states.
+        """Return whether parameters, gradients and optimizer state alone exceed a cluster's memory.
 
-        More micro-batches cannot help in that case.
+        If so, smaller micro-batches cannot make the plan fit. If several clusters run out of memory, only the first is
+        examined.
         """
         for cluster, site in enumerate(fleet.sites):
             cost = self.cluster_cost(fleet, candidate, cluster)
@@ -189,7 +194,10 @@ class Layouts:
         return slowest
 
     def smallest(self, fleet: Fleet, candidate: Candidate) -> list[tuple[Memory, Site]]:
-        """Return each cluster's memory use under the parallelism and memory settings that come closest to fitting."""
+        """Return each cluster's memory use under the parallelism and memory settings that need the least memory.
+
+        Settings are compared by the fraction of accelerator memory that the fullest cluster needs.
+        """
 
         def usage(layout: Candidate) -> list[tuple[Memory, Site]]:
             layout = replace(layout, micro_batches=max(self._micro_batches(fleet, layout)))
@@ -225,10 +233,10 @@ class Layouts:
                     yield replace(candidate, stages=count, zero=zero, local_parallel=expert_parallel)
 
     def _micro_batches(self, fleet: Fleet, candidate: Candidate) -> Iterator[int]:
-        """Yield the micro-batch counts to try, up to one sequence per rank and micro-batch.
+        """Yield the numbers of micro-batches per step that the planner should try, in increasing order.
 
-        Counts are powers of two, each reduced to the smallest count with the same micro-batch size. With a pipeline,
-        the first count tried is about half the number of stages.
+        The count starts at 1, or at about half the number of pipeline stages. It doubles until a micro-batch has one
+        sequence per rank. If a lower count gives the same micro-batch size, the lower count is yielded instead.
         """
         most = max(
             math.ceil(batch / stage_ranks(site, candidate))

@@ -57,10 +57,10 @@ class PlanRow:
 
     @property
     def min_clusters(self) -> int:
-        """The recommended value of `fabric.min_clusters`.
+        """The recommended `fabric.min_clusters`: how many clusters must be alive for training to continue.
 
-        It is the number of clusters if stopping them all after a failure gives clearly higher goodput, and otherwise 1.
-        A cross-cluster pipeline gets 1, because it always waits for a lost cluster.
+        This is normally 1. All clusters are required if stopping after a failure gives clearly higher goodput than
+        continuing. A cross-cluster pipeline gets 1, because it waits for a failed cluster regardless of this setting.
         """
         stop = not needs_all_clusters(self.candidate) and should_stop_all(
             self.goodput_stopped, self.goodput_apart
@@ -69,7 +69,10 @@ class PlanRow:
 
     @property
     def cluster_losses(self) -> dict[str, ClusterLoss]:
-        """The response to losing each cluster, by name, with the recommended `min_clusters`."""
+        """Maps each cluster's name to what the other clusters would do if it failed, such as continue or wait.
+
+        The prediction assumes that the run uses the recommended `fabric.min_clusters` setting.
+        """
         job = self.job.model_copy(update={"min_clusters": max(self.min_clusters, self.job.min_clusters)})
         if needs_all_clusters(self.candidate):  # A pipeline's recipe is written without `min_clusters`.
             job = job.model_copy(update={"min_clusters": 1})
@@ -80,7 +83,10 @@ class PlanRow:
 
     @property
     def masks_pretrained(self) -> bool:
-        """Whether the plan masks the experts of a pretrained model, which more tokens are not known to make up for."""
+        """Whether the plan ever limits a pretrained model's router to the experts on the local cluster.
+
+        This harms a model that was trained to choose among all experts. Training longer is not known to undo the harm.
+        """
         return self.candidate.masks_pretrained(self.job)
 
     @property
@@ -156,7 +162,10 @@ class PlanRow:
 
     @property
     def useful_tokens_per_s(self) -> float:
-        """The throughput discounted by the loss penalty. Plans are ranked by this value."""
+        """The throughput adjusted for model quality. Plans are ranked by this value.
+
+        A plan may need extra tokens to reach the loss of synchronous training. Those tokens are not counted.
+        """
         return self.tokens_per_s / self.penalty.tokens_factor
 
     @property
@@ -180,7 +189,10 @@ class PlanRow:
 
     @property
     def usd_per_billion_useful_tokens(self) -> float | None:
-        """Price of 10^9 tokens plus the extra tokens that make up for the loss penalty."""
+        """The price of making as much progress as synchronous training makes with 10^9 tokens.
+
+        It includes any extra tokens that this plan needs to reach the same loss.
+        """
         price = self.usd_per_billion_tokens
         return None if price is None else price * self.penalty.tokens_factor
 
@@ -191,7 +203,10 @@ class PlanRow:
 
     @property
     def full_batch(self) -> int:
-        """The largest global batch that adds no compute time, reached by filling up partly filled micro-batches."""
+        """The largest global batch size, in sequences, that takes no more compute time than the planned size.
+
+        A partly filled micro-batch is assumed to take as long as a full one, so filling it up is free.
+        """
         if self.candidate.strategy == "pipeline":
             return self.candidate.sequences
         return sum(padded_batches(self.fleet, self.candidate))
@@ -203,16 +218,25 @@ class PlanRow:
 
     @property
     def obstacles(self) -> tuple[str, ...]:
-        """What keeps `launch` from running this plan: unsupported accelerators or dtypes, or a fully frozen stage."""
+        """The features of this plan that `moe-fragment launch` does not support.
+
+        Each entry names an accelerator or a dtype, or reports a pipeline stage without trainable parameters.
+        """
         unused = dict.fromkeys(site.accelerator for site in self.fleet.sites if not site.is_launched)
         frozen = ("a fully frozen stage",) if has_frozen_stage(self.job.model, self.candidate) else ()
         return *unused, *unsupported_dtypes(self.job), *frozen
 
     def better(self, objective: str) -> tuple[float, ...]:
-        """Return the ranking key; smaller is better.
+        """Return a sort key that puts better plans first.
 
-        The criteria are, in order: fitting in memory, not masking a pretrained model, meeting the budget and
-        deadline, the objective, speed and traffic.
+        Plans are compared by these criteria, in order:
+
+        1. The plan fits in memory.
+        2. It never limits a pretrained model to local experts, which would harm the model.
+        3. It meets the budget and deadline, or misses them by less.
+        4. It costs less, if `objective` is "cheapest".
+        5. It is faster.
+        6. It sends fewer bytes between clusters.
         """
         sent = sum(self.prediction.wan_bytes.values())
         speed = self.useful_tokens_per_s
@@ -224,7 +248,11 @@ class PlanRow:
 
 
 def make_row(job: Job, fleet: Fleet, candidate: Candidate, prediction: Prediction) -> PlanRow:
-    """Combine a candidate and its prediction with the loss penalty and goodput."""
+    """Build the planner's result for the training configuration `candidate`.
+
+    `prediction` supplies the simulated speed and memory use. This function adds two estimates: the loss increase over
+    synchronous training, and the fraction of throughput that remains after failures.
+    """
     restart = restart_goodput(
         fleet, prediction.step_s, job.checkpoint_every, full_transfer_s(job, fleet, candidate)
     )

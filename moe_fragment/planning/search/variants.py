@@ -1,4 +1,7 @@
-"""Enumerates the sync settings, and the ways to reach remote experts, that are tried for an expert placement."""
+"""Enumerates the communication settings that the planner tries for each expert placement.
+
+The settings determine how clusters synchronize and how they use each other's experts.
+"""
 
 from __future__ import annotations
 
@@ -23,12 +26,16 @@ REPLICATED = (0.0, 0.5, 1.0)
 
 
 def exchanges(candidate: Candidate, *, experts: int, top_k: int) -> Iterator[tuple[ExchangeMode, int]]:
-    """Yield the ways to reach remote experts that the candidate's expert placement allows, as (mode, n) pairs.
+    """Yield the ways in which the plan `candidate` could use other clusters' experts, as (mode, n) pairs.
 
-    The mode is to send `tokens`, to fetch expert `weights`, or to use only `local` experts. Remote experts are used
-    once every n steps; the other steps route locally.
+    The modes are:
 
-    Local routing, in some or all steps, needs at least `top_k` experts on every cluster.
+    * `tokens`: send tokens to the expert's cluster.
+    * `weights`: fetch the expert's weights.
+    * `replicas`: use a frozen local copy of the expert.
+    * `local`: route only to the cluster's own experts. Every cluster must hold at least `top_k` experts.
+
+    The mode applies once every n steps. The other steps use `local`.
     """
     if len(candidate.batches) == 1 or not experts or not any(candidate.pinned):
         yield "local", 1
@@ -44,7 +51,11 @@ def exchanges(candidate: Candidate, *, experts: int, top_k: int) -> Iterator[tup
 
 
 def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Candidate]:
-    """Yield `candidate` with each sync configuration that suits it, given the numbers of layers and training steps."""
+    """Yield a copy of the plan `candidate` for each sync strategy and combination of sync settings to try.
+
+    `layers`, the model's depth, caps the number of Streaming DiLoCo fragments. `steps`, the length of the run, rules
+    out sync intervals that would give too few syncs.
+    """
     if len(candidate.batches) == 1:
         yield candidate
         return

@@ -1,8 +1,11 @@
-"""Models overlapping each forward pass with the previous backward (`experts.overlap_forward_backward`).
+"""Predicts the effect of `experts.overlap_forward_backward` on step time.
 
-The first forward and the last backward run alone. In the pairs between them, a cross-cluster all-to-all takes the
-longest of three times: its share of both passes' compute, its transmission, and `(one chunk's compute + transmission
-+ latency) / 2`.
+That setting overlaps each forward pass with the previous micro-batch's backward pass. Only the first forward and the
+last backward run alone. During overlap, each cross-cluster all-to-all is charged the longest of three times:
+
+* `compute`: the compute time of both passes, divided among the all-to-alls in proportion to their bytes.
+* `transmission`: the time to send its bytes.
+* `(compute / parts + transmission + latency) / 2`, where each micro-batch is split into `parts` chunks.
 """
 
 from __future__ import annotations
@@ -13,9 +16,10 @@ from moe_fragment.planning.simulator.passes import LayerExchange, Pass, PassDire
 
 
 def overlap_passes(stage: dict[PassDirection, Pass], parts: int) -> dict[PassDirection, Pass]:
-    """Adjust a stage's passes to model forward/backward overlap with `parts` chunks per micro-batch.
+    """Return the timings of a pipeline stage's forward and backward passes, adjusted for overlap between them.
 
-    Simulating the returned passes one after the other takes as long as running the original passes overlapped.
+    The simulator runs passes one after the other, so the adjusted timings add up to the overlapped duration. `parts` is
+    the number of chunks that each micro-batch is split into.
     """
     exchanges = [exchange for work in stage.values() for exchange in work.exchanges]
     layer = Work(

@@ -1,10 +1,10 @@
 """Pipeline parallelism inside a cluster, on DeepSpeed's pipeline engine.
 
-DeepSpeed's 1F1B schedule runs up to the reduced gradients. Its optimizer step is removed from the schedule and runs
-only after the clusters have voted to apply the step.
+DeepSpeed's 1F1B schedule runs the forward passes, backward passes and gradient reduction. The optimizer step is removed
+from that schedule, because the clusters must first agree on whether to apply or skip the update.
 
-With cross-cluster dispatch, all clusters need the same stages and number of micro-batches, so that their layers
-exchange tokens in the same order. Any other order would deadlock, because 1F1B blocks in both directions.
+If tokens are sent to other clusters' experts, all clusters need the same stages and number of micro-batches. Otherwise
+they would exchange tokens in different orders and deadlock, because 1F1B blocks in both forward and backward.
 """
 
 from __future__ import annotations
@@ -165,7 +165,10 @@ class PipelineClusterEngine(ClusterEngine):
 
 
 class PrunedStage:
-    """Prunes a complete model in place to pipeline stage `number`, given the layer `bounds` of the cluster's stages."""
+    """One pipeline stage, made by removing all other stages' layers from `model` in place.
+
+    `number` is the stage's index within the cluster. The stage keeps the layers `bounds[number]:bounds[number + 1]`.
+    """
 
     def __init__(self, model: Any, bounds: Sequence[int], number: int) -> None:
         self._model = model
