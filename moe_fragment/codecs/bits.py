@@ -51,7 +51,10 @@ def pack(codes: torch.Tensor, bits: int, out: torch.Tensor) -> None:
 
 
 def unpack(packed: torch.Tensor, bits: int, out: torch.Tensor, scratch: Scratch) -> None:
-    """Unpack n codes from the uint8 tensor `packed` into `out`, a contiguous [n] of `code_dtype(bits)`."""
+    """Unpack integers of `bits` bits each from the uint8 tensor `packed` into `out`.
+
+    `out` must be a contiguous 1-D tensor with dtype `code_dtype(bits)`. Its length sets how many integers are read.
+    """
     assert 1 <= bits <= 16
     if bits == 8:
         out.copy_(packed)
@@ -78,7 +81,11 @@ def unpack(packed: torch.Tensor, bits: int, out: torch.Tensor, scratch: Scratch)
 
 
 def pack_groups(codes: torch.Tensor, bits: int, out: torch.Tensor) -> None:
-    """Bit-pack complete groups of 8 / gcd(bits, 8) integer codes into `out`, without modifying `codes`."""
+    """Pack the integers in `codes` into the bytes of `out`, using `bits` bits for each.
+
+    The number of integers must be a multiple of 8 / gcd(bits, 8), so that they fill whole bytes. `codes` is not
+    modified.
+    """
     group = 8 // math.gcd(bits, 8)
     lanes, columns = codes.view(-1, group).to(torch.int32), out.view(-1, group * bits // 8)
     for byte in range(columns.shape[1]):
@@ -89,7 +96,10 @@ def pack_groups(codes: torch.Tensor, bits: int, out: torch.Tensor) -> None:
 
 
 def unpack_groups(packed: torch.Tensor, bits: int, out: torch.Tensor) -> None:
-    """Unpack complete groups of 8 / gcd(bits, 8) codes into `out`."""
+    """Unpack integers of `bits` bits each from the bytes of `packed` into `out`.
+
+    The number of integers must be a multiple of 8 / gcd(bits, 8), so that they fill whole bytes.
+    """
     group = 8 // math.gcd(bits, 8)
     columns, lanes = packed.view(-1, group * bits // 8).to(torch.int32), out.view(-1, group)
     for lane in range(group):

@@ -115,7 +115,11 @@ class SeekableLoader:
         return batches
 
     def continue_after(self, changes: Sequence[Mapping[str, Any]]) -> None:
-        """Continue behind the last block that any cluster had reached at these `Progress.topology_changes`."""
+        """Skip the samples that the fleet had already read when clusters were added or removed.
+
+        `changes` comes from `Progress.topology_changes` and records how far every cluster had read at each change.
+        Reading resumes after the furthest global batch that any cluster had started.
+        """
         if not self.split["shares"]:
             return
         starts: Mapping[str, int] = {}
@@ -139,7 +143,10 @@ class SeekableLoader:
         return self._skipped + block * self._stride + self._offset + position
 
     def _load(self, positions: Iterator[list[int]], worker_seed: int) -> Iterator[Any]:
-        """Return an iterator that loads one batch for each list of positions in the global order."""
+        """Return an iterator that loads one batch for each list in `positions`.
+
+        A position is an index into the endless sequence of samples that the loader yields, epoch after epoch.
+        """
         loader, items = self._loader, map(self._order.take, positions)
         if isinstance(self._order, _StreamOrder):
             batches = map(loader.collate_fn, items)
@@ -220,7 +227,10 @@ class _StreamOrder:
         self._rng = _PrivateRng(_derive_seed(self._seed))
 
     def take(self, positions: list[int]) -> list[Any]:
-        """Return the sample at each of the ascending positions."""
+        """Return the samples at the given positions in the dataset's stream.
+
+        `positions` must be in ascending order.
+        """
         if positions[0] < self._position:
             self.rewind()
         taken = []
@@ -286,7 +296,10 @@ def _default_batch_sampler(loader: DataLoader[Any]) -> BatchSampler:
 
 
 def _iterate(loader: DataLoader[Any], seed: int, **options: Any) -> Iterator[Any]:
-    """Start a new `DataLoader` with the dataset and worker settings of `loader`."""
+    """Return an iterator over a new `DataLoader` with the dataset and worker settings of `loader`.
+
+    `seed` seeds the workers. `options` are passed to the `DataLoader` constructor.
+    """
     for name in ("num_workers", "prefetch_factor", "timeout", "worker_init_fn", "multiprocessing_context"):
         options[name] = getattr(loader, name)
     # Without a generator, a DataLoader draws its workers' seed from the global one.

@@ -72,7 +72,7 @@ class Completion:
 
 @dataclass(frozen=True)
 class Example:
-    """Token ids, and for each of them whether the model learns to predict it."""
+    """A tokenized training example. `loss_mask` is True for the tokens that the model learns to predict."""
 
     input_ids: list[int]
     loss_mask: list[bool]
@@ -84,7 +84,10 @@ def column_name(name: str) -> str:
 
 
 def detect_format(columns: Collection[str]) -> str | None:
-    """Return the supervised format that has these columns, or None."""
+    """Detect the format of a supervised fine-tuning dataset from its column names.
+
+    Return the name of the first format whose required columns are all present, or None.
+    """
     names = set(map(column_name, columns))
     return next((name for name, required in REQUIRED_COLUMNS.items() if names.issuperset(required)), None)
 
@@ -254,7 +257,11 @@ def _text(value: Any, where: str) -> str:
 
 
 def _nested(value: Any, kind: type | tuple[type, ...], where: str) -> Any:
-    """Return `value` as a list or dict (`kind`), parsing it first if it is a JSON string, as is common in tables."""
+    """Return a dataset field as a list or dict, or raise `RowError` if it is not of type `kind`.
+
+    A string is parsed as JSON first, because tabular files often store nested values that way. `where` names the field
+    in the error message.
+    """
     try:
         parsed = json.loads(value) if isinstance(value, str) else value
     except (ValueError, RecursionError):

@@ -65,7 +65,11 @@ def replay_refusal(recipe: FleetConfig, log: RunLog, step: int, how: ReplayMode)
 
 
 def _unreproducible_state(recipe: FleetConfig, log: RunLog, step: int) -> str:
-    """Name what the replayed steps depended on that no checkpoint holds, or return an empty string."""
+    """Return why a checkpoint is not enough to reproduce `step`, or an empty string if it is enough.
+
+    Checkpoints do not store a cluster's read-only copies of remote experts. A replay also cannot reproduce a cluster
+    outage.
+    """
     # Replicas of frozen experts have no age, and are the same at every start.
     if recipe.experts.exchange == "replicas" and REPLICA_AGE in log.steps and log.steps[REPLICA_AGE].any():
         return "checkpoints do not hold the frozen replicas of experts.exchange: replicas"

@@ -28,7 +28,10 @@ _LINK_KINDS = 4
 
 
 class Membership:
-    """Registers a gateway with the coordinator on construction, and opens its links after each rendezvous.
+    """Connects a gateway to the coordinator and to the other clusters.
+
+    The coordinator tracks which clusters are in the fleet. The constructor registers the gateway there. Call `connect`
+    after each rendezvous to open the links to the other clusters.
 
     Args:
         coordinator: `host:port`, or the fleet's folder in an object store.
@@ -37,10 +40,11 @@ class Membership:
         attempt: an id shared by all gateways of one launch of this cluster.
         address: the cluster's configured address. The gateway listens there if it belongs to this machine.
         streams: the number of parallel connections to each cluster.
-        side, copies: whether to also open links for overlapped trunk syncs, and links for expert backups.
-        replicas: whether to also open links for the updates of frozen replicas.
+        side: whether to open extra links for trunk syncs that overlap with training.
+        copies: whether to open extra links for expert backups.
+        replicas: whether to open extra links for updating read-only copies of other clusters' experts.
         on_lost: called with (cluster index, reason) when a cluster's heartbeats stop.
-        activity: tracks when this gateway and its peers last made progress, which heartbeats relay.
+        activity: tracks when this gateway and its peers last made progress. Heartbeats carry this information.
 
     Raises:
         FleetError: the coordinator does not respond, or rejects this cluster.
@@ -105,9 +109,14 @@ class Membership:
             raise
 
     def connect(self, quorum: Quorum) -> dict[int, dict[int, Link]]:
-        """Open links to the clusters that took part in a rendezvous (`quorum`), or raise PeerUnreachableError.
+        """Open links to the other clusters in `quorum`, the group of clusters that will train together.
 
-        Return the links by purpose (`MAIN`, `SIDE`, `BACKUP` or `REPLICA`) and then by cluster index.
+        Return the links as `links[kind][cluster_index]`. `MAIN` links carry transfers within a step, and `SIDE` links
+        carry transfers that span steps. `BACKUP` links carry expert backups. `REPLICA` links update read-only copies of
+        experts.
+
+        Raises:
+            PeerUnreachableError: a cluster cannot be reached.
         """
         addresses = {
             peer: quorum.addresses[name][self._rail]
@@ -158,7 +167,10 @@ class Membership:
         return links
 
     def _negotiate_nccl(self, nccl: Nccl, links: dict[int, dict[int, Link]]) -> None:
-        """Enable NCCL on the links that carry per-step traffic, for each peer that supports it."""
+        """Switch the main link to each peer cluster to NCCL, if the peer supports NCCL.
+
+        The main link carries the data that is exchanged within each training step. Other links are left unchanged.
+        """
         for peer, link in sorted(links[MAIN].items()):
             assert isinstance(link, NcclLink)
             try:
@@ -181,7 +193,10 @@ class Membership:
         self._listener.close()
 
     def close(self) -> None:
-        """Flush outgoing messages to the object store, if any. Call this after `leave` and closing all links."""
+        """Flush outgoing messages if the clusters communicate through an object store.
+
+        Call `leave` and close all links before calling this method.
+        """
         if self._election is not None:
             self._election.close()
 
@@ -215,15 +230,17 @@ def join_fleet(
     least: int = 0,
     adopted: Sequence[str] = (),
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Wait for the clusters in `names` to join, and check that their configuration matches that of cluster `name`.
+    """Wait for all clusters to join, and check that their configurations match.
 
     Args:
+        name: the name of this cluster.
+        names: the names of all clusters.
         facts: named JSON-serializable values that must match, such as the recipe, versions, tokenizer and data.
         least: the minimum number of clusters needed to start once the timeout expires; 0 requires all.
-        adopted: the clusters whose experts are known to have failed over. They are awaited only briefly.
+        adopted: failed clusters whose experts other clusters have taken over. The wait for these is brief.
 
     Returns:
-        The clusters that start now, and the union of their `adopted` lists.
+        The names of the clusters that joined, and all names that those clusters passed as `adopted`.
 
     Raises:
         FleetError: a cluster did not join in time, or one of the `facts` differs.
@@ -250,11 +267,13 @@ def join_fleet(
 
 
 def listener_address(configured: str, coordinator: str) -> tuple[str, str]:
-    """Return a gateway's (bind address, advertised address).
+    """Return the address that a gateway listens on and the address that it advertises to its peers.
 
-    The configured address is used if it belongs to this machine. Otherwise the gateway binds to the interface that
-    reaches the coordinator, and an empty advertised address stands for that interface. A hostname that resolves to
-    loopback only on this machine (as on Debian) is never used for binding.
+    The gateway uses `configured` if that address belongs to this machine. Otherwise it listens on the interface that
+    reaches the coordinator. An empty advertised address means that peers should connect to that interface.
+
+    Some systems, such as Debian, resolve their own hostname to loopback. The gateway never binds to such a name,
+    because peers could not connect.
     """
     with contextlib.suppress(OSError):
         local = _resolve(configured) if configured else ""

@@ -36,9 +36,13 @@ def replay(log: RunLog, step: int, how: ReplayMode, *, quiet: bool = False) -> P
 
 
 def replay_launches(log: RunLog, step: int, how: ReplayMode) -> tuple[Path, Path, list[list[str]]]:
-    """Return the run's recipe path, the replay's directory, and one list of config overrides per launch.
+    """Plan the launches that rerun training step `step` of an earlier run.
 
-    An uncompressed replay takes two launches if `step - 1` has no checkpoint: the first one trains up to that step.
+    One launch is usually enough. A replay without compression needs a checkpoint of `step - 1`. If there is none, an
+    extra launch first trains up to `step - 1` with the original settings.
+
+    Returns:
+        The path of the run's recipe, the replay's directory, and a list of config overrides for each launch.
     """
     path, run = log.directories[0] / "recipe.yaml", log.directories[0].resolve().parent
     recipe = load_config(path)

@@ -29,7 +29,8 @@ Choose = Callable[[Tensor], Tensor]
 class ExactBuffers(nn.Module):
     """A module whose own buffers keep their dtype when the model is cast (`.to(dtype)`, `.bfloat16()`).
 
-    In bf16 an update of 1e-3 to a router bias of 1 is rounded away, and rotary embeddings are off by whole positions.
+    Some buffers need full precision. In bf16, adding 1e-3 to a router bias of 1 would have no effect. Rotary embeddings
+    computed from bf16 frequencies would be off by whole token positions.
     """
 
     def _apply(self, fn: Callable[[Tensor], Tensor], recurse: bool = True) -> Any:
@@ -84,11 +85,13 @@ class FragmentMoeRouter(ExactBuffers):
         self.register_buffer("tokens_per_expert", counts, persistent=False)
 
     def forward(self, hidden: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-        """Route tokens [..., D], and return raw logits [T, E], routing weights [T, K] and expert ids [T, K].
+        """Choose K of the E experts for each of the T tokens in `hidden` [..., hidden size].
 
-        Logits are -inf for experts that `restrict` excludes. Logits and weights are at least fp32: every experts
-        implementation applies the weights before casting back, so rounding them first (as Qwen3-MoE does) gains
-        nothing.
+        Return raw logits [T, E], routing weights [T, K] and expert ids [T, K]. Logits are -inf for experts that
+        `restrict` excludes.
+
+        Logits and weights are at least fp32. Unlike in Qwen3-MoE, the weights are not cast to the model's dtype. That
+        cast is unnecessary because the experts cast their output after weighting it.
         """
         hidden_TD = hidden.reshape(-1, hidden.shape[-1])
         exact = torch.promote_types(torch.promote_types(hidden.dtype, self.weight.dtype), torch.float32)
@@ -170,7 +173,10 @@ class FragmentMoeRouter(ExactBuffers):
         return excluded_E
 
     def scores(self, logits_TE: Tensor) -> Tensor:
-        """Compute unbiased scores [T, E] in (0, 1) from raw logits [T, E]."""
+        """Convert router logits [tokens, experts] to scores in (0, 1) with softmax or sigmoid.
+
+        The load-balancing bias is not added.
+        """
         return logits_TE.softmax(dim=-1) if self.scoring == "softmax" else logits_TE.sigmoid()
 
     @torch.no_grad()
@@ -239,7 +245,10 @@ def routers(model: nn.Module) -> list[FragmentMoeRouter]:
 
 
 def router_load(model: nn.Module) -> Tensor:
-    """Return a copy of this rank's non-padding training tokens per expert since the last reset, int64 [L, E]."""
+    """Return how many training tokens this rank has routed to each expert since `reset_router_load`.
+
+    The result is a new int64 tensor [MoE layers, experts]. Padding tokens are not counted.
+    """
     all_routers = routers(model)
     if not all_routers:
         raise ValueError("router_load: the model has no FragmentMoe router")
@@ -247,7 +256,10 @@ def router_load(model: nn.Module) -> Tensor:
 
 
 def reset_router_load(model: nn.Module) -> None:
-    """Reset the routers' token counts. Call this after every optimizer step, whether committed or discarded."""
+    """Reset the routers' counts of tokens per expert.
+
+    Call this after every optimizer step, even if the step's update was discarded.
+    """
     for router in routers(model):
         router.tokens_per_expert.zero_()
 

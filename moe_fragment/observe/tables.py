@@ -105,7 +105,11 @@ def stages(summary: Mapping[str, Any]) -> TextTable:
 
 
 def absences(summary: Mapping[str, Any]) -> TextTable:
-    """Build the table of cluster outages, with the staleness of each cluster's experts when it rejoined."""
+    """Build the table of cluster outages.
+
+    Each row gives an outage's first and last step. It also shows how many steps out of date the cluster's expert
+    weights were when the cluster rejoined.
+    """
     rows = []
     for absence in summary["absences"]:
         first, last, experts = absence["first_step"], absence["last_step"], absence["experts_step"]

@@ -80,10 +80,16 @@ class Placement:
     def serving(
         self, layer: int, cluster_index: int, near: Sequence[int] = (), present: Sequence[int] | None = None
     ) -> tuple[int, ...]:
-        """Return, for each expert of `layer`, the cluster to which cluster `cluster_index` dispatches its tokens.
+        """Choose where cluster `cluster_index` sends its tokens for each expert of `layer`.
 
-        A local replica is preferred, then the first holder in `near` (clusters by distance; index order by default).
-        If `present` is given, only those clusters are used, and an expert that none of them holds maps to -1.
+        The cluster uses its own copy of an expert if it has one. Otherwise it uses the nearest cluster with a copy.
+
+        Args:
+            near: cluster indices, nearest first. Defaults to index order.
+            present: indices of the available clusters. Defaults to all clusters.
+
+        Returns:
+            One cluster index per expert, or -1 for an expert that no available cluster holds.
         """
         held = self._layer(layer)
         serving = [-1] * self.num_experts
@@ -204,9 +210,10 @@ def check_num_experts(number: object) -> None:
 def check_layer(
     held: Any, clusters: Sequence[str], num_experts: int, where: str
 ) -> tuple[tuple[int, ...], ...]:
-    """Validate one layer's expert ids per cluster, and return them as tuples. Errors name the field `where`.
+    """Validate the expert placement of one layer and return it as nested tuples.
 
-    Every expert must be on at least one cluster, and no cluster may list an expert twice.
+    `held` must contain one list of expert ids per cluster. Every expert must be on at least one cluster, and no cluster
+    may list an expert twice. `where` is the field name to show in error messages.
     """
     if not isinstance(held, (list, tuple)) or len(held) != len(clusters):
         raise PlacementError(

@@ -29,7 +29,10 @@ class ParameterCounts(Section):
 
 
 class Trainable(Section):
-    """Trainable parameters of a partly frozen model by component, including LoRA adapters."""
+    """The number of trainable parameters in each component of a partly frozen model.
+
+    The counts include LoRA adapters.
+    """
 
     layers: tuple[Whole, ...]
     """Trainable parameters of each decoder layer, without routed experts. Dense layers come first."""

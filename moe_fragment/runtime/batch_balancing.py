@@ -1,8 +1,8 @@
-"""Straggler-aware batch balancing (`train.shares: auto`), so that heterogeneous clusters finish a step together.
+"""Gives faster clusters more of the global batch, so that all finish a step together (`train.shares: auto`).
 
-The vote on whether to apply each step also carries every cluster's compute time per sequence, so all clusters derive
-the same split in the same step. The split changes only if that clearly shortens the step. Clusters then discard their
-timings and measure again.
+Clusters exchange their compute time per sequence when they agree on whether to apply a step. All clusters therefore
+derive the same batch split in the same step. The split changes only if that clearly shortens the step. After a change,
+clusters discard their timings and measure again.
 """
 
 from __future__ import annotations
@@ -39,7 +39,10 @@ class BatchBalancer:
         self._is_enabled = config.train.shares == "auto"
 
     def shares(self, readers: Collection[int] | None) -> tuple[int, ...]:
-        """Return each cluster's number of sequences per step, given the clusters that read data (None for all)."""
+        """Return how many sequences each cluster trains on per step.
+
+        `readers` holds the indices of the clusters that currently train on data. None means all clusters.
+        """
         nominal = self._config.batches(self._topology, readers)
         paces = self._progress.paces
         active = [cluster for cluster in range(len(nominal)) if readers is None or cluster in readers]

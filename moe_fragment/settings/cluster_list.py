@@ -30,12 +30,14 @@ def check_change(config: FleetConfig, before: Sequence[str]) -> None:
 
 
 def check_cluster_list(config: FleetConfig) -> list[str]:
-    """Return the run's previous clusters if the directories on this host show that `config` changes them.
+    """Check whether `config` changes the list of clusters of an existing run.
 
-    Nothing is written. The ranks check again, because a new cluster has no directory.
+    Return the previous cluster names if it does, and an empty list otherwise. This check only reads the run directory
+    on this host. A newly added cluster has no saved state to compare with, so the training ranks repeat the check at
+    startup.
 
     Raises:
-        ConfigError: the run cannot take this change.
+        ConfigError: the run cannot continue with the new list of clusters.
     """
     names = config.fleet().names
     stored = {path.name: stored_clusters(path) for path in sorted(config.run_directory.glob("*/"))}

@@ -1,10 +1,10 @@
 """Formats and sizes of the quantized token vectors that are exchanged with experts on other clusters.
 
-`codecs.dispatch_quantization` does the encoding.
+Each token crosses a link four times per layer. Its activation and its output gradient travel to the experts. The output
+and the input gradient travel back, each summed over the remote cluster's experts. These sums get the more precise
+format, because their errors enter the residual stream directly.
 
-A token's vector (a row) crosses a link four times per layer. Dispatch forward and combine backward send copies of one
-rank's vector. Combine forward and dispatch backward send sums over a cluster's experts. Errors in the sums enter the
-residual stream directly, so sums get the more precise format.
+In this module, a row is one token's vector. `codecs.dispatch_quantization` does the encoding.
 """
 
 from __future__ import annotations

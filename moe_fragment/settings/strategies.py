@@ -58,7 +58,7 @@ class Strategy:
 
     @property
     def uses_fragments(self) -> bool:
-        """Whether fragments of the trunk are synced one after another."""
+        """Whether the trunk is split into fragments that are synced in turn, as in Streaming DiLoCo."""
         return "fragments" in self.options
 
     @property

@@ -16,21 +16,30 @@ _SLOW_PER_STEP_S, _SLOW_PER_SYNC_S = 10.0, 600.0
 
 
 class OuterStepFailures:
-    """Counts each fragment's consecutive failed outer steps and allows up to `max_retries` retries."""
+    """Stops training when an outer step fails more than `max_retries` times in a row.
+
+    Failures are counted separately for each fragment, a group of parameters that is synced together.
+    """
 
     def __init__(self, max_retries: int) -> None:
         self._max_retries = max_retries
         self._counts: Counter[tuple[bool, int]] = Counter()
 
     def reset(self) -> None:
-        """Reset the failure counts when a cluster joins or leaves, so that all reach the retry limit together."""
+        """Reset the counts of failed outer steps.
+
+        Call this when a cluster joins or leaves. All clusters then have equal counts and reach the retry limit at the
+        same step.
+        """
         self._counts.clear()
 
     def check(self, reports: Sequence[SyncReport]) -> None:
-        """Record the outcomes of the outer steps after one training step.
+        """Update the counts of consecutive failed outer steps from one training step's `reports`.
+
+        Failures are counted separately for each fragment, a group of parameters that is synced together.
 
         Raises:
-            FleetError: a fragment has used up its retries.
+            FleetError: a fragment's outer step has failed more than `max_retries` times in a row.
         """
         failed = {
             (report.experts, report.fragment): report for report in reports if report.outcome == "failed"

@@ -1,4 +1,7 @@
-"""Stores sync state per parameter, so that a checkpoint loads with any number of ranks and rails."""
+"""Converts cross-cluster sync state, such as outer momentum, to and from checkpoint tensors.
+
+The state is stored per parameter, so a checkpoint loads with any number of ranks and rails.
+"""
 
 from __future__ import annotations
 
@@ -27,17 +30,19 @@ Reader = Callable[[str, str, int, int], torch.Tensor]
 
 
 def split_interval(vector: RailVector, kind: str, interval: torch.Tensor) -> Iterator[StoredPiece]:
-    """Split `interval`, this gateway's slice of the flattened parameters, into one checkpoint tensor per parameter.
+    """Split this gateway's shard of the sync state into one tensor per parameter, for a checkpoint.
 
-    `kind` labels the state that the tensors hold, such as global weights or outer momentum.
+    `interval` is the shard as a 1-D tensor, and `vector` describes its layout. `kind` names the state, such as global
+    weights or outer momentum.
     """
     for name, offset, size, start in vector.pieces():
         yield kind, name, offset, interval[start : start + size]
 
 
 def read_interval(vector: RailVector, kind: str, read: Reader) -> torch.Tensor:
-    """Assemble this gateway's slice of the flattened parameters from a checkpoint's per-parameter tensors.
+    """Read this gateway's shard of the sync state from a checkpoint, as one 1-D fp32 tensor.
 
+    The checkpoint stores the state per parameter. `vector` says which parts of which parameters are in the shard.
     `kind` selects the state to read, such as global weights or outer momentum.
     """
     interval = torch.empty(vector.size, dtype=torch.float32)

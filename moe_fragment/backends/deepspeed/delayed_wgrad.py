@@ -21,7 +21,11 @@ from moe_fragment.sync.sharded_state import Shard, ShardedState
 
 
 class DelayedWgradReducer:
-    """Delays the experts' weight gradients by up to `layers` layers, to compute them during communication waits."""
+    """Postpones computing the experts' weight gradients until the rank is waiting for communication.
+
+    The backward pass can continue without these gradients, so they can fill idle time. `layers` limits how many layers
+    may have gradients pending.
+    """
 
     def __init__(self, shards: ShardedState, clock: WaitClock, layers: int) -> None:
         self._engine = engine = require_zero_1_or_2(shards.engine, "experts.delay_wgrad")
@@ -45,7 +49,11 @@ class DelayedWgradReducer:
 
     @contextmanager
     def filling_waits(self) -> Iterator[None]:
-        """Compute delayed weight gradients during communication waits. Wrap a step's micro-batches in this context."""
+        """Return a context in which the rank computes expert weight gradients while it waits for communication.
+
+        The backward pass queues these computations instead of running them at once. Run all micro-batches of a step
+        inside this context.
+        """
         self._deferred.clear()
         self._sums.clear()
         self._clock.filler = self._deferred
@@ -63,9 +71,10 @@ class DelayedWgradReducer:
         return self._sums[name]
 
     def add_to(self, flats: Sequence[torch.Tensor]) -> None:
-        """Finish the experts' delayed weight gradients, sum them over the cluster and add them to `flats`.
+        """Add the experts' weight gradients to `flats`, this rank's 1-D gradient buffers.
 
-        `flats` are this rank's 1-D gradient buffers. Collective over the cluster.
+        The backward pass postpones these gradients, so DeepSpeed has not reduced them. This method computes any that
+        are still pending and sums the gradients over the cluster. All ranks of the cluster must call it.
         """
         self._deferred.run_all()
         if self._engine.local_experts is not None:

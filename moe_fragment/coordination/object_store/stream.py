@@ -108,7 +108,11 @@ class Stream:
         self._end()
 
     def _next_batch(self) -> bytearray:
-        """Batch the application's next writes into one object, whose first byte says whether it is the last."""
+        """Wait for outgoing data and return the contents of the next object to upload.
+
+        Writes in quick succession are combined into one object. The first byte is a flag that says whether the stream
+        ends with this object.
+        """
         part = bytearray([_MORE])
         while len(part) <= _OBJECT_BYTES and (len(part) == 1 or readable(self._served, _BATCH_WINDOW_S)):
             try:

@@ -44,7 +44,11 @@ def model(context: CheckContext) -> Iterator[Finding]:
 
 @check()
 def expert_availability(context: CheckContext) -> Iterator[Finding]:
-    """Check that no pretrained expert is masked, and that frozen replicas can stand in for a lost cluster."""
+    """Warn if the recipe can leave tokens without access to some experts.
+
+    One cause is routing that excludes some of a pretrained model's experts. The other is a cluster failure, if the
+    remaining clusters have no read-only copies of that cluster's experts.
+    """
     for problem, fix in (context.probe("model") or {}).get("warnings", ()) if context.recipe else ():
         yield warning(problem, fix)
 

@@ -64,7 +64,10 @@ def network_interfaces(context: CheckContext) -> Iterator[Finding]:
 
 @check()
 def address(context: CheckContext) -> Iterator[Finding]:
-    """Check that the topology's address for each cluster on this host belongs to this host."""
+    """Check that a cluster's configured `address` resolves to this host.
+
+    The check applies only to the first host of a cluster, and is skipped on its other hosts.
+    """
     if context.topology is None or len(context.topology.clusters) == 1:
         return
     for cluster in context.clusters:

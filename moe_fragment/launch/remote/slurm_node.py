@@ -43,7 +43,11 @@ def run_ranks(cluster: Cluster, state: JobStepState, arguments: Sequence[str]) -
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the node given on the command line and return the exit code."""
+    """Run the training ranks on this Slurm node and return the exit code.
+
+    `arguments` holds the cluster's settings as JSON, the cluster's directory, and then the DeepSpeed launcher's
+    arguments.
+    """
     cluster, directory, *launcher_arguments = arguments
     state, code = JobStepState(Path(directory)), 1
     try:

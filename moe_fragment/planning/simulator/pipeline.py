@@ -1,7 +1,7 @@
 """Simulates cross-cluster pipeline parallelism: one 1F1B schedule over the stages of all clusters.
 
-Activations and gradients are sent asynchronously. To hide a link's transfer time, the stages before it can run extra
-forward passes during warm-up. The schedule treats each of these as one more stage on that link.
+Activations and gradients are sent asynchronously. Stages upstream of a slow link can run extra forward passes during
+warm-up to hide the transfer time. For n extra passes, the schedule is built as if the link held n additional stages.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ class PipelineEngine:
     """Simulates one step's micro-batches in a cross-cluster pipeline.
 
     Args:
-        stages: the forward and backward pass of every stage, in pipeline order.
-        hop_s: transfer time between stages inside each cluster.
-        boundary: activation and gradient bytes per micro-batch between clusters.
+        stages: the cost of each stage's forward and backward pass, in pipeline order.
+        hop_s: for each cluster, the seconds that a transfer between two of its own stages takes.
+        boundary: the (activation, gradient) bytes that neighbouring clusters exchange per micro-batch.
     """
 
     def __init__(
@@ -43,7 +43,11 @@ class PipelineEngine:
         ]
 
     def run(self, now: np.ndarray) -> tuple[np.ndarray, float]:
-        """Run from the per-cluster start times `now`. Return the finish times and the wait summed over stages."""
+        """Simulate all micro-batches of one training step.
+
+        `now` holds each cluster's start time. Return each cluster's finish time, and the total seconds that pipeline
+        stages waited for their inputs.
+        """
         owner, clocks = self._owner, [float(now[cluster]) for cluster in self._owner]
         waits = 0.0
         position = [0] * len(owner)
@@ -83,7 +87,7 @@ class PipelineEngine:
         )
 
     def _compute(self, stage: int, direction: PassDirection, batch: int, start: float) -> float:
-        """Run one pass on a stage and return its finish time."""
+        """Simulate a stage's forward or backward pass for micro-batch `batch`, and return the finish time."""
         if self.trace is None:
             return start + self._work_s[stage][direction]
         mask = np.arange(len(self.hop_s)) == self._owner[stage]

@@ -16,7 +16,10 @@ from moe_fragment.units import format_size
 
 @dataclass(frozen=True)
 class FailureForecast:
-    """What the fleet would do if a cluster failed, by cluster name, with notes and warnings for the user."""
+    """A prediction of how the fleet would react to the failure of each cluster.
+
+    `losses` maps a cluster's name to the outcome of its failure. `notes` and `warnings` are shown to the user.
+    """
 
     losses: dict[str, ClusterLoss]
     notes: list[str]
@@ -64,7 +67,10 @@ def forecast_failures(recipe: Recipe, job: Job, fleet: Fleet, candidate: Candida
 
 
 def _unreplicated_counts(recipe: Recipe, job: Job) -> tuple[int, ...]:
-    """Return, for each cluster, the largest number of experts in a layer that no other cluster holds."""
+    """Count, for each cluster, the experts that no other cluster holds.
+
+    Each layer is counted separately. The result has each cluster's maximum over the layers.
+    """
     topology, layers = recipe.fleet(), range(job.model.dense_layers, job.model.num_layers)
     placement = recipe.place(topology, num_experts=job.model.num_experts, layers=layers)
     holders = [
