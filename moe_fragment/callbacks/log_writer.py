@@ -112,7 +112,10 @@ class LogWriter:
             self._progress.note(message)
 
     def syncs(self, syncs: Sequence[SyncReport], step: int) -> None:
-        """Log an event for each outer step that had a problem or excluded a non-finite update."""
+        """Log the problems reported by the DiLoCo outer steps in `syncs`.
+
+        Examples are a failed outer step, or a cluster whose update was excluded because it contained NaN or infinity.
+        """
         for sync in syncs:
             if sync.poisoned:
                 names = " and ".join(self._clusters[cluster] for cluster in sync.poisoned)
@@ -122,7 +125,11 @@ class LogWriter:
                 self.event(f"sync_{sync.outcome}", sync.reason, step)
 
     def evaluation(self, step: int, loss: float, tokens: int, sent_bytes: int, **evidence: Any) -> None:
-        """Log a held-out loss in nats per token, with the evaluation's cross-cluster traffic and integrity data."""
+        """Log the held-out loss of an evaluation, in nats per token.
+
+        `sent_bytes` is the traffic that the evaluation sent to other clusters. `evidence` holds the results of
+        integrity checks, which are added to the logged event as extra fields.
+        """
         message = f"loss {loss:.4f} on {tokens:,} tokens"
         if self._writer is not None:
             self._writer.evaluation(step, loss, tokens)

@@ -58,7 +58,11 @@ def load_tokenizer(
 
 
 def recorded_revisions(config: FleetConfig, model: ModelConfig) -> dict[str, str | None]:
-    """Return `{base model name: hub revision}` if a checkpoint on this host records them, or else an empty dict."""
+    """Look up the Hugging Face Hub revision of the pretrained model that the run started from.
+
+    The revision is read from the run's checkpoints on this host. Return `{model name: revision}`, or an empty dict if
+    none is recorded.
+    """
     if not model.pretrained:
         return {}
     for cluster in config.fleet().names:
@@ -106,7 +110,11 @@ def bos_prefix(tokenizer: PreTrainedTokenizerBase) -> list[int]:
 
 
 def working_copy(tokenizer: PreTrainedTokenizerBase) -> PreTrainedTokenizerBase:
-    """Copy the tokenizer if it has truncation or padding set: encoding would reset both and change its fingerprint."""
+    """Return a tokenizer that can encode text without modifying `tokenizer`.
+
+    Encoding resets a tokenizer's truncation and padding settings. That would change the hash by which clusters compare
+    their tokenizers. The result is therefore a copy if either setting is in use, and `tokenizer` itself otherwise.
+    """
     backend: Any = getattr(tokenizer, "backend_tokenizer", None)
     return copy.deepcopy(tokenizer) if backend and (backend.truncation or backend.padding) else tokenizer
 

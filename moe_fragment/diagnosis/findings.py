@@ -56,7 +56,11 @@ class Finding:
 
 @dataclass(frozen=True)
 class Diagnosis:
-    """The result of `diagnose`. A healthy run has no `findings`; `unseen` lists checks the log has no data for."""
+    """The problems that `diagnose` found in a run's log.
+
+    `findings` lists their likely causes, and is empty for a healthy run. `unseen` lists the checks that could not run
+    because the log lacks the data.
+    """
 
     run: str
     steps: int

@@ -71,7 +71,11 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
 
 
 def _target_text_model(base: Pretrained, config: Any) -> str:
-    """Restrict a peft configuration to a multimodal model's text decoder, and return the decoder's module path."""
+    """Make the LoRA `config` apply only to the text decoder of a multimodal model.
+
+    peft selects modules by name suffix, which could also match modules of the vision encoder. Matches outside the
+    decoder are stored in `config.exclude_modules`. Return the decoder's module path.
+    """
     with torch.device("meta"):
         multimodal = AutoModelForImageTextToText.from_config(parse_config(base.config_json))
     modules, decoder = dict(multimodal.named_modules()), multimodal.get_decoder()

@@ -1,7 +1,8 @@
-"""Transfers activations and gradients between the clusters of a cross-cluster pipeline, which may differ in size.
+"""Transfers activations and gradients between the clusters of a cross-cluster pipeline.
 
-A micro-batch's rows are concatenated in rank order and split evenly over the rails. Each gateway gathers its part
-and sends it to its peer, which scatters it. If every rank is a gateway, no intra-cluster communication is needed.
+The clusters may have different numbers of ranks. A micro-batch's tokens are therefore concatenated in rank order and
+split evenly over the rails. Each sending gateway gathers its tokens from the ranks of its cluster. The receiving
+gateway scatters them to its own cluster's ranks. If every rank is a gateway, no gather or scatter is needed.
 
 Why this cannot deadlock: every rank has one thread per peer and direction, which handles the micro-batches in order.
 A rank posts its sends before it waits, and a gateway keeps receiving however far behind its ranks are. After a
@@ -29,10 +30,15 @@ _CHANNEL = "dispatch"
 
 
 class _PipelineTransfer(ABC):
-    """A one-way transfer of a sequence of micro-batches to or from cluster `peer`.
+    """Base class for sending micro-batches to another cluster of a pipeline, or receiving them.
 
-    Every rank of both clusters must create an instance. `rows_MR[m][r]` is the number of tokens that local rank r holds
-    in micro-batch m, each of `row_bytes` bytes. Each micro-batch's total must match the peer's.
+    Every rank of both clusters must create an instance. Both clusters must specify the same total number of tokens for
+    each micro-batch.
+
+    Args:
+        peer: index of the other cluster.
+        rows_MR: number of tokens, indexed by [micro-batch][local rank].
+        row_bytes: size of one token's encoded activation or gradient.
     """
 
     _TAG = 0
@@ -52,23 +58,30 @@ class _PipelineTransfer(ABC):
 
     @abstractmethod
     def _move(self, index: int) -> None:
-        """Transfer micro-batch `index`."""
+        """Send or receive this rank's part of micro-batch `index`. Runs on the background thread."""
 
     def _on_error(self, error: BaseException) -> None:
         self._error = error
 
     def finish(self) -> None:
-        """Wait until this rank has transferred all micro-batches. A link failure does not raise."""
+        """Wait until this rank has sent or received all micro-batches.
+
+        Errors of the background thread are raised here. A failed link between clusters raises no error; the receiver
+        gets zeros instead of the lost data.
+        """
         with self._fabric.clock.waiting():
             self._thread.join()
         if self._error is not None:
             raise self._error
 
     def _row_counts(self, index: int) -> tuple[dict[int, int], dict[int, int]]:
-        """Return how many tokens of micro-batch `index` this rank exchanges with each rank of its cluster.
+        """Count the tokens of micro-batch `index` that pass between this rank and the ranks of its cluster.
 
-        Both dicts are keyed by local rank. The first splits this rank's own tokens by the gateway that carries them.
-        The second splits the tokens that this rank carries as a gateway, if any, by the rank that owns them.
+        Tokens enter and leave a cluster only through its gateways.
+
+        Returns:
+            Two dicts keyed by local rank. The first gives how many of this rank's tokens each gateway relays.
+            The second gives how many tokens this rank relays for each rank; it is empty unless this rank is a gateway.
         """
         gateways, rank = self._fabric.gateways, self._fabric.local_rank
         ranks = dict(enumerate(pairwise([0, *accumulate(self._rows_MR[index])])))
@@ -78,7 +91,11 @@ class _PipelineTransfer(ABC):
         return _overlaps(ranks[rank], rails), _overlaps(rails.get(rank, (0, 0)), ranks)
 
     def _redistribute(self, rows: torch.Tensor, to: dict[int, int], source: dict[int, int]) -> torch.Tensor:
-        """Run an all-to-all within the cluster. `to` and `source` map local ranks to row counts."""
+        """Exchange tokens among the cluster's ranks (all-to-all), and return the received tokens.
+
+        `rows` has one row per token to send. `to[r]` is the number of tokens to send to local rank r, and `source[r]`
+        is the number to receive from that rank.
+        """
         rank, group = self._fabric.local_rank, self._fabric.control
         parts = dict(zip(to, rows.split([*to.values()]), strict=True)) if to else {}
         received = {
@@ -106,7 +123,10 @@ class PipelineSender(_PipelineTransfer):
         self._thread.start()
 
     def send(self, index: int, rows: HostCopy) -> None:
-        """Queue this rank's rows of micro-batch `index`, uint8 [n, row_bytes], without blocking."""
+        """Queue this rank's part of micro-batch `index` for sending, without blocking.
+
+        `rows` holds the encoded activations or gradients, as uint8 of shape [tokens, bytes per token].
+        """
         self._queued[index].set_result(rows)
 
     def _move(self, index: int) -> None:
@@ -131,7 +151,11 @@ class PipelineReceiver(_PipelineTransfer):
         self._thread.start()
 
     def receive(self, index: int) -> torch.Tensor:
-        """Wait for this rank's rows of micro-batch `index`, uint8 [n, row_bytes]. Return zeros after a link failure."""
+        """Wait for this rank's part of micro-batch `index` and return it.
+
+        The result holds the encoded activations or gradients, as uint8 of shape [tokens, bytes per token]. Data lost to
+        a link failure is replaced by zeros.
+        """
         rows = self._fabric.clock.wait(self._received[index])
         del self._received[index]
         return rows

@@ -28,13 +28,14 @@ _CONTINUED, _STOPPED = ("joined", "resumed", REPLICAS), ("stopped", "left")
 
 @dataclass(frozen=True)
 class Wait:
-    """A pause of the whole fleet after `step`, until lost clusters returned.
+    """A period in which the whole fleet paused training to wait for lost clusters.
 
     Attributes:
-        clusters: empty if a pipeline stage restarted before its peers had noticed the loss.
-        seconds: None if the end of the pause is not in the log.
-        continued_from: the step after which training went on; lower than `step` after a rollback, and None if it has
-            not gone on yet.
+        clusters: names of the lost clusters. Empty if a pipeline stage restarted before the others noticed its failure.
+        step: the last step before the pause.
+        seconds: duration of the pause, or None if its end is not in the log.
+        continued_from: the step that training resumed from, or None if it has not resumed. Lower than `step` after a
+            rollback.
     """
 
     clusters: tuple[str, ...]
@@ -46,7 +47,10 @@ class Wait:
 
 @dataclass(frozen=True)
 class CoordinatorOutage:
-    """A period in which `clusters` could not reach the coordinator, and the steps that overlap it."""
+    """A period in which `clusters` could not reach the fleet's coordinator.
+
+    It lasted from training step `first_step` to `last_step`, inclusive.
+    """
 
     clusters: tuple[str, ...]
     first_step: int
@@ -55,10 +59,14 @@ class CoordinatorOutage:
 
 
 def absent_experts(log: RunLog) -> pd.DataFrame:
-    """Return `log.absent` with three flags about the absent cluster's experts that no present cluster holds.
+    """Return a table of what happened to a cluster's experts while that cluster was absent from training.
 
-    They were `masked`, or served by frozen `replicas`; `stale` means that they are trainable and missed the update.
-    All flags are False if there were no such experts.
+    The table has one row per step and absent cluster. Three boolean columns describe the experts that no remaining
+    cluster holds. All three are False if there were no such experts.
+
+    * `masked`: tokens could not be routed to these experts.
+    * `replicas`: frozen copies on other clusters stood in for them.
+    * `stale`: they are trainable and missed the step's update.
     """
     frame, rows = log.absent.assign(masked=False, replicas=False, stale=False), log.steps
     if frame.empty:
@@ -78,7 +86,11 @@ def absent_experts(log: RunLog) -> pd.DataFrame:
 
 
 def _had_unique_experts(log: RunLog) -> pd.Series:
-    """Return, for each row of `log.absent`, whether the latest placement has experts that only that cluster holds."""
+    """Return whether each absent cluster held the only copy of some expert.
+
+    The result is aligned with `log.absent`, which has one row per step and absent cluster. All rows are checked against
+    the run's latest expert placement.
+    """
     for directory in log.directories if not _events(log, "chain") else ():
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
             placement, owners = json.loads((directory / "placement.json").read_bytes()), set()
@@ -92,7 +104,11 @@ def _had_unique_experts(log: RunLog) -> pd.Series:
 
 
 def locally_routed_steps(log: RunLog) -> list[int]:
-    """Return the steps in which `experts.exchange: local` or `exchange_every` masked pretrained experts."""
+    """Return the steps in which a pretrained model could use only each cluster's own experts.
+
+    The settings `experts.exchange: local` and `experts.exchange_every` cause such steps. They matter for a pretrained
+    model because its router learned to choose among all experts.
+    """
     steps, masked = log.step_numbers, set()
     for _, events in log.events.groupby("cluster", observed=True):
         active = np.zeros(len(steps), dtype=bool)
@@ -107,13 +123,20 @@ def locally_routed_steps(log: RunLog) -> list[int]:
 
 
 def masked_steps(log: RunLog) -> list[int]:
-    """Return the steps that lacked a lost cluster's experts, or in which local routing masked pretrained experts."""
+    """Return the steps in which some experts were unavailable to the router.
+
+    This happens when the only cluster that holds an expert is lost. Steps that keep tokens inside their own cluster
+    also count if the model is pretrained, because its router learned to choose among all experts.
+    """
     absent = absent_experts(log)
     return sorted({*absent.loc[absent["masked"], "step"].tolist(), *locally_routed_steps(log)})
 
 
 def waits(log: RunLog) -> list[Wait]:
-    """Return the fleet's pauses in step order, including those whose steps were rolled back afterwards."""
+    """Return the periods in which training paused to wait for lost clusters, in step order.
+
+    A pause is included even if the run later rolled back to an earlier step.
+    """
     merged: dict[tuple[Any, ...], Wait] = {}
     events = _events(log, *_AWAITED, *_CONTINUED, *_STOPPED)
     for cluster in log.present:  # durations come from one cluster's clock
@@ -150,7 +173,10 @@ def _waits_of(events: list[Any]) -> Iterator[Wait]:
 
 
 def coordinator_outages(log: RunLog) -> list[CoordinatorOutage]:
-    """Return the periods without a coordinator in step order. Overlapping reports of several clusters count once."""
+    """Return the periods in which clusters could not reach the coordinator, in step order.
+
+    Each cluster logs outages separately, so overlapping periods are merged.
+    """
     outages: list[CoordinatorOutage] = []
     for event in sorted(_events(log, COORDINATOR_OUTAGE), key=lambda event: event.step):
         seconds, rows = event.fields.get("seconds"), log.steps

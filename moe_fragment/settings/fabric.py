@@ -70,7 +70,11 @@ class FabricConfig(RecipeSection):
 
     @property
     def process_group_timeout_s(self) -> float:
-        """The timeout of collectives inside a cluster. A gateway must time out before the ranks that wait for it."""
+        """The timeout of collectives inside a cluster, in seconds.
+
+        Ranks may wait in a collective while their gateway waits for another cluster. This timeout is longer than the
+        gateway's, so that the gateway times out first.
+        """
         return self.join_timeout_s + self.load_timeout_s + _PROCESS_GROUP_MARGIN_S
 
     @model_validator(mode="before")

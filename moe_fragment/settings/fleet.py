@@ -127,7 +127,7 @@ class FleetConfig(RecipeSection):
         raise ConfigError(": ".join(filter(None, (where, path, message))))
 
     def _finalize(self, topology: Topology) -> Self:
-        """Check that the sections are compatible, and return the configuration to run with."""
+        """Check that the settings are consistent with each other and with `topology`, and return the configuration."""
         if self.script_args and self.script is None:
             raise FieldError("script_args", "has no effect without script; set script, or remove it")
         shares = self.train.shares if isinstance(self.train.shares, dict) else {}
@@ -257,7 +257,11 @@ class FleetConfig(RecipeSection):
         return given if isinstance(given, dict) else {}
 
     def local_shares(self, topology: Topology, cluster: str) -> list[float] | None:
-        """Return each rank's share of its cluster's (or stage's) experts, or None without expert parallelism."""
+        """Return the proportions in which the ranks of `cluster` divide its experts among themselves.
+
+        With pipeline parallelism, the list covers the ranks of one stage. Return None if the cluster does not use
+        expert parallelism.
+        """
         width = topology.sizes[topology.index(cluster)] // self.stages_of(cluster)
         if width == 1:
             return None
@@ -268,7 +272,10 @@ class FleetConfig(RecipeSection):
         return self.model_copy(update={"train": self.train.model_copy(update={"steps": steps})})
 
     def with_failover(self, clusters: Collection[str]) -> Self:
-        """Return a copy in which the experts of exactly these clusters fail over to the remaining clusters."""
+        """Return a copy of the configuration that marks `clusters` as failed over.
+
+        Their experts are reassigned to the remaining clusters. Any previous list of failed-over clusters is replaced.
+        """
         adopted = [name for name in self.fleet().names if name in clusters]
         return self.model_copy(update={"placement": self.placement.model_copy(update={"adopted": adopted})})
 
@@ -302,11 +309,11 @@ class FleetConfig(RecipeSection):
         }
 
     def batches(self, topology: Topology, reading: Collection[int] | None = None) -> tuple[int, ...]:
-        """Split the global batch into the number of sequences per step of each cluster.
+        """Return how many sequences of the global batch each cluster reads per step.
 
-        `reading` lists the indices of the clusters that read data in this step (default: all). The others get 0
-        sequences, which shrinks the global batch unless `train.keep_global_batch_size` redistributes their part.
-        A cross-cluster pipeline ignores `reading`.
+        `reading` lists the indices of the clusters that read data in this step (default: all). The other clusters get 0
+        sequences. Their sequences are redistributed if `train.keep_global_batch_size` is set; otherwise the global
+        batch shrinks. A cross-cluster pipeline ignores `reading`.
 
         Raises:
             ValueError: `train.shares` omits a cluster, or all shares are zero.
@@ -335,11 +342,11 @@ class FleetConfig(RecipeSection):
     def place(
         self, topology: Topology, *, num_experts: int, layers: Sequence[int], top_k: int | None = None
     ) -> Placement:
-        """Assign the experts of the MoE layers with indices `layers` to clusters.
+        """Assign the model's experts to clusters. `layers` lists the indices of the MoE layers.
 
-        If the settings ever restrict tokens to their own cluster's experts, every cluster must hold at least `top_k`
-        experts per layer. Pass `top_k=None` to skip this check for the routers of `transformers` models, whose
-        selections of remote experts are dropped instead.
+        Some settings route tokens only within their own cluster. Every cluster must then hold at least `top_k` experts
+        per layer; `top_k=None` skips this check. `transformers` models do not need the check, because they drop any
+        remote experts that the router selects.
 
         Raises:
             ConfigError: the placement does not fit the model or the fleet.
@@ -366,10 +373,11 @@ class FleetConfig(RecipeSection):
         return placement
 
     def facts(self) -> dict[str, Any]:
-        """Return the settings that must be equal on all clusters, with keys such as `recipe train.steps`.
+        """Return the settings that must be equal on all clusters.
 
-        Paths, addresses, trackers and the script may differ between sites. `placement.failed_over` is omitted because a
-        rejoining cluster learns it from its peers.
+        Each key is the word `recipe` and a setting's name, as in `recipe train.steps`. Paths, addresses, trackers and
+        the script are omitted, because they may differ between clusters. The list of failed-over clusters is omitted
+        too, because a rejoining cluster learns it from its peers.
         """
         topology = self.fleet()
         facts: dict[str, Any] = {}
@@ -382,9 +390,10 @@ class FleetConfig(RecipeSection):
         return facts
 
     def dump(self) -> str:
-        """Return the fields that the user set as YAML, with referenced files and overrides inlined.
+        """Return the fields that the user set as YAML, including overrides and the contents of referenced files.
 
-        Renamed fields appear under their new names, unless the user wrote only old names.
+        Some fields also accept an older name. The output uses the current names, unless the user wrote only older
+        names.
         """
         return dump_yaml(self._written)
 

@@ -21,8 +21,11 @@ Config = TypeVar("Config", bound=FleetConfig)
 
 
 def resolve_overlap(recipe: Config, engines: Engines, topology: Topology) -> Config:
-    """Resolve `train.overlap: auto`: enable each communication overlap option that is supported, would hide some
-    traffic, and was not set by the user."""
+    """Return `recipe` with the options chosen by `train.overlap: auto` filled in.
+
+    These options overlap cross-cluster communication with computation. Each is enabled if the run supports it and would
+    benefit. Options that the user set are left unchanged.
+    """
     if recipe.train.overlap != "auto" or recipe.chain is not None or len(topology.names) == 1:
         return recipe
     micro_batches = recipe.train.accumulation
@@ -49,7 +52,10 @@ def resolve_overlap(recipe: Config, engines: Engines, topology: Topology) -> Con
 
 
 def describe_overlap(recipe: FleetConfig) -> str:
-    """Format the four options that `train.overlap` controls as `section.field=value` text."""
+    """Format the settings that overlap communication with computation, for display.
+
+    The result is a comma-separated list of entries such as `experts.interleave=2`.
+    """
     experts = recipe.experts
     return (
         f"experts.interleave={experts.interleave}, experts.overlap_forward_backward={experts.ahead}, "

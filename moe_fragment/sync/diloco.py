@@ -100,11 +100,12 @@ class ParameterSync:
         return self._pending is not None
 
     def after_step(self, step: int, tokens: float, *, last: bool = False) -> list[SyncReport]:
-        """Start and finish the outer steps that are due after `step`, counted from 1.
+        """Start and finish the DiLoCo outer steps that are due after training step `step`, counted from 1.
 
         Args:
-            tokens: the cluster's number of loss tokens in this step, equal on all its ranks.
-            last: training has ended, so sync every fragment and adopt the global weights. Call again to retry failures.
+            tokens: number of tokens in the cluster's loss in this step, equal on all its ranks.
+            last: whether training has ended. If True, every fragment is synced, and the global weights replace the
+                local weights. Calling again retries the fragments whose sync failed.
 
         Raises:
             FleetError: the rendezvous failed, or the clusters' global weights differ.
@@ -235,7 +236,11 @@ class ParameterSync:
             return self._vote_and_apply(step, scope, arrived=arrived)
 
     def _vote_and_apply(self, step: int, scope: CommitScope, *, arrived: bool) -> SyncReport:
-        """Hold the commit vote and apply the outer step if the transfer arrived on all clusters."""
+        """Apply the pending outer step if all clusters received the pseudo-gradients.
+
+        `arrived` is this rank's own result. The clusters share their results in a vote, so that either all apply the
+        step or none does.
+        """
         pending, fabric = self._pending, self._fabric
         assert pending is not None
         fragment = self.fragments[pending.fragment]
@@ -271,10 +276,10 @@ class ParameterSync:
         outer: torch.Tensor,
         velocity: torch.Tensor | None,
     ) -> SyncReport:
-        """Apply an outer step that all clusters agreed on, unless their weights have diverged too far.
+        """Apply an outer step to `fragment`, unless the clusters' weights have diverged too far.
 
-        `outer` and `velocity` are the new global weights and momentum. `rows[c]` holds the squared norms and the
-        checksum that cluster c reported.
+        `outer` and `velocity` are the new global weights and momentum. `rows` has one list of statistics per cluster,
+        including the squared norms from which the divergence and the compression error are computed.
         """
         fragment.ended = pending.last
         squares = pending.squares if self._codec is None else [row[3] for row in rows]
@@ -314,9 +319,10 @@ class ParameterSync:
         return report
 
     def _wait_for_mean(self, fragment: DiLoCoFragment, pending: InFlight) -> bool:
-        """Wait for the transfer, decode the mean pseudo-gradient and return whether that succeeded.
+        """Wait for the clusters' pseudo-gradients and store their mean in `pending.mean`.
 
-        Ranks without a transfer return True. A failed transfer is stored as NaN, in checkpoints too.
+        Return False if receiving or decoding failed. The mean is then set to NaN, so that a checkpoint also records the
+        failure. Ranks that have nothing to receive return True.
         """
         if pending.transfer is not None:
             arrived, payloads = pending.transfer.wait()
@@ -352,7 +358,11 @@ class ParameterSync:
         return SyncReport(step, index, "failed", reason=reason)
 
     def _check_equal(self, digests: Mapping[int, list[float]], step: int) -> None:
-        """Raise if the checksums of the global weights differ, ignoring clusters that are still catching up."""
+        """Raise `FleetError` if the clusters hold different global weights.
+
+        `digests` maps each cluster's index to a checksum of its weights. Clusters that are rejoining the fleet are
+        skipped until their weights are up to date.
+        """
         names, up_to_date = (
             self._fabric.names,
             [cluster for cluster in digests if cluster in self._fabric.contributing],
@@ -401,7 +411,10 @@ class ParameterSync:
         }
 
     def adopt_schedule(self, numbers: Mapping[str, Any]) -> None:
-        """Adopt the outer-step schedule from a peer's `metadata`, before its weights arrive. Not collective."""
+        """Copy another cluster's outer-step schedule when this cluster rejoins the fleet. Not collective.
+
+        `numbers` is the result of `metadata` on the other cluster. The weights are transferred later.
+        """
         self._restore_interval(numbers)
         self._pending = None
         for fragment, schedule, local in zip(
@@ -414,9 +427,10 @@ class ParameterSync:
             self.every, self._shortened_at = numbers["every"], numbers["shortened_at"]
 
     def restore(self, read: Reader, numbers: Mapping[str, Any]) -> None:
-        """Load `state` and `metadata` saved with any rank layout. Not collective.
+        """Restore the DiLoCo state from a checkpoint. Not collective.
 
-        If the configured sync interval has changed, the new interval applies.
+        `read` loads the tensors saved from `state`, and `numbers` is the saved result of `metadata`. The checkpoint may
+        come from a different rank layout. If the configured sync interval has changed, the new interval applies.
 
         Raises:
             ValueError: the checkpoint has a different number of fragments.

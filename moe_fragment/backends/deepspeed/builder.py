@@ -89,9 +89,10 @@ def build_engine(
     eps: float,
     weight_decay: float,
 ) -> ClusterEngine:
-    """Keep only this cluster's experts in a model, and wrap it in a DeepSpeed engine that does not clip gradients.
+    """Build the DeepSpeed engine that trains this cluster's part of `model`.
 
-    Collective over the cluster.
+    The model keeps only the experts that `placement` assigns to this cluster. DeepSpeed's own gradient clipping is
+    disabled. All ranks of the cluster must call this function.
 
     Args:
         model: a complete transformers model, identical on all ranks of the fleet. It is modified in place.

@@ -1,14 +1,22 @@
-"""`pursuit`: sparse sign quantization by matching pursuit, at any bit rate, including below one bit per value.
+"""The `pursuit` codec: quantization by matching pursuit, at any bit rate, including below one bit per value.
 
-An atom approximates one block. It holds the position and sign of the largest value in each group of the block, and
-one shared magnitude. Each further atom approximates the remaining residual. A payload has a fixed number of atoms:
-those that reduce the squared error most, weighted by the block's gradient norm if available. The weighting matters
-because Adam and Muon update all weights by similar amounts, however little they affect the loss. With the weighting,
-the update of a rare token's embedding accumulates in the error-feedback residual, while a norm layer gets several atoms
-in every payload.
+The input is split into blocks, and each block into groups. A block is approximated by a sum of sparse vectors, called
+atoms. An atom stores the position and sign of the largest value in each group, and one shared magnitude. Each further
+atom approximates the error that the earlier atoms left.
 
-Payload: the largest magnitude in fp32; each block's atom count in unary; the atoms' magnitudes, in factors of sqrt(2)
-below the largest; their positions and signs. The first atoms of all blocks precede the second atoms.
+A payload has room for a fixed number of atoms, and keeps those that reduce the squared error most. If gradients are
+available, each block's error is weighted by its gradient norm. This matters because Adam and Muon update all parameters
+by similar amounts, however little they affect the loss. For example, a norm layer then gets several atoms in every
+payload, while the update of a rare token's embedding waits in the error-feedback residual.
+
+A payload contains, in order:
+
+1. The largest input magnitude, in fp32.
+2. The number of atoms of each block, in unary.
+3. The atoms' magnitudes, in factors of sqrt(2) below the largest input magnitude.
+4. The atoms' positions and signs.
+
+Atoms are stored in rounds: the first atom of every block, then the second, and so on.
 
 Legend: B blocks, G groups per block, W values per group, D maximum atoms per block, S atoms per payload.
 """
@@ -34,7 +42,10 @@ It is positive because weight decay also updates parameters with zero gradient, 
 
 @stage("pursuit")
 class Pursuit(ValueFormat, PursuitOptions):
-    """Matching-pursuit quantizer that gives more bits to the blocks with more gradient-weighted error."""
+    """A quantizer that approximates each block of values by a sum of sparse vectors (matching pursuit).
+
+    The payload size is fixed. Blocks with larger errors and larger gradients get more of the bits.
+    """
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
         """Encode `values` to minimize the unweighted squared error."""
@@ -74,7 +85,11 @@ class Pursuit(ValueFormat, PursuitOptions):
             pack(codes, bits, packed)
 
     def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        """Sum the payload's sparse sign vectors in a fixed order, so that all receivers get bit-identical results."""
+        """Decode `payload` into `out`.
+
+        The output is a sum of sparse vectors. They are added in a fixed order, so that all receivers get bit-identical
+        results.
+        """
         size, blocks = len(out), block_count(len(out), self.block)
         if not size:
             return
@@ -104,9 +119,10 @@ class Pursuit(ValueFormat, PursuitOptions):
         torch.mul(total[:size], largest, out=out).clamp_(-_LARGEST, _LARGEST)
 
     def _blocks(self, vector: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor]:
-        """Divide `vector` by its largest magnitude, and return the result and that magnitude.
+        """Scale `vector` to [-1, 1] and split it into zero-padded blocks.
 
-        The result is zero-padded and split into blocks, and each block into groups: [blocks, groups, values per group].
+        Return the blocks and the divisor, which is the largest absolute value in `vector`. Each block is subdivided
+        into equal groups, so the shape is [blocks, groups per block, values per group].
         """
         blocks = block_count(len(vector), self.block)
         padded = scratch.get("left", blocks * self.block, torch.float32, vector.device)
@@ -116,12 +132,20 @@ class Pursuit(ValueFormat, PursuitOptions):
         return padded.view(blocks, -1, self.group), largest
 
     def _weights(self, gradient: torch.Tensor, scratch: Scratch) -> torch.Tensor:
-        """Return each block's error weight [B]: its gradient norm relative to the mean over blocks."""
+        """Return how much each block's quantization error counts when bits are allocated.
+
+        A block's weight is its gradient norm divided by the mean norm of all blocks. A small constant keeps every
+        weight positive.
+        """
         norm_B = self._blocks(gradient, scratch)[0].flatten(1).norm(dim=1).nan_to_num_(0.0, 0.0)
         return norm_B * inverse(norm_B.mean()) + _MIN_WEIGHT
 
     def _parts(self, payload: torch.Tensor, size: int) -> list[tuple[int, int, torch.Tensor]]:
-        """Split the payload into sections of (number of codes, bits per code, packed bytes)."""
+        """Split the payload that encodes `size` values into its three bit-packed integer arrays.
+
+        The arrays describe sparse vectors: their count per block, their magnitudes, and their positions and signs. Each
+        array is returned as (number of integers, bits per integer, view of the payload's bytes).
+        """
         sections = self.sections(size)
         parts = payload[SCALE_BYTES:].split([packed_bytes(*section) for section in sections])
         return [(*section, part) for section, part in zip(sections, parts, strict=True)]
@@ -130,9 +154,15 @@ class Pursuit(ValueFormat, PursuitOptions):
 def _extract_atom(
     residual_BGW: torch.Tensor, scratch: Scratch
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
-    """Run one matching-pursuit step: subtract the best sparse sign vector (atom) from each block in place.
+    """Approximate each block of the residual by one sparse vector, and subtract that vector in place.
 
-    Return each atom's error reduction [B], magnitude code [B], and position-and-sign codes [B, G].
+    `residual_BGW` has shape [blocks, groups, values per group]. The vector has one nonzero entry per group, at the
+    group's largest absolute value. All its nonzero entries have the same magnitude.
+
+    Returns:
+        The reduction in squared error per group, averaged over each block: [blocks].
+        The quantized magnitude of each vector: [blocks].
+        The position and sign of each nonzero entry, packed into a byte: [blocks, groups].
     """
     work_BGW = scratch.get("magnitude", residual_BGW.numel(), torch.float32, residual_BGW.device).view_as(
         residual_BGW

@@ -43,14 +43,11 @@ def ring_time(
 ) -> float:
     """Estimate the seconds of a ring all-reduce, given each link's bandwidth and one-way latency.
 
-    * NCCL: `max(bytes / rate, bytes * rtt / NCCL_WINDOW_BYTES) + NCCL_DELAYS * latency`. The window is TCP's; RDMA
-      has no such limit.
-    * gloo: `max(bytes / rate, bytes / rate / 2 + waits + bytes / GLOO_ADDED_BYTES_PER_S) + min(pair / rate, 2
-      rtt)`, where `pair = min(GLOO_WINDOW_BYTES, size / n)` and `waits = bytes * rtt / pair`.
-    * gloo with two nodes: `bytes / rate + waits`, capped at the time for three nodes.
+    NCCL's throughput is limited by the bandwidth, and by the TCP window of `NCCL_WINDOW_BYTES` per round trip. RDMA has
+    no such window. The estimate adds a fixed delay of `NCCL_DELAYS` times the latency.
 
-    Here `n` is `nodes`, `size` is `size_bytes`, `bytes` is what each node sends in total, `rate` is the payload
-    bandwidth, and `rtt` is twice the latency.
+    gloo keeps only two chunks in flight, so it waits one round trip per pair of chunks. See `_gloo_ring_time` for its
+    formula.
     """
     if nodes == 1:
         return 0.0
@@ -63,11 +60,16 @@ def ring_time(
 
 
 def _gloo_ring_time(size_bytes: float, nodes: int, bandwidth_bytes_per_s: float, one_way_s: float) -> float:
-    """Estimate the seconds of gloo's ring all-reduce, which keeps two chunks in flight (`gloo/allreduce.cc`).
+    """Estimate the duration of gloo's ring all-reduce, in seconds.
 
-    Chunk i is requested only after chunk i - 2 has been summed. A pair of chunks therefore takes a round trip,
-    one transmission and the summation, or two transmissions if that is longer. Even small tensors have two chunks
-    per node. With two nodes, requests queue behind data on the same stream, so nothing overlaps.
+    gloo splits even small tensors into at least two chunks per node (`gloo/allreduce.cc`). It keeps two chunks in
+    flight: chunk i is requested only after chunk i - 2 has been summed. Each pair of chunks takes the longer of:
+
+    * one round trip, plus the time to transmit one chunk, plus the time to sum the data;
+    * the time to transmit both chunks.
+
+    With two nodes, requests queue behind data on the same connection, so round trips and transmissions add up. That
+    estimate is capped at the time for three nodes.
     """
     rate, round_trip = min(bandwidth_bytes_per_s, GLOO_CEILING_BYTES_PER_S) / WIRE_OVERHEAD, 2 * one_way_s
     moved, pair = ring_bytes(size_bytes, nodes), min(GLOO_WINDOW_BYTES, size_bytes / nodes)
@@ -93,10 +95,13 @@ def hierarchical_time(
     backend: Backend = "nccl",
     one_way_s: float = 0.0,
 ) -> float:
-    """Estimate the seconds of an intra-node reduce-scatter, an inter-node all-reduce and an intra-node all-gather.
+    """Estimate the duration of a hierarchical all-reduce, in seconds.
 
-    The phases and `FABRIC_LATENCY_S` add up. NCCL pipelines them, and is 7 to 12 % faster from 512 MiB to 16 GiB.
-    Both bandwidths are payload rates per accelerator while all send; `one_way_s` is the latency between nodes.
+    The estimate is the sum of an intra-node reduce-scatter, an inter-node all-reduce, an intra-node all-gather and a
+    fixed latency. NCCL overlaps these phases, so it is 7 to 12 % faster than estimated for tensors of 512 MiB to 16
+    GiB.
+
+    Both bandwidths are payload rates per GPU while all GPUs send. `one_way_s` is the latency between nodes.
     """
     if nodes * gpus_per_node == 1:
         return 0.0
@@ -114,11 +119,15 @@ SyncMethod = Literal["allreduce", "central_ps", "sharded_ps"]
 def sync_time(
     method: SyncMethod, size_bytes: float, nodes: int, bandwidth_bytes_per_s: float, one_way_s: float
 ) -> float:
-    """Estimate the seconds of one data-parallel sync by all-reduce or by a parameter server (`ps`).
+    """Estimate the duration of one data-parallel sync, in seconds. `method` is one of:
 
-    `allreduce` is one NCCL ring. `sharded_ps` (all-to-all, then all-gather) moves the same bytes with twice the
-    latency. `central_ps` (chained reduce, then broadcast) moves the whole tensor over every link twice. Use the
-    result only to rank methods: published times include training-loop overhead and are up to 1.7 times longer.
+    * `allreduce`: an NCCL ring all-reduce.
+    * `sharded_ps`: a sharded parameter server (all-to-all, then all-gather). It moves as many bytes as the ring, with
+      twice the latency.
+    * `central_ps`: a central parameter server (chained reduce, then broadcast). The tensor crosses every link twice.
+
+    Use the result only to rank the methods. Published measurements include training-loop overhead and are up to 1.7
+    times longer.
 
     The methods are those of Simulate_DP.md in the repository BinhangYuan/tc_cluster_setting.
     """

@@ -183,7 +183,11 @@ def _is_better(sample: RoutingSample, now_CE: Ints, new_CE: Ints) -> bool:
 
 
 def _split_steps(steps: Ints) -> tuple[Ints, Ints]:
-    """Split the steps alternately into an optimization and a validation set. A single step is used for both."""
+    """Split the logged training steps into two sets, taking every other step.
+
+    The first set is used to optimize the expert placement, and the second to validate it. If there is only one step,
+    both sets contain it.
+    """
     return steps[::2], steps[1::2] if len(steps) > 1 else steps
 
 
@@ -196,7 +200,11 @@ def _held(placement: Placement, layer: int) -> Bools:
 
 
 def _owners(held_CE: Bools) -> Ints:
-    """Assign one owner to each expert. A replicated expert goes to the holder that owns the fewest experts."""
+    """Choose one owning cluster for each expert, and return the cluster indices.
+
+    `held_CE[c, e]` is True if cluster c has a copy of expert e. If several clusters have a copy, the cluster that owns
+    the fewest experts so far is chosen.
+    """
     count_C = np.zeros(len(held_CE), dtype=np.int64)
     owner_E = np.zeros(held_CE.shape[1], dtype=np.int64)
     for expert in np.argsort(held_CE.sum(axis=0), kind="stable"):
@@ -225,9 +233,10 @@ def _evaluate(
 
 
 def _row_bytes(log: RunLog, steps: Ints, counted: str) -> float | None:
-    """Return the mean dispatch and combine bytes per token sent to another cluster, or None if none was logged.
+    """Return the mean bytes of traffic caused by sending one token to another cluster's experts and back.
 
-    `counted` names the column of `log.steps` that counts the sent tokens or (token, expert) pairs.
+    The traffic in `steps` is divided by the sum of the log column named `counted`. That column counts either tokens or
+    (token, expert) pairs. Return None if the sum is zero or the column is missing.
     """
     of_tokens = [log.channels.index(name) for name in ("dispatch", "combine") if name in log.channels]
     sent = float(log.wan_bytes(steps)[:, :, :, of_tokens, 0].sum())
