@@ -100,8 +100,10 @@ class Fragmented:
         """
         self.statistics.micro_batch = index
         self.count(counted)
-        yield
-        self.count(True)
+        try:
+            yield
+        finally:
+            self.count(True)
 
     @property
     def counts(self) -> bool:
