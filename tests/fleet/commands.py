@@ -119,12 +119,18 @@ def start_cluster(home: Path, recipe: Path, name: str, ranks: int, address: str,
     )
 
 
-def start_single_rank(home: Path, recipe: Path, name: str, address: str, *more: object) -> Command:
+def start_single_rank(
+    home: Path,
+    recipe: Path,
+    name: str,
+    address: str,
+    *more: object,
+    program: tuple[object, ...] = ("-m", "moe_fragment.train"),
+) -> Command:
     """Start a single-rank cluster with torchrun's environment, avoiding the import time of a launcher."""
     master = {"MASTER_ADDR": "localhost", "MASTER_PORT": str(free_port())}
     words = (
-        "-m",
-        "moe_fragment.train",
+        *program,
         "--recipe",
         recipe,
         "--cluster",

@@ -36,6 +36,13 @@ slow = pytest.mark.slow
 ENDLESS = {"steps": 100_000, "checkpoint_every": 5, "keep_checkpoints": 1000, "shares": None, "batch": 6}
 EXACT = {"replica_quantization": "none"}
 THIRDS = {"table": {"ada": [0, 5], "bob": [1, 3, 4], "cyd": [2]}}
+TRAINER_WITHOUT_FREE_MEMORY = """
+import runpy, psutil
+
+memory = psutil.virtual_memory()._replace(available=1000)
+psutil.virtual_memory = lambda: memory
+runpy.run_module("moe_fragment.train", run_name="__main__")
+"""
 
 
 @pytest.fixture
@@ -49,7 +56,8 @@ def home(tmp_path):
 class Sites:
     """Clusters that are started one by one and never restarted automatically."""
 
-    def __init__(self, home, recipe):
+    def __init__(self, home, recipe, **options):
+        self.options = options
         recipe["fabric"] = {
             **limits(heartbeat=10, exchange=60, quorum=120, join=600),
             **recipe.get("fabric", {}),
@@ -66,7 +74,7 @@ class Sites:
         path, size = self.home / f"{name}.yaml", self.config.fleet().sizes[self.names.index(name)]
         path.write_text(yaml.safe_dump({**self.recipe, "out": str(self.home / name)}))
         if size == 1:
-            self.commands[name] = start_single_rank(self.home, path, name, self.address)
+            self.commands[name] = start_single_rank(self.home, path, name, self.address, **self.options)
         else:
             self.commands[name] = start_cluster(self.home, path, name, size, self.address)
 
@@ -172,18 +180,32 @@ def test_backup_partner_serves_the_whole_fleet(home, options, experts):
     )
 
 
-@slow
-def test_survivor_saves_and_waits_without_a_source(home):
-    sites = Sites(home, recipe_for(home, sizes=(1, 1), **ENDLESS))
+def assert_saves_and_waits(sites, reason):
     sites.train("bob", 7)
     sites.kill("bob")
     waiting = sites.event("ada", "waiting")
-    assert "because no remaining cluster has a backup or checkpoint of cluster bob" in waiting["message"]
+    assert f"waiting for cluster bob, because {reason}" in waiting["message"]
     assert saved_steps(sites.directory("ada"))[-1] == waiting["step"]
     sites.start("bob")
     assert sites.event("ada", "joined")["step"] == waiting["step"]
     sites.train("bob", 3)
     assert not any(row.get("absent") for row in sites.rows("ada").values())
+
+
+@slow
+def test_survivor_saves_and_waits_without_a_source(home):
+    sites = Sites(home, recipe_for(home, sizes=(1, 1), **ENDLESS))
+    assert_saves_and_waits(sites, "no remaining cluster has a backup or checkpoint of cluster bob")
+
+
+@slow
+def test_survivor_saves_and_waits_if_replicas_do_not_fit(home):
+    (script := home / "trainer.py").write_text(TRAINER_WITHOUT_FREE_MEMORY)
+    recipe = finetune_recipe(home, save_base(home / "base"), {}, sizes=(1, 1), **ENDLESS)
+    assert_saves_and_waits(
+        Sites(home, recipe, program=(script,)),
+        "frozen replicas of 3 lost experts per layer do not fit in the free device memory of cluster ada",
+    )
 
 
 @slow

@@ -6,7 +6,8 @@ import contextlib
 import os
 import shutil
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -20,6 +21,7 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.export.checkpoints import open_checkpoints, whole_state
 from moe_fragment.observe import RunLog, report
 from moe_fragment.run_directory import checkpoint_path, saved_steps
+from tests.fleet.finetuning import LORA, finetune_recipe, save_base
 from tests.fleet.harness import NAMES, FleetFailure, Fleets, Rank
 from tests.fleet.recovery.test_durability import contents
 from tests.train.runs import EVERYWHERE, recipe_for, refused, run_on
@@ -32,6 +34,12 @@ SECTIONS: dict[str, dict[str, Any]] = {
         **EVERYWHERE,
         "sync": {"strategy": "streaming_diloco", "every": 4, "fragments": 2, "overlap": 1, "codec": "int8"},
     },
+    "replicas": {"sync": {"strategy": "diloco", "every": 4}, "experts": {"exchange": "replicas"}},
+}
+SECTIONS |= {"lora-frozen-experts": SECTIONS["diloco"], "lora-replicas": SECTIONS["replicas"]}
+ADAPTERS: dict[str, dict[str, Any]] = {
+    "lora-frozen-experts": {"lora": {**LORA["lora"], "target_modules": ["q_proj", "v_proj"]}},
+    "lora-replicas": LORA,
 }
 
 
@@ -83,11 +91,14 @@ class Run:
     def __init__(self, fleets: Fleets, home: Path, mode: str, sizes: Sequence[int] = (1, 1, 1)) -> None:
         self.fleets, self.home, self.mode, self.sizes = fleets, home, mode, tuple(sizes)
         self.sequences: list[int] = []
+        self.recipe_for: Callable[..., dict[str, Any]] = recipe_for
+        if mode in ADAPTERS:
+            self.recipe_for = partial(finetune_recipe, base=save_base(home / "base"), model=ADAPTERS[mode])
 
     def on(self, clusters: int, case: Any, *arguments: Any, **placement: Any) -> list[Any]:
         sections = {"placement": {"policy": "even", "table": None}, **SECTIONS[self.mode]}
         sizes = self.sizes[:clusters]
-        recipe = recipe_for(
+        recipe = self.recipe_for(
             self.home, sizes=sizes, sections=sections, steps=12, batch=BATCH, shares=None, keep_checkpoints=9
         )
         recipe["placement"] |= placement
@@ -136,6 +147,7 @@ def test_a_run_grows_and_shrinks(fleets: Fleets, tmp_path: Path, mode: str) -> N
     """Both changes are requested between two outer steps, or while one is in flight."""
     run = Run(fleets, tmp_path, mode, (2, 1, 1) if mode == "all-reduce" else (1, 1, 1))
     run.train(2, 5)
+    assert any("#" in name for name in run.state()) == (mode != "lora-frozen-experts")
     run.check_start(3, 5, run.state())
     run.train(3, 7)
     run.train(3, hand_over=["cyd"])
@@ -145,6 +157,9 @@ def test_a_run_grows_and_shrinks(fleets: Fleets, tmp_path: Path, mode: str) -> N
     run.train(2)
     run.check_complete()
     log = RunLog(together(tmp_path))
+    if "replicas" in mode:
+        assert (log.steps["replica_bytes"] > 0).all()
+        assert (log.steps["replica_age"] <= 5).all()
     assert log.cluster_lists == [(0, NAMES[:2]), (5, NAMES[:3]), (step, NAMES[:2])]
     assert log.steps.query("cluster == 'cyd'")["step"].tolist() == [*range(6, step + 1)]
     run.check_start(3, 12, run.state())  # the retired cluster returns with its old directory
