@@ -384,11 +384,18 @@ class Checkpoint:
         return sorted(name for stored, name in self._pieces if stored == kind)
 
 
-def first_intact(paths: Iterable[Path]) -> Checkpoint | None:
-    """Return the first checkpoint that passes verification, and log a warning for each one that fails."""
+def first_intact(
+    paths: Iterable[Path], accept: Callable[[Manifest], bool] = lambda _: True
+) -> Checkpoint | None:
+    """Return the first checkpoint that passes verification, and log a warning for each one that fails.
+
+    Checkpoints whose manifest `accept` rejects are skipped before their files are hashed.
+    """
     for path in paths:
         try:
             checkpoint = Checkpoint(path)
+            if not accept(checkpoint.manifest):
+                continue
             checkpoint.verify()
         except CheckpointError as error:
             log.warning("%s", error)

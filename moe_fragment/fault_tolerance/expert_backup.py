@@ -30,7 +30,7 @@ from moe_fragment.checkpoint.retention import keep_only, promote_checkpoint
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint, split_chunks
-from moe_fragment.models.moe_layers import layer_index
+from moe_fragment.models.moe_layers import locate
 from moe_fragment.placement import Placement
 from moe_fragment.run_directory import checkpoint_path, partial_path, saved_steps
 from moe_fragment.schema import ConfigError
@@ -44,14 +44,38 @@ _SOURCE = "source"
 _END_OF_STREAM = torch.empty(0, dtype=torch.uint8)
 
 
-def latest_backup(directory: Path, cluster: str, *, gone: bool = False) -> Checkpoint | None:
+def latest_backup(
+    directory: Path, cluster: str, *, gone: bool = False, covering: Placement | None = None
+) -> Checkpoint | None:
     """Return the newest intact backup of `cluster`'s experts in the run directory `directory`.
 
-    If that cluster is `gone`, also search its own run directory, in case it is on the same file system.
+    If that cluster is `gone`, also search its own run directory, in case it is on the same file system. With
+    `covering`, skip backups that lack experts which have since moved to that cluster in the given placement.
     """
-    directories = [_directory(directory, cluster), *([directory.parent / cluster] if gone else [])]
+    directories = [*([directory.parent / cluster] if gone else []), _directory(directory, cluster)]
     candidates = [(step, root) for root in directories for step in saved_steps(root)]
-    return first_intact(checkpoint_path(root, step) for step, root in sorted(candidates, reverse=True))
+    # Ties go to the cluster's own checkpoint, because moving experts rewrites it without changing its step.
+    candidates.sort(key=lambda candidate: -candidate[0])
+    return first_intact(
+        (checkpoint_path(root, step) for step, root in candidates),
+        lambda manifest: covering is None or _covers(manifest, covering, cluster),
+    )
+
+
+def _covers(manifest: Manifest, placement: Placement, cluster: str) -> bool:
+    """Return whether a checkpoint or backup of `cluster` has the experts that `placement` has since pinned to it."""
+    gained = _pinned(placement, cluster) - _pinned(manifest.placement, cluster)
+    return gained <= {locate(name) for name in manifest.sizes if is_expert(name)}
+
+
+def _pinned(placement: Placement, cluster: str) -> set[tuple[int, int]]:
+    """Return the layer index and id of each expert that only `cluster` holds."""
+    return {
+        (layer, expert)
+        for layer in placement.layers
+        for expert in range(placement.num_experts)
+        if [placement.clusters[holder] for holder in placement.holders(layer, expert)] == [cluster]
+    }
 
 
 def _directory(directory: Path, cluster: str) -> Path:
@@ -214,12 +238,7 @@ def held_only_by(placement: Placement, clusters: Collection[str], names: Iterabl
     """Return the expert parameters among `names` that no cluster outside `clusters` holds."""
     indices = {index for index, cluster in enumerate(placement.clusters) if cluster in clusters}
     return [
-        name
-        for name in names
-        if is_expert(name)
-        and indices.issuperset(
-            placement.holders(layer_index(name.partition("#")[0]), int(name.partition("#")[2]))
-        )
+        name for name in names if is_expert(name) and indices.issuperset(placement.holders(*locate(name)))
     ]
 
 

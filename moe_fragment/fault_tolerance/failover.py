@@ -12,6 +12,7 @@ from pathlib import Path
 
 from moe_fragment.fabric import Fabric
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
+from moe_fragment.placement import Placement
 from moe_fragment.settings.fleet import FleetConfig
 
 _POLL_INTERVAL_S = 60.0
@@ -24,6 +25,7 @@ class Failover:
     Args:
         needed: indices of the clusters to watch. Each holds parameters that no other cluster has.
         directory: this cluster's run directory, which may contain backups of other clusters' experts.
+        placement: the placement whose experts a backup must cover; None in a cross-cluster pipeline.
         needs_backup: whether a takeover requires a backup. False for frozen experts, which can be reloaded from the
             pretrained model.
     """
@@ -34,11 +36,12 @@ class Failover:
         fabric: Fabric,
         needed: Sequence[int],
         directory: Path,
+        placement: Placement | None,
         *,
         needs_backup: bool = True,
     ) -> None:
         self._after_s = config.fabric.adopt_after_s
-        self._fabric, self._directory = fabric, directory
+        self._fabric, self._directory, self._placement = fabric, directory, placement
         self._needed, self._needs_backup = needed, needs_backup
         self._lost_at_s: dict[int, float] = {}
         self._polled_at_s: dict[int, float] = {}
@@ -78,5 +81,7 @@ class Failover:
             ):
                 continue
             self._polled_at_s[cluster] = now_s
-            if not self._needs_backup or latest_backup(self._directory, name, gone=True) is not None:
+            if not self._needs_backup or latest_backup(
+                self._directory, name, gone=True, covering=self._placement
+            ):
                 self._ready.append(name)

@@ -122,3 +122,9 @@ def layer_index(name: str) -> int:
             f"{name}: cannot tell which decoder layer these experts belong to, as the name has no layer number"
         )
     return numbers[-1]
+
+
+def locate(name: str) -> tuple[int, int]:
+    """Return the layer index and the expert id in a canonical name such as `model.layers.3.mlp.experts.down_proj#5`."""
+    stack, _, expert = name.partition("#")
+    return layer_index(stack), int(expert)

@@ -63,7 +63,7 @@ def assign_servers(
             if not offers[expert]:
                 raise NoReplicaError(
                     f"no remaining cluster has a backup or checkpoint of cluster {placement.clusters[owners[0]]} "
-                    "from which to load its experts (fabric.backup_bandwidth_fraction enables backups)"
+                    "from which to load all its experts (fabric.backup_bandwidth_fraction enables backups)"
                 )
         servers[layer], counts = {}, dict.fromkeys(steps, 0)
         for expert, offer in sorted(offers.items(), key=lambda item: len(item[1])):

@@ -23,10 +23,11 @@ import torch
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import FleetError
 from moe_fragment.launch.startup_phases import announce_phase
+from moe_fragment.models.moe_layers import locate
 from moe_fragment.observe.layout import FAILOVER_REPLICAS, REPLICAS
 from moe_fragment.replicas.policy import ReplicaPolicy, Report
 from moe_fragment.replicas.sources import ReplicaSources
-from moe_fragment.replicas.store import ReplicaStore, locate
+from moe_fragment.replicas.store import ReplicaStore
 from moe_fragment.replicas.transport import ReplicaChannel, Snapshot, redistribute
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.sync.sharded_state import Shard, ShardedState, is_expert

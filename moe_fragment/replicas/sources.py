@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,7 +11,8 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.train_state import ModelInfo
 from moe_fragment.fault_tolerance.expert_backup import latest_backup
-from moe_fragment.replicas.store import ReplicaStore, locate
+from moe_fragment.models.moe_layers import locate
+from moe_fragment.replicas.store import ReplicaStore
 from moe_fragment.run_directory import saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.sharded_state import expert_name
@@ -22,15 +23,19 @@ class Source:
     """A stored version of one cluster's experts. `path` is a checkpoint directory, or None for the initial weights."""
 
     step: int = 0
+    """The step of the oldest weights, which is 0 if the base model must supply some experts."""
     path: Path | None = None
 
 
 class ReplicaSources:
-    """Fills the replicas in `store` from the files that the cluster with run directory `directory` can read."""
+    """Fills the replicas in `store` from the files that the cluster with run directory `directory` can read.
 
-    def __init__(self, store: ReplicaStore, directory: Path, info: ModelInfo) -> None:
+    `shares` is the number of sequences per step of each cluster.
+    """
+
+    def __init__(self, store: ReplicaStore, directory: Path, info: ModelInfo, shares: Sequence[int]) -> None:
         self._store, self._fabric, self._directory = store, store.fabric, directory
-        self._initial = info.initial_experts
+        self._initial, self._shares = info.initial_experts, shares
         self.trains_experts = any(self._fabric.cluster_gather(bool(store.trainable)))
 
     @property
@@ -43,19 +48,27 @@ class ReplicaSources:
 
         Returns None if there are none. Collective over this cluster.
         """
-        name = self._fabric.names[cluster]
         return self._fabric.cluster_broadcast(
-            self._find(name, progress) if self._fabric.local_rank == 0 else None
+            self._find(cluster, progress) if self._fabric.local_rank == 0 else None
         )
 
-    def _find(self, name: str, progress: Progress) -> Source | None:
-        if self.trains_experts and (backup := latest_backup(self._directory, name, gone=True)):
+    def _find(self, cluster: int, progress: Progress) -> Source | None:
+        name, directory = self._fabric.names[cluster], self._directory
+        if self.trains_experts and (
+            backup := latest_backup(directory, name, gone=True, covering=self._store.placement)
+        ):
             return Source(backup.manifest.step, backup.path)
         if self._initial is None or not self._initial.is_available:
             return None
-        # Random initial weights are usable only if the owner has nothing better to return with.
-        has_saved = progress.consumed_by.get(name) and any(saved_steps(self._directory))
-        return Source() if self.is_pretrained or not self.trains_experts or not has_saved else None
+        if not self.trains_experts:
+            return Source()
+        if self.is_pretrained:  # the base model supplies the experts that an older backup lacks
+            backup = latest_backup(directory, name, gone=True)
+            return Source(0, backup.path if backup else None)
+        # Random initial weights are usable only if the owner has nothing better to return with. An owner that has read
+        # no data has trained experts too if it only serves its peers' tokens, or got them in a topology change.
+        is_trained = progress.consumed_by.get(name) or not self._shares[cluster] or progress.topology_changes
+        return None if is_trained and any(saved_steps(directory)) else Source()
 
     def describe(self, step: int) -> str:
         """Return a phrase for log messages, such as "the weights of step 5". Step 0 means those before training."""

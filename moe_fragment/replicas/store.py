@@ -13,22 +13,14 @@ import torch.distributed as dist
 from moe_fragment.experts import ExpertParallel
 from moe_fragment.experts.replicas import LayerReplicas, ReplicaSpec
 from moe_fragment.fabric import Fabric
-from moe_fragment.models.moe_layers import layer_index
+from moe_fragment.models.moe_layers import layer_index, locate
 from moe_fragment.observe.layout import REPLICA_AGE, REPLICA_BYTES
-from moe_fragment.settings.replica_formats import ReplicaQuantization
+from moe_fragment.settings.replica_formats import FAILOVER_MEMORY_FRACTION, ReplicaQuantization
 from moe_fragment.sync.sharded_state import ModelHost, expert_name
 
 Servers = Mapping[int, Mapping[int, int]]
 """The index of the cluster that serves each replicated expert, by layer index and expert id."""
-_USABLE_MEMORY = 0.8
-"""The fraction of free memory that replicas may take. The rest is left for their activations and for loading."""
 _NEVER = 2**62
-
-
-def locate(name: str) -> tuple[int, int]:
-    """Return the layer index and the expert id in a canonical name such as `model.layers.3.mlp.experts.down_proj#5`."""
-    stack, _, expert = name.partition("#")
-    return layer_index(stack), int(expert)
 
 
 class ReplicaStore:
@@ -124,7 +116,7 @@ class ReplicaStore:
     def capacity(self) -> int:
         """Return how many replicas per layer fit in the cluster's device memory. Collective over the cluster."""
         expert_bytes = sum(spec.stored_bytes for spec in self.specs.values())
-        room = int(_USABLE_MEMORY * self._free_bytes()) // expert_bytes if expert_bytes else _NEVER
+        room = int(FAILOVER_MEMORY_FRACTION * self._free_bytes()) // expert_bytes if expert_bytes else _NEVER
         return self._width * self.fabric.cluster_min(max(0, min(room, self.placement.num_experts)))
 
     def _free_bytes(self) -> int:

@@ -110,7 +110,12 @@ class TrainLoop:
             fabric.is_preempted = lambda: self._preemption.read() != STAY
         needs_backup = config.chain is not None or not self.state.info.frozen_experts
         self._failover = Failover(
-            config, fabric, self.state.essential_clusters, fleet.directory, needs_backup=needs_backup
+            config,
+            fabric,
+            self.state.essential_clusters,
+            fleet.directory,
+            self.state.placement if config.chain is None else None,
+            needs_backup=needs_backup,
         )
         if self.progress.step:
             self.back_up()

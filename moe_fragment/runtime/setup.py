@@ -165,7 +165,7 @@ def build_replica_policy(fleet: FleetManager, state: TrainState, report: Report)
     if config.chain is not None or state.placement.is_fully_replicated:
         return ReplicaPolicy()
     store = ReplicaStore(state.shards.engine, fleet.fabric, experts.replica_quantization, fleet.rank.stages)
-    sources = ReplicaSources(store, fleet.directory, state.info)
+    sources = ReplicaSources(store, fleet.directory, state.info, config.batches(fleet.topology))
     if experts.local_routing_setting and sources.is_pretrained:
         fleet.log_event(
             MASKED,

@@ -1,4 +1,4 @@
-"""The formats in which frozen expert replicas are stored and sent (`experts.replica_quantization`)."""
+"""The storage and wire formats of frozen expert replicas (`experts.replica_quantization`), and their memory limit."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ from typing import Literal
 ReplicaQuantization = Literal["none", "int8", "int4"]
 HEADER_BYTES = 4
 """Size of a block's minimum and step, which are two bf16 values."""
+FAILOVER_MEMORY_FRACTION = 0.8
+"""The fraction of a rank's free memory that failover may fill with replicas. Activations and loading need the rest."""
 
 
 @dataclass(frozen=True)

@@ -19,12 +19,11 @@ from moe_fragment.planning.cost_model.memory import Memory
 from moe_fragment.planning.cost_model.parameters import count_trainable
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.settings.replica_formats import FAILOVER_MEMORY_FRACTION
 from moe_fragment.units import format_size
 
 ALLOCATABLE_SHARE = 0.97
 """Fraction of device memory that the driver's context and libraries leave to PyTorch. Assumed, not fitted."""
-FREE_SHARE = 0.8
-"""Fraction of a rank's free memory that failover may fill with replicas."""
 _SOURCES = {
     "checkpoint": "its checkpoint",
     "backup": "its expert backup",
@@ -119,7 +118,9 @@ def _failover(
         i: ALLOCATABLE_SHARE * sites[i].memory_bytes - memory[i].total if memory else math.inf
         for i in sources
     }
-    room = {i: widths[i] * int(min(experts, max(0.0, FREE_SHARE * free[i] / size))) for i in sources}
+    room = {
+        i: widths[i] * int(min(experts, max(0.0, FAILOVER_MEMORY_FRACTION * free[i] / size))) for i in sources
+    }
     if sum(room.values()) < experts:
         smaller = "" if job.replica_quantization == "int4" else "set experts.replica_quantization: int4, or "
         return ClusterLoss(

@@ -1,0 +1,92 @@
+"""Which stored weights cluster bob uses for the lost cluster ada, and how many replicas it has room for."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from moe_fragment.checkpoint.format import Manifest, save
+from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.fault_tolerance.expert_backup import latest_backup
+from moe_fragment.fault_tolerance.failover import Failover
+from moe_fragment.placement import Placement
+from moe_fragment.replicas.sources import ReplicaSources, Source
+from moe_fragment.replicas.store import ReplicaStore
+from moe_fragment.settings.replica_formats import FAILOVER_MEMORY_FRACTION
+
+STACK = "model.layers.0.mlp.experts.down_proj"
+THREE = Placement(clusters=("cyd", "ada", "bob"), num_experts=3, layers={0: [[2], [0], [1]]})
+TWO = Placement(clusters=("ada", "bob"), num_experts=3, layers={0: [[0, 2], [1]]})
+BACKUP = "bob/copies/ada"
+
+
+def write(directory, placement):
+    """Save step 4 of the cluster after which `directory` is named."""
+    experts = placement.experts_of(0, placement.clusters.index(directory.name))
+    sizes = {f"{STACK}#{expert}": 1 for expert in experts}
+    manifest = Manifest(4, directory.name, 4, "", placement, {}, sizes, {}, {}, {})
+    tensors = {f"weight|{name}|0": torch.ones(1) for name in sizes}
+    return save(directory, manifest, tensors, rank=0, gather=lambda value: [value], keep=1)
+
+
+def fabric_of(placement):
+    return SimpleNamespace(
+        names=placement.clusters,
+        present=(placement.clusters.index("bob"),),
+        local_rank=0,
+        local_ranks=1,
+        failover_requested=False,
+        cluster_gather=lambda value: [value],
+        cluster_broadcast=lambda value: value,
+        cluster_min=lambda value: value,
+    )
+
+
+def find(home, placement=TWO, *, is_pretrained=False, consumed=4, share=1, changes=()):
+    write(home / "bob", placement)
+    store = Mock(fabric=fabric_of(placement), placement=placement, trainable={STACK})
+    info = Mock(initial_experts=Mock(is_available=True, is_pretrained=is_pretrained))
+    progress = Progress(4, consumed_by={"ada": consumed}, topology_changes=[*changes])
+    sources = ReplicaSources(store, home / "bob", info, [share, 1, 1])
+    return sources.find(placement.clusters.index("ada"), progress)
+
+
+def test_backup_without_moved_experts_needs_a_pretrained_model(tmp_path):
+    backup = write(tmp_path / BACKUP, THREE)
+    assert find(tmp_path) is None
+    assert find(tmp_path, is_pretrained=True) == Source(0, backup)
+
+
+def test_backup_stays_usable_if_its_owner_only_gave_up_experts(tmp_path):
+    backup = write(tmp_path / BACKUP, TWO)
+    assert find(tmp_path, THREE) == Source(4, backup)
+
+
+def test_rewritten_checkpoint_is_preferred_to_a_backup_of_the_same_step(tmp_path):
+    write(tmp_path / BACKUP, THREE)
+    checkpoint = write(tmp_path / "ada", TWO)
+    assert find(tmp_path) == Source(4, checkpoint)
+    assert latest_backup(tmp_path / "bob", "ada", gone=True).path == checkpoint
+
+
+def test_random_weights_never_replace_trained_experts_of_an_owner_that_read_no_data(tmp_path):
+    assert find(tmp_path, consumed=0) == Source()
+    assert find(tmp_path, consumed=0, changes=[{"step": 4}]) is None
+    assert find(tmp_path, consumed=0, share=0) is None
+
+
+@pytest.mark.parametrize(("saved", "is_ready"), [(THREE, False), (TWO, True)])
+def test_permanent_failover_needs_a_backup_of_all_experts(tmp_path, saved, is_ready):
+    write(tmp_path / BACKUP, saved)
+    fabric = fabric_of(TWO)
+    Failover(Mock(fabric=Mock(adopt_after_s=0)), fabric, [0, 1], tmp_path / "bob", TWO).agreed()
+    assert fabric.can_fail_over() == is_ready
+
+
+@pytest.mark.parametrize(("spare_bytes", "capacity"), [(-2, 1), (2, 2)])
+def test_replicas_fill_only_the_allowed_fraction_of_free_memory(monkeypatch, spare_bytes, capacity):
+    store = ReplicaStore(Mock(fragmented=Mock(placement=TWO, stacked=list)), fabric_of(TWO), "int8", 1)
+    store.specs[STACK] = Mock(stored_bytes=1000)
+    monkeypatch.setattr(store, "_free_bytes", lambda: 2000 / FAILOVER_MEMORY_FRACTION + spare_bytes)
+    assert store.capacity() == capacity
