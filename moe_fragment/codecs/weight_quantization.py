@@ -1,10 +1,11 @@
-"""Block-wise integer quantization of weights, the storage and wire format of frozen expert replicas.
+"""Block-wise integer quantization, used to store and send frozen copies of other clusters' experts.
 
-Each weight is rounded to the nearest of 2^bits levels between its block's minimum and maximum. A payload holds the bf16
-minimum and the level spacing of every block, followed by the codes. With 4 bits, a block's first half is in the low
-nibbles.
+Each weight is rounded to one of 2^bits evenly spaced levels between its block's minimum and maximum.
 
-Legend: B blocks, W weights per block.
+An encoded tensor starts with the minimum and the level spacing of every block, in bf16. The quantized weights follow.
+With 4 bits, the first half of a block fills the low nibbles and the second half fills the high nibbles.
+
+Tensor name suffixes give the shape: B is the number of blocks, and W is the number of weights per block.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The coordinator: a small server for rendezvous, metadata exchange and failure detection.
 
-Each gateway keeps a connection to it and sends heartbeats. The coordinator carries no tensors and has no state that
-the clusters lack. If it crashes, training continues, and the clusters restore the state of its replacement at the
-same address.
+Each gateway stays connected to the coordinator and sends heartbeats. No tensors pass through the coordinator, so
+training continues if it crashes. A new coordinator can then start at the same address and recover all state from the
+clusters.
 """
 
 from __future__ import annotations
@@ -48,13 +48,14 @@ class Coordinator:
     Clients must know the fleet's shared secret, which is read from the environment.
 
     Args:
-        clusters: the number of clusters in the fleet, until a gateway reports its topology.
+        clusters: the initial number of clusters. The topology that the gateways report overrides it.
         host: the name or address that clusters connect to. If it is a local address, the server binds only to it.
         port: the TCP port; 0 selects a free one.
         heartbeat_timeout_s: how long a cluster may be silent before it is considered lost.
         join_timeout_s: ignored, because each request carries its own timeout.
         office: an object-store endpoint to accept connections from instead of a TCP port.
-        now: a clock in seconds that pauses while the transport is unavailable.
+        now: returns the time in seconds, for timeouts. Pausing this clock during an object-store outage keeps
+            clusters from being considered lost.
 
     Raises:
         FleetError: the host cannot be resolved, or the port is in use.
@@ -332,8 +333,10 @@ def _peer(writer: asyncio.StreamWriter) -> str:
 def listen(host: str, port: int) -> socket.socket:
     """Return a listening socket bound to `host`.
 
-    The socket binds to all interfaces instead if the address is not local (behind NAT), or if a hostname resolves to
-    loopback only on this machine (as on Debian).
+    The socket binds to all interfaces instead in two cases:
+
+    * No local interface has the address, for example behind NAT.
+    * A name other than `localhost` resolves to a loopback address. Debian does this for the machine's own hostname.
 
     Raises:
         FleetError: the host cannot be resolved, or the port is in use.

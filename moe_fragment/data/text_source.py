@@ -208,7 +208,11 @@ def _split_names(split: str) -> list[str]:
 
 
 def _cached_dataset(paths: Sequence[Path], column: str, where: str, cache: Path, row_format: str) -> Dataset:
-    """Return the text or rows of these files as a memory-mapped dataset, converting and caching them if needed."""
+    """Load data files as a memory-mapped dataset.
+
+    The first call converts the files into one Arrow file in `cache`. Later calls reuse it while the data files are
+    unchanged.
+    """
     try:
         stats = [(str(path.absolute()), path.stat()) for path in paths]
     except OSError as error:

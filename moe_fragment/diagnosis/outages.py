@@ -23,8 +23,8 @@ if TYPE_CHECKING:
 def find_outages(evidence: Evidence) -> Iterator[Suspect]:
     """Yield the outages in a run's log as possible causes of a training problem.
 
-    Also yields the step ranges in which a pretrained model routed tokens only within each cluster. As in an outage, the
-    model could not use the other clusters' experts in those steps.
+    Periods in which tokens were routed only within their own cluster also count, if the model is pretrained. Such a
+    model has learned to rely on all of its experts, so this restriction acts like an outage.
     """
     for cluster, rows in outages.absent_experts(evidence.log).groupby("cluster", observed=True):
         for first, last in step_ranges(rows["step"], gap=1):
@@ -41,7 +41,8 @@ def find_outages(evidence: Evidence) -> Iterator[Suspect]:
 def _absence(evidence: Evidence, cluster: str, rows: pd.DataFrame) -> Suspect:
     """Describe one period in which `cluster` was absent from the fleet.
 
-    `rows` has one row per missed step, taken from the table that `outages.absent_experts` returns.
+    `rows` has one row per missed step. Each row says whether the cluster's experts were replaced by frozen copies or
+    excluded from routing.
     """
     first, last, response = int(rows["step"].min()), int(rows["step"].max()), ""
     details = [

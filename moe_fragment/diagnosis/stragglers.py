@@ -75,8 +75,8 @@ class StepTimes:
     def is_significant(self, lost: pd.Series, factor: float = 1.0) -> bool:
         """Return whether a slowdown is large enough to report.
 
-        `lost` holds the extra seconds that each slow step took. Either one long stall or a large total delay is enough.
-        `factor` multiplies the minimum number of seconds for both.
+        `lost` holds the extra seconds that each slow step took. One threshold applies to a single step's delay, and
+        another to the total delay. Reaching either threshold is enough. `factor` scales both thresholds.
         """
         stall = (lost >= _STALL_S * factor) & (lost >= _STALL_RATIO * self.baseline.max(axis=1)[lost.index])
         return bool(stall.any() or lost.sum() >= factor * max(_MIN_LOST_S, _MIN_FRACTION * self.total_s))
@@ -149,8 +149,8 @@ def _saving(timing: StepTimes) -> Iterator[Suspect]:
 def _links(timing: StepTimes) -> Iterator[Suspect]:
     """Detect links between clusters that were temporarily slower than usual.
 
-    Transfer times are less noisy than step times, because host load barely affects them. This check therefore reports
-    smaller delays than the check for slow steps.
+    Host load barely affects transfer times, so they are less noisy than step times. A delay on a link is therefore
+    reported even if it is too small to mark the whole step as slow.
     """
     threshold = np.maximum(timing.baseline / 10, _SLOW_S / 2)
     names = timing.evidence.log.clusters

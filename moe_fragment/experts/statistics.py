@@ -25,8 +25,8 @@ def in_recompute() -> bool:
 class ExpertStatistics:
     """Routing counters of one rank for all MoE layers of a model.
 
-    Each step also records which experts a few tokens of its first micro-batch selected. Every rank contributes a part
-    of this sample.
+    Besides the counters, this class keeps a sample: the experts that the router chose for a few tokens. These tokens
+    come from the first micro-batch of each step. Every rank fills a different part of the sample.
 
     Args:
         top_k: Experts per token. 0 disables the sample.
@@ -81,9 +81,9 @@ class ExpertStatistics:
 
         Args:
             ids_TK: The experts that the router selected, with shape [tokens, top_k].
-            here_TK: Mask of the selected experts that this cluster computes.
-            absent_TK: Mask of the selected experts that are dropped instead of computed.
-            only_here: Whether to count all experts outside `here_TK` as dropped.
+            here_TK: True for each entry of `ids_TK` whose expert runs on this cluster.
+            absent_TK: True for each entry of `ids_TK` that is dropped, so the expert does not process the token.
+            only_here: Whether to count every entry whose expert is on another cluster as dropped.
         """
         experts = self.load_LE.shape[1]
         if only_here:

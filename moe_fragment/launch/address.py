@@ -1,4 +1,7 @@
-"""Choose where the coordinator runs: on this machine, on a cluster's first host, or outside the launcher's control."""
+"""Choose the host of the fleet's coordinator (its rendezvous server), and start the coordinator there.
+
+The host is this machine or the first host of a cluster. A coordinator that is managed elsewhere is not started.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,10 @@ def _is_started_at(host: str, cluster: Cluster) -> bool:
 
 
 def local_address(topology: Topology) -> str:
-    """Return the address at which remote clusters reach this machine, from its route to the first remote cluster."""
+    """Return the address at which remote clusters can reach this machine.
+
+    This is the address of the network interface that leads to the first remote cluster.
+    """
     for cluster in topology.clusters:
         if (host := host_of(cluster)) is not None:
             with contextlib.suppress(OSError):

@@ -33,7 +33,10 @@ _CLEANUP_S = 10.0
 
 
 def main() -> NoReturn:
-    """Run the script of the config given on the command line, and exit the process."""
+    """Run the user's training script, then exit the process.
+
+    The script's path comes from the recipe file that `--recipe` names.
+    """
     parser = argparse.ArgumentParser()
     for option in ("--recipe", "--cluster", "--coordinator", "--local_rank"):
         parser.add_argument(option)
@@ -110,9 +113,10 @@ def _exit(code: int, message: str = "") -> NoReturn:
 
 
 def _flush_files(*, close: bool) -> None:
-    """Flush all writable file objects of this process, each before the lower-level file that it writes to.
+    """Flush all writable file objects of this process.
 
-    With `close`, also close objects such as `GzipFile`, which write their final bytes only when closed.
+    Wrappers such as `TextIOWrapper` are flushed first, so that their data reaches the underlying files. With `close`,
+    also close objects such as `GzipFile`, which write their final bytes only when closed.
     """
     gc.unfreeze()
     # `isinstance` would read `__class__`, which makes lazy proxy objects import modules or warn.

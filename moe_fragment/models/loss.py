@@ -78,10 +78,11 @@ def batch_options(model: Any, batch: Batch, *, head: bool = True) -> dict[str, A
 
 
 def enable_interleaving(model: Any) -> None:
-    """Patch a sharded model so that `model(interleave=batches)` runs all batches and returns their outputs.
+    """Patch `model` so that one batch can compute while another waits for experts on other clusters.
 
-    One batch computes while another waits for remote experts. This happens inside the model's forward, so the
-    thread-local contexts of a wrapping engine cover all batches.
+    The model's experts must already be split across clusters. Afterwards, `model(interleave=batches)` returns one
+    output per batch. All batches run inside one forward call, so that the training engine's thread-local context
+    managers apply to every batch.
     """
     original_forward = model.forward
 
@@ -108,9 +109,10 @@ def token_losses(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
 
 
 def router_options(model: Any) -> dict[str, bool]:
-    """Return the forward arguments that request router logits, if the auxiliary loss needs them.
+    """Return the keyword arguments that make the model's forward pass output its router logits.
 
-    See transformers#44242.
+    The load-balancing loss needs these logits (see transformers issue #44242). The result is empty if the model has no
+    such loss or computes the loss internally.
     """
     return {"output_router_logits": True} if transformers_auxiliary_weight(model) > 0 else {}
 
@@ -156,7 +158,10 @@ def _transformers_auxiliary(
 
 
 def transformers_auxiliary_weight(model: Any) -> float:
-    """Return the coefficient to apply to a model's auxiliary loss. It is 0 for FragmentMoe, which applies its own."""
+    """Return the coefficient of a transformers model's load-balancing loss.
+
+    The result is 0 for this project's FragmentMoe model, which scales its auxiliary loss internally.
+    """
     config = getattr(model, "module", model).config
     if config.model_type == "moe_fragment":
         return 0.0

@@ -99,7 +99,10 @@ class ClusterLog:
 
     @property
     def steps(self) -> pd.DataFrame:
-        """One row per step, in step order: `step`, `time` (seconds since 1970) and every scalar."""
+        """The table of training metrics, with one row per step in ascending order.
+
+        The columns are `step`, `time` (a Unix timestamp) and all logged scalar metrics.
+        """
         return self._metrics.frame()
 
     @property
@@ -135,7 +138,8 @@ class ClusterLog:
         Args:
             name: the record file, such as `traffic.bin`.
             index: selects part of each record, such as one layer.
-            clusters: the names along the cluster axis of `out`. Default: the log's current cluster list.
+            clusters: for files with per-cluster values, the clusters to read, in output order. Defaults to the log's
+                current cluster list.
         """
         clusters = tuple(clusters) or self.schema.clusters
         if name not in CLUSTER_AXES or (clusters == self.schema.clusters and not self.schema.earlier):
@@ -152,10 +156,10 @@ class ClusterLog:
                     np.moveaxis(out, axis, 0)[clusters.index(peer)][rows] = values
 
     def steps_among(self, clusters: Sequence[str]) -> pd.DataFrame:
-        """Return the table of per-step metrics, with peer clusters numbered by their position in `clusters`.
+        """Return the table of per-step metrics, with the link columns renumbered to match `clusters`.
 
-        Each peer has a column named `link_<index>_s`. The logged indices need renumbering because the list of clusters
-        can change during a run.
+        In the result, column `link_<i>_s` holds the seconds spent receiving from `clusters[i]`. The log's own numbering
+        can differ, because the list of clusters can change during a run.
         """
         if tuple(clusters) == self.schema.clusters and not self.schema.earlier:
             return self.steps
@@ -167,10 +171,10 @@ class ClusterLog:
         return frame
 
     def _by_segment(self, steps: npt.NDArray[np.int64]) -> list[tuple[Schema, npt.NDArray[np.intp]]]:
-        """Group `steps` by log segment, and return (segment schema, indices into `steps`) pairs.
+        """Group `steps` by the segment of the run that they belong to.
 
-        A segment is a part of the run during which the list of clusters stayed the same. Unreadable segments are
-        omitted.
+        A new segment starts whenever the list of clusters changes. The result has one pair per readable segment: the
+        segment's metadata, and the positions in `steps` that fall within the segment.
         """
         segments, numbers = self.schema.segments(), np.zeros(len(steps), dtype=np.int64)
         for number, segment in enumerate(segments):
@@ -226,7 +230,10 @@ class _Tail:
 
 
 class _StepRows:
-    """A JSON Lines file of per-step rows and resume markers, exposed as a numeric DataFrame."""
+    """Reads a JSON Lines file of per-step metrics into a numeric DataFrame.
+
+    The file also records when the run resumed from a checkpoint. Steps that were rolled back are left out.
+    """
 
     def __init__(self, path: Path) -> None:
         self._tail = _Tail(path)
@@ -347,7 +354,10 @@ class _Events:
 
 
 class _Records:
-    """A file of fixed-size records, each starting with its step."""
+    """Memory-mapped reader of a binary log file.
+
+    Each record in the file holds a training step number and an array of fixed shape.
+    """
 
     def __init__(self, path: Path, record: np.dtype[Any]) -> None:
         self._path = path
@@ -361,8 +371,8 @@ class _Records:
     def refresh(self) -> None:
         """Memory-map the file again to pick up new records.
 
-        Does nothing unless the caller has set `self.stale`. Checking the file on every read would cost about a hundred
-        `stat` calls per plot.
+        Does nothing unless the caller has set `self.stale` to signal that the file may have changed. This saves a
+        `stat` call on every read, and plotting a log takes about a hundred reads.
         """
         if not self.stale:
             return
@@ -418,7 +428,10 @@ def _numbers(column: pa.ChunkedArray) -> npt.NDArray[Any]:
 
 
 def _longest_line(data: bytes) -> int:
-    """Return an upper bound on the line length, because Arrow requires each line to fit into one block."""
+    """Return an upper bound on the length of the longest line in `data`, in bytes.
+
+    Arrow's JSON parser reads its input in blocks, and the block size must be large enough for any line.
+    """
     if len(data) <= _BLOCK_BYTES:
         return len(data)
     return max(map(len, data.split(b"\n"))) + 1

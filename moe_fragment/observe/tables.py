@@ -128,7 +128,10 @@ def absences(summary: Mapping[str, Any]) -> TextTable:
 
 
 def interruptions(summary: Mapping[str, Any]) -> TextTable:
-    """Build the table of pauses for lost clusters and of periods without a coordinator."""
+    """Build the table of a run's interruptions.
+
+    Each row is a period in which training waited for a lost cluster, or in which the coordinator was unreachable.
+    """
     rows = []
     for wait in summary.get("waits", ()):
         step, continued = wait["step"], wait["continued_from"]

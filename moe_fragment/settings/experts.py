@@ -131,7 +131,10 @@ class ExpertsConfig(RecipeSection):
 
     @property
     def uses_remote_experts(self) -> bool:
-        """Whether forward and backward passes communicate with the clusters that own the selected experts."""
+        """Whether forward and backward passes communicate with other clusters to use their experts.
+
+        This is true if tokens are sent to those experts, or if the experts' weights are fetched.
+        """
         return self.exchange in ("tokens", "weights")
 
     @property

@@ -1,4 +1,7 @@
-"""Groups parameters by the clusters that replicate them, and maps each group to this rank's shards."""
+"""Describes where the parameters that clusters synchronize are stored.
+
+The layout records which clusters hold a copy of each parameter, and which part of the parameter this rank holds.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +33,12 @@ class ReplicaGroup:
 
 @dataclass
 class ReplicaLayout:
-    """Groups parameters by the clusters that replicate them, and maps each group to this rank's shards.
+    """Describes where the parameters that clusters synchronize are stored.
 
-    All methods are collective over the cluster.
+    Parameters are grouped by the set of clusters that hold a copy. Within a cluster, ZeRO may split a parameter across
+    ranks, so the layout also records which parts this rank holds.
+
+    All ranks of the cluster must call each method together.
     """
 
     fabric: Fabric
@@ -53,10 +59,10 @@ class ReplicaLayout:
         return RailVector(self.fabric, vector, owned, mirrors=mirrors)
 
     def window(self, group: int, start: int, size: int) -> RailVector:
-        """Return a `RailVector` that moves part of the parameters between the cluster's ranks and its gateways.
+        """Return a `RailVector` for one slice of the parameters in `self.groups[group]`.
 
-        The parameters of `self.groups[group]` are treated as one concatenated vector. The part that is moved consists
-        of `size` elements of that vector, beginning at index `start`.
+        A `RailVector` gathers sharded values onto the cluster's gateways and scatters results back to the ranks. The
+        slice is `[start : start + size]` of the group's flattened, concatenated parameters.
         """
         vector = CanonicalVector(self.groups[group].sizes)
         owned = clip(_runs(vector, self.shards.shards), start, size)

@@ -174,7 +174,10 @@ class Topology(Section):
         return all(cluster.is_local for cluster in self.clusters)
 
     def address(self, index: int) -> str:
-        """Return the address at which other clusters reach this cluster, or "" if it must be discovered at run time."""
+        """Return the address at which other clusters reach cluster `index`.
+
+        An empty string means that the address must be discovered at run time.
+        """
         cluster = self.clusters[index]
         return "" if cluster.address == "localhost" and not self.is_local else cluster.address
 

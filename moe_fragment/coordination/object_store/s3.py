@@ -132,7 +132,10 @@ class S3Store:
             raise StoreError(f"s3://{self._bucket}: {_PERMANENT_ERRORS.get(_code(error), error)}") from None
 
     def _reload_credentials(self) -> None:
-        """Look up the credentials again for the next request, because a boto3 session reads their file only once."""
+        """Reload the AWS credentials, so that later requests use any updated keys.
+
+        This creates a new client, because a boto3 session reads the credentials file only once.
+        """
         with self._reload_lock:
             if time.monotonic() - self._reloaded_at_s >= _RELOAD_S:
                 with contextlib.suppress(StoreError):  # the file may be half written

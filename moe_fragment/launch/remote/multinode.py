@@ -64,7 +64,10 @@ def _start_settings(cluster: Cluster) -> Start:
 
 
 def main() -> int:
-    """Run the cluster given on the command line and return the exit code."""
+    """Run one cluster's ranks on its hosts, and return the exit code.
+
+    The first command-line argument describes the cluster as JSON.
+    """
     try:
         return run_on_hosts(Cluster.read(json.loads(sys.argv[1])), sys.argv[2:])
     except LaunchError as error:

@@ -32,9 +32,12 @@ class _JobInputs(Inputs):
     tokens: Positive | None = None
 
     def _plan(self, form: dict[str, Any], field: str, only: tuple[str, ...] = ()) -> Plan:
-        """Run the planner on the topology dictionary `form`, restricted to the clusters in `only` if any are given.
+        """Run the planner for this training job.
 
-        An invalid topology raises a `FieldError` that names `field`.
+        Args:
+            form: the contents of a topology file.
+            field: the name of the input to report in a `FieldError` if the topology is invalid.
+            only: the names of the clusters to plan for. Empty means all clusters.
         """
         if self.tokens is not None and self.tokens < self.seq * self.batch:
             raise FieldError(
@@ -103,10 +106,9 @@ class WholePlan(_JobInputs):
         result = functools.cache(lambda: self._plan(self.topology, "topology"))
 
         def full_over_asked() -> float:
-            """Return the factor by which padding the batch changes the best plan's step time.
+            """Return the best plan's step time with a padded batch, divided by its step time with the requested batch.
 
-            Padding rounds each cluster's batch size up so that all micro-batches are full. The result is the padded
-            step time divided by the original step time.
+            Padding rounds each cluster's batch size up so that all micro-batches are full.
             """
             best = result().best
             full = replace(best.candidate, batches=padded_batches(best.fleet, best.candidate))
@@ -114,10 +116,11 @@ class WholePlan(_JobInputs):
             return predict(job, best.fleet, full).step_s / best.prediction.step_s
 
         def listed_over_alone() -> float:
-            """Measure how well a search of the whole fleet plans for the subset `self.clusters`.
+            """Compare two plans for training on only the clusters in `self.clusters`.
 
-            The subset is planned again as a fleet of its own. The result is the original plan's training time divided
-            by the new plan's. A value above 1 means that the search of the whole fleet missed a better plan.
+            Plan A comes from planning the whole fleet, which also tries subsets of clusters. Plan B comes from giving
+            the planner only these clusters. Return A's training time divided by B's. A value above 1 means that
+            planning the whole fleet missed a better plan.
             """
             listed = next((row for row in result().choices if row.clusters == tuple(self.clusters)), None)
             if listed is None:

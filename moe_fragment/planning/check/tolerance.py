@@ -56,8 +56,8 @@ class Absolute(Tolerance):
 class WithinInterval(Tolerance):
     """A tolerance that requires a prediction to lie in an interval, written as `[1,2]`.
 
-    A test case of `plan --check` can list several expected values. The interval applies only to the first one. The
-    others are counts, which must match within `COUNT_TOLERANCE`.
+    If a test of the planner checks several predictions, the interval applies only to the first. The other predictions
+    must match their expected values within the relative error `COUNT_TOLERANCE`.
     """
 
     low: float
@@ -106,8 +106,8 @@ class Cells(Tolerance):
 class Ranking(Tolerance):
     """A tolerance that checks only the order of the planner's predictions.
 
-    The predictions for related test cases must rank in the same order as their expected values. Test cases are related
-    if their `id` has the same prefix. `check_file` makes this comparison.
+    Test cases form a group if their ids differ only after the last hyphen, such as `run-a` and `run-b`. Within a group,
+    the predictions must rank in the same order as the expected values. `check_file` makes this comparison.
     """
 
     def holds(self, predicted: float, expected: float, *, first: bool) -> bool:

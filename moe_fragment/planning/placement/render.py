@@ -80,10 +80,15 @@ def _unit(proposal: Proposal) -> str:
 
 
 def _clusters(proposal: Proposal) -> list[dict[str, Any]]:
-    """Return one dict per cluster that compares the current and proposed expert placements.
+    """Compare the current and proposed expert placements, and return one dict per cluster.
 
-    For both placements, `sends` has the tokens sent to other clusters, and `work` has the cluster's fraction of the
-    expert load. `experts` counts the cluster's proposed experts over all layers, and `new` counts those that it gains.
+    The keys are:
+
+    * `name`: the cluster's name.
+    * `sends`: the tokens sent to other clusters, under each placement.
+    * `work`: the cluster's fraction of the fleet's expert load, under each placement.
+    * `experts`: the number of experts that the cluster would hold, summed over layers.
+    * `new`: how many of those experts the cluster does not hold yet.
     """
     sides, new_LC = {"now": proposal.now, "proposed": proposal.proposed}, proposal.moved()
     rows = []

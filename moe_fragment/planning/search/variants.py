@@ -81,5 +81,8 @@ def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Cand
 
 
 def unsupported_dtypes(job: Job) -> tuple[str, ...]:
-    """Return the job's dtype in a tuple if `launch` does not support it, else an empty tuple."""
+    """Return the dtypes of `job` that can be planned for, but that `moe-fragment launch` cannot train with.
+
+    The result is `("fp8",)`, `("fp16",)` or empty.
+    """
     return ("fp8",) if job.fp8 else ("fp16",) if job.dtype == "fp16" else ()

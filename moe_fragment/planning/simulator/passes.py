@@ -111,9 +111,10 @@ class Pass:
 
     @cached_property
     def end_s(self) -> np.ndarray:
-        """Each cluster's compute time after the last cross-cluster all-to-all of this pass.
+        """The compute time at the end of this pass, in seconds per cluster.
 
-        If the pass has no such all-to-all, the time counts from the start of the first MoE layer.
+        It covers everything after the last cross-cluster all-to-all. In a pass without such all-to-alls, it covers all
+        MoE layers and everything after them.
         """
         return (1 if self.exchanges else self.layers) * self.tail.seconds + self.after.seconds
 
@@ -131,10 +132,10 @@ def passes(
 ) -> list[dict[PassDirection, Pass]]:
     """Build the simulated forward and backward pass of every pipeline stage.
 
-    Set `exchanges` if the training step uses experts on other clusters.
+    `candidate` is the training plan to simulate. Set `exchanges` if the step uses experts on other clusters.
 
-    A backward pass sends an input gradient only after the weight gradients are also done, because autograd computes
-    both together.
+    Like autograd, the simulation computes input gradients and weight gradients together. An input gradient is therefore
+    sent only when both are done.
     """
     mode = candidate.exchange if exchanges else "local"
     forward, forward_tail = _interleave(*_forward(traffic, mode, links), candidate.interleave)
@@ -220,13 +221,13 @@ def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[Lay
 def _interleave(
     exchanges: tuple[LayerExchange, ...], tail: Work, parts: int
 ) -> tuple[tuple[LayerExchange, ...], Work]:
-    """Model the overlap gained by splitting a micro-batch into `parts` chunks.
+    """Simulate overlapping communication with compute by splitting a micro-batch into `parts` chunks.
 
     `exchanges` are one layer's cross-cluster all-to-alls, and `tail` is the compute after them. Return both with
     adjusted times.
 
-    While one chunk communicates, the others compute. Only `1 / parts` of the compute after an all-to-all therefore has
-    to wait for it. A chunk waits only for its own share of a message, but the whole message occupies the link.
+    While one chunk communicates, the others compute. An all-to-all therefore blocks only `1 / parts` of the following
+    compute. Each chunk continues as soon as its own data arrives. The total load on the link does not change.
     """
     if parts == 1 or not exchanges:
         return exchanges, tail
