@@ -128,7 +128,10 @@ def launch(
 
 
 def _print_outcome(recipe: Path, config: FleetConfig, overrides: list[str], outcome: dict[str, Any]) -> None:
-    """Print the report of a complete run without its warnings, and the command to run next."""
+    """Print a summary of a finished run, and suggest what the user should do next.
+
+    The summary omits the run's warnings.
+    """
     from moe_fragment.observe.report import print_report
     from moe_fragment.observe.report import report as summarise
 

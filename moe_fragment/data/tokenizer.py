@@ -77,9 +77,12 @@ def recorded_revisions(config: FleetConfig, model: ModelConfig) -> dict[str, str
 def run_tokenizer(
     config: DataConfig, revisions: Mapping[str, str | None] | None = None
 ) -> PreTrainedTokenizerBase:
-    """Load a run's tokenizer and apply `data.chat_template`. Raises `ConfigError` if either cannot be loaded.
+    """Load a run's tokenizer, and set its chat template if `config` names one.
 
-    `revisions` pins hub repositories by name. Other repositories are read at their latest revision.
+    `revisions` maps Hugging Face Hub repository names to the revision to load. The default is the latest revision.
+
+    Raises:
+        ConfigError: the tokenizer or the chat template cannot be loaded.
     """
     revisions = revisions or {}
     tokenizer = load_tokenizer(config.tokenizer, revision=revisions.get(config.tokenizer))

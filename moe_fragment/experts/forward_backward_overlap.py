@@ -1,12 +1,15 @@
 """Overlap the forward of the next micro-batch with the backward of the current one.
 
-Both passes send the same number of bytes, but backward computes twice as long. Without overlap, forward waits for the
-link and backward leaves it partly idle; with overlap, the link stays busy. Forward reuses the activation memory that
-backward frees. If micro-batches are also split into interleaved parts, a forward starts early, during the previous
-forward's last transfer.
+Both passes send the same number of bytes between clusters, but backward computes twice as long. On its own, forward
+waits for the link, while backward leaves the link partly idle. Overlapping them keeps the link busy. Forward reuses the
+activation memory that backward frees.
 
-Forwards run in their own threads because torch's autograd state is thread-local. Only one thread computes at a
-time, and all ranks switch at the same points, so exchanges have the same order everywhere and cannot deadlock.
+Each micro-batch can also be split into parts that take turns computing and communicating. In that mode, consecutive
+forwards overlap too: the next forward starts while the current forward waits for its last transfer.
+
+Forwards run in their own threads because torch's autograd state is thread-local. Only one thread computes at a time,
+and all ranks switch threads at the same points. Transfers therefore have the same order on all ranks and cannot
+deadlock.
 """
 
 from __future__ import annotations
@@ -37,14 +40,14 @@ class _Forward(Generic[T]):
 class ForwardBackwardOverlap(Generic[T]):
     """Runs a rank's micro-batches, overlapping each backward pass with the next forward pass.
 
-    When a pass would wait for a cross-cluster transfer, it pauses and the other pass computes. The places where a
-    forward pauses are its yield points.
+    When a pass would wait for a cross-cluster transfer, it pauses and another pass computes.
+
+    Two consecutive forwards can also overlap. The earlier forward then waits at its last pause until the running
+    backward has ended. Next, the later forward gets a head start. Finally, the earlier forward finishes.
 
     Args:
-        lead: the head start of each forward, counted in yield points. The forward runs this far while the previous
-            forward is paused at its last yield point. The previous forward resumes only when no backward is running.
-            With 0, a forward starts after the previous forward has finished.
-        pauses: the number of yield points in one forward.
+        lead: the length of the head start, as a number of pauses. With 0, forwards do not overlap each other.
+        pauses: how many times one forward pauses in total.
     """
 
     def __init__(self, device: torch.device, *, lead: int = 0, pauses: int = 0) -> None:
@@ -58,7 +61,12 @@ class ForwardBackwardOverlap(Generic[T]):
         self._aborted = False
 
     def run(self, forwards: Sequence[Callable[[], T]], backward: Callable[[int, T], None]) -> None:
-        """Run all forwards in order, and call `backward` with the index and result of each."""
+        """Run the forward and backward passes of all micro-batches, in order.
+
+        Args:
+            forwards: one function per micro-batch, which runs the forward pass.
+            backward: runs a backward pass, given the micro-batch's index and the result of its forward pass.
+        """
         self._aborted = False
         self._started.clear()
         try:
@@ -107,10 +115,10 @@ class ForwardBackwardOverlap(Generic[T]):
         self._threads.shutdown(wait=False)
 
     def _start(self, forward: Callable[[], T], segments: int) -> None:
-        """Start a forward pass in a worker thread.
+        """Start a forward pass in a worker thread, and wait while it runs its first `segments` segments.
 
-        The pass pauses whenever it would wait for a transfer. This call resumes it until it has paused `segments` times
-        or has finished. A `segments` of 0 counts as 1.
+        A segment is the computation up to the next wait for a cross-cluster transfer. At least one segment always runs.
+        An unfinished pass then stays paused until it is resumed.
         """
         context, resume = copy_context(), threading.Semaphore(0)
         context.run(current_overlap.set, self)
@@ -128,8 +136,8 @@ class ForwardBackwardOverlap(Generic[T]):
     def _advance(self, forward: _Forward[T], until: int | None = None) -> None:
         """Resume a paused forward pass, and block while it runs.
 
-        The pass pauses whenever it would wait for a transfer. `until` is the number of the pause to stop at, counted
-        from the start of the pass. With None, the pass runs to its end.
+        A pass consists of segments of computation, separated by waits for cross-cluster transfers. The pass pauses
+        again once it has run `until` segments in total. With None, it runs to the end.
         """
         while not forward.result.done() and (until is None or forward.segments < until):
             forward.segments += 1

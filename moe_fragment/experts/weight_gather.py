@@ -1,13 +1,15 @@
-"""Fetch remote experts' weights instead of dispatching tokens (`exchange: weights`), for very large micro-batches.
+"""Fetch expert weights from other clusters instead of sending tokens to them (`exchange: weights`).
 
-The owner keeps an expert's master weights and optimizer state. In each layer and micro-batch, the weights are split
-into rows and sent like dispatched tokens, and their gradients return the same way. Each row crosses a link once:
-every rank sends a part, and the receiving ranks all-gather the parts.
+This saves traffic when micro-batches are very large. The weights are fetched for every layer and micro-batch. Their
+gradients return to the cluster that owns the expert, which keeps the master weights and optimizer state.
 
-A failed exchange cannot deadlock the all-gather, because the ranks first agree on its size. Missing rows are zero,
-and the step is discarded.
+Weights are cut into equal chunks, called rows, so that the code that transfers tokens can carry them. A row is sent to
+only one rank of each receiving cluster. The ranks of that cluster then all-gather their rows.
 
-Legend: T tokens, K experts per token, E experts, N rows sent, M rows received, W row width.
+A failed transfer cannot deadlock the all-gather, because the ranks first agree on the number of rows. Missing rows are
+filled with zeros, and the training step is discarded.
+
+Tensor name suffixes: T tokens, K experts per token, E experts, N rows sent, M rows received, W row width.
 """
 
 from __future__ import annotations
@@ -57,7 +59,9 @@ class _TransferPlan:
 class WeightGather:
     """Exchanges one layer's expert weights with other clusters.
 
-    `held` lists this rank's expert ids, and `shapes` maps each stacked parameter to the shape of one expert.
+    Args:
+        held: the ids of the experts that this rank holds.
+        shapes: the shape of each weight of a single expert, by parameter name.
     """
 
     def __init__(
@@ -90,10 +94,10 @@ class WeightGather:
         return self._plans[path.present]
 
     def _rows_for(self, cluster: int) -> list[int]:
-        """Return which parts of its expert weights this rank sends to `cluster`, as row indices.
+        """Return the indices of the weight chunks that this rank sends to `cluster`.
 
-        For the transfer, the weights are reshaped into one matrix. If several connected clusters hold an expert, only
-        the cluster with the lowest index sends it.
+        This rank's expert weights are cut into equal chunks, numbered consecutively. Only experts that `cluster` lacks
+        are sent. If several connected clusters hold such an expert, the cluster with the lowest index sends it.
         """
         path, rows = self._path, list[int]()
         for slot, expert in enumerate(self._held if cluster in path.present else ()):
@@ -104,19 +108,23 @@ class WeightGather:
         return rows if holds_alone else rows[self._group.rank() :: self._group.size()]
 
     def slots(self, ids_TK: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Convert global expert ids [tokens, top-k] to indices into the experts fetched from other clusters.
+        """Look up each token's selected experts in the list of experts fetched from other clusters.
 
-        An expert that is not fetched gets an index one past the end. Returns the indices, and how many of them refer to
-        a fetched expert.
+        `ids_TK` holds global expert ids, with shape [tokens, top-k].
+
+        Returns:
+            The list index for each id, and the number of ids that were found. Local experts are not in the list, so
+            they get the list's length as their index.
         """
         plan = self._plan(ids_TK.device)
         slots_TK = plan.slot_E[ids_TK]
         return slots_TK, (slots_TK < plan.fetched).sum().view(1)
 
     def send(self, module: Any, like: torch.Tensor) -> tuple[Exchange, torch.Tensor]:
-        """Start sending this rank's expert weights, cast to `like.dtype`, to the clusters that lack them.
+        """Start sending this rank's expert weights to the clusters that lack them.
 
-        Returns the `Exchange` that tracks the transfer and a handle. Pass both to `receive`.
+        The weights are cast to `like.dtype`. Returns an `Exchange` that tracks the transfer, and a tensor that links
+        the transfer into the autograd graph. Pass both to `receive` to finish the transfer.
         """
         plan = self._plan(like.device)
         parts = [
@@ -130,11 +138,14 @@ class WeightGather:
         return exchange, exchange.token_dispatch(rows_NW, plan.address_N2, unused_N2, plan.sent_C)
 
     def receive(self, module: Any, exchange: Exchange, ticket: torch.Tensor) -> tuple[Any, torch.Tensor]:
-        """Wait for the expert weights from other clusters. Pass the `exchange` and `ticket` that `send` returned.
+        """Wait for the expert weights from other clusters.
 
-        Returns a copy of `module` that holds the fetched experts, and a zero scalar attached to the autograd graph. Add
-        the scalar to the layer's output. This makes the rank take part in the backward transfer even if it fetched no
-        experts.
+        `exchange` and `ticket` are the two values that `send` returned.
+
+        Returns:
+            A copy of `module` that holds the fetched experts, and a zero scalar to add to the layer's output.
+            Backpropagating through the scalar triggers the exchange of weight gradients. Every rank must join that
+            exchange, even a rank that fetched no experts.
         """
         plan = self._plan(ticket.device)
         rows_MW, address_M2, unused_M2 = exchange.dispatched_rows(ticket)
@@ -153,10 +164,17 @@ class WeightGather:
     def _gather(
         self, rows_MW: torch.Tensor, index_M: torch.Tensor, padding_index: int
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        """All-gather the expert weights that this cluster's ranks received from other clusters.
+        """All-gather the chunks of expert weights that this cluster's ranks received from other clusters.
 
-        `rows_MW` holds this rank's rows of the weight matrix, and `index_M` their positions in the full matrix. Both
-        tensors are padded to a common length, gathered and returned. Padding rows get the position `padding_index`.
+        Ranks may have received different numbers of chunks, so each rank first pads its input.
+
+        Args:
+            rows_MW: the chunks that this rank received, one per row.
+            index_M: the position of each chunk in the reassembled weights.
+            padding_index: the position to give to padding chunks.
+
+        Returns:
+            The chunks of all ranks and their positions, including the padding.
         """
         longest = torch.tensor([max(1, len(index_M))])
         dist.all_reduce(longest, dist.ReduceOp.MAX, group=self._host_group)

@@ -1,4 +1,7 @@
-"""Export support for custom training scripts, whose checkpoints record neither a base model nor what was frozen."""
+"""Helpers for exporting a model that was trained by a user's own script.
+
+Such runs need special handling. Their checkpoints do not name the pretrained model or list the frozen parameters.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,14 @@ def unsaved_parameters(manifest: Manifest, saved: Collection[str]) -> list[str]:
 
 
 def restore_adapters(model: Any, configs: Mapping[str, Any]) -> Adapters:
-    """Add a script's LoRA adapter to a meta-device model, or raise `CheckpointError` if it cannot be merged."""
+    """Recreate the LoRA layers of a user's training script in `model`, which is on the meta device.
+
+    `configs` holds the saved PEFT configuration of each adapter. The result describes how to merge the LoRA weights
+    into the base weights for export.
+
+    Raises:
+        CheckpointError: the script used a PEFT feature that export does not support, such as DoRA or several adapters.
+    """
     import peft
     from peft.tuners import lora
 

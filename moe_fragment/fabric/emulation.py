@@ -34,11 +34,14 @@ _THREADS = threading.Lock()
 class LinkEmulator:
     """Computes message delivery times from the bandwidth, latency, jitter and loss of the topology's links.
 
+    Each emulated link queues its messages. The fleet's processes share these queues through a file.
+
     Args:
         cluster: the index of the sending cluster.
-        key: the fleet id, which names the file in which the fleet's processes share their link queues.
-        seed: seeds the per-message jitter, which is reproducible within a process.
-        side: whether to emulate the side rail (the links for overlapped syncs), which has its own queue.
+        key: the fleet id, which determines the name of the shared file.
+        seed: the random seed for the jitter, which is reproducible within a process.
+        side: whether the messages belong to a sync that runs in the background of training. Such messages have a
+            separate queue on each link.
     """
 
     def __init__(

@@ -78,8 +78,12 @@ class Route:
 class RouteTable:
     """Transfers this rank's tokens to and from other clusters.
 
-    Each rank passes its tokens to its gateway, and the gateways exchange them. If that exchange fails, the `on_failure`
-    callback is called. The `healthy` callback must then return False until the next training step.
+    Each rank passes its tokens to its gateway, and the gateways exchange them.
+
+    Args:
+        on_failure: called with the error when an exchange between gateways fails.
+        healthy: returns whether exchanges may be attempted. After a failure, it must return False for the rest of
+            the training step.
     """
 
     def __init__(
@@ -146,9 +150,10 @@ class RouteTable:
     def _post(
         self, route: Route, kind: str, send_C: list[torch.Tensor], channel: str
     ) -> PostedExchange | None:
-        """Queue `send_C[c]` for sending to each cluster c, and return a handle to the exchange.
+        """Queue `send_C[c]` for sending to each cluster c.
 
-        Return None if queuing fails, or if an earlier transfer of these tokens or in this training step has failed.
+        Return a handle to the pending exchange, or None if queuing fails. After an earlier failure, nothing is queued
+        and the result is also None. This applies if `route` is marked as failed or an exchange failed in this step.
         """
         if route.failed or not self._healthy():
             return None

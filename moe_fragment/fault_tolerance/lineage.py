@@ -1,14 +1,15 @@
 """Finds the checkpoints to resume from after clusters have been added to or removed from a run.
 
 Such a topology change rewrites the checkpoints of one step (`peer_restore.py`). A checkpoint's *lineage* is the list of
-changes that led to it. A change has three phases, and clusters may be killed in any of them:
+topology changes in its history. During a change, every cluster of the new topology goes through three phases:
 
-1. Every cluster of the new topology writes its new checkpoint beside the old one.
-2. Each sets the old checkpoint aside, renames the new one into place, loads it, and tells the others if that worked.
-3. Each deletes its old checkpoint. The first deletion makes the change final.
+1. Write the new checkpoint beside the old checkpoint.
+2. Set the old checkpoint aside. Rename the new one into place, load it, and report the outcome to the other clusters.
+3. Delete the old checkpoint.
 
-If all old checkpoints still exist, the next start undoes the change. Otherwise, all new checkpoints exist. This holds
-whichever clusters the run is restarted with.
+The run can recover from a crash in any phase, even if it restarts with a different set of clusters. If no old
+checkpoint has been deleted, the restart undoes the change. After the first deletion, the change is final. This is safe
+because all new checkpoints exist by then.
 """
 
 from __future__ import annotations

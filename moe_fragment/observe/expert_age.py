@@ -1,12 +1,13 @@
 """Finds experts that missed training steps because they were restored from an older checkpoint.
 
-The check reads event logs, because the launching host receives them even if checkpoints stay on the clusters.
+This module reads event logs rather than checkpoints. Logs are copied to the host that launched the run, whereas
+checkpoints may stay on the clusters.
 
-A cluster that rejoins the fleet logs a `healed` event. The event's `experts_step` field is the step from which the
-experts were restored. Frozen experts have no such field, so they are never reported.
+When a cluster rejoins the fleet, it logs a `healed` event. The event's `experts_step` field is the step of the
+checkpoint that supplied the experts. The field is omitted if the experts are frozen, since they miss no training.
 
-The other clusters log the same step in a `peer_restored` event. Every cluster can therefore warn, even if one run
-directory is lost.
+The other clusters record the same step in a `peer_restored` event. Missed steps can thus be found even if the log of
+the rejoining cluster is lost.
 """
 
 from __future__ import annotations
@@ -83,12 +84,18 @@ def recovery_advice(clusters: Sequence[str]) -> str:
 
 
 def read_events(run: Path) -> dict[str, list[dict[str, Any]]]:
-    """Return the `kind`, `step` and `fields` of each cluster's events, in log order."""
+    """Read a run's event logs, and return a list of events for each cluster name.
+
+    Each event is a dict with the keys `kind`, `step` and `fields`. Events keep the order in which they were logged.
+    """
     return {path.parent.name: [*_read_events(path)] for path in sorted(run.glob(f"*/{EVENTS_FILE}"))}
 
 
 def _read_events(path: Path) -> Iterator[dict[str, Any]]:
-    """Yield the intact events of a file. A damaged log must not prevent an export."""
+    """Yield each event of a JSON Lines log as a dict.
+
+    Malformed lines and read errors are ignored, so that a model can be exported even if its run's log is damaged.
+    """
     with contextlib.suppress(OSError), path.open("rb") as file:
         for line in file:
             with contextlib.suppress(ValueError, KeyError, TypeError, OverflowError, RecursionError):

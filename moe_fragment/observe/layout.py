@@ -1,19 +1,23 @@
 """The on-disk format of the run log, shared by the writer and the reader.
 
-Clusters share no file system, and a log is read while the run is training or resuming. Each cluster therefore owns a
-directory of append-only files. Scalars are JSON lines; arrays are fixed-size binary records (`traffic.bin`, `load.bin`,
-`wan.bin`, `chosen.bin`) described by `schema.json`. A step exists once its line in `metrics.jsonl` is complete; its
-binary records are written first. Readers ignore an incomplete last line or record.
+Clusters share no file system, and a log may be read during training. Each cluster therefore has its own directory of
+append-only files. `metrics.jsonl` has one line of scalars per step. Arrays are stored as fixed-size records in
+`traffic.bin`, `load.bin`, `wan.bin` and `chosen.bin`. `schema.json` describes these records.
 
-Rows written after a resume supersede earlier ones, in file order. A resumed writer appends `{"resume_step": s}`, which
-invalidates earlier rows after step s, and a row for step t invalidates earlier rows from step t on. Data that a reader
-may hold is never rewritten, and events are never invalidated.
+A step's binary records are written first. The step becomes visible once its line in `metrics.jsonl` is complete.
+Readers ignore an incomplete last line or record.
 
-A row's optional `absent` list names the clusters that missed the step. It takes precedence over a row that an absent
-cluster wrote for the same step just before it failed.
+A run that resumes from a checkpoint repeats some steps. Their old lines stay in the file, and readers skip them:
 
-A new cluster list starts a new segment of the log. The records with a cluster axis then continue in new files, such as
-`wan-1.bin`.
+* On resuming from step s, the writer appends `{"resume_step": s}`. This invalidates earlier lines for steps > s.
+* A line for step t invalidates earlier lines for steps >= t.
+* Events are logged in a separate file and are never invalidated.
+
+A line may have an `absent` list, which names the clusters that missed the step. Such a cluster may have logged the step
+itself just before failing. Readers still treat that cluster as absent.
+
+Adding or removing clusters changes the shape of per-cluster arrays. These arrays then continue in new files, such as
+`wan-1.bin`. Each period with a fixed list of clusters is called a segment.
 
 Shapes: L MoE layers, C clusters, E experts, K WAN traffic categories. In `chosen.bin`: S tokens, K experts per token.
 """

@@ -42,7 +42,11 @@ class PairedLoss:
 
 
 def paired(rows: pd.DataFrame) -> dict[str, PairedLoss]:
-    """Compare each run in a sweep table with the first run, if they share at least two completed seeds."""
+    """Return each run's evaluation loss relative to the baseline run, by run name.
+
+    `rows` holds a sweep's results, with one row per run and seed. The first run is the baseline. Losses are compared
+    seed by seed. A run is omitted unless it has at least two completed seeds in common with the baseline.
+    """
     losses: dict[str, dict[int, float]] = {str(name): {} for name in rows["run"]}
     for row in rows.to_dict("records"):
         if row["status"] == "complete" and 0 < row["eval_loss"] < math.inf:

@@ -45,5 +45,9 @@ class RankInfo:
         return [(count * slot // num_slots, count * (slot + 1) // num_slots) for slot in slots]
 
     def max_micro_batch_size(self, count: int, accumulation: int) -> int:
-        """Return the size of the largest micro-batch when the cluster reads `count` samples; at least 1."""
+        """Return the number of samples in this cluster's largest micro-batch, which is at least 1.
+
+        The cluster's batch of `count` samples is split evenly among its data-parallel ranks. Each rank splits its part
+        into `accumulation` micro-batches.
+        """
         return max(1, -(-count // (accumulation * self.replicas[self.cluster_index])))

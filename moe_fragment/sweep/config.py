@@ -198,10 +198,10 @@ def _to_overrides(changes: Changes) -> Iterator[str]:
 
 
 def _check(recipe: Recipe, checked: set[str]) -> None:
-    """Validate a recipe as `moe-fragment launch` would.
+    """Check that a recipe runs only on this machine and has valid model settings.
 
-    `checked` is a cache of the recipes validated so far, and this function adds to it. The model check is skipped for a
-    recipe that is already in the cache.
+    `checked` caches the recipes that have passed, so that their model settings are not validated again. This function
+    adds to the cache.
     """
     topology = recipe.fleet()
     if not topology.is_local:

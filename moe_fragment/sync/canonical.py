@@ -61,9 +61,10 @@ def merge(runs: Iterable[FlatRun]) -> list[FlatRun]:
 
 
 def clip(runs: Iterable[FlatRun], start: int, size: int) -> list[FlatRun]:
-    """Return the parts of the index ranges `runs` that lie within [start, start + size).
+    """Trim ranges of parameter elements to the window [start, start + size).
 
-    The ranges index the concatenation of all parameters. In the result, indices are counted from `start`.
+    The window and the ranges in `runs` refer to the concatenation of all flattened parameters. Ranges outside the
+    window are dropped. The start of each returned range is relative to the start of the window.
     """
     clipped = []
     for run in runs:

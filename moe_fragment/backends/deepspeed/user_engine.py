@@ -19,7 +19,7 @@ from moe_fragment.settings.deepspeed_keys import RECIPE_KEYS
 
 
 class _Stage0Backend(PyTorchBackend):
-    """Trains a DeepSpeed engine without ZeRO, whose optimizer is a plain torch optimizer."""
+    """The training backend for a user's DeepSpeed engine that has ZeRO disabled and uses a plain torch optimizer."""
 
     def __init__(self, engine: Any, module: Any) -> None:
         super().__init__(engine, module, engine.optimizer, engine.gradient_accumulation_steps())

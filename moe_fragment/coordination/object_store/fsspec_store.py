@@ -11,7 +11,11 @@ from moe_fragment.coordination.object_store.store import StoreError
 
 
 class FsspecStore:
-    """A `Store` at an fsspec URL. Raises StoreError if the URL is unsupported or lacks atomic create-if-absent."""
+    """An object store accessed through an fsspec URL, such as `gs://bucket/path`.
+
+    Raises:
+        StoreError: the URL is unsupported, or its file system has no atomic create-if-absent operation.
+    """
 
     def __init__(self, address: str) -> None:
         import fsspec

@@ -102,17 +102,18 @@ def layer_times(
 ) -> LayerTimes:
     """Estimate the compute time of each model component on one rank.
 
-    Per token, `matmul = 2 * parameters / flops` and `rest = attention FLOPs / flops + PASSES / 3 * saved bytes /
-    memory bandwidth`, where `PASSES` is the memory traffic per byte of saved activations. Forward takes `matmul +
-    rest`, input gradients `matmul + 2 rest`, and weight gradients `matmul` (Kaplan et al., arXiv:2001.08361, section
-    2.1). Activation checkpointing adds one forward (arXiv:2205.05198, section 5). A measured `site.step_s_per_token`
-    replaces this model, and is divided among the components by their FLOPs.
+    A forward pass has two costs. The weight matmuls take 2 FLOPs per parameter and token. The remaining work is
+    attention, plus memory traffic in proportion to the saved activations. Backward doubles both costs, and half of its
+    matmul time goes to weight gradients (Kaplan et al., arXiv:2001.08361, section 2.1). Activation checkpointing adds
+    one forward pass (arXiv:2205.05198, section 5).
+
+    If `site.step_s_per_token` holds a measured time, that time is instead split among the components by their FLOPs.
 
     Args:
         tokens: tokens per rank and micro-batch.
         updated_parameters: number of parameters that this rank's optimizer updates.
-        candidate: selects activation checkpointing and optimizer offloading. None takes the former from `job` and
-            disables the latter.
+        candidate: the training configuration to evaluate. With None, the optimizer is not offloaded, and `job`
+            decides whether activations are checkpointed.
     """
     for field, value in (("tokens", tokens), ("updated_parameters", updated_parameters)):
         if not 0 <= value < math.inf:

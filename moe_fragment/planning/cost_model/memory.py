@@ -1,9 +1,13 @@
-"""Peak memory per rank: model states, activations, logits, buffers and sync state.
+"""Estimates the peak memory of a rank.
 
-Only tensors are counted, at full sequence length; `Memory.fits` reserves room for the rest. The model has not been
-checked on a GPU. It overestimates frozen layers' activations and AdamW's temporaries on CPUs. It underestimates
-unfused attention, and ZeRO-3 without activation checkpointing, where autograd keeps all experts gathered until
-backward.
+The estimate covers model states, activations, logits, buffers and the state for cross-cluster synchronization. It
+assumes full-length sequences and counts only tensors. `Memory.fits` leaves a margin for other allocations.
+
+The estimate has not been checked on a GPU, and has these known errors:
+
+* It is too high for the activations of frozen layers, and for AdamW's temporary tensors on CPUs.
+* It is too low for unfused attention.
+* It is too low for ZeRO-3 without activation checkpointing, where all experts stay gathered until backward.
 """
 
 from __future__ import annotations
@@ -133,7 +137,10 @@ class Memory:
         return 0.0 if self.unified else max(self._host_buffers, self.start)
 
     def fits(self, site: Site) -> bool:
-        """Return whether this fits the host memory and 90 % of the accelerator memory of a rank of `site`."""
+        """Return whether a rank of the cluster `site` has enough memory for this estimated peak usage.
+
+        The rank may use all of its host memory, but only 90 % of its accelerator memory.
+        """
         host = math.inf if site.host_memory_bytes is None else site.host_memory_bytes
         return self.total <= USABLE_SHARE * site.memory_bytes and self.host <= host
 
@@ -200,7 +207,7 @@ def memory(
 
 @dataclass(frozen=True)
 class _Rank:
-    """Computes the memory of one rank of a cluster for any pipeline stage."""
+    """Estimates the memory that one rank needs under a given training configuration."""
 
     job: Job
     site: Site
@@ -233,7 +240,10 @@ class _Rank:
 
     @property
     def shard_experts(self) -> int:
-        """Experts per layer in the largest expert-parallel shard; 0 without expert parallelism."""
+        """The maximum number of experts per layer that expert parallelism assigns to one rank.
+
+        This is 0 if expert parallelism is off.
+        """
         return math.ceil(self.experts / self.width) if self.candidate.local_parallel else 0
 
     @property
@@ -245,7 +255,10 @@ class _Rank:
         return 0 if self.candidate.local_parallel else self.experts
 
     def largest_layer(self, counts: Parameters | TrainableParameters) -> float:
-        """Count the parameters of the largest layer, excluding experts if expert parallelism is on."""
+        """Return the largest number of parameters that ZeRO manages in any one layer.
+
+        With expert parallelism, the experts are kept outside the DeepSpeed engine and are not counted.
+        """
         return max(
             counts.one_dense_layer, counts.one_sparse_layer + self.partitioned_experts * counts.one_expert
         )
@@ -291,7 +304,10 @@ class _Rank:
         )
 
     def partitioned_parameters(self, stage: StageLayers, counts: Parameters | TrainableParameters) -> float:
-        """Count the parameters of `stage` in the DeepSpeed engine, which excludes expert-parallel shards."""
+        """Count the parameters of a pipeline stage that ZeRO manages.
+
+        With expert parallelism, the experts are kept outside the DeepSpeed engine and are not counted.
+        """
         ends = stage.end_parameters(counts, tied=not self.counts.head)
         return stage.layer_parameters(counts, self.partitioned_experts) + ends
 

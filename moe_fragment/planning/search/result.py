@@ -1,4 +1,4 @@
-"""One ranked plan: a candidate with its clusters, predicted performance and cost."""
+"""Defines `PlanRow`, which holds a training configuration with its predicted performance and cost."""
 
 from __future__ import annotations
 
@@ -59,8 +59,10 @@ class PlanRow:
     def min_clusters(self) -> int:
         """The recommended `fabric.min_clusters`: how many clusters must be alive for training to continue.
 
-        This is normally 1. All clusters are required if stopping after a failure gives clearly higher goodput than
-        continuing. A cross-cluster pipeline gets 1, because it waits for a failed cluster regardless of this setting.
+        The value is normally 1. It is the total number of clusters if stopping the whole fleet after a failure is
+        predicted to be clearly more efficient than continuing.
+
+        The setting has no effect on a pipeline across clusters, which always needs every cluster. The value is then 1.
         """
         stop = not needs_all_clusters(self.candidate) and should_stop_all(
             self.goodput_stopped, self.goodput_apart
@@ -114,7 +116,11 @@ class PlanRow:
 
     @property
     def placement(self) -> str:
-        """A description of where experts are placed and how they are reached, or of a pipeline's layers per cluster."""
+        """A short label that shows how the model is divided among the clusters.
+
+        The label normally describes where the experts are, such as `all replicated`. For a pipeline across clusters, it
+        gives the number of layers on each cluster, such as `layers 8+4`.
+        """
         c = self.candidate
         if len(self.clusters) == 1:
             return "all experts local"
@@ -183,7 +189,10 @@ class PlanRow:
 
     @property
     def usd_per_billion_tokens(self) -> float | None:
-        """Price of 10^9 tokens at this speed, interruptions included."""
+        """The cost in USD of training on 10^9 tokens, or None if a cluster's price is unknown.
+
+        The cost includes the time lost to interruptions.
+        """
         price = self.usd_per_hour
         return None if price is None else price / 3600 / self.tokens_per_s * 1e9
 
@@ -218,9 +227,9 @@ class PlanRow:
 
     @property
     def obstacles(self) -> tuple[str, ...]:
-        """The features of this plan that `moe-fragment launch` does not support.
+        """The reasons why `moe-fragment launch` cannot run this plan, as short labels.
 
-        Each entry names an accelerator or a dtype, or reports a pipeline stage without trainable parameters.
+        Possible reasons are an unsupported accelerator, an unsupported dtype and a fully frozen pipeline stage.
         """
         unused = dict.fromkeys(site.accelerator for site in self.fleet.sites if not site.is_launched)
         frozen = ("a fully frozen stage",) if has_frozen_stage(self.job.model, self.candidate) else ()

@@ -20,7 +20,10 @@ FRAGMENTS = (8, 4, 16)
 
 @dataclass(frozen=True, kw_only=True)
 class SearchGrid:
-    """The settings to try for one strategy. The search takes their Cartesian product."""
+    """The settings that the planner tries for one synchronization strategy, such as DiLoCo.
+
+    Each field lists the values of one setting. The planner tries every combination.
+    """
 
     every: tuple[int, ...] = (1,)
     codecs: tuple[str | None, ...] = (None,)
