@@ -43,10 +43,15 @@ class LogWriter:
         """The last `exchange_every` steps, over which the progress line averages."""
 
     def check(self, files: Sequence[str], *, layers: int, experts: int) -> None:
-        """Raise `ConfigError` if an existing log is not writable or belongs to another run. Writes nothing.
+        """Check that this run can continue the existing log, if there is one. Writes nothing.
 
-        `files` names further files that `open` will write. `layers` and `experts` are the model's counts, which an
-        existing log must match.
+        Args:
+            files: the names of extra files in the log directory that must be writable.
+            layers: the model's number of MoE layers, which must match the log.
+            experts: the number of experts per layer, which must match the log.
+
+        Raises:
+            ConfigError: the log is not writable or belongs to another run.
         """
         names = [*files, METRICS_FILE, EVALUATIONS_FILE, EVENTS_FILE]
         try:
@@ -78,9 +83,10 @@ class LogWriter:
 
         Args:
             resumed: the step that the run resumes from; None for a new run.
-            files: text files to write beside the log, by name.
-            trackers: creates the trackers, given a function that logs their failures.
-            shape: the model's `layers`, `experts` and `top_k` counts, and whether the links are `emulated`.
+            files: extra files to write to the log directory, as a mapping from file name to text.
+            trackers: a factory for experiment trackers, such as TensorBoard. It receives a callback for logging errors.
+            shape: metadata to store in the log. `layers`, `experts` and `top_k` describe the model. `emulated` says
+                whether the links between clusters are emulated.
         """
         if resumed is None and (self._directory / SCHEMA_FILE).exists():
             resumed = 0  # an earlier attempt ended before its first checkpoint
@@ -127,8 +133,8 @@ class LogWriter:
     def evaluation(self, step: int, loss: float, tokens: int, sent_bytes: int, **evidence: Any) -> None:
         """Log the held-out loss of an evaluation, in nats per token.
 
-        `sent_bytes` is the traffic that the evaluation sent to other clusters. `evidence` holds the results of
-        integrity checks, which are added to the logged event as extra fields.
+        `sent_bytes` is the number of bytes sent to other clusters during the evaluation. `evidence` holds extra fields
+        for the log entry, which are used to diagnose silent data corruption.
         """
         message = f"loss {loss:.4f} on {tokens:,} tokens"
         if self._writer is not None:
@@ -147,7 +153,10 @@ class LogWriter:
         learning_rate: float,
         absent: Sequence[str] = (),
     ) -> None:
-        """Log the metrics of a completed step, counted from 1, and the clusters that were absent from it."""
+        """Log the metrics of a completed training step.
+
+        Steps are numbered from 1. `absent` names the clusters that did not take part in this step.
+        """
         self._step = step
         every = int(metrics.scalars.get("exchange_every", 1))
         self._period = [*self._period, (report, metrics)][-every:]

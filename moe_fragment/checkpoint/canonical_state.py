@@ -1,8 +1,10 @@
 """Saves and loads weights and optimizer state independently of how they are sharded.
 
-A canonical parameter is a trunk parameter or one expert's slice of a stacked parameter. Each has flat fp32 weights,
-optimizer moments (two for AdamW, one for Muon) and a step count. A rank saves the ranges that it owns and loads ranges
-by name, so the rank count, ZeRO stage and expert placement may change between saving and loading.
+State is stored per parameter, and stacked expert weights count as one parameter per expert. A parameter's state is its
+flattened fp32 weights, its optimizer moments (two for AdamW, one for Muon) and its step count.
+
+Each rank saves the parameter slices that it owns. Slices are loaded by parameter name and offset. The number of ranks,
+the ZeRO stage and the expert placement may therefore change between saving and loading.
 """
 
 from __future__ import annotations
@@ -22,9 +24,10 @@ KINDS = (WEIGHT, *MOMENTS)
 
 
 def owned_ranges(shards: ShardedState) -> Iterator[tuple[str, Shard, torch.Tensor]]:
-    """Yield (kind, shard, fp32 values) for this rank's weights and, after the first step, its optimizer moments.
+    """Iterate over the weights and optimizer moments that this rank owns.
 
-    `kind` is `weight` or the name of the moment.
+    Each item is `(kind, shard, values)`. `kind` is "weight" or the name of an optimizer moment. `shard` identifies a
+    slice of one parameter, and `values` is the fp32 data of that slice. Moments exist only after the first step.
     """
     masters = shards.masters()
     for shard in shards.shards:
@@ -47,9 +50,12 @@ def step_counts(shards: ShardedState) -> dict[str, float]:
 
 @torch.no_grad()
 def restore(shards: ShardedState, read: Reader, steps: dict[str, float], *, moments: bool = True) -> None:
-    """Load this rank's master weights and, if `moments`, its optimizer state with the step counts in `steps`.
+    """Load this rank's part of the fp32 master weights and optimizer state from a checkpoint.
 
-    Not collective, so it may raise on a single rank. Call `shards.publish_masters()` once all ranks have succeeded.
+    `steps` maps each parameter name to its optimizer step count. With `moments=False`, only the weights are loaded.
+
+    This function is not collective, so it may fail on just one rank. After all ranks have succeeded, call
+    `shards.publish_masters()` to copy the loaded weights into the model.
     """
     fresh: dict[int, dict[str, Any]] = {}
     for shard in [*shards.shards, *shards.mirrors]:

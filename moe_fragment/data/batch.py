@@ -1,10 +1,12 @@
-"""Micro-batches, and the encoding of the sequences that they are collated from.
+"""Collates token sequences into micro-batches.
 
-A sequence is a row of S + 1 integers. Plain text consists of token ids only. In other sequences two high bits mark the
-first token of an example and the tokens without a loss, and `PADDING` fills the row. One encoding for both lets text
-and chat datasets share a batch.
+Text and chat datasets use the same sequence format, so they can share a batch. A sequence has S + 1 integers, because
+labels are shifted by one. For plain text, these integers are just token ids.
 
-Shapes: B rows, S positions of a row, T tokens without padding.
+Chat and packed data also store two flags in the high bits of each id. `EXAMPLE_START` marks the first token of an
+example, and `NO_LOSS` excludes a token from the loss. Unused positions hold `PADDING`.
+
+Shape suffixes: B is the batch size, S the sequence length, and T the number of tokens without padding.
 """
 
 from __future__ import annotations
@@ -68,7 +70,10 @@ class Batch:
         return self.lengths is not None and len(self.lengths) > len(self.input_ids)
 
     def token_mask(self) -> torch.Tensor | None:
-        """Return bool [B, S] that is False at the padding on the right, or None without such padding."""
+        """Return a boolean [batch, sequence] mask that is False at right-padding positions.
+
+        Returns None if the batch has no right padding.
+        """
         if self.input_tokens == self.input_ids.numel():
             return None
         columns_S = torch.arange(self.input_ids.shape[1], device=self.input_ids.device)

@@ -24,7 +24,11 @@ _MAX_RTT_FACTOR, _RTT_OVERHEAD_S = 1.25, 0.002
 def measure(
     context: CheckContext, *, at: str | None, to: str | None, wait_s: float
 ) -> tuple[LinkMeasurement | None, list[Finding]]:
-    """Measure a link and report problems. Either listen `at` an address for up to `wait_s`, or connect `to` one."""
+    """Measure the bandwidth and latency to another host that is running `moe-fragment doctor`.
+
+    If `to` is given, connect to that address. Otherwise, listen on the address `at` for up to `wait_s` seconds.
+    Returns the measurement (None on failure) and the findings to show to the user.
+    """
     cluster = context.clusters[0].name if len(context.clusters) == 1 else ""
     streams = _streams(context, cluster)
     try:

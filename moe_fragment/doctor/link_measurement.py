@@ -169,7 +169,10 @@ def _receive(line: MessageSocket) -> Message:
 
 
 def _exchange(connections: Sequence[socket.socket], ready: Callable[[], Any]) -> float:
-    """Wait for `ready`, then send and receive on all connections at once. Return the received bytes per second."""
+    """Send and receive test data on all connections at once, and return the bytes received per second.
+
+    `ready` is called first, to synchronize the start with the peer.
+    """
     ready()
     begun_s = time.monotonic()
     counted_from_s, until_s = begun_s + _WARMUP_FRACTION * _SEND_S, begun_s + _SEND_S

@@ -81,7 +81,8 @@ class Exchange:
     def wait_in_backward(self) -> Any:
         """Wait for the pending gradient transfer and return its result.
 
-        If forward and backward passes are overlapped, the next micro-batch's forward pass gets a turn to run first.
+        If micro-batches are overlapped, first run part of the next micro-batch's forward pass. This keeps the device
+        busy during the transfer.
         """
         if self._overlap is not None:
             self._overlap.yield_to_forward()
@@ -101,7 +102,14 @@ class Exchange:
     def token_dispatch(
         self, rows_ND: torch.Tensor, ids_NK: torch.Tensor, weights_NK: torch.Tensor, sent_C: list[int]
     ) -> torch.Tensor:
-        """Start sending token vectors, grouped by destination cluster. Return a handle for `dispatched_rows`."""
+        """Start sending tokens to experts on other clusters, and return a handle to pass to `dispatched_rows`.
+
+        Args:
+            rows_ND: The tokens' hidden vectors, grouped by destination cluster.
+            ids_NK: The expert ids of each token.
+            weights_NK: The routing weights of each token.
+            sent_C: The number of tokens to send to each cluster.
+        """
         return _DispatchStart.apply(rows_ND, weights_NK, ids_NK, sent_C, self)
 
     def dispatched_rows(self, ticket: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
@@ -120,7 +128,14 @@ class Exchange:
     def combined(
         self, ticket: torch.Tensor, local_TD: torch.Tensor, token_N: torch.Tensor, sent_C: list[int]
     ) -> torch.Tensor:
-        """Wait for the outputs of remote experts and return their sum with the local outputs, [T, D]."""
+        """Wait for the outputs of remote experts, and return them added to the outputs of the local experts.
+
+        Args:
+            ticket: The handle that `token_combine` returned.
+            local_TD: The outputs of the local experts, [tokens, hidden size].
+            token_N: The index into `local_TD` of each token that was sent to another cluster.
+            sent_C: The number of tokens that were sent to each cluster.
+        """
         return _CombineWait.apply(ticket, local_TD, token_N, sent_C, self)
 
 

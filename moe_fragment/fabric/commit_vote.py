@@ -58,12 +58,13 @@ class CommitVoter(RendezvousClient):
     """Whether the fleet has been told to stop. Identical on all ranks in the quorum."""
 
     def commit_scope(self, step: int, *, apart: bool = False) -> CommitScope:
-        """Return a context manager for work that all clusters apply or discard together, by vote.
+        """Return a context manager in which the clusters vote to apply or discard their work together.
 
-        Collective over all clusters currently in the fleet. They must all be at `step`, unless `apart` is True.
+        Collective over all clusters currently in the fleet. By default, all clusters must be at the same `step`. Pass
+        `apart=True` for asynchronous training, where each cluster is at its own step.
 
-        Entering the context calls `begin_step`, or `begin_async` if `apart` is True. It raises FleetError if training
-        cannot continue, for example because too few clusters remain.
+        Entering the context reconnects the clusters if needed. FleetError is raised if training cannot continue, for
+        example because too few clusters remain.
         """
         return CommitScope(self, step, apart=apart)
 
@@ -82,10 +83,10 @@ class CommitVoter(RendezvousClient):
 
         If a link fails during the vote, the clusters still reach the same result:
 
-        1. A cluster that received all votes continues until its next transfer fails.
-        2. All clusters reconnect. If any cluster received all votes, the others adopt its result.
-        3. A cluster that continued may have started later votes, which failed. To catch up, the others return `FAILED`
-           from as many calls, without communicating. Changes in fleet membership take effect only after that.
+        1. A cluster that received all votes keeps training until its next transfer fails.
+        2. All clusters reconnect. If any cluster received all votes, the others adopt that cluster's result.
+        3. Some clusters may now be ahead by N failed calls to `vote`. On the clusters that are behind, the next N calls
+           return `FAILED` without communicating. Clusters can join or leave only after all have caught up.
 
         Args:
             outcome: this rank's `OK`, `OVERFLOW` or `FAILED`. The worst outcome in the cluster is sent.
@@ -195,7 +196,10 @@ class CommitVoter(RendezvousClient):
         ]
 
     def failure_reason(self) -> str | None:
-        """Return this step's communication error from the lowest rank that has one. Collective over the cluster."""
+        """Return the message of this step's communication error, or None if there was no error.
+
+        Collective over the cluster. If several ranks had an error, the lowest rank's message is returned.
+        """
         by_rank = self.cluster_gather(str(self.failure) if self.failure is not None else None)
         return next(filter(None, by_rank), None)
 
@@ -243,7 +247,7 @@ class CommitVoter(RendezvousClient):
         return ok
 
     def request_rendezvous(self) -> None:
-        """Force a rendezvous, which rebuilds all links, before the next exchange."""
+        """Make all clusters reconnect before the next cross-cluster transfer."""
         self._rendezvous_due = True
 
 

@@ -85,9 +85,9 @@ class CheckpointTransaction:
     def roll_back(self) -> None:
         """Undo the checkpoint changes made at startup. Collective over the fleet.
 
-        First, clusters that gained a new checkpoint delete it. Then, clusters whose checkpoint was overwritten restore
-        the original. `PeerRestore` writes in the opposite order, so the next launch can recover even if the rollback is
-        interrupted.
+        At startup, a cluster's checkpoint may be rebuilt from the state of other clusters. This method first deletes
+        newly added checkpoints, and then restores overwritten ones. Undoing the writes in reverse order lets the next
+        launch recover from an interrupted rollback.
         """
         replaced = self._step in self._original_steps
         if self._writes and not replaced:

@@ -1,7 +1,8 @@
 """Runs the `transformers` Trainer, or a subclass such as TRL's `SFTTrainer`, across clusters.
 
-The Trainer cannot repeat a step or skip ahead, so its epoch loop is replaced by `FleetManager.steps`. Its data loader,
-`training_step`, loss, optimizer, scheduler, callbacks, logging and evaluation remain in use.
+A cluster must retry a step after a link fails, and skip ahead when it rejoins the fleet. The Trainer's epoch loop can
+do neither, so `FleetManager.steps` replaces that loop. The Trainer's data loader, `training_step`, loss, optimizer,
+scheduler, callbacks, logging and evaluation remain in use.
 """
 
 from __future__ import annotations
@@ -135,7 +136,10 @@ class FleetTrainerMixin(Trainer):
             return super().evaluation_loop(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
-        """Save this cluster's replica of the model, which must have all experts."""
+        """Save this cluster's copy of the model.
+
+        Raises `ConfigError` if this cluster holds only some of the experts. Use `moe-fragment export` in that case.
+        """
         if not self._has_all_experts:
             raise ConfigError(
                 f"cluster {self.fleet.rank.cluster} holds only some experts and cannot save the model; run "
@@ -204,7 +208,10 @@ class FleetTrainerMixin(Trainer):
         self.control = getattr(self.callback_handler, event)(self.args, self.state, self.control)
 
     def _run_epoch(self, model: Any, **context: Any) -> None:
-        """Run all remaining steps, and fire the epoch events of the Trainer's callbacks on the way."""
+        """Run all remaining training steps, even if they span several epochs.
+
+        The Trainer's callbacks still receive their events at the start and end of each epoch.
+        """
         optimizer = self.optimizer.optimizer
         optimizer.register_step_pre_hook(lambda *_: self._fire("on_pre_optimizer_step"))
         optimizer.register_step_post_hook(lambda *_: self._fire("on_optimizer_step"))

@@ -89,7 +89,10 @@ def visible_gpus() -> list[str]:
 
 
 def gpu_environment(cluster: Cluster, devices: Sequence[int | str]) -> dict[str, str]:
-    """Return the `CUDA_VISIBLE_DEVICES` setting for a local GPU cluster, or an empty dict for any other cluster."""
+    """Return an environment dict that sets `CUDA_VISIBLE_DEVICES` to `devices`.
+
+    The dict is empty unless `cluster` runs on the GPUs of this machine.
+    """
     uses_local_gpus = cluster.is_local and cluster.accelerator != "cpu"
     return {_VISIBLE: ",".join(map(str, devices))} if uses_local_gpus else {}
 

@@ -1,10 +1,10 @@
-"""The layers of FragmentMoe: normalization, attention, experts, the MoE block and the decoder layer.
+"""The layers of the FragmentMoe model: normalization, attention, experts, the MoE block and the decoder layer.
 
-Attention, MLP and rotary embedding are transformers' own. Parallelism enters at one place only: the experts
-function that `config._experts_implementation` names ("eager", "grouped_mm", "batched_mm", or a registered
-one).
+The attention, MLP and rotary embedding come from transformers. `config._experts_implementation` selects the function
+that runs the experts: "eager", "grouped_mm", "batched_mm" or a custom registered function. Expert parallelism is
+implemented as such a custom function, so the layers themselves contain no distributed code.
 
-Shapes: `B` batch, `S` sequence, `T` tokens (B * S), `D` model width, `E` experts, `K` experts per token, `I`
+Shape suffixes: `B` batch, `S` sequence, `T` tokens (B * S), `D` model width, `E` experts, `K` experts per token, `I`
 expert width.
 """
 
@@ -46,7 +46,10 @@ class FragmentMoeRMSNorm(nn.Module):
 
 
 class FragmentMoeRotaryEmbedding(ExactBuffers, Qwen3MoeRotaryEmbedding):
-    """Rotary tables from `config.rope_parameters`; the frequencies stay fp32 when the model is cast."""
+    """Rotary position embedding (RoPE), configured by `config.rope_parameters`.
+
+    The frequencies stay in fp32 when the model is cast to another dtype.
+    """
 
 
 class FragmentMoeAttention(Qwen3MoeAttention):
@@ -83,10 +86,14 @@ class FragmentMoeExperts(nn.Module):
         self.act_fn = ACT2FN[config.hidden_act]
 
     def forward(self, hidden_states: Tensor, top_k_index: Tensor, top_k_weights: Tensor) -> Tensor:
-        """Return each token's weighted sum over its experts, [T, D]. Ids of `num_experts` and above are skipped.
+        """Run each token through its selected experts, and return the weighted sum of the outputs.
 
-        Experts without tokens still run on zero rows, so their gradients are zero instead of None and the result
-        stays in the graph. `unbind` is used because the backward of `weight[e]` allocates the full [E, ...] tensor.
+        The result has shape [tokens, hidden size]. Entries of `top_k_index` that are >= `num_experts` are ignored.
+
+        An expert without tokens runs on an empty input. This keeps the result in the autograd graph, and gives the
+        expert zero gradients instead of None.
+
+        The stacked weights are split with `unbind`, because indexing would allocate a full-size gradient per expert.
         """
         out_TD = torch.zeros_like(hidden_states)
         for expert, (gate_up, down) in enumerate(
@@ -164,8 +171,10 @@ class FragmentMoeBlock(nn.Module):
 def _shared(mlp: Qwen3MoeMLP, gate_BSD: Tensor, up_BSD: Tensor) -> Tensor:
     """Run the shared-expert MLP.
 
-    `gate_BSD` and `up_BSD` are views of the same hidden states, for the gate and up projections. The caller creates the
-    views in advance, so that the order of gradient accumulation does not depend on when this function runs.
+    `gate_BSD` and `up_BSD` are the inputs of the gate and up projections. Both are views of the same hidden states.
+
+    This function may run early, to overlap with communication. Autograd accumulates gradients according to the order
+    in which nodes were created. The caller therefore creates the views beforehand, which keeps gradients reproducible.
     """
     out_BSD: Tensor = mlp.down_proj(mlp.act_fn(mlp.gate_proj(gate_BSD)) * mlp.up_proj(up_BSD))
     return out_BSD

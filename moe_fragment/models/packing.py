@@ -1,8 +1,11 @@
-"""The model families that support sequence packing.
+"""Lists the model families that support sequence packing.
 
-transformers derives a block-diagonal attention mask from `position_ids` that restart at 0. That does not isolate
-examples in a family with linear attention, state-space layers, convolutions or compressed keys, or in one that builds
-its mask without `position_ids`. Such a leak is silent, so only families that are tested for it are listed.
+Examples packed into one sequence must not see each other. To separate them, transformers builds a block-diagonal
+attention mask from `position_ids`, which restart at 0 for each example.
+
+Some families ignore `position_ids` when they build the mask. Others mix tokens through linear attention, state-space
+layers, convolutions or key compression. Information then leaks between examples without any error, so only tested
+families are listed.
 """
 
 from __future__ import annotations

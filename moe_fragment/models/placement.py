@@ -13,7 +13,11 @@ from moe_fragment.topology import Topology
 
 
 def experts_of(model: Any) -> dict[str, Any]:
-    """Return an unsharded model's `num_experts` per layer and its MoE `layers`. Raises `ConfigError` if it has none."""
+    """Return the expert count and the MoE layer indices of an unsharded model.
+
+    The result is `{"num_experts": experts per layer, "layers": layer indices}`. Raises `ConfigError` if the model has
+    no MoE layers.
+    """
     layers = _layers(model)
     return {"num_experts": layers[0].module.num_experts, "layers": [layer.index for layer in layers]}
 

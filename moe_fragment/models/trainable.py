@@ -1,7 +1,7 @@
-"""Selects the trainable parameters of a model from the `model` section of a recipe.
+"""Selects which parameters to train, according to the `model` section of the run's configuration.
 
-Everything else follows from `requires_grad`: a frozen parameter is in no optimizer group, so it has no master copy,
-gradient or optimizer state, and it is never synced, checkpointed or sent to a rejoining cluster.
+The other parameters are frozen with `requires_grad=False` and left out of the optimizer. Frozen parameters have no fp32
+master copy, gradient or optimizer state. They are never synchronized, checkpointed or sent to a rejoining cluster.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""Placement policies, which assign experts to clusters: even, by capacity, replicated or manual.
+"""Policies that assign experts to clusters: `even`, `capacity`, `replicated` and `manual`.
 
-`even` and `capacity` give each cluster a non-empty contiguous range of ids, the same in every layer. Only `manual`
-can leave a cluster empty, scatter ids, vary by layer or replicate a subset. `planning` searches for good placements.
+`even` and `capacity` give each cluster a non-empty, contiguous range of expert ids. The range is the same in every
+layer. `replicated` puts all experts on every cluster.
+
+`manual` follows a table from the user. Only this policy can leave a cluster without experts, assign non-contiguous ids,
+differ between layers or replicate just some experts. To search for a good placement, use the `planning` package.
 """
 
 from __future__ import annotations
@@ -44,7 +47,8 @@ def place_experts(
             each), `replicated` (all experts on every cluster) or `manual` (from `table`).
         capacities: a positive weight per cluster, in order or by name. Defaults to the topology's rank counts.
         table: `{cluster: ids}` for all layers, or `{layer: {cluster: ids}}`. Ids are integers, ranges such as
-            `"0-3"` or lists of them, in storage order. An omitted cluster holds no experts.
+            `"0-3"` or lists of them. A cluster stores its experts in the listed order. A cluster that is not in the
+            table holds no experts.
 
     Raises:
         PlacementError: an argument is invalid.

@@ -26,9 +26,14 @@ def link_warmup(*, period_s: float, there_s: float, back_s: float, rtt_s: float)
 
 
 def warmup_counts(stages_C: Sequence[int], link_warmups: Sequence[int]) -> tuple[int, ...]:
-    """Return the number of 1F1B warm-up forward passes on the last stage of each cluster.
+    """Return, for each cluster, the number of warm-up forward passes on its last pipeline stage.
 
-    The count is the number of downstream stages plus the extra warm-up micro-batches of all downstream links.
+    As in standard 1F1B, a stage runs one warm-up pass per later stage. Each later link between clusters adds extra
+    passes to hide its transfer time.
+
+    Args:
+        stages_C: the number of stages in each cluster, in pipeline order.
+        link_warmups: the number of extra passes for each link between consecutive clusters.
     """
     return tuple(sum(stages_C[index + 1 :]) + sum(link_warmups[index:]) for index in range(len(stages_C)))
 
@@ -41,20 +46,20 @@ def step_s(
 ) -> float:
     """Estimate the duration of one pipeline-parallel training step, in seconds.
 
-    The estimate assumes enough warm-up micro-batches, and links that are faster than the slowest stage. It adds three
-    durations for each stage and returns the largest total:
+    The estimate assumes that transfers overlap with compute. This requires enough warm-up micro-batches, and links that
+    are faster than the slowest stage. For each stage, three durations are added up:
 
-    * The stage's compute time for all micro-batches.
-    * The time for the first micro-batch to arrive, and for the last gradient to return to the first stage.
-    * The idle time before the stage receives its first and its last gradient. Warm-up forward passes shorten the
-      first wait. The same number of backward passes shorten the second.
+    * Compute: the forward and backward passes of all micro-batches.
+    * Fill and drain: the first micro-batch must reach this stage, and the last gradient must reach the first stage.
+    * Idle time: the stage waits for the first and the last gradient from later stages. Time spent meanwhile on 1F1B
+      warm-up or cool-down passes is not counted.
 
-    For p equal stages this gives the usual bubble of p - 1 micro-batches.
+    The result is the largest sum of any stage. For p equal stages, this gives the usual bubble of p - 1 micro-batches.
 
     Args:
         passes_C: (forward, backward) seconds per micro-batch on each stage.
-        transfer_s: seconds on each link, summed over both directions.
-        warmup_C: the result of `warmup_counts`.
+        transfer_s: transfer seconds per micro-batch on each link, summed over both directions.
+        warmup_C: the number of warm-up forward passes on each stage.
     """
     longest = 0.0
     for index, (pass_times, warmup) in enumerate(zip(passes_C, warmup_C, strict=True)):

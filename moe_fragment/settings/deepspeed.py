@@ -1,7 +1,7 @@
-"""Load, validate and query DeepSpeed configurations; `deepspeed_auto` resolves their `auto` values.
+"""Load, validate and query DeepSpeed configurations.
 
-DeepSpeed sees the ranks of one cluster only. Clipping, learning rate and batch size apply to the whole fleet, so a
-configuration that sets them is refused.
+Each cluster runs its own DeepSpeed engine. Gradient clipping, the learning rate and the batch size apply to the whole
+fleet, so a DeepSpeed configuration must not set them. Values set to `auto` are resolved in `deepspeed_auto.py`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ BY_TYPE = "type:"
 
 
 class DeepSpeedConfig(Section):
-    """The `deepspeed` section: the default DeepSpeed configuration and per-cluster replacements."""
+    """The `deepspeed` section: a default DeepSpeed configuration, and optional ones for individual clusters."""
 
     config: str | dict[str, Any]
     """DeepSpeed configuration (a file or mapping) of all clusters that are not listed in `clusters`."""
@@ -92,10 +92,10 @@ def check_deepspeed_config(config: Mapping[str, Any], where: str, *, on_cpu: boo
 
 
 def _defers_to_recipe(key: str, value: Any) -> bool:
-    """Return whether a DeepSpeed setting leaves its value to the training recipe.
+    """Return whether a DeepSpeed setting is `auto`, meaning that moe_fragment supplies the value.
 
-    A plain value does so if it is `auto`. A section does so if all its `params` are `auto`. The `optimizer` section
-    must also have the type AdamW.
+    A nested section, such as `scheduler`, counts as `auto` if every value in its `params` is `auto`. For the
+    `optimizer` section, `type` must also be AdamW.
     """
     if not isinstance(value, Mapping):
         return is_auto(value)

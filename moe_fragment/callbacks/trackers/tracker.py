@@ -27,7 +27,11 @@ class Tracker(Protocol):
     """A destination for the metrics of one cluster."""
 
     def step(self, step: int, scalars: Mapping[str, float], wan_bytes: WanBytes) -> None:
-        """Log a step's finite scalars, and the bytes sent to and received from each cluster, by type of traffic."""
+        """Log the metrics of one training step.
+
+        `scalars` maps metric names to values, and contains no NaN or infinity. `wan_bytes[cluster][traffic_type]` holds
+        the numbers of bytes sent to and received from another cluster.
+        """
 
     def evaluation(self, step: int, loss: float) -> None:
         """Log the held-out loss after `step`."""

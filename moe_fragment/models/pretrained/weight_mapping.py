@@ -1,8 +1,10 @@
-"""Maps between the tensors in a pretrained model's files and its parameters, one parameter at a time.
+"""Maps the tensors in a pretrained model's checkpoint files to the model's parameters, and back.
 
-Most families store one tensor per expert and projection, while transformers stacks and fuses them in memory. Its own
-conversions are applied here, to the requested experts only. Missing tensors are detected from the file headers.
-A *key* identifies a tensor in the files, a *name* a parameter or buffer of the model.
+Most checkpoints store one tensor per expert and projection. The transformers library stacks and fuses these tensors
+when it loads a model. This module applies the same conversions, but to one parameter at a time and only to the
+requested experts. Missing tensors are detected from the file headers.
+
+In this module, a *key* identifies a tensor in the files. A *name* identifies a parameter or buffer of the model.
 """
 
 from __future__ import annotations
@@ -216,7 +218,11 @@ class StoredWeights:
     def _convert(
         self, target: str, keys: Sequence[str], read: Callable[[str, torch.dtype], torch.Tensor]
     ) -> dict[str, torch.Tensor]:
-        """Convert the checkpoint tensors `keys` to the model's layout, and return the results by parameter name."""
+        """Convert checkpoint tensors to the model's layout, and return the results by parameter name.
+
+        `keys` names the checkpoint tensors that make up the model parameter `target`. `read(key, dtype)` loads one
+        checkpoint tensor.
+        """
         conversion: Any = None
         for key in keys:
             _, pattern = self._target(key)

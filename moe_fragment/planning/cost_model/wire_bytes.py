@@ -1,4 +1,7 @@
-"""Payload sizes computed from a textual description of the encoding. Headers and padding are not counted."""
+"""Estimates the size of tensors after a codec has compressed them.
+
+Codecs are described by strings such as `bf16` or `int4, fp32 scale per 128`. Headers and padding are not counted.
+"""
 
 from __future__ import annotations
 

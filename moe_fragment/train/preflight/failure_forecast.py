@@ -28,7 +28,7 @@ class FailureForecast:
 
     @property
     def messages(self) -> list[str]:
-        """The notes, followed by the warnings."""
+        """The lines of this forecast to show to the user: informational notes first, then warnings."""
         return [*self.notes, *(f"warning: {problem}; {fix}" for problem, fix in self.warnings)]
 
 
