@@ -89,12 +89,16 @@ def write_starter(directory: Path) -> list[Path]:
 
 
 def write_finetune(directory: Path, model: str | None, data: str | None) -> list[Path]:
-    """Write a LoRA recipe with absolute paths, which launches from any directory. Returns the files, the recipe first.
+    """Write the configuration files for a LoRA fine-tuning run to `directory`.
 
-    Only the model's `config.json` is read. `model` defaults to `DEFAULT_MODEL`, and `data` to sample conversations.
+    Returns the paths of the new files, starting with the training recipe. The recipe contains absolute paths, so it can
+    be launched from any working directory.
+
+    `model` defaults to `DEFAULT_MODEL`. Only its `config.json` is read. `data` defaults to bundled sample
+    conversations.
 
     Raises:
-        ConfigError: the data is missing, the model is not an MoE, or one of the files exists. Nothing is written.
+        ConfigError: the data is missing, the model is not an MoE, or an output file already exists. Nothing is written.
     """
     files = _read_templates("starter/lora")
     if data is None:

@@ -69,15 +69,15 @@ class Member:
         way: a transport to the coordinator, or its `host:port`.
         cluster, names: the name of this cluster, and the names of all clusters.
         rail, rails: this gateway's rail index, and the number of rails.
-        life: the attempt id, shared by all gateways of one launch of this cluster.
-        door: this gateway's listener address: `host:port`, an object-store endpoint, or a bare port on the interface
-            that connects to the coordinator.
+        life: an id that all gateways of this cluster share. It changes each time the cluster is launched.
+        door: the address at which other gateways reach this one: `host:port`, an object-store endpoint, or a port. A
+            port alone refers to the network interface that connects to the coordinator.
         heartbeat_timeout_s: how long a gateway may be silent before it is considered lost.
         patience_s: the timeout for the initial connection.
         gone: called with (cluster, reason) when a cluster's heartbeats stop.
-        absent: called with (cluster, reason, rendezvous number) when a cluster that took part in that rendezvous will
-            not connect to its peers.
-        activity: the progress that heartbeats report and receive.
+        absent: called with (cluster, reason, rendezvous number) when a cluster drops out between a rendezvous and
+            connecting to its peers.
+        activity: tracks when this gateway and its peers last made progress. Heartbeats carry this information.
 
     Raises:
         FleetError: the coordinator does not respond, or rejects this cluster.
@@ -193,15 +193,15 @@ class Member:
         gives_up: bool = False,
         setting: str = "fabric.quorum_timeout",
     ) -> Quorum:
-        """Agree with the live clusters on a new quorum (the clusters that train together), and all-gather `value`.
+        """Agree on which clusters train together from now on, and all-gather `value` among them.
 
         Args:
-            joins: wait to be admitted to a fleet that may already be training.
-            welcomes: allow waiting clusters to be admitted at this rendezvous.
-            least: the minimum number of clusters in the quorum.
-            misses: the clusters that this one could not reach since the last rendezvous.
-            gives_up: whether this cluster abandoned link setup for the last quorum because a peer failed.
-            setting: the recipe field that sets `timeout_s`, for the error message.
+            joins: whether this cluster is asking to join a fleet that may already be training.
+            welcomes: whether clusters that are waiting to join may be admitted now.
+            least: the minimum number of clusters needed to train.
+            misses: the clusters that this cluster could not reach since the previous rendezvous.
+            gives_up: whether a peer's failure made this cluster stop opening links after the previous rendezvous.
+            setting: the name of the config field that sets `timeout_s`, for the error message.
 
         Raises:
             FleetError: too few clusters remain, or a required cluster timed out.
@@ -234,9 +234,10 @@ class Member:
         return bool(self._waiting)
 
     def take_outages(self, *, ongoing: bool = False) -> list[float]:
-        """Return the seconds of each coordinator outage that has ended since the last call.
+        """Return the durations of recent coordinator outages, in seconds.
 
-        Outages shorter than the heartbeat timeout are left out. `ongoing` includes one that has not ended.
+        The list covers the outages that ended since the last call. If `ongoing` is True, the current outage is included
+        too. Outages shorter than the heartbeat timeout are omitted.
         """
         with self._lock:
             outages_s, self._outages_s = self._outages_s, []

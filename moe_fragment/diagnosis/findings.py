@@ -1,8 +1,11 @@
-"""Attribution of anomalies to candidate causes, and ranking of the resulting findings.
+"""Finds the likely causes of a training run's anomalies, and ranks them.
 
-A cause explains an anomaly of a matching kind that starts while the cause is active or shortly afterwards. Findings
-that harm the model come first, earliest first, because later ones may be consequences. Slowdowns follow, longest first.
-Unexplained anomalies that did not affect the loss come last.
+A cause explains an anomaly if it can produce that kind of anomaly and was active at, or shortly before, the anomaly's
+start. The findings are ranked in this order:
+
+1. Problems that harm the model. The earliest comes first, because it may have caused the later ones.
+2. Slowdowns, longest first.
+3. Unexplained anomalies that did not affect the loss.
 """
 
 from __future__ import annotations
@@ -31,13 +34,16 @@ class Finding:
     """A likely root cause, the steps in which it was active, and the anomalies that it explains.
 
     Attributes:
-        cause: a key of `CAUSES`; `title` is its display name.
-        place: the affected cluster, rank or link as display text. Like `clusters`, it is empty for the whole fleet.
-        anomalies: empty if the cause has had no visible effect yet.
+        cause: the kind of problem, as a key of `CAUSES`.
+        title: the display name of the cause.
+        place: the affected cluster, rank or link as display text. Empty if the whole fleet is affected.
+        clusters: the affected clusters. Empty if the whole fleet is affected.
+        anomalies: the symptoms that this cause explains. Empty if the cause has had no visible effect yet.
         evidence: observations that support this cause.
         ruled_out: observations that exclude other causes.
         lost_s: training time lost in seconds, for causes that only slow the run down.
-        response: how the fleet handled a lost cluster: `masked`, `replicas`, `waited`, or empty.
+        response: how the fleet handled a lost cluster, if any. `masked` means that the lost experts were skipped.
+            `replicas` means that frozen copies replaced them. `waited` means that training paused.
     """
 
     cause: str
@@ -156,7 +162,11 @@ def _finding(evidence: Evidence, suspect: Suspect, candidates: Sequence[Suspect]
 
 
 def _ruled_out(evidence: Evidence, suspect: Suspect, candidates: Sequence[Suspect]) -> Iterator[str]:
-    """Yield observations that rule out other causes during the steps in which the suspected cause was active."""
+    """Yield evidence against alternative explanations of a training problem.
+
+    Each item is a phrase for the report, such as "no disk was slow". `suspect` is the likely cause of the problem, and
+    `candidates` lists all detected causes. A cause that was active at the same time as `suspect` is never ruled out.
+    """
     if not suspect.anomalies:
         return
     first, last = suspect.first_step, max(suspect.last_step, suspect.anomalies[0].first_step)

@@ -62,7 +62,7 @@ class LayerPlacement:
         An expert runs on `cluster` if that cluster holds it, and otherwise on the nearest live cluster that does.
         `near` lists the clusters by distance. `present` lists the live clusters; None means all.
 
-        If `cluster` holds n experts, all other experts get the placeholder local index n.
+        The tables also number the n experts on `cluster` from 0 to n - 1. Every other expert gets the number n.
         """
         experts = placement.experts_of(layer, cluster)
         owner_E = torch.tensor(placement.serving(layer, cluster, near, present))
@@ -96,10 +96,14 @@ class LayerPlacement:
         )
 
     def split_slots(self, slots_TK: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
-        """Separate the selected experts into this cluster's own experts and its frozen copies of remote experts.
+        """Split expert indices into those of owned experts and those of frozen copies.
 
-        `slots_TK` holds each token's experts in a numbering that covers both groups. Returns one [T, K] tensor per
-        group, with indices into that group. Experts outside a group get the group's size as a placeholder index.
+        This cluster owns n experts and holds m frozen copies of other clusters' experts. In `slots_TK`, values below n
+        are owned experts and values above n are copies. The value n marks an expert that is not computed here.
+
+        Returns:
+            1. Indices into the owned experts, shaped like `slots_TK`. All other entries are n.
+            2. Indices into the copies, shaped like `slots_TK`. All other entries are m.
         """
         replica_TK = torch.where(slots_TK > self.local, slots_TK - self.local - 1, self.replicas)
         return slots_TK.clamp_max(self.local), replica_TK
@@ -114,9 +118,14 @@ class LayerPlacement:
 
 @dataclass(frozen=True)
 class Dispatch:
-    """Describes the tokens that a rank sends to other clusters: their indices, expert ids and count per cluster.
+    """Describes the tokens that a rank sends to experts on other clusters.
 
-    An expert id is -1 if the destination cluster does not compute that expert.
+    A token is sent once to each remote cluster whose experts it selected, giving N copies in total.
+
+    Attributes:
+        token_N: The token index of each copy.
+        ids_NK: The K selected experts of each copy. Experts that the destination does not compute are replaced by -1.
+        sent_C: The number of copies sent to each cluster.
     """
 
     token_N: torch.Tensor
@@ -140,9 +149,10 @@ class ExpertPath:
 
     Args:
         index: Decoder layer index, for error messages.
-        layer: Index among the MoE layers, for `statistics`, which all layers share.
+        layer: This layer's index when only MoE layers are counted.
+        statistics: Routing counters for the whole model. This layer records its counts at index `layer`.
         parallel: Expert parallelism within the cluster. None if each rank holds all of the cluster's experts.
-        formats: Quantization of dispatched and combined vectors during training.
+        formats: How hidden vectors are quantized for transfers between clusters during training.
     """
 
     def __init__(
@@ -197,13 +207,13 @@ class ExpertPath:
     ) -> tuple[torch.Tensor, torch.Tensor, list[int]]:
         """Restrict each token to those of its selected experts that are on this cluster.
 
-        A transformers router is unaware of clusters, so it may select only remote experts for a token. Such a token
+        A Hugging Face router is unaware of clusters, so it may select only remote experts for a token. Such a token
         skips the routed experts.
 
         Returns:
             1. The index of each selected expert among this cluster's experts, [T, K].
             2. The routing weights, rescaled so that each token keeps its original sum.
-            3. The counts of token-expert pairs to compute; see `work`.
+            3. The list of counts from `self.work`, which says how many token-expert pairs this cluster computes.
         """
         slots_TK = self._tables(ids_TK.device).slot_E[ids_TK]
         local_TK = slots_TK != self.placement.local
@@ -265,10 +275,13 @@ class ExpertPath:
     def work(self, slots_TK: torch.Tensor) -> torch.Tensor:
         """Count the token-expert pairs that this cluster must compute.
 
-        `slots_TK` holds each token's selected experts as cluster-local indices. The result normally has one element.
-        With expert parallelism, it has the token count of each rank, followed by the pair count of each rank.
+        `slots_TK` holds each token's selected experts, as indices into this cluster's experts.
 
-        If frozen copies of remote experts are in use, a second set of counts is appended for those copies.
+        Without expert parallelism, the result is a one-element tensor with the number of pairs. With expert parallelism
+        over R ranks, it has 2R elements. The first R count the tokens sent to each rank, and the last R count the pairs
+        that each rank computes.
+
+        This cluster may also run frozen copies of other clusters' experts. Their counts are appended separately.
         """
         if self.replicas is None or not self.placement.replicas:
             return self._owned_work(slots_TK)
@@ -285,12 +298,12 @@ class ExpertPath:
     ) -> tuple[torch.Tensor, list[int], int]:
         """Prepare a forward pass that fetches the weights of remote experts instead of sending tokens to them.
 
-        `fetched` is the number of token-expert pairs that use a fetched expert. It is copied to the CPU together with
-        all other counts, in one transfer.
+        `ids_TK` holds the K selected experts of each of T tokens. `fetched` counts the selections that use a fetched
+        expert. It is passed in so that a single GPU-to-CPU copy can read both it and the counts computed here.
 
         Returns:
             1. The index of each selected expert among this cluster's experts, [T, K].
-            2. The counts of token-expert pairs for this cluster's experts; see `work`.
+            2. The list of counts from `self.work`, which says how many token-expert pairs this cluster computes.
             3. `fetched` as an int.
         """
         tables = self._tables(ids_TK.device)
@@ -377,11 +390,13 @@ class ExpertPath:
         return exchange
 
     def _original_exchange(self) -> Exchange | None:
-        """Find the token transfer of the forward pass that activation checkpointing is now recomputing.
+        """Find the token transfer to reuse when activation checkpointing recomputes this layer.
 
-        Micro-batches run backward in order, so this is the oldest transfer that still awaits backward. Returns None
-        under reentrant checkpointing, whose first forward builds no graph. Call this only if `cached_exchange` finds
-        nothing.
+        This is the fallback for when `cached_exchange` returns None. Micro-batches run backward in the same order as
+        forward. The transfer to reuse is therefore the oldest one whose backward has not run.
+
+        Returns None under reentrant checkpointing. There the original forward builds no autograd graph, so no transfer
+        awaits backward.
         """
         for reference in self._exchanges:
             exchange = reference()
@@ -401,7 +416,7 @@ class ExpertPath:
             1. The tokens' hidden vectors, [M, D].
             2. The index of each selected expert among this cluster's experts, [M, K].
             3. The routing weights, [M, K].
-            4. The counts of token-expert pairs to compute; see `work`.
+            4. The list of counts from `self.work`, which says how many token-expert pairs this cluster computes.
         """
         rows_MD, ids_MK, weights_MK = exchange.dispatched_rows(ticket)
         slots_MK = torch.where(ids_MK < 0, self.placement.local, self.placement.slot_E[ids_MK.clamp_min(0)])

@@ -89,7 +89,10 @@ class FineTunedModel:
 
 
 def write_finetuned(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -> Exported:
-    """Write weights and configuration. Without `dtype`, each tensor keeps the dtype that it has in the base."""
+    """Write the fine-tuned model's weights and `config.json` to the directory `out`.
+
+    If `dtype` is None, each tensor keeps its dtype from the pretrained checkpoint.
+    """
     base, weights = model.base, model.weights
     changed = [group for group in weights.groups if any(map(model.is_changed, group.names))]
     replaced = {key for group in changed for key in group.keys}

@@ -43,8 +43,8 @@ def connect(
     Args:
         cluster: the name of this rank's cluster in `topology`.
         coordinator: the coordinator's `host:port`, or the fleet's folder in an object store.
-        facts: named JSON-serializable values that must be equal on all clusters.
-        adopted: the clusters whose experts have been taken over by other clusters. The lists from all clusters are
+        facts: JSON-serializable settings, by name. They are checked to be equal on all clusters.
+        adopted: the names of failed clusters whose experts the survivors took over. The lists of all callers are
             merged into `Fabric.failed_over`.
         side: whether to open a second set of links for syncs that overlap with training steps.
         copies: a callback that receives the links for expert backups; see `Fabric.on_backup_links`. Either all

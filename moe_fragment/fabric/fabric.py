@@ -1,12 +1,14 @@
 """`Fabric`, a rank's interface for sending tokens and running collectives across clusters.
 
-Transfers go through host memory and run in the background in submission order, overlapping with computation. One
-thread sends and another receives, so several token transfers can be in flight; other traffic on the rail waits for
-them. The intra-cluster part of a transfer uses its own process groups, never DeepSpeed's. Overlapped trunk syncs use
-separate connections and a separate thread (the side rail), so tokens never queue behind them.
+Transfers go through host memory and run in the background, in submission order. One thread sends and another receives,
+so several token transfers can be in flight. Other traffic on the same rail waits for those transfers. Within a cluster,
+data moves over dedicated process groups, never over DeepSpeed's.
 
-A failed exchange never raises. It sets `failure`, the step's later exchanges return no rows or zeros, and the commit
-vote discards the step on every rank of every cluster.
+Trunk syncs that overlap with training have their own thread and connections, so tokens never queue behind a sync. The
+code calls these connections the side rail.
+
+A failed transfer sets `Fabric.failure` instead of raising. Later transfers in the same training step return empty or
+zero-filled tensors. At the end of the step, all ranks of the fleet learn of the failure and discard the step.
 """
 
 from __future__ import annotations
@@ -46,8 +48,9 @@ class Fabric(CommitVoter):
         lane: the ranks that share this rank's gateway.
         control: a gloo group of all ranks in this cluster, or None for a single rank.
         meter: traffic counters, updated on gateways.
-        join_timeout_s, quorum_timeout_s: how long to wait for other clusters outside steps, and at a rendezvous.
-        emulated: whether links are emulated, for the run log.
+        join_timeout_s: how long to wait for other clusters outside training steps, such as at startup.
+        quorum_timeout_s: how long to wait for the clusters to agree on the fleet's membership.
+        emulated: whether the slow links are emulated in software. This is recorded in the run log.
         near: all cluster indices, nearest first. Defaults to index order.
         gateways: the local rank of each rail's gateway.
         stage: this rank's pipeline stage, or None without pipeline parallelism.
@@ -98,10 +101,12 @@ class Fabric(CommitVoter):
     def attach(
         self, rail: Rail, member: Membership, keep: tuple[Any, ...] = (), side: Rail | None = None
     ) -> None:
-        """Make this rank the gateway of `rail`. Objects in `keep`, such as link emulators, live until `close`.
+        """Make this rank a gateway on `rail`.
 
-        `member` is the gateway's registration with the coordinator. `side` is an optional second set of links, for
-        syncs that overlap with training steps.
+        Args:
+            member: this gateway's registration with the coordinator.
+            keep: objects that must stay alive until `close` is called, such as link emulators.
+            side: an optional second set of links, for syncs that run in the background during training steps.
         """
         self._rail, self._side, self._member, self._keep = rail, side, member, keep
         self._routes.rail = rail
@@ -181,9 +186,13 @@ class Fabric(CommitVoter):
             send()
 
     def _receive_phase(self, phases: TwoPhase[T], began_s: float, done: Future[tuple[T, float]]) -> None:
-        """Receive the data of a transfer that has finished sending, and set `done` to (result, seconds taken).
+        """Run the receiving half of a cross-cluster transfer.
 
-        The seconds exclude any overlap with the previous transfer, so that no time is counted twice.
+        `phases` is a generator that has already sent its data and receives when resumed. `done` is set to the
+        generator's return value and the transfer's duration in seconds.
+
+        The duration starts at `began_s` or at the end of the previous transfer, whichever is later. This avoids
+        counting time twice when transfers overlap.
         """
         try:
             next(phases)
@@ -285,12 +294,13 @@ class Fabric(CommitVoter):
     def mailbox(self, channel: str = "trunk", *, outlasts: bool = False) -> Mailbox:
         """Return a `Mailbox` for point-to-point messages to other clusters. Call it only on gateways.
 
-        The mailbox needs exclusive use of the second set of links that `connect(side=True)` opens. No collective or
-        earlier mailbox may use those links any more.
+        The mailbox takes over the extra connections that `connect(side=True)` opens. Any collective or earlier mailbox
+        on those connections must have finished.
 
         Args:
-            channel: the name under which the traffic is counted.
-            outlasts: keep the mailbox open at the fleet's next rendezvous, which would otherwise shut it down.
+            channel: the label for these messages in the traffic statistics.
+            outlasts: keep the mailbox open when the clusters next agree on the fleet's membership. By default, the
+                mailbox is shut down at that point.
         """
         assert self._side is not None, "this transfer needs a second set of links; use connect(side=True)"
         self._side.begin_step(self._step)
@@ -319,9 +329,10 @@ class Fabric(CommitVoter):
         return self.cluster_broadcast(address)
 
     def take_coordinator_outages(self, *, ongoing: bool = False) -> list[float]:
-        """Return the seconds of each coordinator outage that has ended since the last call.
+        """Return the durations of recent coordinator outages, in seconds.
 
-        `ongoing` also includes an outage that has not ended. The list is empty on ranks that are not gateways.
+        The list covers the outages that ended since the last call. If `ongoing` is True, the current outage is included
+        too. Only gateways connect to the coordinator, so other ranks return an empty list.
         """
         return [] if self._member is None else self._member.client.take_outages(ongoing=ongoing)
 

@@ -131,14 +131,17 @@ class Listener:
         timeout_s: float,
         suspects: Collection[int] = (),
     ) -> dict[int, dict[int, socket.socket]]:
-        """Connect to the other gateways after a rendezvous, and return the sockets by cluster and connection id.
+        """Open connections to the gateways of the other clusters.
+
+        Call this after each rendezvous, in which the clusters agree on the fleet's membership. The result is indexed as
+        `sockets[cluster_index][connection_id]`.
 
         Args:
-            quorum_id: the number of the rendezvous. Connections for earlier ones are discarded.
+            quorum_id: the sequence number of the rendezvous. Connections left from an earlier rendezvous are discarded.
             cluster: this cluster's index.
-            addresses: each peer's listener address.
-            slots: the ids of the connections to open with each peer. Both ends must pass the same ids.
-            suspects: previously unreachable peers, for which both ends use a short timeout.
+            addresses: the address on which each peer listens.
+            slots: for each peer, the ids of the parallel connections to open. Both ends must pass the same ids.
+            suspects: peers that were unreachable before. TCP connections to these peers use a shorter timeout.
 
         Raises:
             PeerUnreachableError: some connections could not be established.

@@ -1,13 +1,14 @@
-"""Live catch-up under DiLoCo: a rejoining cluster receives the global weights while the fleet trains.
+"""Sends DiLoCo's global weights to a rejoining cluster while the fleet keeps training.
 
-Global weights and outer momentum are constant between outer steps, so an up-to-date cluster (the donor) streams them in
-chunks from a background thread and pauses for each outer step. The newcomer applies every outer step without
-contributing, which keeps the received chunks bitwise equal to the donor's. Once it has everything, it adopts the global
-weights and starts reading data. The fleet pauses briefly at first, so that a small model arrives at once and the
-newcomer need not idle until the next outer step.
+The global weights and outer momentum change only at outer steps. Between outer steps, an up-to-date cluster (the donor)
+sends them in chunks from a background thread. The rejoining cluster applies each outer update to the chunks that it
+already has, so they stay bitwise equal to the donor's. It starts training on its own data once all chunks have arrived.
 
-During catch-up the newcomer runs its experts on other clusters' tokens. If no tokens cross clusters, it takes no steps
-and only tracks its donor's step.
+The fleet pauses briefly when the transfer begins. A small model arrives within that pause, which saves the rejoining
+cluster from waiting for the next outer step.
+
+During the transfer, the rejoining cluster already runs its experts on tokens from other clusters. If the run sends no
+tokens between clusters, the rejoining cluster only follows the donor's step count.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
-"""A watchdog thread that terminates this rank when necessary and reports which rank on the host died first.
+"""A watchdog thread that ends this process after a failure and reports which rank died.
 
-When a rank dies, the launcher sends SIGTERM to the rest and reports at most a process id. The watchdog knows every
-rank's process id and names the dead rank. It receives signals through Python's wake-up descriptor, which works while
-the main thread is blocked in a collective and whichever thread gets the signal. It also exits if `moe-fragment launch`
-dies.
+When a rank dies, its launcher sends SIGTERM to the other ranks but reports at most a process id. The watchdog prints
+the dead rank's number and cluster before exiting. The watchdog also ends the process if `moe-fragment launch` dies.
 
-Under `moe-fragment join`, a scheduler may send SIGTERM to every process of a job. Ranks ignore that preemption signal,
-and `join` makes the cluster save and leave.
+Signals are read through `signal.set_wakeup_fd`. This works whichever thread gets the signal, even while the main thread
+is blocked in a collective.
+
+A job scheduler may announce preemption by sending SIGTERM to every process. Ranks started by `moe-fragment join` ignore
+that signal, so that `join` can make the cluster save a checkpoint and leave the fleet.
 """
 
 from __future__ import annotations
@@ -54,7 +55,11 @@ class Peer:
 
 
 class Watchdog:
-    """Exits this process on SIGTERM, when its launcher dies, or when it hangs. Create it in the main thread."""
+    """A background thread that terminates this process on SIGTERM or when the launcher dies.
+
+    After a call to `exit_if_evicted`, the thread also terminates a hung process that the fleet has evicted. Create the
+    watchdog in the main thread, because the constructor installs a signal handler.
+    """
 
     def __init__(self, cluster: str, rank: int) -> None:
         self.this = Peer.this(cluster, rank)

@@ -21,7 +21,10 @@ NAMES = ("e_score_correction_bias", "expert_bias")
 
 @dataclass(frozen=True)
 class SelectionBias:
-    """Reference to a router's selection bias, a persistent buffer that stays in fp32 under any model dtype."""
+    """A handle to the per-expert bias that a router adds to its scores before top-k selection.
+
+    The bias is the persistent buffer `name` of the module `owner`. It stays in fp32 regardless of the model's dtype.
+    """
 
     owner: nn.Module
     name: str
@@ -36,10 +39,12 @@ class SelectionBias:
 
     @torch.no_grad()
     def update(self, load_E: torch.Tensor, rate: float, present_E: torch.Tensor | None = None) -> None:
-        """Raise the bias of underloaded experts by `rate` and lower that of overloaded experts.
+        """Adjust the router's per-expert biases to balance the load.
 
-        The mean bias is preserved, since a pretrained model's need not be zero. Only experts in `present_E` take
-        part.
+        Experts with a below-average load in `load_E` gain `rate`, and those with an above-average load lose `rate`. The
+        changes are then centered, so that the mean bias keeps its pretrained value, which may be nonzero.
+
+        `present_E` is a boolean mask of the experts to compare and update. None selects all experts.
         """
         present_E = torch.ones_like(load_E, dtype=torch.bool) if present_E is None else present_E
         mean = load_E.double()[present_E].mean()
@@ -51,9 +56,12 @@ class SelectionBias:
 def selection_biases(
     model: nn.Module, layers: Sequence[ExpertLayer], num_experts: int
 ) -> tuple[SelectionBias | None, ...]:
-    """Return the selection bias of each layer, or None for a layer without one of size `num_experts`.
+    """Find the load-balancing bias of the router in each MoE layer.
 
-    Biases that a model registers as parameters receive no gradient, and are converted to buffers of the same name.
+    The result has one entry per layer. An entry is None if the router has no bias with `num_experts` elements.
+
+    These biases receive no gradient. Any bias that the model registers as a parameter is therefore converted to a
+    buffer of the same name.
     """
     return tuple(
         _find_bias(model.get_submodule(layer.name.rpartition(".")[0]), num_experts) for layer in layers

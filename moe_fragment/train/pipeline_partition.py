@@ -1,9 +1,10 @@
-"""Chooses the layers of each cluster in a cross-cluster pipeline.
+"""Splits a model's layers among the clusters of a cross-cluster pipeline.
 
-Each cluster times every pipeline layer on its first rank and shares the results, so all clusters choose the same
-partition: the fastest that fits in memory. Extra warm-up micro-batches hide link latency, as far as memory allows.
-While the same clusters take part, the latest checkpoint's partition is kept, because timings vary and moving layers is
-slow.
+Each cluster times every layer on one rank and shares the timings. All clusters then compute the same split: the fastest
+one that fits in memory. If memory allows, the pipeline schedule gets extra warm-up micro-batches to hide link latency.
+
+A resumed run keeps the split of its latest checkpoint unless the set of clusters has changed. Otherwise, noise in the
+timings could move layers between clusters, which is slow.
 
 Shape suffixes: C clusters in the pipeline, N pipeline layers.
 """
@@ -58,10 +59,15 @@ class ClusterProfile:
 def agree_on_partition(
     model: Any, weights: Weights | None, recipe: Recipe, fabric: Fabric
 ) -> tuple[ClusterPartition, str]:
-    """Assign `model`'s layers to clusters; return the partition and any memory warning. Collective over the fleet.
+    """Split the layers of `model` among the clusters of a pipeline.
 
-    A rejoining cluster reuses the layer costs measured when the fleet started. Raises `NoLayersError` if the fleet
-    started without this cluster.
+    All ranks of the fleet must call this. The clusters share their layer timings, so they all compute the same split. A
+    rejoining cluster reuses the timings from the start of the run.
+
+    Returns the split, together with a warning if the layers may not fit in memory.
+
+    Raises:
+        NoLayersError: the run started without this cluster, so no layers are left for it.
     """
     local = None
     if fabric.local_rank == 0 and not fabric.is_late_joiner:

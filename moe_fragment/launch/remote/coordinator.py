@@ -20,7 +20,11 @@ from moe_fragment.topology import Cluster
 def run_remote_coordinator(
     cluster: Cluster, clusters: int, port: int, heartbeat_timeout_s: float, host: str
 ) -> None:
-    """Run a coordinator on the cluster's first host until stdin closes. Any line on stdin stops the fleet."""
+    """Run the fleet's coordinator on the first host of `cluster`.
+
+    The launcher controls the coordinator through this process's stdin. Writing any line asks the fleet to stop
+    training. Closing stdin shuts the coordinator down.
+    """
     request = {
         "do": COORDINATE,
         "secret": fleet_secret(),

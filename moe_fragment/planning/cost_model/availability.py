@@ -44,7 +44,11 @@ weights and outer momentum for strategies with outer steps, and weights only for
 def availability(
     job: Job, fleet: Fleet, candidate: Candidate, step_s: float, memory: Sequence[Memory] = ()
 ) -> float:
-    """Return the goodput (0 to 1) under the recommended failure policy: continue, or stop and restart."""
+    """Estimate the fraction of training throughput that remains despite cluster failures.
+
+    After a failure, either the surviving clusters continue or the whole fleet restarts from a checkpoint. The estimate
+    assumes whichever policy the planner recommends.
+    """
     restart = restart_goodput(fleet, step_s, job.checkpoint_every, full_transfer_s(job, fleet, candidate))
     if needs_all_clusters(candidate) or len(fleet.sites) == 1:
         return restart
@@ -77,24 +81,25 @@ def restart_goodput(fleet: Fleet, step_s: float, checkpoint_every: int = 1, tran
 def elastic_goodput(
     fleet: Fleet, candidate: Candidate, step_s: float, job: Job | None = None, memory: Sequence[Memory] = ()
 ) -> float:
-    """Estimate the goodput (0 to 1) if the surviving clusters keep running after a failure.
+    """Estimate the fraction of throughput that remains if training continues through cluster failures.
 
-    Batch shares and step time are assumed not to change. `simulate` also models the change in step time.
+    The result is `sum(share / (1 + rate * away)) / (1 + sum(rate * stall))`, with sums over clusters:
 
-    The formula is `sum(share / (1 + rate * away)) / (1 + sum(rate * stall))`, with sums over clusters:
+    * `share` is the cluster's fraction of the global batch.
+    * `rate` is the cluster's failures per second.
+    * `away` is the time that only the failed cluster loses. It covers downtime, unsynced steps and the download of
+      current weights. Under DiLoCo, it also covers waiting for outer steps in order to rejoin.
+    * `stall` is the time that all clusters lose in detecting the failure and readmitting the cluster. If clusters
+      communicate in every step, the interrupted step adds half a step time.
 
-    * `share` is the cluster's fraction of the batch, and `rate` is its failures per second.
-    * `away` is the time that the failed cluster loses: its downtime, its unsynced steps, and the time to receive the
-      current weights. If the strategy has outer steps, that transfer ends at an outer step. If clusters use only their
-      own experts, the transfer also starts at an outer step.
-    * `stall` is the time that all clusters lose: failure detection (`NOTICE_S`) plus `rejoin_stall_s`. Half a step is
-      added if clusters communicate in every step.
+    Downtime counts as `stall` if the survivors make no useful progress. This happens when they wait for the failed
+    cluster or train without its experts.
 
-    Downtime counts under `stall` instead if the survivors wait for the failed cluster or train without its experts.
+    Batch shares and the step time `step_s` are assumed constant. Use `simulate` to model changes in step time.
 
     Args:
-        job: the training job. If None, transfers take no time.
-        memory: each cluster's peak memory use. It decides whether read-only copies of the lost experts fit.
+        job: the training job. If None, weight transfers take no time.
+        memory: each cluster's peak memory use. It decides whether survivors have room for copies of the lost experts.
     """
     if len(fleet.sites) == 1:
         return restart_goodput(fleet, step_s)
@@ -174,11 +179,14 @@ def steps_until_outer_step(candidate: Candidate) -> float:
 
 
 def rejoin_stall_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
-    """Return the seconds for which all clusters stall when cluster `site` fails and rejoins.
+    """Return the seconds for which the whole fleet pauses when the cluster at index `site` fails and rejoins.
 
-    Any read-only copies that clusters keep of each other's experts must be resent. That whole transfer counts as a
-    stall, although clusters with local steps can train during part of it. Asynchronous sync strategies also all-reduce
-    the weights twice: after the failure and after the rejoin.
+    The pause has up to two parts:
+
+    * If clusters keep read-only copies of each other's experts, the copies are sent again. The estimate counts this
+      whole transfer, even if training could overlap with part of it.
+    * If clusters sync asynchronously, they all-reduce their weights to make them equal. This happens once after the
+      failure and once after the rejoin.
     """
     clusters, replicas_s = len(fleet.sites), full_transfer_s(job, fleet, candidate)
     if clusters == 1 or not takes_local_steps(candidate) or has_outer_steps(candidate):

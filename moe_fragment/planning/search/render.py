@@ -134,9 +134,15 @@ def print_plan(
     verbose: bool = False,
     explain: bool = False,
 ) -> None:
-    """Print the recommended plan, one line per alternative, the advice and a comparison of cluster subsets.
+    """Print the planner's results to the terminal.
 
-    `verbose` adds the details of every listed plan, and `explain` a breakdown of the best plan with its sources.
+    The output shows the recommended training configuration, a ranking of alternatives, and advice. It also compares the
+    time and cost of training on different subsets of the clusters.
+
+    Args:
+        shown: the maximum number of top-ranked configurations to list.
+        verbose: also print the details of every listed configuration.
+        explain: also print how the estimates for the best configuration were derived.
     """
     console = Console(emoji=False, highlight=False)
     best, launchable, listed = plan.best, plan.best_launchable, _listed(plan, shown)
@@ -203,7 +209,11 @@ def _kind(row: PlanRow) -> object:
 
 
 def _baseline(row: PlanRow) -> str:
-    """Return which well-known baseline a plan represents, or an empty string for none."""
+    """Return the name of the standard training approach that the plan `row` uses.
+
+    Examples are "alone" for training on a single cluster and "pipeline" for a pipeline across clusters. Such plans are
+    listed as baselines for comparison. Any other plan gives an empty string.
+    """
     c = row.candidate
     if len(row.clusters) == 1:
         return "alone"

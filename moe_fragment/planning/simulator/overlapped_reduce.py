@@ -1,7 +1,8 @@
-"""Models a gradient all-reduce that overlaps with the last backward pass (`sync.overlap_grad_reduce`).
+"""Estimates the time of a gradient all-reduce that overlaps with a step's last backward pass.
 
-It starts once the first bucket is ready and the step's last token exchange has been sent. It cannot end before the
-last gradients of the backward pass are reduced. The latency of additional buckets is ignored.
+The setting `sync.overlap_grad_reduce` enables this overlap. The all-reduce starts once the first gradient bucket is
+ready and the step has sent all of its cross-cluster token traffic. The last gradients can be reduced only after
+backward ends. The extra latency of sending several buckets instead of one is ignored.
 """
 
 from __future__ import annotations

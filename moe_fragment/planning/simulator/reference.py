@@ -16,7 +16,11 @@ from moe_fragment.planning.simulator.trace import Trace
 
 
 class ReferenceEngine:
-    """Simulates a 1F1B pipeline event by event. `hop_s` is each cluster's transfer time between adjacent `stages`."""
+    """Simulates a 1F1B pipeline schedule, one event at a time.
+
+    Each cluster runs its own pipeline. `hop_s[c]` is the time in seconds to pass a micro-batch from one stage to the
+    next within cluster c.
+    """
 
     def __init__(
         self,

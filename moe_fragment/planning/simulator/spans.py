@@ -73,7 +73,8 @@ def _cluster_spans(simulator: Simulator, earlier: StepState, now_s: float) -> li
 def _link_spans(simulator: Simulator, earlier: StepState, queued: np.ndarray) -> list[Span]:
     """Return the time span in which the busiest link sends the data of the last simulated step.
 
-    A blocking transfer is placed just before the end of the step. A background transfer is placed after the step.
+    The span is an approximation for timeline figures. A transfer that blocks training is drawn at the end of the step.
+    A background transfer is drawn after the step.
 
     Args:
         earlier: the simulator's state before the step.
