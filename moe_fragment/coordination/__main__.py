@@ -10,10 +10,12 @@ from moe_fragment.coordination.object_store import is_store
 
 
 def coordinate(clusters: int, location: str, heartbeat_timeout_s: float, host: str) -> None:
-    """Run a coordinator until standard input closes. Any line on standard input tells the fleet to stop.
+    """Run the fleet's coordinator until standard input closes.
 
-    `location` is either a port on `host`, or an object-store folder that only this fleet uses. The folder is deleted
-    on exit.
+    Any line on standard input tells the fleet to stop.
+
+    Clusters reach the coordinator at `location`, which is a port on `host` or an object-store folder. The folder is
+    deleted on exit, so only this fleet may use it.
     """
     if is_store(location):
         election = LeaderElection(location, clusters=clusters, heartbeat_timeout_s=heartbeat_timeout_s)

@@ -201,8 +201,9 @@ def _lr_jump(evidence: Evidence) -> Iterator[Suspect]:
 def _stale(evidence: Evidence) -> Iterator[Suspect]:
     """Detect clusters whose asynchronous updates were computed from outdated weights.
 
-    Counting the outer steps that a cluster missed is not enough. A fast cluster misses few of them, and even a brief
-    pause can miss several. The detector therefore also counts the cluster's local steps since its last sync.
+    An update is reported if the cluster missed many outer steps while computing it. A lower threshold applies if the
+    cluster also took unusually many local steps between syncs. This catches fast clusters, which can train for many
+    steps while missing few outer steps.
     """
     others, behind = max(1, len(evidence.log.clusters) - 1), evidence.table("trunk_behind")
     trained = (evidence.table("tokens") > 0).cumsum()

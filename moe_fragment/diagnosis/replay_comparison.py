@@ -41,13 +41,14 @@ class MetricComparison:
 
 @dataclass(frozen=True)
 class ReplayResult:
-    """The result of comparing a replay with the original run.
+    """The result of rerunning (replaying) a training step and comparing it with the original run.
 
     Attributes:
+        step: the step under investigation.
         directory: the replay's own run directory.
         from_step: the step of the checkpoint that the replay started from; 0 if it started from scratch.
         parted_at: the first step before `step` whose loss differs from the original, if any.
-        numbers: metrics of the replayed step and the next step.
+        numbers: the original and replayed metric values for `step` and `step + 1`.
         verdict: the conclusion as display text.
     """
 

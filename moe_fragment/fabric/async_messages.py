@@ -1,6 +1,7 @@
 """Point-to-point messages between gateways, for asynchronous sync strategies and expert backups.
 
-They use dedicated links, so token dispatch and commit votes never queue behind them.
+These messages use their own connections, so that urgent traffic never queues behind them. Urgent traffic includes
+tokens sent to experts and the clusters' votes on whether to apply a step.
 """
 
 from __future__ import annotations

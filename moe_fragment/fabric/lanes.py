@@ -70,9 +70,10 @@ class Lane:
         self._group, self._back = group, back or group
 
     def share(self, total: int, position: int | None = None) -> tuple[int, int]:
-        """Split `total` rows evenly over the ranks that share a gateway, and return one rank's range [low, high).
+        """Split `range(total)` evenly among the ranks that share a gateway.
 
-        `position` is that rank's index in the group, and defaults to this rank's.
+        Returns the bounds [low, high) of one rank's part. `position` selects the rank by its index among these ranks,
+        and defaults to the calling rank.
         """
         position = self.position if position is None else position
         return total * position // self.size, total * (position + 1) // self.size
@@ -118,9 +119,10 @@ class Lane:
         return parts
 
     def scatter(self, parts: list[torch.Tensor], count: int, row_bytes: int) -> torch.Tensor:
-        """Send `parts[i]` from the gateway to the i-th rank that uses it.
+        """Scatter `parts` from the gateway, and return this rank's part.
 
-        Return this rank's part, uint8 [count, row_bytes].
+        `parts` has one tensor for each rank that shares the gateway, in rank order. The result is a uint8 tensor of
+        shape [count, row_bytes].
         """
         if self.size == 1:
             return parts[0]

@@ -13,7 +13,10 @@ from moe_fragment.fabric import Fabric
 
 
 def pack_buffers(model: nn.Module, fabric: Fabric) -> dict[str, str]:
-    """Return the base64-encoded buffers of all pipeline stages by name. Collective over the cluster."""
+    """Return the model's persistent buffers as a mapping from name to base64 string.
+
+    The buffers are gathered from all pipeline stages, so every rank of the cluster must call this function.
+    """
     local = {}
     for name, buffer in saved_buffers(model).items():
         data = buffer.detach().cpu().contiguous().view(-1).view(torch.uint8)

@@ -38,7 +38,10 @@ def use_routers_in_fp32(model: Any, layers: Iterable[ExpertLayer]) -> None:
 
 
 def _forward(module: nn.Module, names: Sequence[str], *args: Any, **kwargs: Any) -> Any:
-    """Run a module with the named parameters upcast to at least fp32. Gradients reach the stored parameters."""
+    """Run `module.forward` with the parameters in `names` upcast to at least fp32.
+
+    The upcast copies are temporary. Gradients flow back to the original parameters.
+    """
     for name in names:
         stored = getattr(module, name)
         module.__dict__[name] = stored.to(torch.promote_types(stored.dtype, torch.float32))

@@ -112,15 +112,18 @@ class FragmentMoeModel(FragmentMoePreTrainedModel):
     ) -> FragmentMoeModelOutput:
         """Run the embedding, the decoder layers and the final norm.
 
+        In shapes, B is the batch size, S the sequence length and D the hidden size.
+
         Args:
-            input_ids: [B, S] tokens; or inputs_embeds: [B, S, D].
-            attention_mask: [B, S + cached] with 0 for padding on either side; or a ready-made mask of the
-                attention implementation (then no token is treated as padding).
+            input_ids: token ids [B, S]. Pass either these or `inputs_embeds` [B, S, D].
+            attention_mask: [B, cached tokens + S], with 0 for left or right padding. A mask in the attention
+                implementation's own format is also accepted, but then no token is treated as padding.
             position_ids: [B or 1, S]; default: continues from the cache.
             cache: the key/value cache, updated in place. If it is None and `use_cache` is set, a new one is created.
-            output_router_logits: also return raw router logits, [T, E] of each MoE layer.
-            token_mask: [B, S] bool, False for padding, which counts in no router loss or load; default: from
-                attention_mask. Packed rows need it, because an attention mask lets their examples attend to each other.
+            output_router_logits: also return raw router logits, [B * S, experts] for each MoE layer.
+            token_mask: [B, S] bool, False for padding. Padding is excluded from router losses and expert load counts.
+                The default is derived from `attention_mask`. With sequence packing, mark padding here instead:
+                a 2-D `attention_mask` would let the packed examples attend to each other.
 
         Returns:
             last_hidden_state [B, S, D], cache, aux_loss (in training, or with output_router_logits), and the
@@ -205,7 +208,7 @@ class FragmentMoeForCausalLM(FragmentMoePreTrainedModel, GenerationMixin):
         """Compute next-token logits and, if `labels` are given, the loss.
 
         Args:
-            labels: [B, S], shifted here; -100 is ignored.
+            labels: target token ids, [batch, sequence]. This method shifts them by one. Labels of -100 are ignored.
             logits_to_keep: number of trailing positions to compute (0: all), or their indices.
             num_items_in_batch (keyword): number of label tokens in the whole step, over micro-batches and ranks.
                 The returned loss is then this call's share of the step's loss. The auxiliary loss is scaled likewise,
@@ -213,9 +216,13 @@ class FragmentMoeForCausalLM(FragmentMoePreTrainedModel, GenerationMixin):
             (others): as in `FragmentMoeModel.forward`.
 
         Returns:
-            logits [B, S, V]; aux_loss, the sum over MoE layers of weighted balance and z-losses, given in
-            training with or without labels (and in evaluation if router logits are asked for); loss = mean
-            cross-entropy, plus aux_loss in training; cache, router_logits and the other captured outputs.
+            An output object with these fields:
+
+            * `logits`: [batch, sequence, vocabulary].
+            * `aux_loss`: the weighted load-balancing loss and router z-loss, summed over MoE layers. It is always
+              computed in training. In evaluation, it requires `output_router_logits`.
+            * `loss`: the mean cross-entropy. In training, `aux_loss` is added.
+            * `cache`, `router_logits`, `hidden_states` and `attentions`, if requested.
         """
         if output_router_logits is None:
             output_router_logits = self.config.output_router_logits
@@ -247,7 +254,11 @@ class FragmentMoeForCausalLM(FragmentMoePreTrainedModel, GenerationMixin):
 
 
 def _token_mask(attention_mask: Any, length: int) -> Tensor | None:
-    """Return the non-padding mask [B, S] of the new tokens, or None unless the attention mask is 2-D."""
+    """Return a boolean [batch, length] mask that is False for padding tokens.
+
+    Only the last `length` positions of `attention_mask` are used, because earlier positions belong to the KV cache.
+    Returns None if `attention_mask` is not a 2-D tensor.
+    """
     if not isinstance(attention_mask, Tensor) or attention_mask.dim() != 2:
         return None
     return attention_mask[:, -length:].bool()

@@ -1,18 +1,19 @@
 """Convert a FragmentMoe model to a built-in transformers model, which loads without moe_fragment installed.
 
-For every setting below, the converted model gives bit-identical logits in fp32, with the same experts and attention
-implementations. Other settings raise an error. Training terms (balance loss, z-loss, bias update) are not reproduced.
+The table lists the supported settings. Other settings raise an error. In fp32, the logits are bit-identical if both
+models use the same expert and attention kernels. The converted model does not reproduce the load-balancing loss,
+z-loss or router bias update, which only affect training.
 
 In bf16, rounding may differ. FragmentMoe's routers and the built-in sigmoid routers (Dots1, Glm4Moe) compute in fp32,
 but built-in softmax routers compute logits in bf16, and Qwen's also round the routing weights to bf16.
 
-| scoring | qk_norm | shared experts | built-in class |
+| router scoring | qk_norm | other conditions | built-in class |
 |---|---|---|---|
-| softmax | yes | no | Qwen3-MoE |
-| softmax | no | no, renormalised, no dense layers | Mixtral |
-| softmax | no | otherwise | Qwen2-MoE |
-| sigmoid | yes | any | Dots1 |
-| sigmoid | no | any | Glm4Moe |
+| softmax | yes | no shared experts | Qwen3-MoE |
+| softmax | no | no shared experts, no dense layers, `norm_topk_prob` set | Mixtral |
+| softmax | no | Mixtral's conditions are not met | Qwen2-MoE |
+| sigmoid | yes | none | Dots1 |
+| sigmoid | no | none | Glm4Moe |
 """
 
 from __future__ import annotations
@@ -195,7 +196,11 @@ def _to_grouped_sigmoid(config: FragmentMoeConfig, state: StateDict) -> StateDic
 
 
 def _empty_mlp(prefix: str, like_ED: Tensor) -> StateDict:
-    """Return the weights of an MLP of width 0, whose output is exactly 0."""
+    """Return the state dict of an MLP with intermediate size 0, which always outputs zeros.
+
+    This is a placeholder for model classes that require a shared expert. `like_ED` supplies the dtype, device and
+    hidden size.
+    """
     width = like_ED.shape[-1]
     return {
         prefix + "gate_proj.weight": like_ED.new_empty(0, width),

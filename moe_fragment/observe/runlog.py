@@ -55,7 +55,10 @@ class RunLog:
 
     @property
     def clusters(self) -> tuple[str, ...]:
-        """The names of all clusters as ordered in this log's arrays: topology order, then any retired clusters."""
+        """The names of all clusters, in the order of the cluster axis of this log's arrays.
+
+        Current clusters come first, ordered as in the topology file. Clusters that were removed from the run follow.
+        """
         return self._cached("clusters", self._all_clusters)
 
     @property
@@ -103,7 +106,10 @@ class RunLog:
 
     @property
     def steps(self) -> pd.DataFrame:
-        """One row per step and cluster: `step`, `cluster`, `time` and every scalar, in step order."""
+        """A DataFrame of training metrics with one row per step and cluster, sorted by step.
+
+        The columns are `step`, `cluster`, `time` and all logged scalar metrics, such as the loss.
+        """
         return self._cached(
             "steps", lambda: self._concat({name: self._participated(name) for name in self._logs})
         )
@@ -115,7 +121,11 @@ class RunLog:
 
     @property
     def last_complete_step(self) -> int:
-        """The last step recorded by every participating cluster whose log is available; 0 if there is none."""
+        """The latest step that the logs of all clusters have reached, or 0 if there is none.
+
+        A step that a cluster is known to have missed counts as reached. Clusters that were removed from the fleet or
+        have no log are ignored.
+        """
         reported = pd.concat([self.steps[["step", "cluster"]], self.absent])
         lasts = reported.groupby("cluster", observed=False)["step"].max().reindex(self.present)
         current = [name for name in self.present if name in self.members] or [*self.present]
@@ -176,9 +186,10 @@ class RunLog:
         return self._array("load.bin", steps, np.int32, self._layer(layer))
 
     def chosen(self, layer: int, steps: StepSelection = None) -> npt.NDArray[np.int64]:
-        """Return the ids of the experts chosen for sampled tokens as [steps, clusters, tokens, top-k], padded with -1.
+        """Return the ids of the experts that the router of `layer` chose for each logged token.
 
-        The last two axes have size 0 if expert choices were not logged.
+        Only a sample of each step's tokens is logged. The shape is [steps, clusters, tokens, top-k], and unused entries
+        are -1. The last two axes have size 0 if expert choices were not logged.
         """
         if not any(log.schema.top_k for log in self._logs.values()):
             return np.zeros((len(self._select_steps(steps)), len(self.clusters), 0, 0), dtype=np.int64)

@@ -127,7 +127,10 @@ class Recipe(FleetConfig):
         return resolve_config(self.deepspeed, cluster, self.fleet, hidden_size).config
 
     def deepspeed_notes(self, clusters: Sequence[str], hidden_size: int) -> list[str]:
-        """Return messages, without duplicates, on how these clusters' DeepSpeed configurations were adjusted."""
+        """Return messages that describe automatic changes to the user's DeepSpeed configuration.
+
+        The configuration is resolved for each of `clusters`. A message that applies to several clusters appears once.
+        """
         resolved = [resolve_config(self.deepspeed, name, self.fleet, hidden_size) for name in clusters]
         return list(dict.fromkeys(note for result in resolved for note in result.notes))
 
@@ -143,7 +146,11 @@ class Recipe(FleetConfig):
 
 
 def load_config(path: str | Path, overrides: Sequence[str] = ()) -> FleetConfig:
-    """Read a configuration file as a plain `FleetConfig` if it sets `script`, and as a `Recipe` otherwise."""
+    """Read a run's configuration file.
+
+    Returns a `FleetConfig` if the file names a custom training script in its `script` field. Otherwise returns a
+    `Recipe`, which also holds the settings of the built-in trainer.
+    """
     file = find(path, "recipe")
     data = read_recipe(file, overrides)
     return (Recipe if data.get("script") is None else FleetConfig)._from_file(data, file, str(path))

@@ -3,9 +3,12 @@
 The backend first reduces gradients inside each cluster. Each gateway then sums its slice of the flat gradient over its
 rail and scatters the result to the cluster's ranks. Replicas stay bitwise identical.
 
-Without a codec the sum is exact. Each of C clusters sends 2 (C - 1) / C of the vector in a hierarchical all-reduce, or
-log2 C vectors in a butterfly. With a codec, the encoded slices are all-gathered, and every cluster decodes and adds
-them in the same order. With three or more clusters, the bf16 codec uses an all-reduce instead, which sends fewer bytes.
+Without a codec the sum is exact. With C clusters, each cluster sends 2 (C - 1) / C times the gradient's size.
+A butterfly all-reduce sends log2(C) times the gradient's size instead.
+
+With a codec, the encoded slices are all-gathered. Every cluster decodes and adds them in the same order.
+The exception is the bf16 codec without error feedback: with three or more clusters, it uses an all-reduce to save
+traffic.
 """
 
 from __future__ import annotations
@@ -36,9 +39,9 @@ class GradientSync:
         butterfly: compute exact sums by recursive doubling instead of reduce-scatter and all-gather.
         codec: compresses gradients; None or a lossless codec gives exact sums.
         error_feedback: decay factor of the error-feedback residual; None disables error feedback.
-        divide_by: with a sparse codec, normalize each element by all `clusters` or only by those that sent it
-            (`contributors`).
-        among: indices of the clusters that hold a replica; None means all.
+        divide_by: how to treat an element that a sparse codec drops on some clusters. `clusters` counts the missing
+            values as zero. `contributors` replaces them with the mean of the values that were sent.
+        among: indices of the clusters that hold these parameters; None means all.
     """
 
     def __init__(
@@ -82,8 +85,9 @@ class GradientSync:
             meanwhile: work to overlap with the transfer, called once on every rank. It must not touch these shards.
 
         Returns:
-            The squared L2 norm of this gateway's slice of the sum (fp64, equal on all clusters), and 0 on other ranks.
-            It is NaN if any cluster's gradient was not finite, and undefined after a failed exchange.
+            On a gateway, the squared L2 norm of its slice of the summed gradient. Other ranks return 0.
+            The norm is computed in fp64 and is equal on all clusters. It is NaN if any cluster's gradient was not
+            finite, and undefined if the transfer failed.
         """
         self.send(self.vector.collect(flats), seed=seed)
         meanwhile()
@@ -92,8 +96,10 @@ class GradientSync:
     def send(self, interval: torch.Tensor, *, seed: int = 0, early: bool = False) -> None:
         """Start summing gradients across clusters, without waiting for the result.
 
-        `interval` is this gateway's slice of the flat gradient. Do not modify it until `receive` returns. With
-        `early=True`, the transfer runs concurrently with other cross-cluster transfers instead of queuing with them.
+        `interval` is this gateway's slice of the flattened gradient. Do not modify the slice until `receive` returns.
+
+        Pass `early=True` while the backward pass is still running. The transfer then runs alongside other cross-cluster
+        transfers instead of queuing with them.
         """
         start: _StartCollective = self._fabric.overlapped_collective if early else self._fabric.collective
         if not self._fabric.is_gateway:
@@ -174,13 +180,20 @@ class GradientSync:
         return error, codec_input, self._feedback.decay**2 * error, square_norm(interval)
 
     def finish_step(self, committed: bool) -> None:
-        """Keep this step's error-feedback residual if the step was committed, and discard it otherwise."""
+        """Keep or undo this step's change to the error-feedback residual.
+
+        `committed` says whether the step's gradients were applied. If they were not, the previous residual stays in
+        use.
+        """
         settle_residual(self._feedback, committed)
 
     settle = finish_step
 
     def state(self) -> Iterator[StoredPiece]:
-        """Yield this gateway's error-feedback residual for a checkpoint."""
+        """Yield this gateway's error-feedback residual for a checkpoint.
+
+        Each item is the part of the residual that belongs to one parameter. Nothing is yielded without error feedback.
+        """
         if self._feedback is not None:
             yield from split_interval(self.vector, FEEDBACK, self._feedback.state)
 

@@ -294,9 +294,10 @@ def _outer_optimizer(config: SyncConfig) -> OuterSGD:
 
 
 def _fragments(config: SyncConfig, layout: ReplicaLayout, group: ReplicaGroup) -> list[RailVector]:
-    """Split the parameters of `group` into Streaming DiLoCo fragments.
+    """Split a group of replicated parameters into Streaming DiLoCo fragments.
 
-    Empty fragments are appended so that all clusters have the same number.
+    All clusters need the same number of fragments. If the group is too small to fill that many, empty fragments are
+    appended.
     """
     layers = len(layout.shards.engine.fragmented.placement.layers)
     wanted = config.fragments or (min(layers, _MAX_DEFAULT_FRAGMENTS) if config.traits.uses_fragments else 1)

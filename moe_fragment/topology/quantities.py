@@ -76,7 +76,10 @@ def fraction_as(name: str) -> UnitFormat:
 
 
 class UnitSection(Section):
-    """A config section with unit-carrying fields. `read` and `write` convert from and to its YAML mapping."""
+    """A config section whose YAML values have units, such as `30 ms` or `5 Gbit/s`.
+
+    `read` builds the section from a YAML mapping, and `write` converts the section back.
+    """
 
     @classmethod
     def read(cls, form: object, **known: Any) -> Self:

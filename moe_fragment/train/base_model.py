@@ -19,7 +19,10 @@ from moe_fragment.settings.recipe import Recipe
 
 
 def open_base(recipe: Recipe) -> Pretrained | None:
-    """Open the recipe's pretrained model, if any. A hub model is pinned to the revision in the run's checkpoints."""
+    """Open the pretrained model that the recipe fine-tunes, or return None if there is none.
+
+    A resumed run uses the Hugging Face Hub revision recorded in its checkpoint, even if the Hub has a newer one.
+    """
     name = recipe.model.pretrained
     if not name:
         return None
@@ -54,9 +57,10 @@ def has_checkpoint(recipe: Recipe) -> bool:
 
 
 def check_same_base(recipe: Recipe, base: Pretrained | None) -> None:
-    """Raise `CheckpointError` if the run's checkpoints used other base weights, LoRA or freezing settings.
+    """Check that a fine-tuning run resumes with the same pretrained model.
 
-    Weights that are not downloaded yet are not compared.
+    Raises `CheckpointError` if the pretrained weights, LoRA settings or choice of frozen parameters differ from those
+    recorded in the run's checkpoints. The weights are compared only if they are already downloaded.
     """
     for path, manifest in _latest_manifests(recipe):
         if difference := _difference(manifest.base, recipe.model, base):
@@ -87,7 +91,11 @@ def _difference(record: BaseRecord | None, config: ModelConfig, base: Pretrained
 
 
 def _settings(lora: dict[str, Any] | None, freeze: list[str]) -> dict[str, Any]:
-    """Return the LoRA and freezing settings that must not change on resume, ignoring dropout and list order."""
+    """Return the fine-tuning settings that must stay the same when a run resumes.
+
+    These are the LoRA settings and the list of frozen parameters. LoRA dropout may change and is omitted. Lists are
+    sorted, so that their order does not affect comparisons.
+    """
     settings: dict[str, Any] = {"lora": "off" if lora is None else "on", "freeze": freeze}
     settings |= {f"lora.{field}": value for field, value in (lora or {}).items() if field != "lora_dropout"}
     return {

@@ -4,8 +4,8 @@ Each block of values is quantized into 2**bits bins of equal width. The bins spa
 block's mean. A value decodes to the mean of the values in its bin. The payload stores these bin means in fp32, so it
 does not need the block's mean or standard deviation.
 
-After top-k sparsification, some bins go unused because the remaining values lie far from the mean. For Gaussian data at
-2 bits, only two of the four bins are used, and the relative error is 0.111.
+Top-k sparsification keeps only values far from the mean, so some bins stay empty if it precedes this stage. With
+Gaussian data at 2 bits, only two of the four bins are then used. The kept values have a relative error of 0.111.
 """
 
 from __future__ import annotations
@@ -21,7 +21,11 @@ from moe_fragment.settings.codec_stages import SigmaOptions, block_count
 
 @stage("sigma")
 class Sigma(ValueFormat, SigmaOptions):
-    """Quantizes x to clamp(round((x - mean) / step + bins / 2), 0, bins - 1), where step = range * std / bins."""
+    """Quantizes each block of values into equal-width bins around the block's mean.
+
+    Together, the bins span `range` standard deviations, so each has the width `step = range * std / bins`. A value x
+    gets the bin index `clamp(round((x - mean) / step + bins / 2), 0, bins - 1)`.
+    """
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
         """Quantize `values` block by block, and write the payload to `out`.

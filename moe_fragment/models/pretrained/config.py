@@ -83,7 +83,11 @@ def apply_overrides(content: Json, overrides: Mapping[str, Any]) -> Json:
 
 
 def _override_rope(section: Json, original: Json, overrides: Mapping[str, Any]) -> None:
-    """Apply RoPE overrides to both the transformers 4 and 5 config fields, so that no stale value takes precedence."""
+    """Apply the RoPE settings in `overrides` to a `config.json` section, in place.
+
+    Transformers 4 and 5 store RoPE settings under different keys. Both sets of keys are updated, because an old value
+    under either could take precedence over the override.
+    """
     if "rope_theta" not in original:
         for field in overrides.keys() & _ROPE_FIELDS - {"rope_parameters"}:
             raise ConfigError(
@@ -117,7 +121,10 @@ def _cut_layers(section: Json, layers: int, kept: Any) -> None:
 
 
 def remove_mtp_layers(section: Json) -> None:
-    """Set the number of multi-token-prediction layers to 0, for a model that is written without them."""
+    """Set the number of multi-token-prediction layers to 0 in a `config.json` section, in place.
+
+    Use this when the model's weights omit those layers, so that the config matches the weights.
+    """
     section.update({key: 0 for key in _MTP_COUNTS if section.get(key)})
 
 

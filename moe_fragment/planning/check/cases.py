@@ -1,6 +1,7 @@
-"""Parses case files: JSON with a `cases` list, each case with inputs, expected values and a tolerance.
+"""Parses the JSON files of test cases that check the planner against published results.
 
-An invalid case becomes an `Unreadable` entry, so that the other cases are still evaluated.
+A file holds a `cases` list. Each case gives the planner's inputs, the expected values and a tolerance. An invalid case
+is returned as an `Unreadable` object, so that the other cases can still be evaluated.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from moe_fragment.schema import ConfigError, NonNegative, Section, explain, load
 
 
 class Case(Section):
-    """A published result and the inputs needed to predict it."""
+    """A test case that checks the planner's prediction against a published result.
+
+    It holds the planner's inputs, the published values and the allowed error.
+    """
 
     id: str = Field(min_length=1)
     """Unique name. Cases with the `ranking` tolerance are compared if their names match up to the last hyphen."""
@@ -33,13 +37,16 @@ class Case(Section):
 
     @property
     def allowed(self) -> Tolerance:
-        """The parsed tolerance."""
+        """The allowed difference between predicted and expected values, parsed from the `tolerance` field."""
         return parse_tolerance(self.tolerance)
 
 
 @dataclass(frozen=True)
 class Unreadable:
-    """An entry of a case file that failed validation."""
+    """An invalid entry in a JSON file of planner test cases.
+
+    The error is stored instead of raised, so that the file's other test cases can still be evaluated.
+    """
 
     id: str
     """The entry's name, or its position in the list if it has none."""
@@ -52,7 +59,10 @@ class Unreadable:
 
 
 def read_cases(path: str | Path) -> list[Case | Unreadable]:
-    """Parse the cases of a file in order, without validating their `inputs`. Null and unknown fields are ignored.
+    """Read the planner's test cases from a JSON file, in file order.
+
+    Each case holds a published result and the `inputs` needed to predict it. The contents of `inputs` are not validated
+    here. Null and unknown fields are ignored.
 
     Raises:
         ConfigError: the file has no list of cases.

@@ -66,7 +66,8 @@ def simulate(
 
     * fewer than `min_clusters` clusters are active;
     * any cluster of a cross-cluster pipeline is down;
-    * a failed cluster's experts have no frozen replicas elsewhere. Steps that run without those experts do not count.
+    * no surviving cluster has a read-only backup of a failed cluster's experts. Steps may still run without those
+      experts, but do not count as progress.
 
     Raises:
         FieldError: `candidate` is invalid, or failures are too frequent for training to progress.
@@ -95,10 +96,10 @@ def replay(
     seconds: float,
     min_clusters: int = 1,
 ) -> SimulatedRounds:
-    """Simulate `seconds` of training with a recorded list of outages, such as a spot-availability trace.
+    """Simulate `seconds` of training with a recorded list of cluster outages.
 
-    Outages may overlap. The fleet's own failure rates and recovery times are ignored; all else works as in
-    `simulate`.
+    `absences` lists the outages, for example from a spot-instance trace. Outages may overlap. Unlike `simulate`, this
+    function ignores the failure rates and recovery times in `fleet`.
     """
     history = _Timeline(job, fleet, candidate, min_clusters, lambda site, now_s: ())
     for absence in absences:
@@ -151,7 +152,10 @@ class _Timeline:
             self._schedule_next(site)
 
     def schedule(self, absence: Absence) -> None:
-        """Schedule the failure and the recovery of an outage."""
+        """Add a cluster's outage to the simulation's event queue.
+
+        This queues two events: the cluster's failure and its recovery.
+        """
         heapq.heappush(self._events, (absence.from_s, absence.site, False, absence.until_s))
         later_s = 0.0 if self._stops or has_outer_steps(self._candidate) else self._catch_up_s(absence.site)
         heapq.heappush(self._events, (absence.until_s + later_s, absence.site, True, absence.until_s))

@@ -87,9 +87,11 @@ def _run_sync_free(simulator: Simulator, begin: int, end: int) -> None:
 def _find_cycle(simulator: Simulator, steps: int) -> tuple[StepState, StepState, int]:
     """Simulate training until its timing becomes periodic.
 
-    Every `steps` steps, the clusters' clocks and the link queues are compared with earlier ones, relative to the
-    current time. Returns the simulator's states at the start and end of one period, and the period's length in steps.
-    If nothing repeats within `MOST_ROUNDS` comparisons, the second half of the simulation is used.
+    Returns (simulator state at the start of a period, state at the end, period length in steps).
+
+    A snapshot of the clusters' clocks and link queues is taken every `steps` steps, with times relative to that moment.
+    Two equal snapshots mark a period. If none match after `MOST_ROUNDS` snapshots, the second half of the simulation is
+    treated as the period.
     """
     states, seen = [simulator.state()], {simulator.view(): 0}
     for done in range(1, MOST_ROUNDS + 1):

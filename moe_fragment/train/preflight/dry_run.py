@@ -177,8 +177,10 @@ def _engines(recipe: Recipe) -> tuple[Engine, ...]:
 def _pipeline_candidate(recipe: Recipe, job: Job, cover: int | None) -> Candidate:
     """Convert a recipe with a cross-cluster pipeline to the planner's configuration format.
 
-    `cover` is the number of extra warm-up micro-batches per link, which hide the link's latency. Pass None to let the
-    planner choose the number. The planner also assigns layers to clusters if the recipe has no such assignment.
+    The pipeline hides link latency by running extra warm-up micro-batches. `cover` is the number of extra micro-batches
+    per link, or None to let the planner choose.
+
+    If the recipe does not assign layers to clusters, the planner assigns them.
     """
     topology, given = recipe.fleet(), recipe.given_layers
     layout = Candidate(
