@@ -38,7 +38,11 @@ class Transport(Protocol):
         """Why the transport has failed permanently; empty if it has not."""
 
     def now(self) -> float:
-        """Return a monotonic time in seconds that pauses while the transport is unavailable."""
+        """Return a monotonic time in seconds, for measuring timeouts.
+
+        If the transport uses an object store, the clock pauses while the store is down. An outage of the store
+        therefore causes no timeouts.
+        """
 
     def connect(self, timeout_s: float) -> socket.socket:
         """Open a connection to the current coordinator. Raise OSError if there is none."""

@@ -29,10 +29,10 @@ _NON_SPACE = re.compile(r"\S")
 
 
 def read_texts(file: TextFile, column: str) -> Iterator[pa.Array]:
-    """Yield the documents of `file` in batches of `large_string`, with null for rows without text.
+    """Yield the documents of `file` in batches, each an Arrow array of type `large_string`.
 
-    JSON, CSV, TSV, Parquet and Arrow files have one document per row, in `column`. Any other file is one document.
-    Raises `NotText` if the file is unreadable or the column is missing or empty.
+    JSON, CSV, TSV, Parquet and Arrow files have one document per row, in `column`. A row without text gives a null. Any
+    other file is one document. Raises `NotText` if the file is unreadable or the column is missing or empty.
     """
     if file.ending in _BINARY:
         batches = _arrow(file, column)
@@ -59,7 +59,10 @@ def read_rows(file: TextFile) -> Iterator[pa.Array]:
 
 
 def read_columns(file: TextFile, text_column: str) -> list[str] | None:
-    """Return the column names of a table (in JSON: of its first row), or None if there is no table or no row."""
+    """Return the column names of a data file.
+
+    For a JSON file, these are the keys of the first row. Return None if the file is empty or not tabular.
+    """
     if file.ending in _BINARY:
         return next(
             (batch.schema.names for batch in _record_batches(file, lambda schema: schema.names)), None
@@ -102,7 +105,10 @@ def _rows(file: TextFile) -> Iterator[tuple[str, Any]]:
 
 
 def missing_text_message(column: str, kinds: Mapping[str, str]) -> str:
-    """Build the error message for a missing text column, listing the columns in `kinds` and suggesting one."""
+    """Build the error message for a data file that has no text in `column`.
+
+    `kinds` maps the file's column names to their type names. The message lists these columns and suggests a fix.
+    """
     if not kinds:
         return f"no text under {column!r}"
     listing = ", ".join(f"{name!r} ({kind})" for name, kind in itertools.islice(kinds.items(), 20))
@@ -155,7 +161,10 @@ def _arrow(file: TextFile, column: str) -> Iterator[pa.Array]:
 
 
 def _record_batches(file: TextFile, select: Callable[[pa.Schema], list[str]]) -> Iterator[pa.RecordBatch]:
-    """Yield the columns that `select` chooses from the schema of a Parquet or Arrow file."""
+    """Yield the record batches of a Parquet or Arrow file.
+
+    `select` receives the file's schema and returns the names of the columns to keep.
+    """
     with file.open_bytes() as stream:
         # Both formats need random access, which a compressed stream does not provide.
         plain = isinstance(stream, io.BufferedReader) and isinstance(stream.raw, io.FileIO)
@@ -218,7 +227,8 @@ def _json_kind(value: Any) -> str:
 def _json_rows(stream: IO[str], column: str, may_wrap: bool) -> Iterator[tuple[str, int, Any]]:
     """Parse JSON Lines or multi-line JSON, and yield each row with its location, as in `("line", 3, row)`.
 
-    The stream is read as multi-line JSON if its first line is an incomplete JSON value.
+    The stream is read as multi-line JSON if its first line is an incomplete JSON value. `column` is the key that holds
+    a row's text. If `may_wrap` is True, a one-line file such as `{"data": [...]}` yields one row per list element.
     """
     # Comments and Markdown fences are common in generated data, and no line of valid JSON starts like them.
     source = ("\n" if line.lstrip().startswith(("```", "//", "#")) else line for line in stream)
@@ -279,9 +289,11 @@ def _entry_lines(text: str, start: int) -> Iterator[int]:
 
 
 def _unwrapped(value: Any, column: str, line: int) -> Iterator[tuple[str, int, Any]]:
-    """Yield the rows of a JSON value with their locations.
+    """Yield the dataset rows in a parsed JSON value.
 
-    An array, or a wrapper such as `{"data": [...]}`, has one row per entry. Any other value is a single row.
+    An array yields `("entry", number, row)` for each element. So does an object that wraps an array, such as
+    `{"data": [...]}`. Any other value is a single row and yields `("line", line, value)`. An object that has the key
+    `column` is always a single row.
     """
     if isinstance(value, dict) and column not in value:
         lists = [inner for inner in value.values() if isinstance(inner, list)]

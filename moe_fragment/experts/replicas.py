@@ -53,7 +53,10 @@ class ReplicaSpec:
         )
 
     def encode(self, values: torch.Tensor) -> torch.Tensor:
-        """Return a copy of the parameter's values in the wire format."""
+        """Encode an expert's parameter tensor for sending to another cluster.
+
+        The result is a new tensor. It is quantized if `self.wire` is set, and cast to `self.dtype` otherwise.
+        """
         return values.to(self.dtype, copy=True) if self.wire is None else quantize(values, self.wire)
 
 
@@ -66,7 +69,7 @@ class LayerReplicas:
         module: the layer's experts module, which provides the activation function and the weight layout.
         experts: global ids of the replicated experts, the same on all ranks that run this layer.
         specs: the shape and storage format of each expert parameter, by attribute name.
-        parallel: shards the replicas over the ranks that run this layer. None if a single rank runs it.
+        parallel: the expert-parallel group over which the replicas are sharded. None if one rank runs the layer.
     """
 
     def __init__(
@@ -100,7 +103,10 @@ class LayerReplicas:
             self._stacks[attribute] = stack
 
     def write(self, attribute: str, expert: int, data: torch.Tensor) -> None:
-        """Replace one parameter of a replica with floating-point values or the result of `ReplicaSpec.encode`."""
+        """Overwrite the parameter `attribute` in this rank's copy of `expert`.
+
+        `data` holds either floating-point values or quantized bytes from `ReplicaSpec.encode`.
+        """
         spec, target = self._specs[attribute], self._stacks[attribute][self.held.index(expert)]
         data = data.to(target.device)
         if spec.storage is not None and data.is_floating_point():
@@ -110,16 +116,20 @@ class LayerReplicas:
         target.copy_(data.reshape(target.shape))
 
     def read(self, attribute: str, expert: int) -> torch.Tensor:
-        """Return a CPU copy of one parameter of a replica, in a form that `write` accepts."""
+        """Return the parameter `attribute` of this rank's copy of `expert`, as a new CPU tensor.
+
+        Quantized weights stay quantized. The result can be passed back to `write`.
+        """
         return self._stacks[attribute][self.held.index(expert)].to("cpu", copy=True)
 
     def work(self, slots_TK: torch.Tensor) -> torch.Tensor:
-        """Count the token-expert pairs that this layer's expert replicas must compute.
+        """Count the work for this layer's read-only copies of other clusters' experts.
 
         `slots_TK` holds each token's selected experts, as indices into `self.experts`.
 
-        With a single rank, the result has one element. With replicas sharded over R ranks, it has 2R elements: the
-        number of tokens for each rank, followed by the number of pairs for each rank.
+        If one rank holds all copies, the result has one element: the number of (token, expert) pairs to compute. If the
+        copies are sharded over R ranks, the result has 2R elements. The first R count the tokens to send to each rank.
+        The last R count the pairs that each rank computes.
         """
         if self.local_path is not None:
             return self.local_path.counts(slots_TK)

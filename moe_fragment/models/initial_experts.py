@@ -24,7 +24,8 @@ _SAMPLE = 64
 class InitialExperts:
     """Reads the weights that any expert had before training.
 
-    Create this reader while `model` still has all experts, before `fragment()` removes those of other clusters.
+    Create this reader while `model` still has all experts. Later, `moe_fragment.fragment()` removes the experts that
+    belong to other clusters.
 
     Args:
         weights: where to read expert weights that are not kept in memory.
@@ -43,9 +44,10 @@ class InitialExperts:
 
     @staticmethod
     def of_loaded(model: Any, *, keep: bool) -> InitialExperts:
-        """Create the reader of initial expert weights for a model that a training script has already loaded.
+        """Create an `InitialExperts` reader for a model that is already loaded.
 
-        The model's pretrained files, if any, are reopened on demand. With `keep`, its experts also stay in memory.
+        If the model came from pretrained files, expert weights are reread from those files on demand. If `keep` is
+        True, the reader also holds the expert weights in CPU memory.
         """
         weights = _ReopenedWeights(model) if model.config.name_or_path else None
         return InitialExperts(model, weights, is_pretrained=weights is not None, keep=keep)
@@ -69,7 +71,10 @@ class InitialExperts:
         return bool(self._tensors) or self._can_load
 
     def read(self, name: str, experts: Sequence[int]) -> torch.Tensor:
-        """Return the given experts of a stacked parameter. Raise `ConfigError` if they cannot be read."""
+        """Return the initial values of the parameter `name` for the expert ids in `experts`.
+
+        The result has one expert per index of dimension 0. Raise `ConfigError` if the values cannot be read.
+        """
         if name in self._tensors:
             return self._tensors[name][list(experts)]
         values = None if self._weights is None else self._weights.read(name, experts)

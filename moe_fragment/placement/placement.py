@@ -1,7 +1,8 @@
-"""The versioned record of which clusters hold each expert of each MoE layer.
+"""Records which clusters hold each expert of each MoE layer.
 
-An expert with one holder is pinned, and one with several is replicated. A cluster stores its experts in the order
-listed here, so a checkpoint cannot be read without its placement. `policies.py` creates placements.
+This versioned record is called a placement. An expert is either pinned to one cluster or replicated on several. The
+placement also fixes the order in which a cluster stores its experts, so it is needed to read a checkpoint.
+`policies.py` creates placements.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""The planner's hardware description: clusters (sites) and the network paths between them.
+"""The planner's description of the hardware: clusters and the network paths between them.
 
-Values are in SI units. `sites.fleet_of` builds them from a topology, measurements and the catalogues.
+A `Site` describes one cluster. All values are in SI units. `sites.fleet_of` builds the description from a topology,
+measurements and the built-in tables of accelerators and links.
 """
 
 from __future__ import annotations
@@ -63,10 +64,11 @@ class Site:
 
     @property
     def rate(self) -> Literal["measured", "peer", "flat"]:
-        """How this cluster's compute speed is estimated.
+        """The method used to estimate this cluster's compute speed.
 
-        `measured` uses a timed step, `peer` a cost model fitted to other frameworks' throughput, and `flat` a fixed
-        MFU.
+        * `measured`: the measured duration of a training step.
+        * `peer`: a cost model fitted to the throughput of other training frameworks.
+        * `flat`: a fixed model FLOPs utilization (MFU).
         """
         if self.step_s_per_token is not None:
             return "measured"
@@ -131,7 +133,10 @@ class Fleet:
         return min(path.bytes_per_s for path in self.paths.values())
 
     def at(self, bytes_per_s: float) -> Fleet:
-        """Return a copy with all path and egress bandwidths scaled so that the slowest path has `bytes_per_s`."""
+        """Return a copy of the fleet whose slowest network path has the bandwidth `bytes_per_s`.
+
+        All paths between clusters are scaled by the same factor. So is each cluster's total outgoing bandwidth.
+        """
         factor = bytes_per_s / self.slowest_bytes_per_s
         paths = {
             pair: replace(p, bytes_per_s=factor * p.bytes_per_s, rail_bytes_per_s=factor * p.rail_bytes_per_s)

@@ -1,9 +1,11 @@
-"""Sweep results computed from the run logs: one row per run and seed, plus the loss curves.
+"""Computes a sweep's results table and loss curves from the run logs.
 
-All runs are evaluated on the same held-out text. They are compared by their loss after a fixed number of steps, seconds
-or bytes sent, interpolated linearly between evaluations; a run that sends fewer bytes in total keeps its final loss.
-Bytes are training payload summed over clusters. Seconds are the wall-clock step times of the slowest cluster, including
-syncs. Neither includes evaluation or startup.
+The table has one row per run and seed. All runs are evaluated on the same held-out text. Their losses are compared
+after a fixed number of steps, seconds or bytes sent. Losses between evaluations are interpolated linearly. If a run
+ends before it has sent that many bytes, its final loss is used.
+
+Bytes are the training payload, summed over clusters. Seconds are the wall-clock step times of the slowest cluster,
+including syncs. Neither includes evaluation or startup.
 """
 
 from __future__ import annotations
@@ -42,12 +44,17 @@ class SweepTable:
 
     Attributes:
         rows: one row per run and seed. `status` marks runs that failed or have not run.
-        curves: `run`, `seed`, `step`, `wan_bytes`, `seconds` and `eval_loss` for each evaluation of a complete run.
-        merges: `run`, `seed`, `step`, `trunk_distance`, `trunk_cosine`, `codec_error`, `error_feedback_norm` and
-            `refused` for each outer step of a complete run. They give the relative distance between trunk replicas,
-            the mean cosine of their updates, the compression error and residual relative to the update, and whether
-            the update was rejected. Trunk fragments whose sync finishes in the same step share a row.
-        warnings: about untrained, stale or masked experts of complete runs.
+        curves: one row per evaluation of a complete run. The columns are `run`, `seed`, `step`, `wan_bytes`,
+            `seconds` and `eval_loss`.
+        merges: one row per DiLoCo outer step of a complete run, identified by `run`, `seed` and `step`. Outer steps
+            that finish in the same training step share a row. The other columns are:
+
+            * `trunk_distance`: the relative distance between the clusters' trunk weights.
+            * `trunk_cosine`: the mean cosine similarity of the clusters' updates.
+            * `codec_error`: the compression error, relative to the update.
+            * `error_feedback_norm`: the norm of the error-feedback residual, relative to the update.
+            * `refused`: whether the update was rejected.
+        warnings: messages about experts that were untrained, out of date or unavailable in a complete run.
     """
 
     rows: pd.DataFrame
@@ -104,7 +111,10 @@ def _stacked(
 
 @dataclass(frozen=True)
 class _Budgets:
-    """The step counts, bytes sent and training times at which the losses of a sweep's runs are compared."""
+    """The points at which a sweep compares the losses of its runs.
+
+    Each point is a number of steps, a number of bytes sent or a training time in seconds.
+    """
 
     steps: Sequence[int]
     wan_bytes: Sequence[float]
@@ -112,9 +122,10 @@ class _Budgets:
 
     @classmethod
     def over(cls, curves: Sequence[pd.DataFrame]) -> _Budgets:
-        """Choose the step counts, training times and amounts of traffic at which the runs' losses are compared.
+        """Choose the points at which to compare the loss curves of a sweep's runs.
 
-        Steps and times are at each quarter of the shortest run. Traffic is in bytes, at powers of ten.
+        The step counts and training times are 25%, 50%, 75% and 100% of those of the shortest run. The numbers of bytes
+        sent are powers of ten.
         """
         if not curves:
             return cls((), (), ())
@@ -208,10 +219,11 @@ def _measured(job: SweepJob, log: RunLog) -> dict[str, Any]:
 
 
 def plain_bytes_per_step(job: SweepJob) -> float:
-    """Return the fleet-wide bytes per step of an uncompressed fp32 all-reduce of all replicated parameters.
+    """Return the bytes per step that the fleet would send with plain data parallelism.
 
-    A ring over h clusters sends each value 2 (h - 1) times. Parameter counts are read from the job's final checkpoint;
-    the result is 0 if it is missing.
+    This assumes an uncompressed fp32 ring all-reduce of all replicated parameters. A ring of h clusters sends each
+    value 2 * (h - 1) times. Parameter counts come from the job's final checkpoint. Return 0 if that checkpoint is
+    missing.
     """
     replica_sizes: dict[str, list[int]] = {}
     for cluster in job.recipe.fleet().names:

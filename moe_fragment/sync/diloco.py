@@ -1,15 +1,20 @@
-"""DiLoCo, Streaming DiLoCo and local SGD: clusters take H local steps, then an outer step combines their weights.
+"""DiLoCo, Streaming DiLoCo and local SGD.
 
-Each gateway stores its slice of the global weights. When a fragment is due, the clusters average their compressed
-pseudo-gradients (global minus local fp32 weights), the outer optimizer updates the global weights, and the local
-weights are interpolated towards them (arXiv 2501.18512, algorithm 2). The variants differ only in their outer-step
-settings (`Rounds`) and their number of fragments.
+Clusters take H local steps, and then an outer step combines their weights. The three methods differ only in their
+outer-step settings and in the number of fragments that the model is split into.
 
-An outer step has two votes. The first confirms who is present and exchanges token counts, norms and whether each update
-is finite. The second confirms that the transfer arrived everywhere, so that all clusters apply it or none does. With
-overlap, training steps lie between the votes and the transfer uses a separate rail. A failed outer step changes no
-weights, momentum or residual and is retried after the next step. The schedule depends only on the fleet's step; a
-fragment that falls due while another is in flight is queued.
+Each gateway stores a slice of the global weights. A pseudo-gradient is the global minus the local fp32 weights. In an
+outer step, the clusters average their compressed pseudo-gradients for one fragment. The outer optimizer then updates
+the global weights. Finally, the local weights are interpolated towards the global weights (arXiv 2501.18512, algorithm
+2).
+
+The clusters check in with each other twice per outer step. Before the transfer, they confirm which clusters are
+present. Each reports its token count, its pseudo-gradient's norm and whether that norm is finite. After the transfer,
+they confirm that the data arrived everywhere, so that either all clusters apply the update or none does. A failed outer
+step changes no weights, momentum or error-feedback residual. It is retried after the next training step.
+
+The transfer can overlap with training, in which case it uses a separate rail. The sync schedule depends only on the
+fleet's step number. Only one fragment is transferred at a time, and other fragments that are due wait in a queue.
 """
 
 from __future__ import annotations
@@ -38,18 +43,20 @@ log = logging.getLogger(__name__)
 
 
 class ParameterSync:
-    """Runs DiLoCo's outer steps for a group of replicated parameters. All methods are collective over the fleet.
+    """Runs DiLoCo's outer steps for a group of replicated parameters.
+
+    Unless noted otherwise, methods are collective over the fleet.
 
     Args:
-        vectors: the group's fragments. They are empty on clusters without a replica, which still vote on whether to
-            apply each outer step.
-        masters: returns this rank's flat fp32 master weights.
+        vectors: the parameters, as one vector per Streaming DiLoCo fragment. A cluster without these parameters passes
+            empty vectors. It still takes part in deciding whether to apply each outer step.
+        masters: returns this rank's flattened fp32 master weights.
         publish: copies updated master weights into the model.
         codec: compresses pseudo-gradients; None gives exact means.
         error_feedback: decay factor of the error-feedback residual; None disables error feedback.
         guard: optional limits on the divergence between replicas.
         among: indices of the clusters that hold a replica; None means all.
-        gradients: returns running gradient means in the layout of `masters`, for gradient-weighted codecs.
+        gradients: returns the running means of the gradients, in the layout of `masters`. Only some codecs need them.
     """
 
     def __init__(
@@ -140,9 +147,11 @@ class ParameterSync:
         return min(due)[1] if due else None
 
     def _start(self, index: int, step: int, *, last: bool = False) -> list[SyncReport]:
-        """Start an outer step for fragment `index`: exchange token counts and norms, then send the pseudo-gradient.
+        """Start a DiLoCo outer step for the model fragment `index`.
 
-        If the transfer does not overlap with training, this also finishes the outer step.
+        The clusters first exchange their token counts and the norms of their pseudo-gradients and global weights. Then
+        they send the pseudo-gradients. If that transfer does not overlap with training, this call also finishes the
+        outer step. `last` marks the final sync of the run, which never overlaps.
         """
         fragment, fabric = self.fragments[index], self._fabric
         self.before_meeting()
@@ -278,8 +287,11 @@ class ParameterSync:
     ) -> SyncReport:
         """Apply an outer step to `fragment`, unless the clusters' weights have diverged too far.
 
-        `outer` and `velocity` are the new global weights and momentum. `rows` has one list of statistics per cluster,
-        including the squared norms from which the divergence and the compression error are computed.
+        Args:
+            pending: the state recorded when this outer step started.
+            rows: one list of statistics per cluster, used to compute the divergence and the compression error.
+            outer: the new global weights.
+            velocity: the new momentum of the outer optimizer.
         """
         fragment.ended = pending.last
         squares = pending.squares if self._codec is None else [row[3] for row in rows]
@@ -376,7 +388,10 @@ class ParameterSync:
                 )
 
     def state(self) -> Iterator[StoredPiece]:
-        """Yield this gateway's checkpoint tensors, after waiting for any transfer in flight."""
+        """Yield this gateway's DiLoCo tensors for a checkpoint, such as global weights and outer momentum.
+
+        If pseudo-gradients are still being transferred, wait for them so that their mean is saved too.
+        """
         for index, fragment in enumerate(self.fragments):
             pending = self._pending if self._pending is not None and self._pending.fragment == index else None
             if pending is not None:
@@ -394,7 +409,11 @@ class ParameterSync:
         }
 
     def metadata(self) -> dict[str, Any]:
-        """Return the JSON-serializable state, which is equal on all ranks of a cluster."""
+        """Return the non-tensor DiLoCo state for a checkpoint.
+
+        The state includes the sync schedule, token counts and any unfinished outer step. It is JSON-serializable and
+        equal on all ranks of a cluster.
+        """
         pending = None
         if self._pending is not None:
             pending = {

@@ -52,9 +52,11 @@ def read_interval(vector: RailVector, kind: str, read: Reader) -> torch.Tensor:
 
 
 def checksum(values: torch.Tensor, first: int) -> int:
-    """Return a bitwise checksum of the 1-D fp32 slice that starts at offset `first` of a longer vector.
+    """Return a checksum of the bit patterns in the 1-D fp32 tensor `values`.
 
-    Each element's bits are multiplied by its position and summed modulo 2**64, so the checksums of slices add up.
+    `values` is a slice of a longer vector and starts at offset `first`. Each element is read as an integer and
+    multiplied by its position in that vector. The products are summed modulo 2**64. Adding the checksums of all slices
+    therefore gives the checksum of the whole vector.
     """
     positions = torch.arange(first + 1, first + 1 + values.numel(), device=values.device)
     return int((values.detach().view(torch.int32).long() * positions).sum())

@@ -47,7 +47,10 @@ class Host(Section):
 
 
 def check_hosts(hosts: Sequence[Host]) -> None:
-    """Reject duplicate hosts, on which DeepSpeed would start two launchers with the same ports."""
+    """Raise `FieldError` if a host is listed twice.
+
+    DeepSpeed would start two launchers on that host, and their ports would conflict.
+    """
     seen: set[str] = set()
     for index, host in enumerate(hosts):
         if host.host in seen:

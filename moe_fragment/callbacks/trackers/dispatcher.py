@@ -24,7 +24,10 @@ class Trackers:
                 self._open[name] = factory(context)
 
     def step(self, step: int, scalars: Mapping[str, float], wan_bytes: WanBytes) -> None:
-        """Send a step's finite scalars and byte counts to every tracker."""
+        """Send a training step's metrics and cross-cluster byte counts to every tracker.
+
+        NaN and infinite values in `scalars` are dropped.
+        """
         finite = {name: value for name, value in scalars.items() if math.isfinite(value)}
         self._for_each(lambda tracker: tracker.step(step, finite, wan_bytes))
 

@@ -50,7 +50,7 @@ class PlacementTraffic:
 
     @property
     def crossing(self) -> float:
-        """The total number of cross-cluster token dispatches per step."""
+        """The number of tokens sent between clusters per step, summed over all MoE layers."""
         return float(self.crossing_LC.sum())
 
 
@@ -160,8 +160,9 @@ def propose(
 def _optimize_layer(fitted: RoutingSample, held_out: RoutingSample, owner_E: Ints, fair_C: Floats) -> Ints:
     """Reassign one layer's experts to clusters to reduce traffic, and return each expert's cluster.
 
-    The assignment is optimized on the sample `fitted`. The current one, `owner_E`, is kept unless the sample `held_out`
-    confirms the gain. `fair_C` is each cluster's target fraction of the expert load.
+    `fitted` and `held_out` are two samples of the router's recorded choices. The new assignment is optimized on
+    `fitted`. If it does not save enough traffic on `held_out`, the current assignment `owner_E` is returned. `fair_C`
+    is the fraction of the expert computation that each cluster should do.
     """
     shape = len(fair_C), len(owner_E)
     now_CE = np.broadcast_to(owner_E, shape)
@@ -172,7 +173,11 @@ def _optimize_layer(fitted: RoutingSample, held_out: RoutingSample, owner_E: Int
 
 
 def _is_better(sample: RoutingSample, now_CE: Ints, new_CE: Ints) -> bool:
-    """Return whether the proposed placement saves a worthwhile and statistically significant amount of traffic."""
+    """Return whether a new expert placement saves enough cross-cluster traffic on `sample`.
+
+    The relative saving must exceed `_MIN_SAVING` and be statistically significant. `now_CE` and `new_CE` are the
+    current and the new placement. Their entry [c, e] is the cluster that runs expert e for tokens from cluster c.
+    """
     now_N, new_N = sample.fan_out(now_CE), sample.fan_out(new_CE)
     fewer_N, weight_N = now_N - new_N, sample.weight_N
     chance = np.sqrt((fewer_N**2 * weight_N * sample.grain_N).sum())
@@ -215,7 +220,11 @@ def _owners(held_CE: Bools) -> Ints:
 
 
 def _storage_order(before: Sequence[int], held_E: Bools) -> tuple[int, ...]:
-    """Order a cluster's experts: retained ones first, in their previous order, and then new ones."""
+    """Return the order in which a cluster stores its experts under a new placement.
+
+    `before` lists the cluster's previous expert ids, and `held_E` is a mask of the experts it will hold. Experts that
+    stay on the cluster come first, in their previous order. Newly assigned experts follow.
+    """
     kept = [expert for expert in before if held_E[expert]]
     return (*kept, *(expert for expert in np.flatnonzero(held_E).tolist() if expert not in kept))
 
@@ -233,10 +242,10 @@ def _evaluate(
 
 
 def _row_bytes(log: RunLog, steps: Ints, counted: str) -> float | None:
-    """Return the mean bytes of traffic caused by sending one token to another cluster's experts and back.
+    """Return the mean round-trip bytes per item sent to another cluster's experts during `steps`.
 
-    The traffic in `steps` is divided by the sum of the log column named `counted`. That column counts either tokens or
-    (token, expert) pairs. Return None if the sum is zero or the column is missing.
+    `counted` names the log column that counts the items, which are either tokens or (token, expert) pairs. Return None
+    if that column is missing or sums to zero.
     """
     of_tokens = [log.channels.index(name) for name in ("dispatch", "combine") if name in log.channels]
     sent = float(log.wan_bytes(steps)[:, :, :, of_tokens, 0].sum())

@@ -1,8 +1,11 @@
 """Transfer activations and their gradients between neighbouring clusters of a cross-cluster pipeline.
 
-Sends never block. Receives block where the data is needed: activations before the first layer, gradients at the start
-of a backward. Activations are quantized like dispatched tokens, and gradients like returned expert outputs. Padding is
-not sent, because it depends on how a cluster divides a micro-batch among its ranks.
+Sends never block. A cluster waits for activations before its first layer, and for gradients at the start of a backward
+pass.
+
+The transfers reuse the quantization settings for traffic to remote experts. Activations use the format of expert
+inputs, and gradients use the format of expert outputs. Padding tokens are not sent, because the padding depends on how
+each cluster divides a micro-batch among its ranks.
 
 Legend: B sequences, S tokens per sequence, D model width, N tokens without padding, M micro-batches, R local ranks.
 """
@@ -27,7 +30,11 @@ from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats
 
 
 class _RemoteLoss(torch.autograd.Function):
-    """A placeholder loss whose backward receives the activations' gradient from the next cluster."""
+    """A placeholder loss for a pipeline stage whose real loss is computed on a later cluster.
+
+    The forward pass returns zero. The backward pass receives the gradient of the stage's output activations from the
+    next cluster.
+    """
 
     @staticmethod
     def forward(
@@ -127,7 +134,11 @@ class ClusterBoundary:
         return hidden_BSD
 
     def send_activations(self, index: int, hidden_BSD: torch.Tensor) -> torch.Tensor:
-        """Send a micro-batch's activations to the next cluster, and return a placeholder loss to backpropagate."""
+        """Send the activations of micro-batch `index` to the next cluster of the pipeline.
+
+        Return a placeholder loss of zero, because a later cluster computes the real loss. Calling `backward()` on the
+        placeholder receives the activations' gradient from the next cluster and backpropagates that gradient.
+        """
         self._send(self._next, self._layouts[0], index, hidden_BSD)
         receive_gradient = partial(self._receive, self._next, self._layouts[-1], index)
         loss: torch.Tensor = _RemoteLoss.apply(hidden_BSD, receive_gradient)
