@@ -71,7 +71,11 @@ class BigramModel:
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
-    """Return each tensor's checksum: the wrapping sum of its elements viewed as integers, which needs no copy."""
+    """Return one checksum per tensor.
+
+    The bits of each element are reinterpreted as an integer, which avoids a copy. The checksum is the sum of these
+    integers, wrapping around on overflow.
+    """
     bits = [tensor.detach().view(_INTEGERS[tensor.element_size()]) for tensor in tensors]
     sums = [value.sum(dtype=value.dtype) for value in bits]
     return [int(value) for value in sums]  # synchronize only after all sums are queued
@@ -161,9 +165,10 @@ class IntegrityMonitor:
         return [change for rank in self._fabric.cluster_gather(local) for change in rank]
 
     def recompute(self, batch: Batch) -> None:
-        """Compute the loss of the same batch on every rank, to detect faulty hardware.
+        """Compute and store this rank's loss on `batch`, to detect faulty hardware.
 
-        Call this method during an evaluation, inside `Fabric.commit_scope`.
+        All ranks must pass the same batch, so that their losses can be compared. Call this method during an evaluation,
+        inside a `with fabric.commit_scope(...)` block.
         """
         tokens, cross_entropy = self._engine.evaluate([batch])
         self._recomputed = cross_entropy / tokens if tokens else math.nan

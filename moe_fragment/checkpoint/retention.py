@@ -1,6 +1,7 @@
 """Replaces and deletes checkpoints in a cluster's run directory.
 
-Replacement uses only renames, so a process may be killed at any point. `checkpoint_path` finds the valid directory.
+A checkpoint is replaced by renaming directories. If the process is killed midway, either the old or the new checkpoint
+is still complete, and `checkpoint_path` finds it.
 """
 
 from __future__ import annotations
@@ -39,7 +40,11 @@ def promote_checkpoint(run: Path, step: int) -> None:
 
 
 def restore_replaced(run: Path, step: int) -> None:
-    """Undo `promote_checkpoint`. This is possible until `keep_only` deletes the replaced checkpoint."""
+    """Restore the previous checkpoint of `step`, and delete the checkpoint that replaced it.
+
+    When a step is saved twice, `promote_checkpoint` keeps the previous checkpoint as a backup. Call this function
+    before `keep_only` deletes that backup.
+    """
     final, aside = final_path(run, step), replaced_path(run, step)
     _remove(final)
     aside.rename(final)

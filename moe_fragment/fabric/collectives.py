@@ -1,8 +1,10 @@
 """Cross-cluster collectives on flat vectors: all-reduce, all-gather, butterfly all-reduce and gossip averaging.
 
-A collective runs among a subset of the clusters: the replica set of the data. The other gateways must call it too,
-to keep exchange sequence numbers aligned. Sums are bit-identical on all participants. A failed transfer raises
-`ExchangeError`, which `Fabric.collective` turns into a failed step.
+Only the clusters in the `among` argument exchange data. The other gateways of the rail must make the same call, because
+all gateways number their communication rounds and the numbers must match.
+
+Sums are bit-identical on all participants. A failed transfer raises `ExchangeError`, which `Fabric.collective` turns
+into a failed step.
 
 Cost per cluster, for n participants and a vector of S bytes:
 
@@ -82,7 +84,11 @@ def all_reduce(
 def all_gather(
     rail: Rail, cluster: int, clusters: int, payload: torch.Tensor, channel: str, among: Among
 ) -> list[torch.Tensor]:
-    """Gather 1-D uint8 payloads of any size, by cluster index. The entries of non-participants are empty."""
+    """Gather a 1-D uint8 tensor from each cluster in `among`.
+
+    The tensors may differ in size. The returned list is indexed by cluster, with empty tensors for the clusters that
+    are not in `among`.
+    """
     if cluster not in among:
         return _skip_exchanges(rail, clusters, channel, 1)
     received = rail.exchange("trunk", [payload] * clusters, channel, to=among, source=among)
@@ -118,10 +124,13 @@ def butterfly(
 def mixing_round(
     rail: Rail, cluster: int, clusters: int, vector: torch.Tensor, channel: str, among: Among, number: int
 ) -> None:
-    """Average `vector` in place with one peer's, for gossip round `number` of a one-peer exponential graph.
+    """Run one round of gossip averaging: average `vector` in place with another cluster's vector.
 
-    Round j sends to the cluster 2^j positions ahead and receives from the one 2^j behind, which preserves the global
-    mean. With 2^m clusters, m consecutive rounds give the exact average (Ying et al., arXiv 2110.13363).
+    The clusters in `among` form a ring. Each sends to the cluster d positions ahead and receives from the cluster d
+    positions behind. The distance d cycles through 1, 2, 4, ... as the round `number` increases.
+
+    Every round preserves the mean over clusters. With 2^m clusters, all hold the exact mean after m consecutive rounds.
+    This is the one-peer exponential graph of Ying et al. (arXiv 2110.13363).
     """
     count = len(among)
     if cluster not in among or count == 1:

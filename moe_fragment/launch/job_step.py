@@ -1,8 +1,11 @@
-"""A file through which the nodes of a Slurm job step tell `moe-fragment join` whether they were preempted.
+"""A shared file that records whether a Slurm job step was preempted or has failed.
 
-Slurm announces a preemption with SIGTERM to the job's steps, but not to the batch script in which `join` runs. It sends
-the same signal to the remaining nodes when one has failed. This file lets the nodes tell the two apart and notify
-`join`. Its single byte is overwritten in place, which needs no free disk space and is visible to other hosts at once.
+Slurm sends SIGTERM to the training processes both on preemption and when another node has failed. The processes use
+this file to tell which event occurred. `moe-fragment join` also reads the file, because it runs in the batch script and
+does not receive the signal.
+
+The file holds one byte, which is overwritten in place. Such a write works on a full disk, and other hosts see it at
+once.
 """
 
 from __future__ import annotations
@@ -31,9 +34,10 @@ class JobStepState:
             file.write(state)
 
     def read(self) -> bytes:
-        """Return the Slurm job step's state: `RUNNING`, `PREEMPTED` or `ABORTED`.
+        """Read the Slurm job step's state from its file: `RUNNING`, `PREEMPTED` or `ABORTED`.
 
-        An unreadable state file counts as `ABORTED`, because the cluster could not save a checkpoint there either.
+        Return `ABORTED` if the file is unreadable. Checkpoints use the same run directory, so saving one would fail
+        too.
         """
         with contextlib.suppress(OSError):
             return self._path.read_bytes() or ABORTED

@@ -19,7 +19,10 @@ from moe_fragment.models.lora import Adapters, base_name
 
 
 class Weights(Protocol):
-    """A source of values for the parameters and buffers of a complete model on the meta device."""
+    """A source of initial values for a model that was built on the meta device.
+
+    It covers the parameters and buffers of the whole model. Each rank reads only the tensors that it needs.
+    """
 
     def read(self, name: str, rows: Sequence[int] | None = None) -> torch.Tensor | None:
         """Return the values of the parameter or buffer `name`, or None if the model already has them.
@@ -30,7 +33,10 @@ class Weights(Protocol):
 
 @dataclass(frozen=True)
 class AdaptedWeights:
-    """The pretrained weights of a model with LoRA adapters, and the initial factors of the adapters."""
+    """The initial weights of a model with LoRA adapters.
+
+    Pretrained weights are read from `base`. The low-rank matrices of the adapters are initialized from `seed`.
+    """
 
     base: Weights | None
     adapters: Adapters
@@ -52,12 +58,15 @@ def materialize(
     dtype: torch.dtype,
     on_parameter: Callable[[nn.Parameter], None] | None = None,
 ) -> None:
-    """Load the weights of a model, which may be fragmented or a pipeline stage, replacing its parameter objects.
+    """Load the weights of `model` onto `device`, creating new `nn.Parameter` objects.
+
+    `model` may be part of a larger model. It may hold only this cluster's experts, or only one pipeline stage.
 
     Args:
-        weights: the complete model's values, or None if `model` already has values.
+        weights: the source of the full model's weights, or None to keep the values already in `model`.
         dtype: the dtype of floating-point parameters. Frozen routed experts stay in bf16 if that is lossless.
-        on_parameter: called with each registered parameter, in the same order on all ranks that hold it.
+        on_parameter: called on each new parameter once it is attached to its module. The order of the calls is the
+            same on all ranks that hold these parameters.
     """
     fragmented: Fragmented | None = getattr(model, "fragmented", None)
     replaced: dict[int, nn.Parameter] = {}
@@ -100,13 +109,19 @@ def materialize(
 
 
 def _narrow_losslessly(weight: torch.Tensor) -> torch.Tensor:
-    """Store a frozen weight in bf16 if that changes no value, as for a bf16 checkpoint that is trained in fp32."""
+    """Return `weight` in bf16 if the conversion is exact, and unchanged otherwise.
+
+    This saves memory when an fp32 run loads frozen weights from a bf16 checkpoint.
+    """
     narrow = weight.bfloat16()
     return narrow if narrow is weight or all(map(torch.equal, narrow, weight)) else weight
 
 
 def trim_heap() -> None:
-    """Return freed heap memory to the operating system; glibc would keep the gaps between live allocations."""
+    """Release unused heap memory to the operating system with `malloc_trim`.
+
+    Without this call, glibc keeps freed blocks that lie between blocks still in use.
+    """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc only
     if trim is not None:
         trim(0)

@@ -19,10 +19,14 @@ OUTER_STEP_COLUMNS = (
 
 
 def loss_curve(log: RunLog) -> pd.DataFrame:
-    """Return one row per evaluation: `step`, cumulative `wan_bytes` and `seconds`, and `eval_loss` (nats per token).
+    """Return a table of loss against training time and traffic, with one row per evaluation.
 
-    Bytes are training payload summed over clusters. Seconds are the wall-clock step times of the slowest cluster,
-    including syncs but excluding evaluation and startup.
+    `step` is the training step, and `eval_loss` is the loss in nats per token.
+
+    `wan_bytes` is the total training traffic between clusters so far, counting only payload bytes.
+
+    `seconds` is the sum of the step times so far, using the slowest cluster's time for each step. It includes
+    synchronization, but not evaluation or startup.
     """
     steps = log.step_numbers
     seconds = log.steps.groupby("step")["step_s"].max().reindex(steps).cumsum().to_numpy()

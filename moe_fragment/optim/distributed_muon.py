@@ -24,9 +24,10 @@ ROUND_ELEMENTS = 2**22
 
 
 class MatrixShard(NamedTuple):
-    """Locates this rank's shard of a matrix in its list of 1-D buffers.
+    """The part of a matrix that this rank holds, and where that part is stored.
 
-    Elements [offset, offset + size) of the flattened matrix `name` start at index `position` of buffer number `flat`.
+    The shard covers elements [offset, offset + size) of the flattened matrix `name`. The rank stores all its shards in
+    a list of 1-D buffers. This shard starts at `buffers[flat][position]`.
     """
 
     name: str
@@ -38,7 +39,10 @@ class MatrixShard(NamedTuple):
 
 @dataclass(frozen=True)
 class _RankRange:
-    """The range of a matrix that one rank holds. `rank` is relative to the process group."""
+    """A contiguous slice of a flattened matrix, and the rank that holds the slice.
+
+    `rank` is the index within the process group, not the global rank.
+    """
 
     rank: int
     offset: int
@@ -49,7 +53,7 @@ class DistributedMuon:
     """Orthogonalizes the updates of matrices that are sharded over the ranks of `group`.
 
     Args:
-        shards: the ranges of the matrices that this rank holds.
+        shards: the slices of the flattened matrices that this rank holds.
         gather: all-gathers one object from each rank of the cluster.
         dtype: the precision of the matrix multiplications.
         reproducible: names of the matrices whose replicas on other clusters must stay bit-identical.

@@ -66,14 +66,18 @@ class PlanQuery:
     emulated: bool = False
 
     def with_recipe(self, job: Job, fleet: Topology, *, emulated: bool) -> PlanQuery:
-        """Return a copy that uses a recipe's job and topology as defaults for unset options."""
+        """Return a copy of the query that takes its defaults from a recipe.
+
+        `job` is the recipe's training workload, and `fleet` is the recipe's topology. `emulated` says whether the
+        recipe emulates slow links in software. That flag is ignored if the query has its own topology.
+        """
         return replace(self, job=job, fleet=fleet, emulated=emulated and self.topology is None)
 
     def with_weights(self) -> PlanQuery:
-        """Return the query with `pretrained` pointing to the weights of `model`.
+        """Return a copy of the query that starts training from the pretrained weights of `self.model`.
 
-        `model` has weights if it is a model directory or a Hugging Face Hub name, even one that the planner's catalogue
-        also lists. Otherwise the query is returned unchanged.
+        Weights are available only if `self.model` is a model directory or a Hugging Face Hub name. Otherwise the query
+        is returned unchanged. It does not matter whether the model is also in the planner's built-in list.
         """
         if self.model is None or not self._is_checkpoint(self.model):
             return self
@@ -231,7 +235,10 @@ def stale_measurement_notes(topology: Topology, today: datetime.date) -> Iterato
 
 
 def write_trace(row: PlanRow, path: Path) -> None:
-    """Write a Perfetto trace of the first simulated steps of a plan: one sync interval, up to four steps."""
+    """Simulate the first training steps of the plan `row`, and write a Perfetto trace to `path`.
+
+    The trace ends after the first synchronization between clusters or after four steps, whichever comes first.
+    """
     trace = Trace(row.clusters)
     simulator = Simulator(
         with_byte_budget(row.job, row.fleet, row.prediction.step_s), row.fleet, row.candidate, trace

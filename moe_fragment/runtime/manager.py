@@ -304,7 +304,10 @@ class FleetManager:
         return self._loop.attempts()
 
     def save_checkpoint(self) -> None:
-        """Save a checkpoint now, unless this step has one. Call it between steps. No older checkpoint is removed."""
+        """Save a checkpoint now, unless the current step has already been saved.
+
+        Call this method between steps. It does not delete older checkpoints.
+        """
         if self._loop.has_open_step:
             raise RuntimeError(
                 "save_checkpoint() was called during a step; call it after the `with step:` block, or use "
@@ -320,10 +323,12 @@ class FleetManager:
         self._loop.save_requested = True
 
     def local_work(self, *, loading: bool = False) -> AbstractContextManager[None]:
-        """Return a context for slow work between steps, during which other clusters do not time out. Not collective.
+        """Return a context manager that keeps other clusters from timing out during slow work between steps.
 
-        They wait for up to `fabric.load_timeout`. Set `loading` if the work may hold Python's GIL for seconds, as
-        loading a model does.
+        The other clusters wait for up to `fabric.load_timeout`. This call is not collective.
+
+        Set `loading=True` if the work may hold Python's GIL for seconds, as loading a model does. Such work delays this
+        process's heartbeats, and the flag makes the fleet tolerate the delay.
         """
         return self.fabric.busy(self.config.fabric.load_timeout_s, loading=loading)
 
@@ -332,14 +337,17 @@ class FleetManager:
         return self._loop.balancer.shares(self.fabric.contributing)
 
     def stop_requested(self) -> bool:
-        """Return whether the launcher has asked the fleet to stop. `steps` checks this itself."""
+        """Return whether the launcher has asked the fleet to stop.
+
+        A loop over `FleetManager.steps()` stops automatically and does not need to call this method.
+        """
         return self.fabric.should_stop(alone=not self._loop.executor.lockstep)
 
     def request_restart(self, reason: str) -> None:
-        """Ask the launcher to restart this cluster after it exits.
+        """Ask the launcher to restart this cluster after its processes exit.
 
-        Use this method when the cluster cannot join the running fleet yet, such as a pipeline that started without it.
-        The other clusters are first told that this cluster wants to join.
+        Use this method when this cluster cannot join the running fleet yet. For example, the other clusters may have
+        already divided the pipeline stages among themselves. The call also tells them that this cluster wants to join.
         """
         self.fabric.join()
         if self.rank.is_first:
@@ -347,7 +355,11 @@ class FleetManager:
             request_restart(self.directory, reason)
 
     def wait_for_peers(self) -> None:
-        """With asynchronous sync, wait until all clusters have reached this step. Call it from `Callback.evaluate`."""
+        """Wait until all clusters have reached this cluster's current step.
+
+        This is needed only in asynchronous training, where clusters advance independently. Call this method from
+        `Callback.evaluate`.
+        """
         self._loop.outer.wait_for_peers()
         self._loop.replicas.update(self.progress)
 

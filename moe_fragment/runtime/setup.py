@@ -69,7 +69,7 @@ def check_arguments(
 def as_backend(model: Any, optimizer: Any, accumulation: int | None) -> Backend:
     """Wrap the user's model and optimizer in a `Backend`.
 
-    An unsupported model or optimizer raises `ConfigError`, so that the launcher does not restart the run.
+    Raise `ConfigError` if either is unsupported. This error type tells the launcher that a restart would not help.
     """
     try:
         return model if isinstance(model, Backend) else wrap(model, optimizer, accumulation=accumulation)
@@ -80,10 +80,10 @@ def as_backend(model: Any, optimizer: Any, accumulation: int | None) -> Backend:
 def agree_on_schedule(
     config: FleetConfig, fabric: Fabric, *, max_grad_norm: float, **counts: int
 ) -> FleetConfig:
-    """Return a copy of `config` with the given training settings, after validating them.
+    """Check that all clusters passed the same training settings to `FleetManager.prepare`.
 
-    `counts` holds the integer settings, such as the number of steps and the global batch size. These
-    values and `max_grad_norm` must be equal on all clusters.
+    The settings are `max_grad_norm` and the positive integers in `counts`, such as the number of steps and the global
+    batch size. Return a copy of `config` that uses these settings.
     """
     for name, count in counts.items():
         if not isinstance(count, int) or count < 1:

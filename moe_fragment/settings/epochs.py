@@ -24,7 +24,11 @@ _RECORD = "data.json"
 
 
 class DataRecord(BaseModel):
-    """A cluster's `data.json`, written at every start: the fleet's datasets and the step count derived from them."""
+    """The contents of `data.json` in a cluster's run directory.
+
+    The file describes the datasets of all clusters and records the total number of training steps. It is rewritten
+    whenever training starts.
+    """
 
     domains: dict[str, DomainRecord] = {}
     steps: int = 0
@@ -35,7 +39,10 @@ class DataRecord(BaseModel):
 
     @staticmethod
     def read(directory: Path) -> DataRecord:
-        """Read a cluster's `data.json`. Return an empty record if it is missing or corrupt; each start rewrites it."""
+        """Read `data.json` from a cluster's run directory.
+
+        Return an empty record if the file is missing or corrupt. The file is rewritten whenever training starts.
+        """
         try:
             return DataRecord.model_validate_json((directory / _RECORD).read_bytes())
         except (OSError, ValueError):
@@ -66,7 +73,10 @@ def recorded_at_ns(directory: Path) -> int:
 
 
 def file_bytes(recipe: Recipe, cluster: str) -> dict[str, int]:
-    """Return the total bytes of a cluster's training files per dataset, omitting datasets that are not on this host."""
+    """Return the size in bytes of each dataset that `cluster` trains on.
+
+    Datasets that have no files on this host are omitted.
+    """
     sizes = {}
     for name, readers in recipe.data_readers().items():
         if cluster not in readers or not (pattern := recipe.data.paths(name, cluster).get("files")):
@@ -80,7 +90,10 @@ def file_bytes(recipe: Recipe, cluster: str) -> dict[str, int]:
 
 
 def files_changed(recipe: Recipe, cluster: str) -> bool:
-    """Return whether a cluster's training files on this host have changed in size since its latest start."""
+    """Return whether any dataset of `cluster` has changed in size since the cluster last started training.
+
+    Only files on this host are checked.
+    """
     recorded = DataRecord.read(recipe.run_directory / cluster).file_bytes
     return any(recorded.get(name, size) != size for name, size in file_bytes(recipe, cluster).items())
 
@@ -106,7 +119,10 @@ def recorded_steps(directories: Iterable[Path]) -> int:
 
 
 def sampling_rates(recipe: Recipe) -> dict[str, dict[str, Fraction]]:
-    """Return the mean sequences sampled per step, as `{dataset: {cluster: rate}}`. Zero weights are omitted."""
+    """Return the average number of sequences per step that each cluster reads from each dataset.
+
+    The result has the form `{dataset: {cluster: sequences}}`. A dataset lists only the clusters that sample from it.
+    """
     topology = recipe.fleet()
     mixtures = recipe.data.mixtures(topology.names)
     rates: dict[str, dict[str, Fraction]] = {name: {} for name in recipe.data.domains}
@@ -125,10 +141,10 @@ def steps_for_epochs(recipe: Recipe, sequences: Mapping[str, int]) -> int:
 
 
 def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
-    """Check that a run whose length is set by `train.epochs` can resume with `recipe`. Writes nothing.
+    """Check that a run that uses `train.epochs` can resume from `step` with `recipe`.
 
-    `recipe` is compared with the previous recipe, which is stored in the cluster's run `directory`. `step` is the
-    checkpoint's step.
+    Epochs are converted to steps by assuming that each dataset is read at a constant rate. `recipe` is therefore
+    compared with the previous recipe, which is stored in `directory`. Nothing is written.
 
     Raises:
         ConfigError: the number of sequences that a step takes from a dataset has changed, or the run is already past

@@ -41,12 +41,12 @@ def read_recipe(file: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
 def inline_files(
     data: dict[str, Any], recipe: Path, base: Path | None = None
 ) -> list[tuple[Path, dict[str, Any]]]:
-    """Replace file references in `data` with the files' contents, and make the script path absolute.
+    """Replace the file names in the parsed recipe `data` with the files' contents, in place.
 
-    Relative paths start at `base`, or by default at the directory of the file `recipe`.
+    This applies to the topology, the expert placement and the DeepSpeed configs. The path of the training script is
+    only made absolute. Relative paths start at `base`, which defaults to the directory of the `recipe` file.
 
-    Returns:
-        The path and the inlined content of each DeepSpeed file.
+    Return a (path, content) pair for each DeepSpeed config file that was read.
     """
     folder = recipe.parent if base is None else base
     if data.get("script") and isinstance(data["script"], str):
@@ -68,7 +68,10 @@ def inline_files(
 
 
 def _deepspeed_entries(data: dict[str, Any]) -> list[tuple[dict[str, Any], str]]:
-    """Return the enclosing mapping and the key of each DeepSpeed configuration in a recipe."""
+    """Find the DeepSpeed configurations in the parsed recipe `data`.
+
+    Return one (parent, key) pair per configuration, so that the caller can read or replace `parent[key]`.
+    """
     section = data.get("deepspeed")
     if not isinstance(section, dict):
         return []
@@ -78,7 +81,10 @@ def _deepspeed_entries(data: dict[str, Any]) -> list[tuple[dict[str, Any], str]]
 
 
 def _placement(path: Path) -> dict[str, Any]:
-    """Convert a placement file, written by `moe-fragment place` or by a run, to a `placement` section."""
+    """Read a JSON file that assigns experts to clusters, and return it as a recipe's `placement` section.
+
+    Both `moe-fragment place` and training runs write such files.
+    """
     try:
         placement = Placement.from_dict(load_json(path))
     except PlacementError as error:

@@ -33,7 +33,7 @@ class OverlappedReducer:
     Requires ZeRO stage 1 or 2 and no pipeline.
 
     Args:
-        parts: one entry per bucket, with the offset of each parameter in the bucket.
+        parts: the layout of each bucket: which parameters it holds, and at which offsets.
         send: called as `send(bucket_index, values, step)` to start a cross-cluster all-reduce. `values` is this
             gateway's slice of the bucket.
     """

@@ -11,7 +11,11 @@ class StoreError(RuntimeError):
 
 
 class Store(Protocol):
-    """Thread-safe storage of objects named `folder/object`. Permanent errors raise StoreError, others OSError."""
+    """The interface of a thread-safe object store, such as an S3 bucket.
+
+    Object names have the form `folder/object`. Methods raise `OSError` if a retry may succeed, and `StoreError` if the
+    failure is permanent.
+    """
 
     def names(self, folder: str) -> list[str]:
         """List the objects and subfolders in `folder`. A missing folder is treated as empty."""

@@ -43,7 +43,10 @@ def find_model(rows: Mapping[str, PublicModel], name: str) -> str:
 
 
 def read_shape(value: Any) -> Any:
-    """Convert a catalogue name or a transformers configuration to a `ModelShape`. Other values pass through."""
+    """Convert a model name or a transformers config dictionary to a `ModelShape`.
+
+    A name is looked up in the planner's built-in list of models. Any other kind of value is returned unchanged.
+    """
     if isinstance(value, str):
         known = models()
         return known[find_model(known, value)].shape

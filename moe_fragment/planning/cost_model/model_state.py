@@ -40,15 +40,19 @@ class ModelState:
 
 
 def moments_bytes(muon_share: float) -> float:
-    """Return the mean optimizer-state bytes per parameter if a fraction `muon_share` uses Muon's single moment."""
+    """Return the average bytes of optimizer moments per parameter.
+
+    `muon_share` is the fraction of parameters that use Muon, which keeps one moment. The rest use Adam, which keeps
+    two.
+    """
     return MOMENTS_BYTES - MOMENTS_BYTES / 2 * muon_share
 
 
 def frozen_expert_bytes(job: Job, zero: int) -> int:
-    """Return the bytes of memory per frozen parameter of a routed expert.
+    """Return the bytes of memory per frozen expert parameter.
 
-    Frozen weights have no gradients or optimizer state. They are normally stored in the compute dtype. Under ZeRO 0 to
-    2, experts loaded from a bf16 checkpoint stay in bf16.
+    A frozen parameter has no gradient or optimizer state, so only its dtype matters. That is normally the training
+    dtype. Under ZeRO stages 0 to 2, routed experts from a bf16 checkpoint stay in bf16 to save memory.
     """
     trainable = job.model.trainable
     return ITEM_BYTES["bf16" if trainable and trainable.bf16_checkpoint and zero < 3 else job.dtype]

@@ -64,7 +64,10 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
 
 
 def data_errors(recipe: Recipe, clusters: Sequence[str]) -> list[str]:
-    """Return the errors in the contents of these clusters' data. Inaccessible files are skipped."""
+    """Validate the datasets that `clusters` train on, and return the error messages.
+
+    Datasets whose files cannot be accessed from this host are skipped.
+    """
     try:
         tokenizer = run_tokenizer(recipe.data, recorded_revisions(recipe, recipe.model))
     except ConfigError as error:

@@ -107,7 +107,10 @@ def _probe_model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
 
 
 def _manifests(recipe: Recipe, clusters: Sequence[str]) -> Iterator[tuple[Path, dict[str, Any]]]:
-    """Yield each cluster's directory and latest checkpoint manifest, skipping damaged ones as resume does."""
+    """Yield (run directory, manifest of the latest checkpoint) for each cluster that has a checkpoint.
+
+    If a manifest is damaged, the next older checkpoint is used. Resuming a run follows the same rule.
+    """
     for name in clusters:
         run = recipe.run_directory / name
         for step in reversed(saved_steps(run)):

@@ -42,7 +42,7 @@ class _AttachLoss(torch.autograd.Function):
 class MicroBatches:
     """Tracks a pipeline stage's progress through the micro-batches of one step.
 
-    The last stage also adds up the target tokens and their cross-entropy here.
+    On the last stage, `tokens` counts the target tokens processed so far, and `cross_entropy` sums their loss.
     """
 
     batches: Sequence[Batch]
@@ -70,7 +70,11 @@ class StageForward:
         self.work: MicroBatches | None = None
 
     def __call__(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Return hidden states [batch, seq, hidden] or, on the cluster's last stage, the loss to backpropagate."""
+        """Run this pipeline stage on the next micro-batch.
+
+        Return hidden states of shape [batch, seq, hidden] for the next stage. The last stage within a cluster instead
+        returns the loss to backpropagate.
+        """
         model, work, boundary = self._model, self.work, self.boundary
         assert work is not None, "no micro-batches to run"
         index = work.num_started
