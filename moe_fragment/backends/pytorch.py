@@ -1,12 +1,17 @@
-"""The plain PyTorch back end: a module or a DDP wrapper, trained by the user's own optimizer object.
+"""The plain PyTorch back end, which trains a module or a DDP wrapper with the user's optimizer.
 
-As in `ZeroRedundancyOptimizer`, each parameter has one owning rank. Gradients accumulate in fp32 and are reduced to the
-owner after the last micro-batch. The owner alone keeps optimizer state, steps, and broadcasts the result, so replicas
-are bit-identical. An fp32 parameter is its own master weight; a bf16 parameter is replaced in the owner's optimizer by
-an fp32 copy. A parameter without a gradient counts as having a zero gradient, because another cluster may have used it.
+As in `ZeroRedundancyOptimizer`, each parameter is owned by one rank. Gradients accumulate in fp32 and are reduced to
+the owner after the last micro-batch. Only the owner keeps optimizer state and updates the parameter. The owner then
+broadcasts the result, so replicas are bit-identical.
 
-DDP stays in `no_sync` mode. Its reducer must know before the forward which micro-batch is the last, fails on unused
-parameters, and its buffer broadcast would overwrite each rank's router statistics.
+The optimizer updates fp32 parameters directly, and bf16 parameters through an fp32 master copy. A missing gradient is
+treated as zero, because another cluster may have a gradient for the same parameter.
+
+DDP's own synchronization is disabled with `no_sync`, for three reasons:
+
+* DDP must know before a forward pass whether the micro-batch is the last of the step.
+* DDP fails on unused parameters.
+* DDP's buffer broadcast would overwrite each rank's router statistics.
 """
 
 from __future__ import annotations
@@ -253,7 +258,10 @@ def _check_ddp(ddp: DistributedDataParallel, width: int) -> None:
 
 
 def _assign_owners(parameters: Sequence[torch.Tensor], ranks: int) -> list[list[int]]:
-    """Return each rank's parameter indices, assigning the largest parameters first to the least loaded rank."""
+    """Divide the parameters among the ranks, and return a list of parameter indices for each rank.
+
+    Parameters are assigned from largest to smallest. Each goes to the rank that has the fewest elements so far.
+    """
     owned: list[list[int]] = [[] for _ in range(ranks)]
     loads = [0] * ranks
     for index in sorted(range(len(parameters)), key=lambda index: -parameters[index].numel()):

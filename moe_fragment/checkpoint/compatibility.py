@@ -28,8 +28,11 @@ def check_compatible(
 ) -> None:
     """Raise `CheckpointError` if a checkpoint belongs to another cluster, expert placement or model.
 
-    `sizes` gives the model's element counts by parameter, and `model` its transformers configuration. With
-    `placement=None`, any placement is accepted and only parameters in both checkpoint and model are compared.
+    `sizes` maps the current model's parameter names to their element counts. `model` is the current transformers
+    configuration.
+
+    Pass `placement=None` to accept any expert placement. Parameters that exist only in the checkpoint or only in the
+    model are then ignored.
     """
     manifest = checkpoint.manifest
     if manifest.cluster != cluster:

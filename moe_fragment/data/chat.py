@@ -1,9 +1,10 @@
-"""Tokenization of supervised rows with the model's chat template, and their loss masks.
+"""Tokenizes fine-tuning data with the model's chat template, and builds the loss masks.
 
-A template with `{% generation %}` markers defines the mask itself. For any other template, an assistant turn is the
-text that its message adds to the generation prompt. Some templates render a turn differently once another follows
-(Qwen3 removes its reasoning). Such a conversation becomes several examples, so that each turn is trained once, in the
-form and the context in which the model generates it.
+If the template has `{% generation %}` markers, the loss covers the marked text. Otherwise, the loss covers the text
+that follows the generation prompt in each assistant turn.
+
+Some templates rewrite earlier turns. For example, Qwen3's template removes their reasoning. The conversation is then
+split into several examples. Each turn is trained once, with the same text and context as during generation.
 """
 
 from __future__ import annotations
@@ -71,7 +72,8 @@ class ExampleEncoder:
     def encode(self, row: Conversation | Completion | Example) -> list[Example]:
         """Tokenize a dataset row into training examples.
 
-        A row gives one example, or several if the chat template renders a turn differently once another follows.
+        A row usually gives one example. A conversation gives several if the chat template rewrites earlier turns, for
+        example by removing their reasoning.
 
         Raises:
             RowError: the template rejects the conversation, or a token id is outside the vocabulary.
@@ -145,9 +147,11 @@ class ExampleEncoder:
         return examples or [Example([], [])]
 
     def _ends_turn(self, ids: list[int], at: int) -> bool:
-        """Return whether `ids[at]`, the token after a `{% generation %}` span, ends the assistant's turn.
+        """Return whether `ids[at]` is the token that ends the assistant's turn.
 
-        EOS always does. Another special token does only if the span does not already end with a special token.
+        `at` is the first position after the assistant's text, as marked by the chat template's `{% generation %}`
+        block. EOS always ends the turn. Any other special token ends the turn too, unless the assistant's text already
+        ends with a special token.
         """
         decode = self._tokenizer.decode
         is_closed = decode(ids[max(0, at - 4) : at]).rstrip().endswith(self._special)
@@ -194,7 +198,10 @@ class ExampleEncoder:
         return end
 
     def _adapt_tool_calls(self, chat: Conversation) -> Conversation:
-        """Return the conversation with its tool calls in the form that the template renders."""
+        """Return the conversation with its tool calls converted to a format that the chat template supports.
+
+        For example, some templates expect the arguments as a dict, and others as a JSON string.
+        """
         if not any("tool_calls" in message for message in chat.messages):
             return chat
         template = self._template(chat)
@@ -248,7 +255,11 @@ class ExampleEncoder:
             raise RowError(f"the chat template rejects the conversation ({reason})") from None
 
     def _tokenize(self, text: str, spans: list[_Span]) -> Example:
-        """Tokenize `text` in one call, and include in the loss every token that overlaps a character span."""
+        """Tokenize `text` as a whole and build its loss mask.
+
+        `spans` are the (start, end) character ranges to train on. A token is included in the loss if it overlaps any
+        range.
+        """
         options: dict[str, Any] = {
             "add_special_tokens": False,
             "split_special_tokens": False,

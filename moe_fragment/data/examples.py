@@ -1,4 +1,7 @@
-"""Supervised examples, tokenized once per machine and memory-mapped, and their packing into sequences."""
+"""Loads supervised fine-tuning examples and packs them into sequences.
+
+A dataset is tokenized once per machine. The ranks then memory-map the tokens.
+"""
 
 from __future__ import annotations
 
@@ -95,9 +98,10 @@ class Examples:
 
 
 def pack(lengths: Sequence[int], width: int) -> Iterator[list[int]]:
-    """Group indices of `lengths` into sequences of at most `width` tokens.
+    """Pack examples into sequences of at most `width` tokens, and yield the example indices of each sequence.
 
-    Each window of `_PACKING_WINDOW` consecutive examples is packed separately, by best-fit decreasing.
+    `lengths` gives each example's token count. The examples are processed `_PACKING_WINDOW` at a time, using best-fit
+    decreasing bin packing.
     """
     for first in range(0, len(lengths), _PACKING_WINDOW):
         sequences: list[list[int]] = []

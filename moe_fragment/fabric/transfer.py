@@ -56,7 +56,11 @@ class Timestamp:
 
 @dataclass
 class WaitClock:
-    """Accumulates exposed and hidden (overlapped) cross-cluster communication time, and intra-cluster wait time."""
+    """Accumulates the time that a rank spends on communication.
+
+    Cross-cluster time is split into two parts: `exposed_s` stalls computation, and `hidden_s` overlaps with
+    computation. Waits within the cluster are counted in `local_s`.
+    """
 
     exposed_s: float = 0.0
     hidden_s: float = 0.0
@@ -69,7 +73,10 @@ class WaitClock:
     """Waits whose device events are not yet resolved: (start, end, transfer duration or None if intra-cluster)."""
 
     def reset(self) -> WaitClock:
-        """Return the accumulated communication times and zero them. Waits for the recorded device events."""
+        """Return the accumulated communication times and reset them to zero.
+
+        On an accelerator, the times are measured with device events. This call blocks until those events complete.
+        """
         for before, after, duration_s in self._queued:
             self._record(before.seconds_to(after), duration_s)
         self._queued.clear()
@@ -78,9 +85,10 @@ class WaitClock:
         return counted
 
     def wait(self, future: Future[tuple[T, float]]) -> T:
-        """Wait for a transfer's future of (result, duration in seconds), and return the result.
+        """Wait for a background transfer and return its result.
 
-        Time spent stalled is recorded as exposed, and the rest of the duration as hidden behind computation.
+        `future` resolves to (result, transfer duration in seconds). The time that computation stalls is added to
+        `exposed_s`. The rest of the transfer overlapped with computation and is added to `hidden_s`.
         """
         # Queue one item at a time. Queuing all of them would delay the kernels that follow the wait.
         before = Timestamp(self.device)

@@ -1,4 +1,7 @@
-"""Streams a serialized checkpoint between two clusters on the first rail, while the rest of the fleet waits."""
+"""Streams a checkpoint from one cluster to another.
+
+The data travels between rank 0 of the two clusters. The rest of the fleet waits until the transfer ends.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +22,12 @@ _TRANSFER_ERROR_PREFIX = "the transfer to"
 def transfer(
     fabric: Fabric, donor: int, receiver: int, files: Iterator[bytes] | None, inbox: Inbox | None
 ) -> str | None:
-    """Send `files` from cluster `donor` to the `inbox` of cluster `receiver`; return an error message or None.
+    """Send checkpoint files from cluster `donor` to cluster `receiver`. Return an error message, or None on success.
 
-    The data travels between rank 0 of the two clusters.
+    The donor's rank 0 supplies the contents in `files`. The receiver's rank 0 writes them to disk through `inbox`.
 
-    Collective over the fleet. A cluster's ranks synchronize after each file, so that none times out.
+    Every rank of the fleet must call this function. A cluster's ranks synchronize after each file, so that the idle
+    ranks do not time out.
     """
     more = True
     while more:
@@ -84,8 +88,10 @@ def _stream_file(
 ) -> bool:
     """Send one file in chunks from cluster `donor` to cluster `receiver`.
 
-    Return whether the file had any data. An empty file signals that no more files follow. The other clusters receive
-    one byte of each chunk, so that all clusters take part in the same number of exchanges.
+    Each chunk is sent in a collective that all clusters must call. An empty chunk ends the file. The uninvolved
+    clusters receive only the first byte of each chunk, which is enough to detect the end.
+
+    Return False if the file was empty, which is the donor's signal that no files are left.
     """
     empty = torch.empty(0, dtype=torch.uint8)
     has_data = False

@@ -216,7 +216,10 @@ def is_complete(recipe: FleetConfig) -> bool:
 
 
 def _was_started_before(config: FleetConfig) -> bool:
-    """Return whether every cluster has already trained with this exact config, which proves it valid."""
+    """Return whether every cluster has already started training with this exact config.
+
+    If so, the config does not need to be validated again.
+    """
     written = [config.run_directory / name / "recipe.yaml" for name in config.fleet().names]
     return all(config.is_in(path) for path in written)
 
@@ -246,10 +249,10 @@ def place_ranks(topology: Topology, gpus: int) -> dict[str, list[int | str]]:
 
 
 def _preempt_all(launchers: Sequence[Launcher]) -> None:
-    """Signal each remote cluster to save a checkpoint and exit.
+    """Send SIGINT to each cluster's launcher, so that the cluster saves a checkpoint and exits.
 
-    A stop request normally goes through the coordinator. Signals are used when this process did not start the
-    coordinator.
+    A run is normally stopped through the coordinator. This function is the fallback for a coordinator that was started
+    separately, which this process does not control.
     """
     for launcher in launchers:
         if launcher.process.poll() is None:

@@ -158,7 +158,10 @@ def join(
 
 
 class _ClusterSupervisor:
-    """Starts, restarts and preempts one cluster. `address` is the coordinator's address or the object store URL."""
+    """Starts one cluster, restarts it after a failure, and stops it gracefully on a termination signal.
+
+    `address` is where the clusters find each other: the coordinator's `host:port`, or the URL of an object store.
+    """
 
     def __init__(
         self,
@@ -189,7 +192,11 @@ class _ClusterSupervisor:
             time.sleep(_POLL_S)
 
     def run(self, start_cluster: Callable[[str], Launcher], shutdown: ShutdownHandler) -> bool:
-        """Run the cluster until all its processes have exited, and return whether it requested a fleet restart."""
+        """Run the cluster until all its processes have exited.
+
+        Return True if the training processes asked for all clusters to be restarted. For example, a cluster needs such
+        a restart to join a pipeline that is already running.
+        """
         config, name = self._config, self._cluster
         shutdown.install()
         if is_store(self._address):
@@ -264,7 +271,10 @@ class _ClusterSupervisor:
         return self._config.min_clusters == len(self._config.fleet().names)
 
     def _preempt(self, launcher: Launcher, elapsed_s: float) -> None:
-        """Ask the cluster to checkpoint and leave, more urgently as time passes. Call repeatedly until it exits.
+        """Ask the cluster to save a checkpoint and exit. Call this repeatedly until the cluster has exited.
+
+        `elapsed_s` is the time since the termination signal. At first, the cluster may train until its next outer step.
+        After at most half of the grace period, it is told to stop at the end of the current training step.
 
         Raises:
             LaunchError: the cluster failed, or the grace period has expired.

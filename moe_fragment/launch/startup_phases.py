@@ -1,4 +1,7 @@
-"""The startup phases of a rank. Local rank 0 writes them to the launcher log, from which progress is displayed."""
+"""Reports the phases that a rank goes through before training, such as loading the data.
+
+Local rank 0 logs the start of each phase. The launcher reads that log to display progress.
+"""
 
 from __future__ import annotations
 

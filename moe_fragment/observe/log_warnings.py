@@ -13,10 +13,12 @@ if TYPE_CHECKING:
 
 
 def log_warnings(log: RunLog, step: int | None = None) -> list[str]:
-    """Return warnings about experts that have missed training, as of `step`.
+    """Return warnings about experts that missed training steps, up to `step`.
 
-    The warnings cover experts that are untrained, older than the trunk, or were hidden from the router in some steps.
-    If `step` is None, the latest step is used and ongoing cluster outages are reported too.
+    An expert misses steps if it is reinitialized or restored from an older checkpoint. It also misses steps while the
+    router is not allowed to select it, for example because its cluster is down.
+
+    If `step` is None, the whole run is covered, and clusters that are still down are reported too.
     """
     events = {
         str(name): part.to_dict("records") for name, part in log.events.groupby("cluster", observed=True)

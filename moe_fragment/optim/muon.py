@@ -41,7 +41,10 @@ def parameter_group(parameters: Sequence[torch.Tensor], weight_decay: float, *, 
 
 
 def orthogonalize(matrices_NRC: torch.Tensor) -> torch.Tensor:
-    """Return matrices with the same singular vectors and with nonzero singular values near 1 (Newton-Schulz)."""
+    """Approximately orthogonalize a batch of matrices with Newton-Schulz iterations.
+
+    The singular vectors do not change. Nonzero singular values are brought close to 1.
+    """
     a, b, c = COEFFICIENTS
     is_tall = matrices_NRC.shape[1] > matrices_NRC.shape[2]
     x = matrices_NRC.mT if is_tall else matrices_NRC
@@ -108,7 +111,10 @@ class MuonAdamW(AdamW):
 
     @torch.no_grad()
     def add_momentum(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
-        """Update the momentum buffer and replace `gradient` with its Nesterov look-ahead. Works on shards."""
+        """Apply Nesterov momentum to `gradient` in place, and update the parameter's momentum buffer.
+
+        The operation is elementwise, so `gradient` may be a ZeRO shard instead of a whole matrix.
+        """
         state = self.state[parameter]
         if not state:
             state["step"], state["exp_avg"] = torch.tensor(0.0), torch.zeros_like(gradient)
@@ -119,11 +125,13 @@ class MuonAdamW(AdamW):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Update the Muon groups and the AdamW groups.
+        """Perform one optimization step on all Muon and AdamW parameter groups.
+
+        Under ZeRO, the caller must first turn each Muon gradient into an update, using `add_momentum` and `directions`.
 
         Raises:
-            RuntimeError: `add_momentum` was not called for a Muon parameter. Applying its raw gradient would be plain
-                gradient descent.
+            RuntimeError: `add_momentum` was not called for a Muon parameter. Without this check, the parameter would
+                silently be trained with plain SGD.
         """
         groups = self.param_groups
         muon = [

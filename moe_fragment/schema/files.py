@@ -103,9 +103,10 @@ def _yaml_hint(lines: list[str]) -> str:
 
 
 def dump_yaml(value: Any, *, one_line: bool = False, unicode: bool = False) -> str:
-    """Serialize ``value`` so that ``parse_yaml`` restores it.
+    """Serialize ``value`` as YAML that ``parse_yaml`` can read back.
 
-    ``one_line`` selects flow style with sorted keys, for overrides. ``unicode`` leaves non-ASCII characters unescaped.
+    With ``one_line``, the output is a single line with sorted keys, suitable for a command-line argument. With
+    ``unicode``, non-ASCII characters are not escaped.
     """
     style = {"default_flow_style": True, "width": 10**9} if one_line else {"sort_keys": False}
     text: str = yaml.dump(value, Dumper=_StrictDumper, allow_unicode=unicode, **style)

@@ -1,7 +1,9 @@
-"""Resolve `auto` in a DeepSpeed configuration, and report every value that differs from the file.
+"""Resolves the `auto` values in a DeepSpeed configuration.
 
-The result depends on the recipe and the model's hidden size only. No device is queried, so every cluster, and a
-launcher on a machine without GPUs, resolves the same values.
+Every change to what the user wrote is reported.
+
+The result depends only on the training recipe and the model's hidden size. No device is queried, so all machines get
+the same values, including a launcher without GPUs.
 """
 
 from __future__ import annotations

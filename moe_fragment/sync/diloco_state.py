@@ -30,16 +30,21 @@ from moe_fragment.sync.state import (
 class Rounds:
     """The schedule and averaging rule of DiLoCo's outer steps.
 
+    A fragment is a subset of the parameters that is synced together, as in Streaming DiLoCo.
+
     Attributes:
-        every: H, the number of steps between two syncs of the same fragment.
+        every: the number of steps between two syncs of the same fragment (H).
         outer: the outer optimizer.
-        overlap: tau, the number of steps between sending a pseudo-gradient and applying it; less than H / fragments.
-        mix: alpha, the share of the local weights kept in an outer step; 0 adopts the global weights.
-        butterfly: compute exact means by recursive doubling.
-        weights: each cluster's weight in the mean: its token count since the last sync (`tokens`), or `equal`.
-        divide_by: with a sparse codec, average each element over all `clusters` or only over those that sent it
-            (`contributors`).
-        check_every: compare all clusters' global weights at every n-th outer step of a fragment; 0 disables it.
+        overlap: the number of steps between sending a pseudo-gradient and applying it (tau). Must be less than `every`
+            divided by the number of fragments.
+        mix: the share of the local weights kept in an outer step (alpha). With 0, the global weights replace them.
+        butterfly: whether to compute the exact mean with a butterfly (recursive doubling) all-reduce.
+        weights: how clusters are weighted in the mean. `tokens` uses their token counts since the last sync, and
+            `equal` gives all the same weight.
+        divide_by: how to average with a sparse codec. `clusters` averages each element over all clusters, and
+            `contributors` only over those that sent the element.
+        check_every: the number of outer steps of a fragment between checks that all clusters have the same global
+            weights. 0 disables the check.
     """
 
     every: int
@@ -94,9 +99,10 @@ class DiLoCoFragment:
         return {name: getattr(self, name) for name in names}
 
     def adopt_schedule(self, schedule: Mapping[str, Any], *, moved: bool) -> None:
-        """Copy this fragment's sync schedule from a peer when this cluster rejoins.
+        """Take over another cluster's sync schedule for this fragment. Called when this cluster rejoins the fleet.
 
-        `moved` says whether the peer has an outer momentum buffer. If so, a zeroed buffer is allocated to receive it.
+        Set `moved` if the other cluster has outer momentum. A zeroed buffer is then allocated, so that the momentum can
+        be copied later.
         """
         for name, value in schedule.items():
             setattr(self, name, value)
@@ -114,9 +120,14 @@ class DiLoCoFragment:
     ) -> None:
         """Load this Streaming DiLoCo fragment's state from a checkpoint.
 
-        `pending` is the outer step that was unfinished at save time, if any. Its mean pseudo-gradient is loaded too.
-        Set `contributed` if this cluster sent a pseudo-gradient for that step, to also load the step's error-feedback
-        residual.
+        Args:
+            read: reads the saved tensors.
+            schedule: the saved fields that determine when the fragment is synced.
+            local: this cluster's saved token count, and whether outer momentum was saved.
+            pending: the outer step that was unfinished at save time, if any. The saved mean pseudo-gradient is loaded
+                into `pending.mean`.
+            contributed: whether this cluster sent a pseudo-gradient for `pending`. If so, the compression error of that
+                pseudo-gradient is loaded for error feedback.
         """
         for name, value in schedule.items():
             setattr(self, name, value)
@@ -135,7 +146,7 @@ class DiLoCoFragment:
 class InFlight:
     """The state of a DiLoCo outer step that has started but is not yet applied.
 
-    Field names are part of the checkpoint format, except for `transfer` and `mean`.
+    All fields except `transfer` and `mean` are saved under their names. Renaming them would break existing checkpoints.
     """
 
     fragment: int

@@ -1,9 +1,11 @@
-"""The remote side of a launch: runs a cluster, node, coordinator or file transfer on the launcher's request.
+"""The agent that `moe-fragment launch` starts on a remote host over ssh.
 
-The launcher starts this module over ssh and sends a JSON request, then commands and heartbeats, on stdin. If stdin
-closes or is silent for a minute, the cluster checkpoints and leaves as on SIGTERM. Changes to the run directory are
-streamed to stdout unless the file system is shared. A cluster therefore needs no open port for the launcher, and never
-keeps training unsupervised.
+The agent reads a JSON request from stdin. The request tells it to run a cluster, a node or the coordinator, or to
+transfer files. Commands and heartbeats follow on stdin. Changes to the run directory are sent back on stdout, unless
+the file system is shared. The launcher therefore needs no extra open port on the host.
+
+If stdin closes or is silent for a minute, the cluster saves a checkpoint and exits. This keeps a cluster from training
+unsupervised.
 """
 
 from __future__ import annotations

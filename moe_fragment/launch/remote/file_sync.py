@@ -35,7 +35,10 @@ class FileSyncError(ValueError):
 
 @dataclass(frozen=True)
 class Chunk:
-    """Header of a file chunk: `size` bytes at offset `at`, which replace the receiver's copy from that offset on."""
+    """The header that precedes a piece of a file in a transfer.
+
+    `size` bytes of data follow the header. The receiver writes them at offset `at` and truncates the file after them.
+    """
 
     file: str
     """Path relative to the cluster's run directory."""
@@ -89,7 +92,11 @@ def write_token(directory: Path) -> str:
 
 
 def has_token(directory: Path, token: str) -> bool:
-    """Return whether `directory` holds the ID from `write_token`, meaning that it is shared with the launcher."""
+    """Return whether the marker file in `directory` contains `token`.
+
+    The launcher writes this random ID with `write_token`. A remote host that finds the same ID shares the directory
+    with the launcher.
+    """
     try:
         return (directory / _TOKEN).read_text(encoding="utf-8") == token
     except (OSError, UnicodeError):

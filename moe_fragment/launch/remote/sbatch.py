@@ -26,9 +26,11 @@ _TRANSIENT = re.compile(
 
 
 def default_resources(cluster: Cluster) -> list[str]:
-    """Return default sbatch options for GPUs, CPUs and memory, in that order of importance.
+    """Return the default sbatch options that request GPUs, CPUs and memory.
 
     A resource is omitted if the cluster's `start.slurm.options` already requests it.
+
+    The most important option comes first, because `submit` drops the last option whenever Slurm rejects the job.
     """
     assert cluster.start is not None
     assert cluster.start.slurm is not None
@@ -52,8 +54,8 @@ def default_resources(cluster: Cluster) -> list[str]:
 def submit(script: Path, resources: Sequence[str]) -> str:
     """Submit a job and return its ID. While Slurm is unavailable, retry without a time limit.
 
-    Some sites have smaller nodes or forbid options such as `--mem`, so `resources` are dropped from the end until Slurm
-    accepts the job.
+    `resources` are sbatch options such as `--mem`, which some sites forbid or cannot satisfy. Each time Slurm rejects
+    the job, it is resubmitted without the last option in the list.
 
     Raises:
         ConfigError: Slurm is not installed, or rejects the job even without `resources`.

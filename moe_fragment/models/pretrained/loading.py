@@ -37,14 +37,14 @@ class Pretrained:
     """A pretrained model. Construction reads only `config.json`.
 
     Args:
-        name: directory or hub name.
-        overrides: the recipe's `model.config`.
-        revision: hub commit; default the latest.
-        legacy_layout: build the parameters of release 0.1, to resume its runs. That release trained all parts of a
-            multimodal model, and did not tie weights that the files store under both names.
+        name: a local directory or a Hugging Face Hub model ID.
+        overrides: changes to `config.json`, from the recipe's `model.config`.
+        revision: the Hub commit. Defaults to the latest.
+        legacy_layout: build the model as moe_fragment 0.1 did, to resume runs of that release. All parts of a
+            multimodal model are then trained. Tied weights stay untied if the checkpoint stores them as two tensors.
 
     Raises:
-        ConfigError: here and in every method, if the model cannot be read or an override is invalid.
+        ConfigError: the model cannot be read or an override is invalid. Any method can raise this error.
     """
 
     def __init__(
@@ -107,7 +107,7 @@ class Pretrained:
         return bool(re.match(r"(model\.)?mtp", key) or (layer and int(layer[1]) >= kept))
 
     def open_weights(self, attention: str = "eager") -> StoredWeights:
-        """Build the model on the meta device, and check that the files have each of its tensors."""
+        """Build the model on the meta device, and check that the pretrained checkpoint has every model tensor."""
         tensors = {key: tensor for key, tensor in self.tensors.items() if not self.is_cut(key)}
         with self._loading():
             try:

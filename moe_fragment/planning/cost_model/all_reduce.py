@@ -1,7 +1,10 @@
-"""Time and traffic of ring all-reduce (NCCL and gloo), hierarchical all-reduce and parameter servers.
+"""Estimates the time and traffic of ring all-reduce, hierarchical all-reduce and parameter servers.
 
-The backends differ in their sensitivity to latency: NCCL keeps many chunks in flight, gloo only two. Fitted
-constants use one measurement each from BinhangYuan/tc_cluster_setting (allreduce.md), unless stated otherwise.
+NCCL and gloo are modelled separately. NCCL keeps many chunks in flight. gloo keeps only two, so it is more sensitive to
+latency.
+
+Unless stated otherwise, each constant in this module is fitted to one published measurement. The measurements are in
+allreduce.md in the repository BinhangYuan/tc_cluster_setting.
 """
 
 from __future__ import annotations
@@ -81,7 +84,10 @@ def _gloo_ring_time(size_bytes: float, nodes: int, bandwidth_bytes_per_s: float,
 
 
 def hierarchical_wan_bytes(size_bytes: float, nodes: int, gpus_per_node: int) -> float:
-    """Return the inter-node bytes that each accelerator sends in a ring all-reduce of its shard."""
+    """Return the bytes that each GPU sends to other nodes in a hierarchical all-reduce.
+
+    The tensor is split evenly among a node's GPUs. Each GPU all-reduces its part in a ring across the nodes.
+    """
     return ring_bytes(size_bytes / gpus_per_node, nodes)
 
 

@@ -69,7 +69,11 @@ class CrossClusterEngine(ClusterEngine):
 
 
 class _Schedule(TrainSchedule):
-    """DeepSpeed's 1F1B schedule for part of a pipeline. `behind` is the number of later stages in other clusters."""
+    """DeepSpeed's 1F1B schedule for one cluster's part of a pipeline.
+
+    `behind` is the number of extra warm-up forward passes per stage. These passes keep the cluster busy until the next
+    cluster returns the first gradient.
+    """
 
     def __init__(self, micro_batches: int, stages: int, stage_id: int, behind: int) -> None:
         super().__init__(micro_batches, stages + behind, stage_id)

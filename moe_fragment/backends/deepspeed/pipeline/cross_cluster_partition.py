@@ -29,7 +29,10 @@ class ClusterPartition:
         return range(sum(self.layers[:index]), sum(self.layers[: index + 1]))
 
     def pipeline_layers(self, cluster: int) -> range:
-        """Return the indices of a cluster's pipeline layers, counting the embedding, final norm and head."""
+        """Return the indices of the pipeline modules that `cluster` runs.
+
+        The modules are numbered in this order: the embedding, the decoder layers, the final norm and the output head.
+        """
         return to_pipeline_layers(self.held(cluster), sum(self.layers))
 
     def neighbours(self, cluster: int) -> tuple[int | None, int | None]:
