@@ -154,8 +154,10 @@ def _stage_times(fabric: Fabric, report: StepReport) -> torch.Tensor:
 def _pipeline_metrics(times_R: torch.Tensor, stages: int, micro_batches: int) -> dict[str, float]:
     """Return the pipeline's bubble fraction, and each stage's idle time and WAN wait time.
 
-    Idle time is measured until the last rank finishes its last backward pass. Waiting for a token exchange does not
-    count as idle. The result is empty if there is only one stage.
+    `times_R` has one row per rank: busy time, WAN wait time and finish time. Idle time is measured until the last rank
+    finishes its last backward pass. Waiting for tokens from other clusters counts as busy time.
+
+    The result is empty if there is only one stage.
     """
     if stages == 1:
         return {}

@@ -35,8 +35,9 @@ def rank_tensors(
 
 
 def restore_rank(checkpoint: Checkpoint, shards: ShardedState, model: nn.Module, rank: int) -> None:
-    """Load this rank's weights, optimizer state, buffers and RNG state. Call `publish_masters` afterwards.
+    """Load this rank's weights, optimizer state, buffers and RNG state.
 
+    Only the master copy of the weights is set. Call `shards.publish_masters()` afterwards to copy it into the model.
     The optimizer state is skipped if a different optimizer wrote it.
 
     Raises:
@@ -54,10 +55,11 @@ def restore_rank(checkpoint: Checkpoint, shards: ShardedState, model: nn.Module,
 def sync_reader(checkpoint: Checkpoint, *, residuals: bool = True) -> Reader:
     """Return a function that reads the state of cross-cluster synchronization from `checkpoint`.
 
-    Missing error-feedback residuals are read as zeros. They are missing if the checkpoint was rebuilt from other
-    clusters or saved without error feedback. With `residuals=False`, all residuals are read as zeros.
+    Missing error-feedback residuals are read as zeros. A checkpoint lacks residuals if error feedback was off, or if
+    the checkpoint was recovered from other clusters' data. With `residuals=False`, all residuals are read as zeros.
 
-    An expert that only one cluster held has no DiLoCo global weights. Its local weights are read instead.
+    An expert held by a single cluster is never synced, so it has no DiLoCo global weights. The function returns that
+    expert's local weights instead.
     """
 
     def read(kind: str, name: str, offset: int, size: int) -> torch.Tensor:

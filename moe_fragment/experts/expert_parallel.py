@@ -57,7 +57,10 @@ class ExpertParallel:
         return apportion(experts, self.shares)
 
     def own(self, experts: Sequence[int]) -> tuple[int, ...]:
-        """Return the ids that this rank holds, given the cluster's expert ids in one layer."""
+        """Return the ids of the experts that this rank holds.
+
+        `experts` lists the ids of all experts that the cluster holds in one layer.
+        """
         bounds = [0, *accumulate(self.counts(len(experts)))]
         return tuple(experts[bounds[self.rank] : bounds[self.rank + 1]])
 

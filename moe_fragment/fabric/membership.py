@@ -184,7 +184,10 @@ class Membership:
                 ) from None
 
     def _num_streams(self, peer: int, kind: int) -> int:
-        """Return a link's number of parallel connections. Backup links get one, to limit their bandwidth."""
+        """Return the number of parallel connections to open to cluster `peer`.
+
+        `kind` is the purpose of the link. A link for expert backups gets a single connection, to limit its bandwidth.
+        """
         return self._streams[peer] if kind != BACKUP else 1
 
     def leave(self) -> None:
@@ -202,10 +205,13 @@ class Membership:
 
 
 def backup_partners(cluster: int, present: Sequence[int]) -> list[int]:
-    """Return the clusters with which `cluster` exchanges expert backups. The first one stores this cluster's backup.
+    """Return the clusters with which `cluster` exchanges expert backups.
 
-    The clusters in `present` (ascending) are paired, and an unpaired last cluster backs up to the first. Pairing makes
-    it unlikely that losing two clusters at once destroys both an expert and its backup.
+    The first cluster in the result stores the backup of `cluster`.
+
+    `present` lists the live clusters in ascending order. Neighbours in this list form pairs that back each other up. If
+    the count is odd, `present[-1]` backs up to `present[0]`. With pairs, losing two clusters at once is unlikely to
+    destroy both an expert and its backup.
     """
     at, last = present.index(cluster), len(present) - 1
     if not last:

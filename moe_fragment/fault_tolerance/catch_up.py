@@ -16,9 +16,10 @@ NO_DONOR = "all clusters with a complete trunk were lost during catch-up; restar
 
 
 class CatchUp:
-    """Training-loop hooks, called on every cluster, that bring a rejoining cluster up to date while training continues.
+    """Hooks that send the current weights to a rejoining cluster while training continues.
 
-    This base class does nothing: the fleet pauses instead while the cluster restores a checkpoint from its peers.
+    Every cluster's training loop calls these hooks. Only subclasses transfer weights. With this base class, the fleet
+    pauses while the rejoining cluster restores a checkpoint from its peers.
 
     Methods are collective over the fleet unless noted. They raise `FleetError` if no up-to-date cluster is left,
     transfers keep failing, or the received weights fail their checksum.
@@ -33,7 +34,10 @@ class CatchUp:
         """Maps each rejoining cluster's index to the part of the weights that it needs next. Equal on all clusters."""
 
     def metadata(self) -> Any:
-        """Return the JSON-serializable state that rejoining clusters need for `start`. Collective over the cluster."""
+        """Return the training state that a rejoining cluster needs, such as the optimizer's step count.
+
+        The result is JSON-serializable and is passed to `start`. All ranks of this cluster must call this method.
+        """
 
     def start(self, newcomers: Sequence[int], step: int, metadata: Any) -> None:
         """Start bringing rejoining clusters up to date.
@@ -45,7 +49,10 @@ class CatchUp:
         """
 
     def begin_step(self, step: int) -> None:
-        """Start the transfers to rejoining clusters that run during `step`. Called again if the step is retried."""
+        """Start sending weights to rejoining clusters.
+
+        The transfers overlap with training step `step`. If that step fails and is retried, this method is called again.
+        """
 
     def vote(self, meeting: CommitScope, outcome: int, values: Sequence[float]) -> VoteResult:
         """Vote with the other clusters on whether to apply this step.
@@ -60,7 +67,10 @@ class CatchUp:
         return meeting.vote(outcome, values)
 
     def after_step(self, step: int, *, synced: bool) -> None:
-        """Continue the catch-up after a completed step. `synced` says whether an outer step followed that step."""
+        """Continue sending weights to rejoining clusters after training step `step`.
+
+        `synced` is True if the training step ended with a DiLoCo outer step.
+        """
 
     def wait_for_donor(self, step: int) -> None:
         """Wait until the peer that sends weights to this cluster has reached `step`.
@@ -69,7 +79,10 @@ class CatchUp:
         """
 
     def finish(self, step: int, retries: int) -> None:
-        """Complete all catch-ups before the final checkpoint, retrying failed transfers up to `retries` times."""
+        """Finish sending the current weights to all rejoining clusters.
+
+        Called before the final checkpoint. A failed transfer is retried up to `retries` times.
+        """
 
     def _donor(self, cluster: int, group: int) -> int | None:
         """Choose an up-to-date cluster to send weights to the rejoining `cluster`; return None if there is none.
@@ -87,8 +100,8 @@ class CatchUp:
 class AsyncCatchUp(CatchUp):
     """Brings a rejoining cluster up to date under asynchronous sync.
 
-    This class only discards the cluster's unsynced local updates. No transfer is needed here, because
-    `SyncStrategy.start` then broadcasts the newest global weights.
+    This class only discards the cluster's unsynced local updates. The cluster receives the newest global weights
+    afterwards, when `SyncStrategy.start` broadcasts them.
     """
 
     is_live = True

@@ -307,12 +307,12 @@ class StepExecutor:
         return gradient.mul_(width) if is_mean else gradient
 
     def _sync_and_measure(self, number: int) -> tuple[list[torch.Tensor], float, float]:
-        """Reduce the gradients and compute their squared norms.
+        """Reduce the gradients of step `number` and compute their squared norms.
 
-        Returns (gradient buffers, squared norm of the trunk, squared norm of this rank's experts). With parameter sync
-        such as DiLoCo, experts that every cluster holds count as trunk.
+        Returns (gradient buffers, squared norm of the trunk, squared norm of this rank's experts). Strategies such as
+        DiLoCo sync fully replicated experts like the trunk, so those experts count towards the trunk's norm.
 
-        Expert gradients are finalized while the trunk's gradients are in transit, so as not to delay that transfer.
+        Local work on the expert gradients overlaps with the transfer of the trunk's gradients.
         """
         flats = [
             self._summed_gradient(flat) if flat in self._trunk_flats else master[:0]

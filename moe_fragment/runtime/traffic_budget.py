@@ -61,10 +61,10 @@ class TrafficBudget:
         self._reported: tuple[str, ...] = ()
 
     def threshold(self, cluster: int) -> float:
-        """Return the token dropping threshold for `cluster`.
+        """Return the threshold below which tokens are not sent to `cluster`.
 
-        A token is not sent there if that cluster's experts contribute less than this fraction of the token's routing
-        weight or score.
+        For example, 0.1 means that a token skips `cluster` if doing so loses less than 10% of the token's routing
+        weight. The built-in model compares router scores instead of routing weights.
         """
         return self._progress.prices.get(self._pair(self._fabric.cluster, cluster), 0.0)
 
@@ -91,7 +91,7 @@ class TrafficBudget:
         The list contains, in order:
             1. The mean step time, divided by the cluster's rank count so that it can be summed over ranks.
             2. The bytes sent to each cluster.
-            3. The flattened `TokenDropper.histogram()`, which shows how much tokens depend on each cluster.
+            3. For each cluster, a histogram of the importance scores that decide which tokens are sent there.
         """
         sent = self._fabric.meter.sent(_CHANNELS)
         bytes_C = [
@@ -138,8 +138,10 @@ class TrafficBudget:
     def _allowed(self, source: int, target: int, last_s: float) -> float:
         """Return how many bytes of expert traffic cluster `source` may send to cluster `target` in one step.
 
-        If tokens cross clusters only every N steps, such a step gets the budget of all N. `last_s` is the recent step
-        time in seconds. It is used if the budget is a fraction of the link's bandwidth.
+        If remote experts are used only once every N steps, the result is N times the per-step budget.
+
+        The budget may be configured as a fraction of the link's bandwidth. It is then converted to bytes using
+        `last_s`, the recent step time in seconds.
         """
         if self._config.link_bytes is not None:
             per_step: float = self._config.link_bytes
@@ -151,7 +153,11 @@ class TrafficBudget:
         return max(1.0, per_step * self._config.exchange_every)
 
     def new_warning(self) -> str:
-        """Return a warning about cluster pairs that newly cannot meet their budget, or an empty string."""
+        """Return a warning if the traffic between two clusters cannot be reduced to the budget.
+
+        Cluster pairs that were already over budget at the previous call are left out. The result is an empty string if
+        there is nothing new to report.
+        """
         new_pairs, self._reported = (
             [pair for pair in self._over_budget if pair not in self._reported],
             self._over_budget,
@@ -175,10 +181,11 @@ def next_debt(debt: float, usage: float) -> float:
 def next_threshold(scores_B: npt.NDArray, threshold: float, usage: float, debt: float = 0.0) -> float:
     """Return the token dropping threshold for the next step.
 
-    A higher threshold drops more tokens. It is moved towards the value that would have met the traffic budget.
+    Each token has an importance score for a remote cluster. Tokens that score below the threshold are not sent there.
+    The threshold moves towards the value that would have met the traffic budget.
 
     Args:
-        scores_B: the last step's token counts, binned by the threshold above which the token would be dropped.
+        scores_B: a histogram of the importance scores in the last step.
         threshold: the current threshold.
         usage: the last step's traffic, as a multiple of the per-step budget.
         debt: the accumulated traffic in excess of the budget, in the same unit.

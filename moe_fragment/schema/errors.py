@@ -37,7 +37,10 @@ def explain(error: ValidationError, where: str, within: str = "") -> str:
 
 
 def locate(error: ValidationError, within: str = "") -> tuple[str, str]:
-    """Return the dotted path, prefixed with ``within``, and the message of the first validation problem."""
+    """Return (field path, message) for the first problem in a validation error.
+
+    The path is dotted, as in ``train.steps``. ``within`` is the path of the enclosing section and is added as a prefix.
+    """
     problems = error.errors(include_url=False)
     # A list with a bad entry is also reported as too short, because the bad one does not count.
     bad = {problem["loc"][:length] for problem in problems for length in range(len(problem["loc"]))}
@@ -149,7 +152,11 @@ def match_case(value: Any, choices: Iterable[object]) -> Any:
 
 
 def suggestion(name: object, known: set[str], display: Callable[[str], str] = str) -> str:
-    """Return a "did you mean" clause for an unknown name. `display` maps a known name to its preferred spelling."""
+    """Return a hint to append to an error message about an unknown `name`.
+
+    The hint suggests the closest name in `known`, or lists all known names if none is close. `display` converts a known
+    name to the spelling shown to the user.
+    """
     shown = {spelling: display(key) for key in known for spelling in (key, display(key))}
     if close := difflib.get_close_matches(str(match_case(name, shown)), shown, n=1):
         return f", did you mean '{shown[close[0]]}'?"

@@ -44,6 +44,10 @@ def split(sizes: Mapping[str, int], count: int) -> list[dict[str, int]]:
 
 
 def max_fragments(sizes: Mapping[str, int]) -> int:
-    """Return the largest possible number of fragments: one per layer and one per parameter outside the layers."""
+    """Return the maximum number of Streaming DiLoCo fragments for a model.
+
+    `sizes` is keyed by parameter name. Each layer can form one fragment. So can each parameter outside the layers, such
+    as an embedding.
+    """
     numbers = [_LAYER.search(name) for name in sizes]
     return len({number.group(1) for number in numbers if number}) + numbers.count(None)

@@ -1,4 +1,7 @@
-"""Dated measurements of clusters and links. The planner prefers them to its catalogues and cost models."""
+"""Benchmark results for clusters and links, each with the date of measurement.
+
+If a measurement is available, the planner uses it instead of hardware specifications or estimates.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The launcher's connection to the agent (`remote.agent`) on a cluster's first host."""
+"""The launcher's connection to a remote cluster.
+
+The launcher starts an agent process (`remote.agent`) on the cluster's first host. The agent executes the launcher's
+requests there.
+"""
 
 from __future__ import annotations
 

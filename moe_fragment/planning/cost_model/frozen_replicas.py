@@ -1,9 +1,10 @@
 """Memory, compute and traffic of frozen replicas, the read-only copies of other clusters' experts.
 
-A cluster shards its replicas over the ranks of each pipeline stage.
+With `exchange: replicas`, a cluster runs these copies instead of sending tokens to other clusters. The copies are
+sharded over the ranks of each pipeline stage.
 
-Under `exchange: replicas`, each replica is updated once every H steps. The traffic is spread evenly: after each step, a
-cluster sends 1 / H of its trainable expert parameters to every peer. The time to encode an update is not modelled.
+Updates are spread evenly over the refresh interval. With an interval of H steps, a cluster sends 1 / H of its trainable
+expert parameters to every peer after each step. The time to encode an update is not modelled.
 """
 
 from __future__ import annotations
@@ -47,9 +48,10 @@ def stored_bytes(job: Job) -> float:
 
 
 def snapshot_bytes(job: Job) -> float:
-    """Return the bytes sent to update a read-only copy of one expert, times the number of MoE layers.
+    """Return the bytes needed to send one expert from each MoE layer to another cluster.
 
-    Only trainable parameters are sent. They may be quantized, but LoRA factors and biases keep at least 8 bits.
+    The receiver uses this data to update its read-only copies, so only trainable parameters are sent. The values may be
+    quantized, but LoRA factors and biases keep at least 8 bits.
     """
     shape, item, quantization = job.model, ITEM_BYTES[job.dtype], job.replica_quantization
     trained = count_trainable(shape).one_expert
@@ -67,10 +69,10 @@ def _expert_parameters(job: Job) -> tuple[int, int]:
 
 
 def compute_change(job: Job, site: Site, candidate: Candidate, cluster: int, *, wgrad_s: float) -> PartTimes:
-    """Return how read-only copies of remote experts change the compute time, per micro-batch and MoE layer.
+    """Estimate the extra compute time of using read-only copies of other clusters' experts.
 
-    The result has three differences in seconds: forward, input gradients and weight gradients. The first two are the
-    time to dequantize the copies. The third is negative, because the copies need no weight gradients.
+    The result is in seconds per micro-batch and MoE layer. The forward pass and the input gradients take longer if the
+    copies must be dequantized. The weight gradients take less time, because the copies are not trained.
 
     `wgrad_s` is the time that the experts' weight gradients take without such copies.
     """
@@ -89,13 +91,19 @@ def refresh_steps(job: Job, candidate: Candidate) -> int:
 
 
 def refresh_bytes(job: Job, candidate: Candidate) -> np.ndarray:
-    """Return a matrix whose entry [i, j] is the bytes per step that cluster i sends to update j's expert replicas."""
+    """Return the traffic that keeps read-only copies of experts up to date.
+
+    Entry [i, j] of the matrix is the mean bytes per step that cluster i sends to cluster j.
+    """
     size = snapshot_bytes(job) / refresh_steps(job, candidate) if candidate.exchange == "replicas" else 0.0
     return np.asarray(size * np.array(candidate.pinned)[:, None] * (1 - np.eye(len(candidate.pinned))))
 
 
 def full_transfer_s(job: Job, fleet: Fleet, candidate: Candidate) -> float:
-    """Return the seconds to send all frozen expert replicas once, as happens at each start, resume and rejoin."""
+    """Return the seconds needed to send every cluster its read-only copies of other clusters' experts.
+
+    This transfer happens when training starts or resumes, and when a cluster rejoins.
+    """
     if candidate.exchange != "replicas" or not fleet.paths:
         return 0.0
     peers = len(fleet.sites) - 1
@@ -106,9 +114,10 @@ def full_transfer_s(job: Job, fleet: Fleet, candidate: Candidate) -> float:
 
 
 def refresh_falls_behind(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> bool:
-    """Return whether updates of frozen expert replicas are dropped because a link is too slow.
+    """Return whether a slow link forces clusters to skip updates of their expert copies.
 
-    Only asynchronous sync strategies drop updates; the others wait for the transfer.
+    Each cluster holds read-only copies of other clusters' experts, which are updated periodically. Only asynchronous
+    sync strategies skip updates. Other strategies wait for the transfer, so the result is False.
     """
     if candidate.strategy == "pipeline" or not STRATEGIES[candidate.strategy].asynchronous:
         return False

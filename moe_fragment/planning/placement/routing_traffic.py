@@ -25,7 +25,10 @@ _MAX_TOKENS = 8192
 
 @dataclass(frozen=True, kw_only=True)
 class RoutingSample:
-    """A weighted sample of the routing decisions of one MoE layer."""
+    """A sample of tokens and the experts that they selected in one MoE layer.
+
+    Each sampled token has a weight, which is the number of tokens per step that it represents.
+    """
 
     source_N: Ints
     ids_NK: Ints

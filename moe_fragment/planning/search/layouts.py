@@ -139,19 +139,21 @@ class Layouts:
         return chosen
 
     def every(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
-        """Yield `candidate` with every intra-cluster parallelism, memory setting and micro-batch count.
+        """Yield all variants of the training plan `candidate`, even those that do not fit in memory.
 
-        Configurations that exceed memory are included.
+        The variants differ in intra-cluster parallelism, memory-saving options and the number of micro-batches.
         """
         for layout in self._layouts(fleet, candidate):
             for count in self._micro_batches(fleet, layout):
                 yield replace(layout, micro_batches=count)
 
     def _fitting(self, fleet: Fleet, layout: Candidate) -> list[Candidate]:
-        """Return a copy of the training configuration `layout` for each micro-batch count that fits in memory.
+        """Find micro-batch counts with which the training plan `layout` fits in memory.
 
-        Without a pipeline, extra micro-batches only add collectives, so only the smallest count and the one with the
-        least padding are kept.
+        The result has one copy of `layout` per count. With a pipeline, all counts that fit are kept.
+
+        Without a pipeline, extra micro-batches only add communication, so at most two counts are kept. One is the
+        smallest count that fits. The other needs the least padding to divide the batch evenly.
         """
         counts = list(self._micro_batches(fleet, layout))
 
@@ -194,9 +196,10 @@ class Layouts:
         return slowest
 
     def smallest(self, fleet: Fleet, candidate: Candidate) -> list[tuple[Memory, Site]]:
-        """Return each cluster's memory use under the parallelism and memory settings that need the least memory.
+        """Return each cluster's memory use under the most memory-efficient settings.
 
-        Settings are compared by the fraction of accelerator memory that the fullest cluster needs.
+        This tries the plan `candidate` with every supported parallelism and memory-saving option. It picks the settings
+        that minimize the highest accelerator memory utilization of any cluster.
         """
 
         def usage(layout: Candidate) -> list[tuple[Memory, Site]]:
@@ -206,9 +209,10 @@ class Layouts:
         return min(map(usage, self._layouts(fleet, candidate)), key=fullness)
 
     def _layouts(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
-        """Yield `candidate` with each choice of intra-cluster parallelism and memory savings that `launch` supports.
+        """Yield variants of the training plan `candidate`.
 
-        Optimizer offloading needs ZeRO-3 without expert parallelism.
+        Each variant is a supported combination of intra-cluster parallelism, activation checkpointing and optimizer
+        offloading. Offloading needs ZeRO-3 without expert parallelism.
         """
         splits = list(self._splits(fleet, candidate))
         trainable = [layout for layout in splits if not has_frozen_stage(self._job.model, layout)]

@@ -63,8 +63,8 @@ class Screen:
     def within_budget(cls, job: Job, fleet: Fleet, candidate: Candidate) -> Screen:
         """Create a step-time estimator that applies the job's limit on cross-cluster traffic.
 
-        The limit may be a fraction of link capacity. It is then converted to bytes per step, using the duration of a
-        step without parameter syncs.
+        A limit given as a fraction of link bandwidth is first converted to bytes per step. The step time used for this
+        conversion excludes parameter syncs.
         """
         job = with_steady_state_budget(
             job, fleet, candidate, lambda tried: cls(tried, fleet, candidate)._passes_s(candidate)
@@ -74,9 +74,10 @@ class Screen:
     def _pipeline_s(self, candidate: Candidate, dense_s: np.ndarray, sparse_s: np.ndarray) -> float:
         """Estimate the forward and backward time per step of a pipeline that spans clusters.
 
-        `dense_s` and `sparse_s` hold each cluster's seconds per dense layer and per MoE layer. The estimate includes
-        stalls on links that are slower than the stages. It also includes stalls from having too few micro-batches in
-        flight to hide a link's latency.
+        `dense_s` and `sparse_s` hold each cluster's seconds per dense layer and per MoE layer.
+
+        The estimate includes two causes of stalls. A link may transfer micro-batches more slowly than the stages
+        compute them. There may also be too few micro-batches in flight to hide a link's latency.
         """
         traffic, links, m = self._traffic, self._links, candidate.micro_batches
         owners = [cluster for cluster, count in enumerate(candidate.stages_C) for _ in range(count)]
@@ -118,7 +119,10 @@ class Screen:
         return self._local_s + self._exchange_s / candidate.exchange_every
 
     def step_s(self, candidate: Candidate) -> float:
-        """Estimate the mean step time with the candidate's sync strategy, interval, fragments, overlap and codec."""
+        """Estimate the mean seconds per step of the training plan `candidate`.
+
+        The estimate includes cross-cluster synchronization, using the plan's sync settings.
+        """
         step_s = self._step_without_refresh_s(candidate)
         if candidate.exchange != "replicas" or candidate.strategy in ASYNCHRONOUS:
             return step_s
@@ -178,9 +182,11 @@ class Screen:
         return max(m * total * serial - self._local_s, (m + p - 1) * deepest * waits_s)
 
     def _parts(self, candidate: Candidate) -> list[np.ndarray]:
-        """Return a [source cluster, target cluster] matrix of bytes for each transfer of one layer and micro-batch.
+        """Return the sizes of the cross-cluster transfers for one MoE layer and micro-batch.
 
-        The transfers are token dispatch, combine and their gradients, or else expert weights and their gradients.
+        Each item is a matrix whose entry [i, j] is the bytes that cluster i sends to cluster j. If clusters exchange
+        tokens, there are four transfers: dispatch, combine and the gradient of each. If they exchange expert weights,
+        there are two: the weights and their gradients.
         """
         traffic = self._traffic
         if candidate.exchange == "weights":
@@ -200,7 +206,7 @@ class Screen:
         return float((times + (self._links.delay + self._links.overhead) * remote).max())
 
     def usd_per_step(self, candidate: Candidate) -> float:
-        """Return the egress cost per step."""
+        """Return the cost in US dollars of one training step's traffic between clusters."""
         return float((self._bytes_per_step(candidate) * self._usd_per_byte).sum())
 
     def _bytes_per_step(self, candidate: Candidate) -> np.ndarray:

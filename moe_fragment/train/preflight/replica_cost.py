@@ -1,4 +1,7 @@
-"""Estimate the memory and sync traffic of training an expert on one more cluster, using the planner's cost model."""
+"""Estimates the cost of replicating an expert on an additional cluster.
+
+A replica takes memory, and keeping it in sync adds traffic. Both estimates come from the planner's cost model.
+"""
 
 from __future__ import annotations
 
