@@ -36,7 +36,8 @@ class Backend(ABC):
 
     Attributes:
         wrapped: the module to call for a forward pass, such as a DeepSpeed engine or a DDP wrapper.
-        module: the transformers model inside `wrapped`, without remote experts, or this rank's pipeline stage of it.
+        module: the transformers model inside `wrapped`. It excludes experts that only other clusters hold. With
+            pipeline parallelism, it is only this rank's stage.
         accumulation: number of micro-batches per optimizer step.
         width: number of data-parallel ranks over which gradients are averaged.
     """
@@ -82,7 +83,10 @@ class Backend(ABC):
         """
 
     def run(self, batches: Sequence[Batch], expected_tokens: float) -> tuple[float, float]:
-        """Run forward and backward on a step's micro-batches, dividing the gradients by `expected_tokens`.
+        """Run forward and backward on a step's micro-batches.
+
+        The gradients are divided by `expected_tokens`, an estimate of the fleet's tokens per step. The optimizer step
+        corrects this scale once the exact count is known.
 
         Collective over the cluster. Returns this rank's number of target tokens and their summed cross-entropy (nats).
         """

@@ -1,10 +1,12 @@
 """The deterministic mixture of datasets (domains) that each cluster trains and evaluates on.
 
-Clusters share no file system and may be killed at any step, so their data must be reproducible, disjoint and
-resumable from one integer. A domain's sequences are divided among the clusters that train on it. Sample j is a pure
-function of (seed, cluster, j): a fixed schedule selects the domain, and a per-epoch permutation the sequence.
+Clusters share no file system and may be killed at any step. Each dataset is therefore split into disjoint parts, one
+for each cluster that trains on it. A cluster's j-th sample depends only on the seed, the cluster and j, so resuming
+needs only the number of samples already read.
 
-Legend: S sequence length.
+A fixed schedule picks the dataset of each sample. The order within a dataset is shuffled in every epoch.
+
+In tensor shapes, S is the sequence length.
 """
 
 from __future__ import annotations
@@ -39,20 +41,23 @@ class HeldOut(NamedTuple):
 
 
 class ClusterData:
-    """The training and held-out sequences of one cluster, in the encoding of `moe_fragment.data.batch`.
+    """The training and held-out sequences of one cluster.
+
+    `moe_fragment.data.batch` describes how a sequence is encoded.
 
     Args:
         clusters: names of all clusters, in topology order.
         tokenizer: the run's tokenizer, if it is already loaded.
-        readers: the clusters that open each domain (a named dataset in `config.domains`); default `config.readers`.
-        rates: sequences per step by domain and cluster. Each domain is divided in proportion, so that all clusters
-            finish an epoch together. Default: equal parts, which do not depend on the sizes of the clusters.
-        rates_after_change: replaces `rates` once the run's cluster list has changed.
-        add_bos: whether documents start with BOS if the tokenizer prepends it at inference.
+        readers: maps each dataset's name to the clusters that open it. Default: `config.readers`.
+        rates: `rates[dataset][cluster]` is the number of sequences read per step. Each dataset is split among the
+            clusters in this proportion, so that they finish an epoch together. By default, the split is equal,
+            regardless of cluster size.
+        rates_after_change: replaces `rates` after a cluster has been added to or removed from the run.
+        add_bos: whether to start documents with a BOS token. Ignored if the tokenizer does not normally add one.
         layout: how `collate` arranges sequences in a batch.
 
     Raises:
-        ConfigError: the data is unreadable or too small, or the mixture does not fit the fleet.
+        ConfigError: the data is unreadable or too small, or the dataset settings do not match the fleet's clusters.
     """
 
     def __init__(
@@ -140,7 +145,10 @@ class ClusterData:
         self._select_cluster(self.cluster)
 
     def of(self, cluster: str) -> ClusterData:
-        """Return the data of another cluster. This instance must already have opened that cluster's datasets."""
+        """Return a copy of this object that produces the sequences of `cluster`.
+
+        The copy shares this object's open datasets, so these must include every dataset that `cluster` reads.
+        """
         other = copy.copy(self)
         other._select_cluster(cluster)
         return other
@@ -150,9 +158,10 @@ class ClusterData:
         return Batch.of(sequences, self.tokenizer.eos_token_id, self.layout)
 
     def sequences(self, start: int, count: int) -> torch.Tensor:
-        """Return samples `start` to `start + count - 1` of this cluster, int64 [count, sequence_length + 1].
+        """Return `count` consecutive training sequences of this cluster, beginning at index `start`.
 
-        `start` is the number of samples that all ranks of the cluster have consumed, including before any restart.
+        The index counts the sequences of all ranks in the cluster, and is not reset by a restart. The result is int64
+        with shape [count, sequence_length + 1].
         """
         if start < 0 or count < 0:
             raise ValueError(f"start and count: expected at least 0, got start={start} and count={count}")

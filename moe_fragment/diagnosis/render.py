@@ -1,4 +1,7 @@
-"""Terminal output for diagnoses and replays. Text from the log is never interpreted as markup."""
+"""Prints the diagnosis of a run, or the result of rerunning a training step, to the terminal.
+
+Text from the run log is printed literally and is never interpreted as style markup.
+"""
 
 from __future__ import annotations
 

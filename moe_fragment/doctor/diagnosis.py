@@ -1,4 +1,8 @@
-"""Run all checks on this host, against a config or only for the machine and the installation."""
+"""Runs the checks of `moe-fragment doctor` on this host.
+
+The machine and the installed software are always checked. If a config is given, further checks test whether this host
+can run it.
+"""
 
 from __future__ import annotations
 

@@ -26,12 +26,14 @@ class ClusterGroup:
 
     @contextmanager
     def busy(self, limit_s: float, *, loading: bool = False) -> Iterator[None]:
-        """Return a context in which slow local work does not make other clusters time out.
+        """Return a context manager that keeps other clusters from timing out while this cluster does slow work.
 
-        The protection lasts at most `limit_s` seconds. This call is not collective.
+        This call is not collective.
 
-        Set `loading` while reading a model or checkpoint. Reading can hold the GIL and delay this process's heartbeats,
-        so the fleet's coordinator is told to tolerate late ones. See `Activity`.
+        Args:
+            limit_s: the maximum number of seconds for which this cluster is reported as busy.
+            loading: whether the work reads a model or checkpoint. Reading can hold the GIL and delay heartbeats, so the
+                fleet's coordinator is told to tolerate late heartbeats.
         """
         # Only the first rank knows when the cluster is itself waiting for the coordinator.
         with (

@@ -36,7 +36,10 @@ That setting limits by how many steps a cluster's restored experts may be older 
 
 
 class Resume(Restorer):
-    """Selects the step from which a starting fleet continues, and brings all clusters to it."""
+    """Resumes a run from its checkpoints at startup.
+
+    The clusters agree on one checkpoint step, and each restores the training state of that step.
+    """
 
     def run(self) -> Progress:
         """Load the selected checkpoint, if there is one, and return the progress. Collective over the fleet.
@@ -78,11 +81,15 @@ class Resume(Restorer):
     ) -> tuple[int | None, list[int], list[str]]:
         """Choose the checkpoint step from which to resume.
 
-        `saved` lists each cluster's checkpoint steps. `absent` maps a step to the clusters that missed it, and may be
-        updated in place.
+        Args:
+            saved: for each cluster, the steps of its checkpoints.
+            absent: maps a step to the clusters that were not in the fleet at that step. If clusters that train at their
+                own speed stopped at different steps, each entry is overwritten with the clusters that did not save that
+                step.
 
-        Returns the step (None to start from scratch), the clusters without a checkpoint of that step, and messages
-        about corrupt checkpoints.
+        Returns:
+            A tuple of the chosen step, the clusters without a checkpoint of that step, and messages about corrupt
+            checkpoints. The step is None if training starts from scratch.
         """
         saved = self._usable(saved, absent)
         has_common = any(saved) and bool(set.intersection(*map(set, filter(None, saved))))
@@ -153,8 +160,12 @@ class Resume(Restorer):
     def _usable(self, saved: list[list[int]], absent: Absent) -> list[list[int]]:
         """Return the checkpoint steps from which each cluster may resume.
 
-        `saved` lists each cluster's checkpoint steps, and `absent` maps a step to the clusters that missed it. With
-        asynchronous sync, a cluster's checkpoint is left out if the other clusters reached that step without it.
+        Normally all saved steps qualify. With asynchronous sync, a fast cluster can save a step and then drop out
+        before the other clusters reach that step. Such a checkpoint is excluded.
+
+        Args:
+            saved: for each cluster, the steps of its checkpoints.
+            absent: maps a step to the clusters that were not in the fleet at that step.
         """
         if not self._config.sync.is_asynchronous:
             return saved
@@ -166,8 +177,10 @@ class Resume(Restorer):
     ) -> str:
         """Check whether resuming at `step` would load experts that are too old.
 
-        A cluster that missed `step` loads its experts from an earlier checkpoint. `fabric.stale_experts` limits their
-        age in steps. Returns a message if the limit is exceeded, and an empty string otherwise.
+        A cluster that was not in the fleet at `step` must load its experts from an earlier checkpoint. The setting
+        `fabric.stale_experts` limits how many steps older that checkpoint may be.
+
+        Returns a message if the limit is exceeded, and an empty string otherwise.
         """
         bound = self._config.fabric.stale_experts
         trains = self._all_gather("trainable experts", self._trains_experts, False) if missing else []
@@ -201,10 +214,11 @@ class Resume(Restorer):
     def _changed_placements(self, step: int, missing: Sequence[int]) -> list[int]:
         """Return the clusters whose checkpoint of `step` has a different expert placement than this run.
 
-        The `missing` clusters have no such checkpoint and are skipped.
+        `missing` lists the clusters that have no checkpoint of `step`. They are skipped.
 
-        If the previous launch was interrupted while moving experts, only some clusters have rewritten their checkpoint.
-        This method first undoes those rewrites, so that all checkpoints have the same placement.
+        This method may also repair checkpoints on disk. Resuming with a new placement rewrites every cluster's
+        checkpoint, and an interruption can leave only some of them rewritten. Those checkpoints are reverted before the
+        comparison.
         """
         local: list[str] = []
         if self._fabric.local_rank == 0 and self._fabric.cluster not in missing:
@@ -230,8 +244,9 @@ class Resume(Restorer):
 class PipelineResume(Resume):
     """Resumes a run in which each cluster holds different pipeline stages.
 
-    A cluster without checkpoints needs a backup of its layers from another cluster. If possible, the run goes back to
-    the step of that backup, so that all layers are from the same step.
+    Clusters can keep backups of each other's layers. A cluster that has lost its checkpoints restores its layers from
+    such a backup. The other clusters then roll back to the backup's step if they can, so that all layers are from the
+    same step.
     """
 
     def _usable(self, saved: list[list[int]], absent: Absent) -> list[list[int]]:

@@ -19,9 +19,10 @@ _TOPK = torch.ops.aten.topk.default
 
 
 class _Record(TorchDispatchMode):
-    """Records a layer's routing decisions, so that activation checkpointing can repeat them in the recomputation.
+    """Records a layer's routing decisions during the forward pass.
 
-    It saves the indices from every `topk` call, and the token counts that result from this routing.
+    Activation checkpointing reuses them when it recomputes the layer. The record holds the indices from every `topk`
+    call and the number of tokens routed to the experts.
     """
 
     def __init__(self, recorded: list[torch.Tensor], routing: RoutingCache) -> None:
@@ -83,8 +84,9 @@ def _contexts() -> tuple[_Record, _Replay]:
 def _resolve_operators() -> None:
     """Create torch's Python objects for all ATen operators up front, from a single thread.
 
-    Torch otherwise creates them on first use under a dispatch mode. If two threads race there, as the clusters of
-    `in_threads` can, torch keeps a pointer to a freed object and later crashes.
+    Under a `TorchDispatchMode`, torch otherwise creates each object on first use, which is not thread-safe. A race
+    leaves a dangling pointer and causes a crash later. This can happen when several clusters run as threads of one
+    process.
     """
     for name in torch._C._dispatch_get_all_op_names():
         space, _, operator = name.partition("::")
@@ -94,7 +96,10 @@ def _resolve_operators() -> None:
 
 
 def recompute_layers(model: Any) -> None:
-    """Enable activation checkpointing for the decoder layers of a transformers model, with replayed routing."""
+    """Enable activation checkpointing for the decoder layers of a transformers model.
+
+    The recomputation sends each token to the same experts as the original forward pass.
+    """
     _resolve_operators()
     # Reentrant checkpointing would run a nested backward.
     model.activation_checkpointing_enable({"use_reentrant": False, "context_fn": _contexts})

@@ -16,10 +16,12 @@ _EXPERT_COUNT = re.compile(r"(n|num|moe_num)_(routed_|local_)?experts")
 
 
 def resolve_pretrained(model: str) -> str:
-    """Return the value of `model.pretrained` for `--model`: an absolute directory or a hub name.
+    """Convert the `--model` argument to a value for the `model.pretrained` setting.
+
+    A directory becomes an absolute path. A Hugging Face Hub name is returned unchanged.
 
     Raises:
-        ConfigError: `model` is neither.
+        ConfigError: `model` is neither a directory nor a Hub name.
     """
     if os.path.isdir(path := os.path.expanduser(model)):
         return os.path.abspath(path)

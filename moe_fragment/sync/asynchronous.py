@@ -1,10 +1,16 @@
 """Asynchronous sync through a parameter server: clusters train at their own speed.
 
-A cluster pushes each fragment every H local steps and keeps training. When the reply arrives, its weights become the
-new global weights plus its local update since the push. One push is outstanding at a time, and a cluster blocks on it
-only under bounded staleness. H may be proportional to a cluster's speed (Liu et al., arXiv 2401.09135), so that all
-pushes are equally fresh. That option cannot be combined with bounded staleness, which counts pushes: a fast cluster
-waiting at an evaluation would block the slow cluster that it waits for.
+The parameters are split into groups called fragments. Every H local steps, a cluster pushes a fragment's update to the
+server and keeps training. The server replies with new global weights. The cluster adopts them and adds the local update
+that it has made since the push. A cluster has at most one unanswered push.
+
+Two options deal with clusters of different speeds:
+
+* Bounded staleness limits how many pushes a cluster may be ahead. Only with this option do clusters wait for replies.
+* H can be proportional to a cluster's speed, so that all clusters push equally often (Liu et al., arXiv 2401.09135).
+
+The options cannot be combined. A fast cluster stops pushing while it waits for a slow one at an evaluation. The slow
+cluster would then get too many pushes ahead and block as well.
 
 Clusters wait for each other only at the start, at evaluations, and for a final exact average. When a cluster is lost or
 asks to join, they rendezvous at whatever steps they have reached. This cannot deadlock:
@@ -13,7 +19,7 @@ asks to join, they rendezvous at whatever steps they have reached. This cannot d
 2. The closed links wake every cluster that waits for a reply or at an evaluation, and those enter too.
 3. All restart (`begin`) from the newest global weights plus the local updates that those weights lack. A push is
    therefore applied exactly once, or never if its cluster is lost first.
-4. The server stays on its cluster. If that cluster is lost, another takes over without the outer momentum.
+4. The server moves only if the cluster that hosts it is lost. The outer optimizer's momentum is then reset.
 
 The same procedure follows a resume, because each cluster saves its checkpoint at a different moment.
 """
@@ -48,15 +54,16 @@ _MAX_RENDEZVOUS_TRIES = 4
 class AsynchronousSync:
     """Synchronizes weights through a parameter server without blocking training.
 
-    Methods are collective over the cluster; `begin`, `barrier` and the last step are collective over the fleet.
+    All ranks of a cluster must call the methods together. `begin`, `barrier` and `after_step(last=True)` also wait for
+    the other clusters.
 
     Args:
-        vectors: the fragments, which together cover the trunk and the fully replicated experts.
-        every: H, the number of local steps between pushes of a fragment.
-        by_pace: apply `every` to the fastest cluster and shorten it on slower ones, so that all push equally often.
-        masters: returns this rank's flat fp32 master weights.
+        vectors: the groups of parameters to sync. Together they cover the trunk and the fully replicated experts.
+        every: the number of local steps between two updates that a cluster sends for the same group (DiLoCo's H).
+        by_pace: whether to reduce `every` on slower clusters, so that they send updates as often as the fastest one.
+        masters: returns this rank's flattened fp32 master weights.
         publish: copies updated master weights into the model.
-        codec: compresses pushes; replies are fp32.
+        codec: compresses the updates sent to the server. The server replies with uncompressed fp32 weights.
         error_feedback: decay factor of the error-feedback residual; None disables error feedback.
     """
 
@@ -192,10 +199,12 @@ class AsynchronousSync:
             self._served = None
 
     def barrier(self, step: int, *, last: bool = False) -> bool:
-        """Wait until all clusters reach `step`. With `last`, also tell the server to expect no more pushes.
+        """Wait until all clusters reach `step`.
+
+        Set `last` at the end of training, to tell the parameter server that this cluster will send no more updates.
 
         Returns:
-            False if the set of participating clusters changed. All clusters must then call `begin` and try again.
+            True on success. False if a cluster joined or left; all clusters must then call `begin` and try again.
         """
         if self._fabric.needs_rendezvous:
             return False
@@ -236,16 +245,19 @@ class AsynchronousSync:
     def after_step(
         self, step: int, tokens: float, *, read: int | None = None, last: bool = False
     ) -> list[SyncReport]:
-        """Apply the parameter server's reply if it has arrived, and push the update of the next fragment that is due.
+        """Exchange updates with the parameter server after a training step.
+
+        New global weights from the server are applied if they have arrived. Then the local update of the next scheduled
+        fragment (a group of parameters) is sent, unless the previous update is still unanswered.
 
         Args:
             step: the local step that just finished, counted from 1.
-            tokens: the cluster's number of loss tokens in that step, equal on all its ranks.
+            tokens: the number of target tokens that the cluster trained on in that step. Equal on all its ranks.
             read: the number of sequences that the cluster has read so far; defaults to `step`.
-            last: all clusters have finished training, so compute the final average.
+            last: whether all clusters have finished training. If so, their remaining updates are averaged instead.
 
         Raises:
-            FleetError: the final rendezvous failed.
+            FleetError: the clusters could not exchange their weights at the end of training.
         """
         now_s = time.monotonic()
         self._step_s += 0.2 * (now_s - self._last_s - self._step_s) if self._step_s else now_s - self._last_s
@@ -392,7 +404,8 @@ class AsynchronousSync:
     def state(self) -> Iterator[StoredPiece]:
         """Yield the tensors that this gateway saves in a checkpoint.
 
-        Call `metadata()` first. That call takes the snapshot of the parameter server that is included here.
+        If the parameter server runs on this gateway, the tensors include a snapshot of the server's state. `metadata()`
+        takes that snapshot, so it must be called first.
         """
         for index, fragment in enumerate(self._fragments):
             yield from fragment.state(
@@ -404,15 +417,17 @@ class AsynchronousSync:
             self._served = None
 
     def metadata(self) -> dict[str, Any]:
-        """Return the JSON-serializable state, equal on all ranks. Collective over the cluster.
+        """Return the JSON-serializable part of the sync state, for a checkpoint.
 
-        The `counts` key records how many sequences the global weights were trained on. It has one entry per local rank,
-        which is None except on gateways. An entry holds tables of shape [fragments, clusters]:
+        Call this on all ranks of the cluster. They all get the same result.
+
+        The result's `counts` list has a dict for each gateway and None for each other rank. The dict holds tables in
+        which entry [f][c] is the number of cluster c's sequences that parameter group f was trained on:
 
         * `own`: for the gateway's copy of the global weights.
         * `served`: for the parameter server's copy, if the server runs on that gateway.
 
-        Early releases counted the updates sent to the server instead of sequences.
+        In checkpoints from early releases, the tables count updates sent to the server instead of sequences.
         """
         counts: dict[str, Any] | None = None
         if self._fabric.is_gateway:
@@ -432,14 +447,16 @@ class AsynchronousSync:
         }
 
     def restore(self, read: Reader, numbers: Mapping[str, Any], *, holds: Callable[[str, str], bool]) -> None:
-        """Restore the sync state from a checkpoint. Not collective; call `begin` next.
+        """Restore the sync state from a checkpoint.
 
-        The checkpoint may have been saved with a different rank layout.
+        The checkpoint may have been saved with a different number or arrangement of ranks. This call does not
+        communicate. Call `begin` afterwards to agree on the global weights with the other clusters.
 
         Args:
             read: reads the tensors that `state()` yielded.
             numbers: the saved result of `metadata()`.
-            holds: returns whether the checkpoint contains a tensor, given its kind and name.
+            holds: `holds(kind, name)` returns whether the checkpoint has one kind of state, such as outer momentum, for
+                the parameter `name`.
         """
         self._pushes, self.ended = numbers["pushes"], numbers["ended"]
         local_FC = self._saved_counts(numbers["counts"], "own")
@@ -456,13 +473,14 @@ class AsynchronousSync:
             )
 
     def _saved_counts(self, ranks: Sequence[Mapping[str, Any] | None], key: str) -> torch.Tensor:
-        """Read from a checkpoint how many sequences the global weights were trained on, as [fragments, clusters].
+        """Return the checkpoint's record of how many sequences the global weights were trained on.
 
-        Each gateway saved its own counts. If this rank saved no counts or the number of ranks has changed, the
-        elementwise minimum over all gateways is used.
+        Entry [f, c] counts cluster c's sequences for parameter group f. Each gateway saved its own table, and normally
+        reads that table back. If this rank saved none or the number of ranks has changed, the result is the elementwise
+        minimum of all saved tables.
 
         Args:
-            ranks: the counts that each rank saved; None for ranks that were not gateways.
+            ranks: the tables that each rank saved; None for ranks that were not gateways.
             key: `own` for the gateway's copy of the global weights, or `served` for the parameter server's copy.
         """
         fabric = self._fabric

@@ -28,8 +28,8 @@ class OuterStepFailures:
     def reset(self) -> None:
         """Reset the counts of failed outer steps.
 
-        Call this when a cluster joins or leaves. All clusters then have equal counts and reach the retry limit at the
-        same step.
+        Call this when a cluster joins or leaves. Each cluster counts failures separately, and a joining cluster has not
+        seen the earlier ones. The reset ensures that all clusters reach the retry limit at the same step.
         """
         self._counts.clear()
 

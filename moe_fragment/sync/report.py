@@ -10,20 +10,24 @@ from moe_fragment.sync.divergence_guard import GuardDecision
 
 @dataclass(frozen=True)
 class SyncReport:
-    """The result of syncing one fragment. Equal on all ranks of the fleet, except for `change` and `behind`.
+    """The result of syncing one fragment (a group of parameters) across clusters.
+
+    All attributes except `change` and `behind` are equal on all ranks of the fleet.
 
     Attributes:
         step: the training step after which the sync finished.
-        outcome: `merged`, `failed` (will be retried), `refused` (by the divergence guard) or `empty` (no updates).
+        outcome: `merged`, `failed` (will be retried), `refused` (the replicas diverged) or `empty` (no updates).
         distance: the RMS distance of the replicas from their mean, relative to the norm of the global weights.
         cosine: the mean cosine similarity between the clusters' pseudo-gradients.
         codec_error: the relative L2 compression error over all clusters; None without a codec.
-        error_feedback_norm: the residual's norm relative to the update's; None without error feedback or if not merged.
+        error_feedback_norm: the norm of the error-feedback residual divided by the norm of the update. None without
+            error feedback, or if `outcome` is not `merged`.
         experts: whether the fragment holds replicated experts instead of trunk parameters.
         poisoned: clusters whose update was rejected because it was not finite.
         reason: a human-readable warning or cause of failure, if any.
         change: the L2 norm of this cluster's update relative to the global weights; None under asynchronous sync.
-        behind: the staleness of this cluster's push in outer steps; None unless sync is asynchronous.
+        behind: how many outer steps out of date this cluster's update was when the parameter server applied it. None
+            unless sync is asynchronous.
     """
 
     step: int

@@ -24,7 +24,10 @@ _Report = Mapping[str, Any]
 
 
 def agree_on_base(recipe: Recipe, fabric: Fabric) -> Pretrained | None:
-    """Open and download the run's revision of `model.pretrained`, if any; collective over the fleet.
+    """Open the pretrained model, and check that all clusters have the same one.
+
+    The model is downloaded if necessary. A resumed run uses the Hugging Face Hub revision that it started with. Returns
+    None if `model.pretrained` is not set. All ranks of the fleet must call this.
 
     Raises:
         ConfigError: the model cannot be loaded, or does not match the run's checkpoints.
@@ -58,10 +61,11 @@ def _describe(base: Pretrained, fabric: Fabric) -> dict[str, Any]:
 
 
 def _reopen(base: Pretrained, reports: Sequence[_Report]) -> Pretrained:
-    """Reopen the pretrained model with the same settings as the clusters in `reports`.
+    """Reopen the pretrained model with the settings that other clusters of the run already use.
 
-    Two settings are copied: the Hugging Face Hub revision and the `legacy_layout` flag. The flag arranges the model's
-    parameters as moe_fragment 0.1 did, so that runs started with that release can resume.
+    Each entry of `reports` describes how one cluster opened the model. The Hugging Face Hub revision and the
+    `legacy_layout` flag are copied. That flag selects the parameter layout of moe_fragment 0.1, so that old runs can
+    resume. If `reports` is empty, `base` is returned unchanged.
     """
     if not reports:
         return base

@@ -31,7 +31,11 @@ _PART = re.compile(r"(([0-9a-f]{16})-[0-9a-f]{8})\.([0-9]{8})")
 
 
 class StoreEndpoint:
-    """Opens and accepts connections through an object store. `heartbeat_s` is the fleet's heartbeat timeout."""
+    """Opens and accepts socket-like connections whose data travels through an object store.
+
+    The endpoint polls the store for incoming data. `heartbeat_s` is the heartbeat timeout in seconds. The poll interval
+    stays well below this timeout, so that heartbeats are seen in time.
+    """
 
     def __init__(self, client: StoreClient, heartbeat_s: float) -> None:
         self.address = secrets.token_hex(8)
@@ -95,7 +99,11 @@ class StoreEndpoint:
             time.sleep(_MIN_POLL_S)
 
     def _route(self, names: list[str]) -> None:
-        """Pass each object in this process's inbox folder to its connection, accepting connections that are new."""
+        """Notify each connection of the data that has arrived for it in the object store.
+
+        `names` lists the objects in this process's inbox folder. Each name identifies a connection. The first object of
+        a new incoming connection makes that connection available to `accept`.
+        """
         self._reap_streams()
         parts: dict[str, dict[int, str]] = {}
         for name in names:

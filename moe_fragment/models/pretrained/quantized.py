@@ -22,7 +22,11 @@ _ACTIVATION_SCALES = (".input_scale", ".input_scale_ub", "activation_scale", ".k
 
 @dataclass(frozen=True)
 class _Dequantized:
-    """A lazily dequantized matrix or stack of matrices. `read` returns fp32; `dtype` is the unquantized model's."""
+    """A quantized weight tensor that is dequantized when it is read.
+
+    The tensor is one matrix, or a stack with one matrix per expert. `read` always returns fp32. The `dtype` attribute
+    is the dtype of the model before quantization.
+    """
 
     shape: tuple[int, ...]
     dtype: torch.dtype

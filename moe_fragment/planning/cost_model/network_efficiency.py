@@ -1,4 +1,7 @@
-"""The fraction of nominal bandwidth that collectives achieve. Measured bandwidths are never discounted."""
+"""Estimates the bandwidth that collectives achieve, as a fraction of the hardware's nominal bandwidth.
+
+The planner applies these fractions only to nominal figures. It uses a measured bandwidth unchanged.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +33,9 @@ def site_rate(nominal_bytes_per_s: float, network: Network) -> float:
 def across_rate(nominal_bytes_per_s: float, network: Network) -> float:
     """Return the achievable bandwidth between two clusters.
 
-    A network whose congestion control adapts to long distances is assumed to be as efficient between clusters as
-    inside one. Ordinary Ethernet is slower by a factor of `ACROSS_GAIN`.
+    The result is a fraction of the nominal bandwidth. A `distance_aware` network has congestion control for long links,
+    and is assumed to reach the same fraction as inside a cluster. For `ethernet`, that fraction is divided by the
+    constant `ACROSS_GAIN`.
     """
     gain = ACROSS_GAIN if network == "ethernet" else 1.0
     return SITE_SHARES["distance_aware"] / gain * nominal_bytes_per_s

@@ -61,7 +61,11 @@ class Plan:
 
     @property
     def launch_warnings(self) -> tuple[str, ...]:
-        """A warning if any plan uses an accelerator, dtype or pipeline split that `launch` does not support."""
+        """Warnings about configurations that the planner can simulate but `moe-fragment launch` cannot run.
+
+        The tuple holds one message that names the unsupported accelerators, dtypes or pipeline splits. It is empty if
+        all ranked configurations can run.
+        """
         unsupported = " or ".join(dict.fromkeys(name for row in self.rows for name in row.obstacles))
         warning = f"Plans with {unsupported} are predictions only: launch cannot run them"
         return (warning,) if unsupported else ()
@@ -86,20 +90,23 @@ def plan(
 ) -> Plan:
     """Search for configurations that train `job` on `fleet` or a subset of it, and rank them.
 
-    Plans are ranked by useful tokens per second or per dollar: throughput after interruptions, discounted by the
-    expected loss penalty. Plans within the job's budget and deadline come first.
+    Plans are ranked by tokens per second or per dollar, allowing for time lost to interruptions. A plan's score is
+    reduced if it needs more tokens than synchronous training to reach the same loss. Plans within the job's budget and
+    deadline come first.
 
     Args:
-        notes: notes on the origin of the hardware figures, from `fleet_of`. They are copied to the result.
-        left_out: clusters already excluded from `fleet`, each with a reason to report in the advice.
+        notes: messages that say where the hardware figures came from. They are copied to the result.
+        left_out: clusters already excluded from `fleet`, each with a reason to show to the user.
         objective: `fastest`, or `cheapest`, which needs a price for every cluster.
         strategies: sync strategies to consider. Default: all.
-        exchange: ways of reaching remote experts to consider, such as sending `tokens`. Default: all.
-        launchable: skip clusters whose accelerators `launch` cannot use, and raise if it cannot use the job's dtype.
+        exchange: the modes to consider for using another cluster's experts, such as sending tokens to them. Default:
+            all.
+        launchable: plan only for accelerators that the `launch` command supports. An unsupported dtype is then an
+            error.
         together: consider only plans that use every cluster.
         recompute: whether to use activation checkpointing. None lets the search choose.
-        offload: whether to offload the optimizer. None tries it if host memory sizes are known or nothing else
-            fits.
+        offload: whether to offload the optimizer. With None, offloading is considered if host memory sizes are known,
+            or if no other plan fits in memory.
         progress: called with the name of the current phase and its completed fraction.
 
     Raises:
@@ -143,7 +150,11 @@ def plan(
 
 
 def _launchable_fleet(fleet: Fleet, *, together: bool) -> tuple[Fleet, dict[str, str]]:
-    """Drop the clusters whose accelerators `launch` cannot use. Return the rest and a reason for each dropped one."""
+    """Exclude the clusters whose accelerators `moe-fragment launch` does not support.
+
+    Returns the remaining fleet, and a dict that maps each excluded cluster's name to the reason. Raises `FieldError` if
+    no cluster remains. `together` means that all clusters must be used, so any exclusion raises that error.
+    """
     unused = {
         site.name: f"launch cannot use {site.accelerator}" for site in fleet.sites if not site.is_launched
     }
@@ -155,9 +166,10 @@ def _launchable_fleet(fleet: Fleet, *, together: bool) -> tuple[Fleet, dict[str,
 
 
 def _subset_bandwidth_notes(fleet: Fleet, best: PlanRow) -> Iterator[str]:
-    """Describe the links that gain bandwidth because the best plan omits a small cluster.
+    """Yield a note for each link that is faster because the best plan leaves out a small cluster.
 
-    Each rail needs a gateway in every cluster, so the smallest cluster limits the number of rails.
+    Each rail needs a gateway in every cluster, so the smallest cluster limits the number of rails. Without that
+    cluster, the others can use more rails in parallel and get more bandwidth.
     """
     names = [site.name for site in fleet.sites]
     for (i, j), path in best.fleet.paths.items():

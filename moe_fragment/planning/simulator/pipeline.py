@@ -1,7 +1,8 @@
 """Simulates cross-cluster pipeline parallelism: one 1F1B schedule over the stages of all clusters.
 
 Activations and gradients are sent asynchronously. Stages upstream of a slow link can run extra forward passes during
-warm-up to hide the transfer time. For n extra passes, the schedule is built as if the link held n additional stages.
+warm-up to hide the transfer time. Under 1F1B, a stage runs one warm-up pass for each stage after it. The simulator
+therefore adds n passes by counting each link between clusters as n additional stages.
 """
 
 from __future__ import annotations

@@ -17,7 +17,14 @@ from moe_fragment.settings.recipe import Recipe
 
 
 def validate_recipe(path: Path, overrides: Sequence[str] = ()) -> int:
-    """Validate a recipe's model and placement, and return this machine's GPU count. Raises `ConfigError`."""
+    """Validate the model and expert placement in the training config at `path`.
+
+    Returns:
+        The number of GPUs on this machine. The launcher needs this number but does not import torch itself.
+
+    Raises:
+        ConfigError: the config is invalid.
+    """
     recipe = Recipe.load(path, overrides)
     with heavy_imports():
         import torch
