@@ -53,7 +53,8 @@ class Codec(CodecConfig):
         Args:
             vector: a floating-point tensor of any shape and strides. It is flattened and processed in fp32.
             seed: seeds stochastic rounding. The result is deterministic for a given seed and device type.
-            gradient: the loss gradient, fp32 [n] on any device, for formats that weight their error by it.
+            gradient: the loss gradient for each element of `vector`, as a 1-D fp32 tensor on any device. A codec may
+                use the gradient to weight each element's quantization error.
 
         Raises:
             NonFiniteError: the vector contains NaN, infinity or a value outside fp32's range.
@@ -83,7 +84,13 @@ class Codec(CodecConfig):
 
     @torch.no_grad()
     def decode(self, payload: torch.Tensor, size: int) -> torch.Tensor:
-        """Decode `payload` to fp32 [size] on its device, with zeros for dropped values. Raise ValueError if corrupt."""
+        """Decompress `payload` into an fp32 vector of `size` elements.
+
+        The result is on the payload's device. Elements that sparsification dropped are zero.
+
+        Raises:
+            ValueError: the payload is corrupt.
+        """
         payload = _bytes(payload)
         if self.sparsifier is None:
             out = torch.empty(size, dtype=torch.float32, device=payload.device)

@@ -32,16 +32,16 @@ class Once(Generic[T]):
 
 
 class CheckContext:
-    """The host and config that the checks examine.
+    """The host and config that `moe-fragment doctor` checks.
 
     Args:
-        config: a recipe or fleet config; None checks only the host and the installation.
-        clusters: names of the clusters that run here; None matches this machine against the topology's hosts.
-        hosts: replaces those clusters' hosts in the topology; empty means this machine only.
-        coordinator: `host:port`; defaults to the one in the topology.
-        limit_s: time limit for all checks.
-        probe: returns a named result, such as `model`, from the subprocess that runs the checks that import torch;
-            None if only the quick pre-launch checks run.
+        config: a recipe or fleet config. If None, only the host and the installation are checked.
+        clusters: the names of the clusters that run on this machine. If None, they are looked up in the topology.
+        hosts: overrides the host list of each cluster in `clusters`. An empty list means this machine only.
+        coordinator: the coordinator's `host:port`. Defaults to the address in the topology.
+        limit_s: the total time limit for the checks.
+        probe: returns the result of a named check that needs torch, such as `model`. These checks run in a subprocess.
+            Pass None to run only the quick pre-launch checks.
     """
 
     def __init__(

@@ -1,6 +1,9 @@
-"""Token permutation for an all-to-all: one row per token and destination (a cluster, or a rank within one).
+"""Arranges tokens for the all-to-all that sends them to their experts.
 
-Legend: T tokens, K experts per token, D model width, P destinations, N rows sorted by destination.
+A destination is a cluster, or a rank within a cluster. The send buffer has one row for each (token, destination) pair
+to send, sorted by destination.
+
+Shape suffixes: T tokens, K experts per token, D model width, P destinations, N rows of the send buffer.
 """
 
 from __future__ import annotations

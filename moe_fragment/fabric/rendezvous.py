@@ -190,20 +190,20 @@ class RendezvousClient(ClusterGroup):
             (self.present, self.lost_clusters), self._pending_quorum = self._pending_quorum, None
 
     def rendezvous(self, step: int, *, apart: bool = False) -> tuple[int, tuple[int, ...]]:
-        """Update the fleet's members and reconnect before `step`, if a cluster failed or is waiting to join.
+        """Reconnect the clusters before `step` if one has failed or is waiting to join.
 
         Collective over all clusters currently in the fleet.
 
         Args:
-            apart: set this in asynchronous training, where clusters may be at different steps. Such clusters do not
-                report membership changes after each step, so this method checks for changes itself. If
-                `has_new_quorum` is true afterwards, call `begin_async` next.
+            apart: whether training is asynchronous, so that clusters may be at different steps. If True, this method
+                first checks for broken links and waiting clusters, since no per-step sync detects them. After a
+                reconnection, `has_new_quorum` is true, and the caller must resume training with `begin_async`.
 
         Returns:
-            The step at which the newly admitted clusters start, and their indices. They have no training state yet.
+            (start step, cluster indices) for the clusters that just joined. These clusters have no training state yet.
 
         Raises:
-            FleetError: too few clusters remain, or the clusters are at different steps.
+            FleetError: too few clusters remain, or the clusters are at different steps in synchronous training.
         """
         if self._votes_to_skip:
             return step, ()
@@ -227,14 +227,18 @@ class RendezvousClient(ClusterGroup):
 
     @property
     def has_new_quorum(self) -> bool:
-        """Whether the clusters have reconnected since the last `begin_async` call, possibly with different members."""
+        """Whether the clusters have reconnected during the current phase of asynchronous training.
+
+        Each call to `begin_async` starts a new phase. Clusters may have joined or left in the reconnection.
+        """
         return self._quorum_id != self._async_quorum_id
 
     @property
     def needs_rendezvous(self) -> bool:
-        """Whether `begin_async` must be called before asynchronous training can communicate again.
+        """Whether asynchronous training must set up its communication again by calling `begin_async`.
 
-        This is true if the clusters need to reconnect, or have reconnected since the last `begin_async` call.
+        This is true if the clusters need to reconnect, for example after a link failure. It stays true after they
+        reconnect, until `begin_async` is called.
         """
         return self._rendezvous_due or self.has_new_quorum
 
@@ -271,8 +275,8 @@ class RendezvousClient(ClusterGroup):
         Each cluster submits a `report` of its state, and all reports are returned by cluster index. With `welcomes`,
         clusters that are waiting to join may be admitted.
 
-        The reports also help to settle an interrupted commit vote, in which clusters decide whether to apply a step. A
-        report has these keys:
+        Clusters vote on whether to apply each training step. If a failure interrupts a vote, they use the reports to
+        agree on the outcome. A report has these keys:
 
         * `step`: the cluster's current step. A cluster that asks to be admitted sets `joins` instead.
         * `undecided`: present if a vote was interrupted. True if that vote can be repeated.
@@ -411,10 +415,10 @@ class RendezvousClient(ClusterGroup):
             self._replica_mailbox.hang_up(None if cluster == self.cluster else cluster, why)
 
     def force_reconnect(self, cluster: int, why: str) -> None:
-        """Make the fleet reopen all its links.
+        """Make all clusters reconnect to each other.
 
-        This closes the gateway's main link to `cluster`. The next exchange then fails, which makes all clusters
-        reconnect.
+        This gateway deliberately closes its link to `cluster`. The next transfer then fails, and the usual failure
+        recovery reopens all links.
         """
         if self._rail is not None and self._rail.is_intact:
             self._rail.hang_up(cluster, why)
@@ -422,8 +426,9 @@ class RendezvousClient(ClusterGroup):
     def _fail(self, error: ExchangeError, *, lost: bool = True) -> None:
         """Record the step's first communication error, and close the links so that peers stop waiting.
 
-        With `lost=True`, peers are told that the step will be discarded. Pass False if this cluster may already have
-        sent its vote to apply the step, because peers could then still apply it.
+        Clusters vote at the end of each step on whether to apply the update. `lost=True` tells the peers that the
+        update will be discarded. Pass False if this cluster may already have voted yes, because the peers could then
+        still apply the update.
         """
         with self._failure_lock:
             if self.failure is not None:  # a concurrent exchange failed first
@@ -468,5 +473,9 @@ class RendezvousClient(ClusterGroup):
 
 
 def _step_of(reports: Mapping[int, dict[str, Any]]) -> int:
-    """Return the lowest training step in the clusters' reports, ignoring clusters that are just joining."""
+    """Return the lowest training step among the clusters.
+
+    `reports` holds the status that each cluster sent when reconnecting. Clusters that are just joining have no step yet
+    and are ignored.
+    """
     return min(peer["step"] for peer in reports.values() if "joins" not in peer)

@@ -29,10 +29,10 @@ class RestartPolicy:
         optional: clusters that may fail to start without ending the run.
         needs_all: whether training needs every cluster, as a cross-cluster pipeline does. If so, the run ends when a
             cluster reaches its restart limit.
-        is_waiting: returns whether the named cluster has paused to wait for a failed cluster. During such a pause,
-            reaching the restart limit also ends the run.
-        frozen_s: how long a process may stay suspended (SIGSTOP) before its cluster is killed. The fleet has already
-            dropped the cluster by then.
+        is_waiting: returns whether the named cluster has paused to wait for a failed cluster. If so, the run ends
+            when the failed cluster reaches its restart limit.
+        frozen_s: how long a process may stay suspended (SIGSTOP) before its cluster is killed. By then, the other
+            clusters have stopped waiting for the suspended one.
         report: receives status messages.
         script: tracks the user's training script, to detect failures that a restart cannot fix.
     """
@@ -69,7 +69,11 @@ class RestartPolicy:
         """When each launcher, keyed by PID, was first seen training."""
 
     def poll(self) -> Launcher | None:
-        """Restart the clusters that are due. Return the launcher whose failure ends the run, if there is one."""
+        """Restart each failed cluster whose backoff delay has elapsed.
+
+        Returns None if the run can continue. Otherwise, returns the launcher of the cluster that caused the run to
+        fail.
+        """
         running = [launcher for launcher in self._launchers if launcher.process.poll() is None]
         if time.monotonic() - self._polled_at_s > _POLL_S:
             self._kill_frozen(running)

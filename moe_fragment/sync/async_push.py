@@ -31,13 +31,14 @@ from moe_fragment.sync.state import (
 
 @dataclass
 class PendingPush:
-    """A pseudo-gradient that was pushed to the parameter server and whose reply has not been applied.
+    """A pseudo-gradient that was sent to the parameter server. The server's reply has not been applied yet.
 
     Attributes:
-        healthy: whether the weights were finite. If not, zeros were pushed.
-        tokens, steps: the amount of training since the previous push of this fragment.
-        captured: this gateway's slice of the local fp32 weights at the time of the push.
-        answer: the server's reply; None on non-gateway ranks and for a push loaded from a checkpoint.
+        fragment: the index of the part of the model that the pseudo-gradient covers.
+        healthy: whether the local weights were finite. If not, zeros were sent.
+        tokens, steps: the amount of training since the previous pseudo-gradient for this part of the model.
+        captured: this gateway's slice of the local fp32 weights at the time of sending.
+        answer: a future for the server's reply. None on non-gateway ranks and after loading from a checkpoint.
     """
 
     fragment: int
@@ -56,7 +57,10 @@ class PendingPush:
 
 
 class AsyncFragment:
-    """The sync state of one model fragment. Tensors hold this gateway's slice of it and are empty on other ranks."""
+    """The state for syncing one part of the model with the parameter server.
+
+    Each gateway stores the state for its own slice of those parameters. On other ranks, the weight tensors are empty.
+    """
 
     def __init__(self, vector: RailVector, masters: Sequence[torch.Tensor], decay: float | None) -> None:
         self.vector = vector
@@ -73,16 +77,15 @@ class AsyncFragment:
     def unmerged_update(
         self, local: torch.Tensor, pushed: PendingPush | None, counts: torch.Tensor
     ) -> torch.Tensor:
-        """Return the local weight change that the parameter server's new global weights do not include yet.
-
-        The last pseudo-gradient sent to the server may have received no reply. In that case, `counts` shows whether the
-        server applied it, and the error-feedback residual is updated to match. The result is zero if that
-        pseudo-gradient came from non-finite weights.
+        """Return the local weight change that the parameter server has not applied yet.
 
         Args:
             local: this gateway's slice of the local fp32 weights.
-            pushed: the pseudo-gradient without a reply, if any. If given, the call is collective over the cluster.
-            counts: how many sequences per cluster the new global weights were trained on.
+            pushed: the last update sent to the server, if no reply arrived. If given, all ranks of the cluster must
+                call this method, and the error-feedback residual is updated. The result is zero if `pushed` was
+                computed from non-finite weights.
+            counts: the number of training sequences from each cluster that the server's weights include. An increase
+                for this cluster shows that the server applied `pushed`.
         """
         if pushed is None:
             return local - self.base
@@ -116,7 +119,11 @@ class AsyncFragment:
         counts: torch.Tensor,
         outstanding: Mapping[str, Any] | None,
     ) -> PendingPush | None:
-        """Load the fragment from a checkpoint, and return any push that was still awaiting the server's reply."""
+        """Load the sync state of this part of the model from a checkpoint.
+
+        The checkpoint may have been saved while an update awaited the parameter server's reply. In that case,
+        `outstanding` holds the update's metadata, and the restored update is returned. Otherwise, the result is None.
+        """
         self.tokens, self.steps, self.counts = metadata["tokens"], metadata["steps"], counts
         self.base = read_interval(self.vector, OUTER, read)
         if self.feedback is not None:

@@ -13,7 +13,11 @@ from moe_fragment.sync.norms import square_norm
 def compression_norms(
     codec: Codec, payload: torch.Tensor, delta: torch.Tensor, feedback: ErrorFeedback | None
 ) -> tuple[float, float, float]:
-    """Return the squared L2 norms of the compression error, the codec's input (with residual) and its output."""
+    """Measure the error of compressing `delta` into `payload`.
+
+    Returns three squared L2 norms: (compression error, codec input, decoded payload). The codec input is `delta` plus
+    the error-feedback residual, if any.
+    """
     sent = codec.decode(payload, delta.numel())
     error = delta - sent if feedback is None or feedback.pending is None else feedback.pending
     return square_norm(error), square_norm(error + sent), square_norm(sent)
@@ -22,10 +26,14 @@ def compression_norms(
 def relative_residual_norm(
     feedback: ErrorFeedback | None, error_square: float, update_square: float
 ) -> float | None:
-    """Return the residual's L2 norm relative to the update's, or None without error feedback.
+    """Return the L2 norm of the error-feedback residual divided by the L2 norm of the update.
 
-    A ratio that keeps growing means that the codec cannot keep up with training. `error_square` and `update_square` are
-    squared norms, summed over clusters, of the compression error and of the updates before adding the residual.
+    A ratio that keeps growing means that compression error is piling up. Returns None if error feedback is off or the
+    update is zero.
+
+    Args:
+        error_square: the squared norm of the compression error, summed over clusters.
+        update_square: the squared norm of the update without the residual, summed over clusters.
     """
     if feedback is None or not update_square:
         return None
@@ -33,9 +41,10 @@ def relative_residual_norm(
 
 
 def settle_residual(feedback: ErrorFeedback | None, applied: bool) -> None:
-    """Commit the pending residual if the update was applied, and discard it otherwise.
+    """Update the error-feedback residual after a synchronization.
 
-    A cluster that sent no update keeps its previous residual.
+    Compressing an update produces a new residual. If the update was `applied`, the new residual replaces the old one.
+    If the update was not applied or this cluster sent none, the old residual is kept.
     """
     if feedback is None:
         return

@@ -23,10 +23,13 @@ from moe_fragment.sync.canonical import CanonicalVector, FlatRun, interval, merg
 
 @dataclass(frozen=True)
 class _Slice:
-    """A range of `size` elements that is copied between a rank and a gateway.
+    """A contiguous range of parameter elements that is copied between a rank and a gateway.
 
-    On the rank, `flat` is the index of the buffer, and `position` is the start within that buffer. On the gateway,
-    `offset` is the start within the gateway's share of the flattened parameters.
+    Attributes:
+        flat: the index of the rank's buffer that holds the range.
+        position: where the range starts in the rank's buffer.
+        offset: where the range starts in the gateway's buffer.
+        size: the number of elements.
     """
 
     flat: int
@@ -95,9 +98,10 @@ class RailVector:
         self._held = self._plan([[*owned, *copied] for owned, copied in layouts])
 
     def _plan(self, layouts: Sequence[Sequence[FlatRun]]) -> _ExchangePlan:
-        """Compute which elements this rank exchanges with each rank of its cluster to gather or scatter the vector.
+        """Compute which parameter ranges this rank exchanges with each rank of its cluster.
 
-        `layouts[i]` lists the ranges of the flattened parameters that local rank i holds.
+        The plan is used to gather sharded parameters onto the gateways and to scatter them back. `layouts[i]` lists the
+        ranges of the flattened parameters that local rank i holds.
         """
         rails = {gateway: rail for rail, gateway in enumerate(self.fabric.gateways)}
         local_runs = layouts[self.fabric.local_rank]
@@ -126,8 +130,10 @@ class RailVector:
     def collect(self, flats: Sequence[torch.Tensor]) -> torch.Tensor:
         """Gather the sharded parameters or gradients onto the cluster's gateways.
 
-        `flats` are the flat buffers that hold this rank's shards, on any device. Each gateway returns its slice of the
-        full vector as a new CPU tensor. Other ranks return an empty tensor.
+        The tensors are treated as one concatenated vector, which is divided among the gateways. Each gateway returns
+        its slice as a new CPU tensor. Other ranks return an empty tensor.
+
+        `flats` are 1-D buffers with this rank's part of the parameters or gradients. They may be on any device.
         """
         buffer = torch.empty(self.size, dtype=self.dtype)
         sent = [HostCopy.of(_cat(flats, slices, self.dtype)) for slices in self._owned.local]
@@ -166,7 +172,11 @@ class RailVector:
                 start += piece.size
 
     def _exchange(self, send: list[torch.Tensor], arrived: list[torch.Tensor]) -> list[torch.Tensor]:
-        """Send `send[i]` to local rank i and receive `arrived[i]` from it. This rank's own entry is not copied."""
+        """Run an all-to-all among the ranks of this cluster, and return `arrived`.
+
+        `send[i]` goes to local rank i, and `arrived[i]` receives the data from that rank. The tensor that this rank
+        sends to itself is placed in `arrived` without a copy.
+        """
         works = []
         for peer, data in enumerate(arrived):
             if peer == self.fabric.local_rank:

@@ -79,7 +79,11 @@ def collect(config: FleetConfig, *, step: int | None = None, quiet: bool = False
 
 
 def _replaced_clusters(config: FleetConfig) -> set[str]:
-    """Return the absent clusters whose experts other clusters have taken over. A model export does not need them."""
+    """Return the names of the clusters that have left the run and been replaced.
+
+    A cluster is replaced when the remaining clusters take over its experts. Its checkpoint is then not needed to export
+    the model.
+    """
     run, names = config.run_directory, config.fleet().names
     failed_over = {
         *config.placement.adopted,

@@ -67,7 +67,10 @@ class _Transfer(Inputs):
 
 
 class AllReduce(_Transfer):
-    """Inputs of a `plan --check` case for a ring all-reduce over nodes that have one link each."""
+    """Inputs for predicting the time and traffic of a ring all-reduce.
+
+    Each node is assumed to have one network link. `plan --check` compares the prediction with an expected value.
+    """
 
     backend: CaseInsensitive[all_reduce.Backend] = "nccl"
     nodes: Count
@@ -80,7 +83,10 @@ class AllReduce(_Transfer):
 
 
 class Send(_Transfer):
-    """Inputs of a `plan --check` case for sending one message between two nodes."""
+    """Inputs for predicting the time to send one message between two nodes.
+
+    `plan --check` compares the prediction with an expected value.
+    """
 
     backend: CaseInsensitive[all_reduce.Backend] = "nccl"
 
@@ -90,7 +96,10 @@ class Send(_Transfer):
 
 
 class Tcp(Inputs):
-    """Inputs of a `plan --check` case for the throughput of parallel TCP streams over one path."""
+    """Inputs for predicting the throughput of parallel TCP streams between two hosts.
+
+    `plan --check` compares the prediction with an expected value.
+    """
 
     rtt_ms: NonNegative
     streams: Count = 1
@@ -103,7 +112,10 @@ class Tcp(Inputs):
 
 
 class HierarchicalAllReduce(Inputs):
-    """Inputs of a `plan --check` case for an all-reduce over nodes that have several accelerators each."""
+    """Inputs for predicting the time and traffic of an all-reduce across multi-GPU nodes.
+
+    `plan --check` compares the prediction with an expected value.
+    """
 
     backend: CaseInsensitive[all_reduce.Backend] = "nccl"
     bytes: Positive
@@ -133,7 +145,10 @@ class HierarchicalAllReduce(Inputs):
 
 
 class DataParallelSync(_Transfer):
-    """A data-parallel sync by all-reduce, or by a central or sharded parameter server."""
+    """Inputs for predicting the duration of one data-parallel synchronization.
+
+    `method` selects all-reduce, a central parameter server or a sharded parameter server.
+    """
 
     nodes: Count
     method: CaseInsensitive[all_reduce.SyncMethod]
@@ -207,7 +222,11 @@ class OuterUtilisation(Inputs):
 
 
 class ParameterCount(Inputs):
-    """Inputs of a `plan --check` case for a model's total, active and per-component parameter counts."""
+    """Inputs for predicting a model's parameter counts.
+
+    The counts include the total, the parameters active per token, the trunk and the experts. `plan --check` compares
+    them with expected values.
+    """
 
     config: Shape
 
@@ -220,7 +239,10 @@ class ParameterCount(Inputs):
 
 
 class Wire(Inputs):
-    """Inputs of a `plan --check` case for the encoded size of a parameter vector."""
+    """Inputs for predicting the size of a parameter vector after a codec compresses it.
+
+    `plan --check` compares the prediction with an expected value.
+    """
 
     params: Positive
     codec: str

@@ -67,7 +67,8 @@ def stage_ranks(site: Site, candidate: Candidate) -> int:
 def micro_batch_tokens(job: Job, site: Site, candidate: Candidate, cluster: int) -> int:
     """Return the largest number of tokens that a rank of `cluster` has in one micro-batch.
 
-    In a cross-cluster pipeline, every cluster processes the whole global batch.
+    The count is based on the cluster's share of the global batch. In a cross-cluster pipeline, that share is the whole
+    global batch.
     """
     _check_cluster(candidate, cluster)
     if min(candidate.batches) < 0:
@@ -87,8 +88,8 @@ def stages(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[Stage
     Each stage records how many micro-batches it can have in flight. Under 1F1B, that is p - s for stage s of p
     (arXiv:2104.04473, section 2.2).
 
-    If the pipeline spans clusters, p includes the stages of all later clusters. Each later link between clusters also
-    adds `candidate.cover` micro-batches, to hide its transfer time.
+    If the pipeline spans clusters, p includes the stages of all later clusters. A stage also keeps extra
+    micro-batches in flight to hide network delay: `candidate.cover` for each cluster boundary after the stage.
     """
     part = cluster_partition(shape, candidate, cluster)
     return _stages(shape.num_layers, shape.dense_layers, *part, candidate.stages, candidate.micro_batches)
@@ -255,10 +256,11 @@ def _check_cluster(candidate: Candidate, cluster: int) -> None:
 
 
 def expert_rows(job: Job, site: Site, candidate: Candidate, *, experts_held: int, cluster: int) -> float:
-    """Return the (token, expert) pairs that the busiest rank computes per MoE layer and micro-batch.
+    """Estimate the expert workload of the busiest rank in `cluster`.
 
-    With token dispatch, an expert that only one cluster holds processes tokens from all clusters. In all other modes,
-    a cluster processes only its own tokens.
+    The result is the number of (token, expert) pairs per MoE layer and micro-batch. If `candidate` sends tokens between
+    clusters, an expert that only this cluster holds processes tokens from all clusters. Otherwise, only the cluster's
+    own tokens count.
     """
     shape = job.model
     check_experts(shape, candidate, experts_held, cluster)
@@ -288,9 +290,10 @@ def expert_rows(job: Job, site: Site, candidate: Candidate, *, experts_held: int
 def dispatched_tokens(
     job: Job, site: Site, candidate: Candidate, *, experts_held: int, cluster: int
 ) -> tuple[float, float]:
-    """Return the tokens that one rank sends to and receives from other clusters, per layer and micro-batch.
+    """Estimate how many tokens one rank exchanges with other clusters, as (sent, received).
 
-    A token is sent once to each remote cluster that holds at least one of its experts.
+    The counts are per MoE layer and micro-batch. A token is sent once to each remote cluster that holds any of the
+    token's selected experts.
     """
     shape = job.model
     check_experts(shape, candidate, experts_held, cluster)

@@ -85,7 +85,8 @@ def _improving_swaps(
     Args:
         owner_E: the current cluster of each expert.
         limit_C: the maximum load of each cluster after the swaps.
-        softness: the factor that discounts each additional expert that a token uses on the same remote cluster.
+        softness: smooths the traffic cost so that the search does not get stuck. A token's first expert on a remote
+            cluster costs one transfer. Each further expert there costs `softness` times as much as the previous one.
         least: the saving that a swap must exceed.
     """
     saved_EE = _savings(sample, owner_E, softness)
@@ -115,8 +116,8 @@ def _savings(sample: RoutingSample, owner_E: Ints, softness: float) -> Floats:
 
     Args:
         owner_E: the cluster of each expert.
-        softness: the discount for a token that uses several experts on one remote cluster. These experts cost 1,
-            `softness`, `softness**2`, and so on.
+        softness: smooths the traffic cost so that the search does not get stuck. A token's first expert on a remote
+            cluster costs one transfer. Each further expert there costs `softness` times as much as the previous one.
     """
     served_NK = owner_E[sample.ids_NK]
     count_NC, remote_NC = _counts_and_costs(sample, served_NK)

@@ -317,11 +317,13 @@ class FastEngine:
         return True
 
     def _waits_until(self, start_s: float) -> float:
-        """Return a running total of the pipeline stages' wait time at simulated time `start_s`.
+        """Return a counter for measuring the pipeline stages' wait time between two simulated times.
 
-        The total is only meant for taking differences between two repetitions of a simulator state. `self.waits` alone
-        is not enough, because it counts only finished forward and backward passes. Unfinished passes may have run
-        longer in one repetition, so their elapsed time is added.
+        Read the counter at two times `start_s` with the same simulator state, and subtract the readings. A single
+        reading is not meaningful.
+
+        `self.waits` covers only finished forward and backward passes. This counter adds the elapsed time of unfinished
+        passes, which can differ between the two readings.
         """
         begun = [stage.begun_s / len(stage.clock) - start_s for stage in self._running if stage.layers]
         return self.waits - sum(begun)
@@ -330,7 +332,7 @@ class FastEngine:
         """Return a key for detecting when the simulation's timing repeats.
 
         The key records how long after `start_s` each pipeline stage and each link becomes free. It also records which
-        links carry a background transfer.
+        links carry a transfer that overlaps with training.
         """
         queue, background = self.links.free
         clocks = np.array([stage.clock for stage in self._running])
@@ -343,9 +345,10 @@ class FastEngine:
         )
 
     def _skippable_periods(self, start_s: float, period_s: float) -> int:
-        """Return how many cycles of repeating events, each `period_s` long, fit before a background transfer ends.
+        """Return how many repetitions of a timing pattern the simulator can safely skip.
 
-        The end of a transfer frees bandwidth, so events stop repeating there.
+        Each repetition lasts `period_s`. Skipping must stop before any ongoing background transfer ends, because the
+        freed bandwidth changes the timing.
         """
         queue, background = self.links.free
         shared = background[background > start_s]
@@ -374,5 +377,8 @@ def _events(work: Pass) -> list[tuple[np.ndarray, ...]]:
 
 
 def _sent(work: Pass) -> np.ndarray:
-    """Return a matrix whose entry [i, j] is the bytes from cluster i to cluster j in one forward or backward pass."""
+    """Return the all-to-all traffic of one forward or backward pass.
+
+    Entry [i, j] of the result is the number of bytes that cluster i sends to cluster j.
+    """
     return np.asarray(work.layers * sum((exchange.messages.size for exchange in work.exchanges), np.zeros(1)))

@@ -116,11 +116,12 @@ def _links(fabric: Fabric) -> dict[str, dict[str, Any]]:
 def _measure_link(rail: Rail, cluster: int, clusters: int, source: int, target: int) -> list[float]:
     """Measure the link from cluster `source` to cluster `target` by timing test messages.
 
-    `cluster` is the caller's cluster index, and `clusters` is the number of clusters.
+    `cluster` is the caller's cluster index, and `clusters` is the number of clusters. One test message is sent for each
+    size in `_SIZES`.
 
     Returns:
-        `[round_trip_seconds, *transfer_seconds, *connection_counts]` on `source`, and an empty list elsewhere. There is
-        one transfer time and one connection count per message size in `_SIZES`.
+        On `source`, a list that starts with the round-trip time in seconds. Next come the messages' transfer times in
+        seconds, and then the number of parallel connections that each message used. Other clusters get an empty list.
     """
     empty = torch.empty(0, dtype=torch.uint8)
     times = []
