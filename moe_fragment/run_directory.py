@@ -128,7 +128,8 @@ def _hash(fields: dict[str, Any]) -> str:
 def is_final_checkpoint(run: Path, step: int) -> bool:
     """Return whether the checkpoint of `step` holds the final state of a finished run.
 
-    The checkpoint must have been saved after the clusters' last sync. None of its files may be missing or truncated.
+    The clusters sync once more when training ends, and the checkpoint must have been saved after that sync. Return
+    False if a checkpoint file is missing or truncated.
     """
     path = checkpoint_path(run, step)
     try:
@@ -219,8 +220,11 @@ def pop_restart_request(run: Path) -> str:
 def write_change_stop(run: Path, handed_over: Sequence[str] | None) -> None:
     """Record that this cluster has stopped so that clusters can be added or removed.
 
-    `handed_over` names the leaving clusters that copied their experts to a remaining cluster. Pass None to clear the
-    record. Clearing overwrites the file, because deleting it would leave stale copies on other hosts.
+    A cluster that is being removed first copies its experts to a remaining cluster. `handed_over` names the clusters
+    that have done so.
+
+    Pass None to clear the record by overwriting its file. Other hosts may hold a copy of the directory, and a deletion
+    would not reach them.
     """
     if handed_over is not None or (run / _CHANGE_STOP).exists():
         (run / _CHANGE_STOP).write_text(json.dumps(handed_over), encoding="utf-8")
@@ -249,7 +253,10 @@ def read_total_steps(cluster_directory: Path) -> int:
 
 
 def mark_script_finished(cluster_directory: Path) -> None:
-    """Record that a script ran to its end, even if it left its training loop before the final step."""
+    """Record that the user's training script finished normally.
+
+    A script that breaks out of its training loop early also counts as finished.
+    """
     _write_number(cluster_directory / _SCRIPT_FINISHED, 1)
 
 
@@ -259,10 +266,10 @@ def is_script_finished(cluster_directory: Path) -> bool:
 
 
 def reset_script_state(cluster_directory: Path) -> None:
-    """Clear the progress records of a user's training script before the script is launched.
+    """Reset the recorded step total and finished flag before the user's training script is launched.
 
-    The total step count and the finished flag are set to 0. Their files are overwritten, because deleting them would
-    leave stale copies on other hosts.
+    Both files are overwritten with 0 rather than deleted. Other hosts may hold a copy of the directory, and a deletion
+    would not reach them.
     """
     for name in (_TOTAL_STEPS, _SCRIPT_FINISHED):
         _write_number(cluster_directory / name, 0)

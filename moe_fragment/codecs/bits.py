@@ -1,8 +1,10 @@
-"""Packs b-bit integers into bytes, least significant bits first. The last byte is zero-padded.
+"""Packs integers of 1 to 16 bits into bytes.
 
-Widths 1, 2 and 4 have a fast path that views several one-byte codes as one little-endian integer and gathers their
-bits in its highest byte with one multiplication. Other widths use the reference implementation, `pack_groups` and
-`unpack_groups`, which works byte by byte on groups of codes that end on a byte boundary.
+The least significant bits come first, and the last byte is zero-padded.
+
+Integers of 1, 2 or 4 bits take a fast path. It reads several uint8 inputs as one little-endian word. A single
+multiplication then moves all their bits into the word's highest byte. The general implementation, `pack_groups` and
+`unpack_groups`, works one byte at a time.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ _WIDE = {1: torch.int64, 2: torch.int32, 4: torch.int16}
 
 
 def code_dtype(bits: int) -> torch.dtype:
-    """Return the dtype of unpacked codes: uint8 up to 8 bits, int32 above."""
+    """Return the dtype that stores `bits`-bit integers before packing: uint8 for up to 8 bits, otherwise int32."""
     return torch.uint8 if bits <= 8 else torch.int32
 
 

@@ -1,7 +1,7 @@
-"""Advice on fixing a diagnosed problem.
+"""Advice on fixing a problem that was diagnosed in a training run.
 
-A setting is suggested only if it is valid for the run and not yet in use. `diagnose --replay` is suggested only for
-steps that can be run again.
+The advice suggests only settings that are valid for the run and not yet in use. If the affected steps can be
+reproduced, it may also suggest rerunning them with `diagnose --replay`.
 """
 
 from __future__ import annotations

@@ -64,7 +64,10 @@ def find_anomalies(evidence: Evidence) -> list[Anomaly]:
 
 
 def baseline_loss(loss: pd.Series) -> pd.Series:
-    """Return, for each step, the lowest rolling median that the loss reached before that step."""
+    """Return the baseline against which loss spikes are measured.
+
+    The loss is smoothed with a rolling median. The baseline at each step is the lowest smoothed loss before that step.
+    """
     return trailing_median(loss).cummin()
 
 
@@ -171,9 +174,9 @@ def _not_finite(evidence: Evidence) -> Iterator[Anomaly]:
 
 
 def expert_loads(evidence: Evidence, layer: int) -> pd.DataFrame:
-    """Return the tokens routed to each expert of `layer`, summed over clusters and over windows of steps.
+    """Return a table of how many tokens the whole fleet routed to each expert of `layer`.
 
-    There is one row per window, indexed by the window's first step.
+    Each column is an expert. Each row sums a fixed number of consecutive steps and is indexed by the first of them.
     """
     steps, parts = evidence.steps.to_numpy(), []
     for start in range(0, len(steps), _CHUNK_STEPS):
@@ -183,7 +186,10 @@ def expert_loads(evidence: Evidence, layer: int) -> pd.DataFrame:
 
 
 def starved_experts(evidence: Evidence) -> list[tuple[int, int, int]]:
-    """Return (first step, layer, expert) for each expert that receives almost no tokens until the end of the run."""
+    """Find the experts that became almost unused and never recovered.
+
+    Return a `(step, layer, expert)` tuple for each. From `step` onward, the expert received almost no tokens.
+    """
     experts = []
     for layer in range(evidence.log.layers):
         load = expert_loads(evidence, layer)

@@ -25,7 +25,10 @@ from moe_fragment.models.transformers_equivalent import transformers_equivalent
 def write_standalone(
     joined: ConsolidatedModel, checkpoint: Checkpoint, out: Path, dtype: torch.dtype | None
 ) -> Exported:
-    """Write weights and configuration, converting FragmentMoe to a built-in transformers class if possible."""
+    """Write a model's weights and configuration to `out` in Hugging Face format.
+
+    FragmentMoe, this package's own architecture, is converted to an equivalent transformers architecture if one exists.
+    """
     manifest = checkpoint.manifest
     if dtype is None:
         dtype = getattr(torch, manifest.base.dtype) if manifest.base else torch.float32

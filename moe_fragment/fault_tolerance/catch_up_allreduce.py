@@ -1,14 +1,14 @@
 """Sends the trunk to a rejoining cluster while the fleet keeps training with gradient all-reduce.
 
-The rejoining cluster reads no data yet, so its stale trunk affects nothing. Its experts do not depend on the trunk, so
-they process other clusters' tokens from the first step.
+In each step, an up-to-date cluster sends one chunk of its weights and optimizer moments, as they were before the step.
+The rejoining cluster then runs the same optimizer step as the fleet, using the all-reduced gradients. Chunks that have
+arrived therefore stay bitwise equal to the sender's, and nothing is sent twice.
 
-In each step, an up-to-date cluster (the donor) sends one contiguous range (a window) of weights and optimizer moments.
-The values are from before that step. The rejoining cluster applies every optimizer step with the fleet's summed
-gradients. Received windows therefore stay bitwise equal to the donor's, and nothing is sent twice.
+A chunk is sized so that its transfer fits in one step. The Muon optimizer updates whole matrices, so a chunk never
+splits such a matrix. Experts that are replicated on several clusters are sent in the same way.
 
-A window is sized so that its transfer fits in one step. It never splits a matrix that the Muon optimizer updates as a
-whole. Replicated experts are transferred in the same way.
+During the transfer, the rejoining cluster trains on no batches of its own, so its outdated trunk is harmless. Its
+experts can already process tokens from other clusters, because those clusters compute the experts' inputs.
 """
 
 from __future__ import annotations
@@ -105,10 +105,10 @@ class AllReduceCatchUp(CatchUp):
                 self._start_transfer(donor, cluster, window, step)
 
     def _receive_window(self, *, blocking: bool = False) -> bool:
-        """On a rejoining cluster, receive and store the next range of weights and optimizer moments.
+        """On a rejoining cluster, receive one chunk of weights and optimizer moments. Return False on failure.
 
-        Return False if the transfer failed. The transfer time normally sets the size of the following range. `blocking`
-        means that training is paused for the transfers, so the size grows regardless of the time.
+        This also sizes the next chunk so that its transfer fits within one training step. Pass `blocking=True` if
+        training is paused. There is then no step to fit within, so the chunks grow up to the maximum size.
         """
         window = self._pending.get(self._fabric.cluster)
         if window is None:

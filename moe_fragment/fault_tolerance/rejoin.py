@@ -61,7 +61,10 @@ class Rejoin(Restorer):
         """Why the fleet must restart from its last common checkpoint, or an empty string. Equal on all clusters."""
 
     def join(self) -> Progress:
-        """Join the running fleet and return this cluster's progress. Raise `FleetError` if it is not admitted."""
+        """Join the running fleet, and return the step count and data positions to continue from.
+
+        Raise `FleetError` if the fleet does not admit this cluster.
+        """
         with self._loading():
             loaded_step = self._preload()
         step, newcomers = self._fabric.join()
@@ -89,7 +92,10 @@ class Rejoin(Restorer):
         return self._progress
 
     def admit(self, step: int, newcomers: Sequence[int], progress: Progress) -> None:
-        """Send the rejoining clusters the state they need to join after `step`. Raise `FleetError` if they cannot."""
+        """Send the training state to the rejoining clusters, `newcomers`.
+
+        `step` is the last step completed before they join. Raise `FleetError` if the rejoin fails.
+        """
         if self._start_catch_up(step, newcomers, progress):
             self._log_peer_restores(step)
             return

@@ -30,7 +30,10 @@ def print_report(summary: Mapping[str, Any], console: Console | None = None) -> 
 
 
 def render(summary: Mapping[str, Any]) -> RenderableType:
-    """Render a run summary as rich tables. Figures that depend on emulated links are labelled as such."""
+    """Render a run summary as tables for the `rich` library.
+
+    If the run emulated its network links, the affected numbers are labelled as emulated.
+    """
     builders = (tables.overview, tables.absences, tables.interruptions, tables.time_breakdown, tables.stages)
     built = [table(summary) for table in builders]
     parts: list[RenderableType] = [_to_rich(table) for table in built if table.rows]

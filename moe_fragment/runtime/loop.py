@@ -88,7 +88,11 @@ class TrainLoop:
         self._route_for_training()
 
     def start(self, cleanup: ExitStack) -> None:
-        """Start from scratch, resume or rejoin. Resources to release at the end are added to `cleanup`."""
+        """Prepare this rank for training.
+
+        The rank starts a new run, resumes from a checkpoint, or rejoins a running fleet. Callbacks that release the
+        loop's resources are registered on `cleanup`.
+        """
         fleet, config, fabric = self.fleet, self._config, self._fabric
         cleanup.callback(self.checkpointer.close)
         cleanup.callback(self.replicas.close)
@@ -260,10 +264,10 @@ class TrainLoop:
         self._check_outer_steps(syncs)
 
     def _update_progress(self, readers: Sequence[int], syncs: Sequence[SyncReport]) -> None:
-        """Update the number of sequences that each cluster has read, after a step.
+        """Advance the clusters' data positions after a training step.
 
-        `readers` are the clusters that read data in the step. The counts become final when `syncs` reports a successful
-        outer step. If a cluster is lost before then, its count is rolled back.
+        `readers` are the clusters that read a batch in this step. If `syncs` reports a successful outer step, a
+        snapshot of the positions is kept. A cluster that fails later rereads its data from that snapshot.
         """
         config, fabric, progress = self._config, self._fabric, self.progress
         self.policy.record_lost_clusters(progress.step - 1)
@@ -371,9 +375,10 @@ class TrainLoop:
             self.restart(f"the remaining clusters take over the {part} of cluster {' and '.join(lost)}")
 
     def stop_for_change(self, *, can_train: bool) -> None:
-        """Stop training if a topology change, such as adding a cluster, was requested and the fleet is ready for it.
+        """Save a checkpoint and raise `TrainingStopped` if the user asked to add or remove clusters.
 
-        Stopping saves a checkpoint and raises `TrainingStopped`. `can_train` is False once no training steps remain.
+        `can_train` says whether the fleet can run more steps. If so, the stop is postponed until all clusters have
+        synced their updates, so that no work is lost.
         """
         if message := self._changes.prepare_if_due(can_train=can_train):
             self._stop("stopped", message)
@@ -414,10 +419,13 @@ class TrainLoop:
             self.save(scheduled=scheduled)
 
     def save(self, *, scheduled: bool = True) -> None:
-        """Save a checkpoint, start its backup and log the event. Collective over the cluster only.
+        """Save a checkpoint, start backing it up to another cluster, and log the save.
 
-        Nothing is saved during a rollback or while this cluster rejoins the fleet, because the weights do not match the
-        step counter then. `scheduled` means that all clusters save this same step.
+        All ranks of this cluster must call this method. Pass `scheduled=True` only if every cluster saves at this step,
+        because it allows old checkpoints to be deleted.
+
+        Nothing is saved while this cluster is rolling back or rejoining, because its weights do not yet match the step
+        counter.
         """
         if not self.policy.has_valid_state or self._rank.cluster_index not in self._fabric.contributing:
             return

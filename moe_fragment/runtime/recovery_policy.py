@@ -27,7 +27,7 @@ _POLL_S = 0.5
 
 
 class RecoveryPolicy(ABC):
-    """Restores the state of a `TrainLoop` and handles its membership changes."""
+    """Decides how training starts or resumes, and what happens when a cluster is lost or rejoins."""
 
     has_valid_state = True
     """Whether the model's state corresponds to the loop's step count, so that a checkpoint may be saved."""
@@ -40,14 +40,25 @@ class RecoveryPolicy(ABC):
 
     @abstractmethod
     def start(self) -> Progress:
-        """Start from scratch, resume from a checkpoint or rejoin, and return the resulting progress."""
+        """Set up the training state, and return the step count and data positions to start from.
+
+        The cluster starts a new run, resumes from a checkpoint, or rejoins a fleet that is already training.
+        """
 
     @abstractmethod
     def admit(self) -> str:
-        """Admit the clusters that wait to rejoin. Return the reason if the fleet must restart, else an empty string."""
+        """Let waiting clusters rejoin the fleet.
+
+        This can require a restart of the fleet, for example to assign pipeline layers to a new cluster. Return the
+        reason for the restart, or an empty string if no restart is needed.
+        """
 
     def run(self, steps: Callable[[], Iterator[Step]]) -> Iterator[Step]:
-        """Yield from `steps()`, and call it again after each rollback to a checkpoint."""
+        """Yield the training steps that `steps()` produces.
+
+        A subclass may roll training back to a checkpoint after a failure. It then calls `steps()` again to continue
+        from that checkpoint.
+        """
         return steps()
 
     def cluster_report(self, report: StepReport) -> StepReport:
@@ -58,7 +69,10 @@ class RecoveryPolicy(ABC):
         return report
 
     def wait_for_experts(self) -> None:
-        """Block until every expert that the next step needs is available, from its own cluster or as a frozen copy."""
+        """Block until all experts that the next step needs are available.
+
+        A lost cluster's experts become available when it rejoins, or when another cluster loads read-only copies.
+        """
         return
 
     def report(self, kind: str, message: str) -> None:
@@ -70,10 +84,10 @@ class RecoveryPolicy(ABC):
         self._fleet.log_event(kind, message)
 
     def record_lost_clusters(self, step: int, consequence: str = "training continues without it") -> None:
-        """Log each cluster that was lost since the last call.
+        """Log each cluster that was lost since the last call, and rewind its data position.
 
-        Its training since the last completed outer step is lost too, so its position in the data is reset to that
-        point. `consequence` tells the reader of the log what happens next.
+        The position goes back to the last completed outer step, because the cluster's later updates were never synced.
+        The text `consequence` is appended to the log message.
         """
         if self._fabric.present == self._present:
             return
@@ -290,7 +304,7 @@ class RollbackPolicy(RecoveryPolicy):
             loop.back_up()
 
     def _restore(self) -> Progress:
-        """Load the latest checkpoint that all stages have."""
+        """Load the latest checkpoint that every stage of the cross-cluster pipeline has saved."""
         fleet, state = self._fleet, self._loop.state
         for flat in range(len(state.shards.masters())):
             state.shards.set_moments(flat, {})  # a checkpoint of step 0 has no moments to overwrite these

@@ -43,7 +43,10 @@ class ValueFormatOptions(Section):
 
     @property
     def bits(self) -> float:
-        """Average bits per value of a large vector, including scales."""
+        """Average encoded bits per value, including any per-block quantization scales.
+
+        Use `payload_bytes` for the exact size of a given vector, which includes padding and other fixed overhead.
+        """
         return float(self.value_bits)
 
     @abstractmethod
@@ -99,7 +102,10 @@ class BlockScaledOptions(ValueFormatOptions):
 
     @property
     def bits(self) -> float:
-        """Average bits per value of a large vector, including scales."""
+        """Average encoded bits per value, including the per-block quantization scales.
+
+        The figure assumes that all blocks are full. Use `payload_bytes` for the exact size of a given vector.
+        """
         return self.width + (8 * SCALE_BYTES / self.block if self.block else 0)
 
     def payload_bytes(self, size: int) -> int:
@@ -174,7 +180,7 @@ class SigmaOptions(ValueFormatOptions):
 
     @property
     def value_bits(self) -> int:
-        """Bits per quantized value, excluding codebooks."""
+        """Bits per quantized value, excluding each block's dequantization table."""
         return self.width
 
     @property
@@ -184,7 +190,10 @@ class SigmaOptions(ValueFormatOptions):
 
     @property
     def bits(self) -> float:
-        """Average bits per value of a large vector, including codebooks."""
+        """Average encoded bits per value, including each block's dequantization table.
+
+        The figure assumes that all blocks are full. Use `payload_bytes` for the exact size of a given vector.
+        """
         return self.width + (8 * SCALE_BYTES * self.bins / self.block if self.block else 0)
 
     def codebook_bytes(self, size: int) -> int:
@@ -225,7 +234,10 @@ class PursuitOptions(ValueFormatOptions):
 
     @property
     def bits(self) -> float:
-        """Average bits per value of a large vector, as set by the `bits` option."""
+        """The configured average number of encoded bits per value.
+
+        Use `payload_bytes` for the exact size of a given vector, which includes padding and other fixed overhead.
+        """
         return self.rate
 
     @property
@@ -273,14 +285,15 @@ class SparsifierOptions(Section):
     @property
     @abstractmethod
     def density(self) -> float:
-        """Fraction of a large vector's values that is sent."""
+        """Fraction of the input values that sparsification keeps, ignoring rounding."""
 
     @property
     @abstractmethod
     def index_bits(self) -> float:
-        """Index overhead in bits per input element.
+        """Index overhead in bits per element of the dense input.
 
-        This is the size of the kept values' indices divided by the length of the dense input, for a long input.
+        Each kept value is sent with its index. For example, keeping 1 value in 4 with 8-bit indices costs 2 bits per
+        element. Padding is not counted.
         """
 
     @abstractmethod
@@ -289,13 +302,17 @@ class SparsifierOptions(Section):
 
     @abstractmethod
     def index_bytes(self, size: int) -> int | None:
-        """Return the bytes of the indices for a vector of `size` values, or None if they depend on the data."""
+        """Return the bytes needed to encode the indices of the values that sparsification keeps.
+
+        `size` is the length of the dense input. Return None if the byte count depends on the data.
+        """
 
 
 class TopKOptions(SparsifierOptions):
     """Blockwise top-k sparsification by magnitude.
 
-    A shorter last block keeps the same density, rounded up. Indices are relative to their block, in ascending order.
+    Each full block keeps `k` values. A shorter last block keeps proportionally fewer, rounded up. The kept values'
+    indices count from the start of their block and are sent in ascending order.
     """
 
     k: Count = 64
@@ -311,7 +328,7 @@ class TopKOptions(SparsifierOptions):
 
     @property
     def density(self) -> float:
-        """Fraction of a large vector's values that is sent: k / block."""
+        """Fraction of the values in a full block that top-k keeps: `k / block`."""
         return self.k / self.block
 
     @property
@@ -321,9 +338,9 @@ class TopKOptions(SparsifierOptions):
 
     @property
     def index_bits(self) -> float:
-        """Index overhead in bits per input element.
+        """Index overhead in bits per element of the dense input.
 
-        This is the size of the kept values' indices divided by the length of the dense input, for a long input.
+        A full block of `block` elements sends `k` indices, so the overhead is `k / block` times the bits per index.
         """
         return self.density * self.index_width
 
@@ -386,10 +403,9 @@ class ThresholdOptions(SparsifierOptions):
 
     @property
     def index_bits(self) -> float:
-        """Index overhead in bits per input element.
+        """Index overhead in bits per element of the dense input.
 
-        Each block sends the number of values that it keeps, and their indices. The size of both is divided by the
-        block's length before sparsification.
+        The overhead consists of one index per kept value, plus one count of kept values per block.
         """
         return self.density * self.index_width + self.count_width / self.block
 

@@ -34,9 +34,10 @@ _RETRY_S = 0.2
 
 
 class Stream:
-    """One end of a connection through an object store.
+    """One end of a bidirectional byte stream that runs through an object store such as S3.
 
-    `outgoing` and `incoming` are object-name prefixes. `on_traffic` is called with each byte count sent or received.
+    The stream writes objects under the name prefix `outgoing` and reads objects under the prefix `incoming`.
+    `on_traffic` is called with the number of bytes whenever data is sent or received.
     """
 
     def __init__(

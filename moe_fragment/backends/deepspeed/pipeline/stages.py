@@ -30,10 +30,10 @@ class PipelineLayer:
 
 
 def pipeline_layers(model: Any, asked_by: str = "deepspeed: pipeline.stages") -> list[PipelineLayer]:
-    """Return the pipeline layers of a complete model in execution order.
+    """Return the model's embedding, decoder layers, final norm and head, in execution order.
 
-    Raises:
-        ConfigError: the model is not a plain sequence of layers. The message names the setting `asked_by`.
+    `model` must still have all its layers. Raise `ConfigError` if it cannot be split into pipeline stages. `asked_by`
+    is the config key that enabled pipelining, and appears in the error message.
     """
     decoder, head = model.base_model, getattr(model, HEAD, None)
     children = dict(decoder.named_children())
@@ -62,7 +62,11 @@ def pipeline_layers(model: Any, asked_by: str = "deepspeed: pipeline.stages") ->
 
 
 def is_tied(model: Any) -> bool:
-    """Return whether the head and the embedding share a trainable weight; a frozen one needs no gradient exchange."""
+    """Return whether the output head and the input embedding share a trainable weight.
+
+    The first and last pipeline stages must exchange the gradients of such a weight. A frozen weight has no gradients,
+    so it does not count.
+    """
     weight = model.get_input_embeddings().weight
     return model.get_output_embeddings().weight is weight and bool(weight.requires_grad)
 
@@ -131,9 +135,12 @@ def copy_layer(model: Any, index: int) -> tuple[Any, StageRange]:
 
 
 def run(model: Any, stage: StageRange, inputs: Any, **options: Any) -> tuple[Any, Any]:
-    """Run a model pruned to `stage` on token ids [batch, seq] (first stage) or hidden states [batch, seq, hidden].
+    """Run the forward pass of one pipeline stage. `model` must contain only the layers of `stage`.
 
-    Returns the hidden states, or the logits [batch, seq, vocab] on the last stage, and the model's full output object.
+    The first stage takes token ids [batch, seq] as `inputs`. Later stages take hidden states [batch, seq, hidden].
+
+    Return the stage's output tensor and the full transformers output object. The tensor holds logits [batch, seq,
+    vocab] on the last stage, and hidden states on the others.
     """
     source = {"input_ids": inputs} if stage.is_first else {"inputs_embeds": inputs}
     if not stage.is_last:
