@@ -183,8 +183,8 @@ class Checkpointer:
     def confirm_step(self, step: int) -> None:
         """Record that all clusters have reached `step`.
 
-        They have then all saved the periodic checkpoints up to `step`. The newest of these checkpoints is protected
-        from deletion, so that the whole fleet can resume from it.
+        Reaching `step` implies that every cluster has saved the periodic checkpoints up to that step. The newest such
+        checkpoint is protected from deletion, so that the whole fleet can resume from it.
         """
         if self._first_unconfirmed is not None:
             self.common_step = max(saved for saved in saved_steps(self.directory) if saved <= step)

@@ -1,7 +1,7 @@
 """Tokenize documents once per host into a cache file that all ranks memory-map.
 
 Tokens are streamed to the file, so memory use depends on the longest document and not on the corpus size. Very long
-documents are tokenized in pieces, split at line starts where every tokenizer begins a new word.
+documents are tokenized in pieces. Each piece begins at the start of a line, so no word is cut in two.
 """
 
 from __future__ import annotations
@@ -63,8 +63,9 @@ def stored_tokens(
 ) -> npt.NDArray[Any]:
     """Return a dataset's tokens, memory-mapped from the cache file `path`.
 
-    The documents are tokenized first if they are not cached. Each document starts with `bos` and ends with EOS. `kind`
-    is the value of the `data.tokenizer` setting. The `bytes` tokenizer has a faster implementation.
+    The documents are tokenized first if they are not cached. Each document starts with the token ids in `bos` and ends
+    with EOS. `kind` is the `data.tokenizer` setting. If `kind` is `bytes`, the UTF-8 bytes of the text are used
+    directly as tokens, which is faster.
     """
 
     def make(partial: Path) -> None:
@@ -108,7 +109,10 @@ def _write(
 def token_arrays(
     texts: Iterable[str | None], tokenizer: PreTrainedTokenizerBase, kind: str, bos: Sequence[int] = ()
 ) -> Iterator[npt.NDArray[Any]]:
-    """Yield the tokens of all non-empty texts, each followed by EOS, in arrays of arbitrary length."""
+    """Tokenize `texts` and yield the token ids as a stream of arrays.
+
+    One text may span several arrays. An EOS token is appended to each text. Empty texts are skipped.
+    """
     documents = (text for text in texts if text)
     end = np.array([tokenizer.eos_token_id])
     if kind == BYTES:

@@ -25,7 +25,11 @@ from moe_fragment.settings.fleet import FleetConfig
 
 
 class StartListener(Protocol):
-    """Hooks that validate and log the start of training, on every rank. `resumed_step` is None for a new run."""
+    """Hooks that validate and log the start of training.
+
+    The hooks run on every rank. Their `resumed_step` argument is the step of the loaded checkpoint, or None for a new
+    run.
+    """
 
     def check_start(self, resumed_step: int | None) -> None:
         """Validate the run before training starts. Raising an error here aborts the start on all clusters."""
@@ -106,6 +110,7 @@ class Restorer:
             receivers: the indices of the clusters that need the checkpoint.
             earlier: this cluster's own older checkpoint, if this cluster is a receiver and has one.
             is_donor: whether this cluster has the checkpoint of `step` and can send from it.
+            change: the change to the run's list of clusters, if clusters are being added or removed.
         """
         restore = PeerRestore(
             self._config, self._checkpointer, step, receivers, earlier, is_donor=is_donor, change=change
@@ -118,9 +123,12 @@ class Restorer:
     def _start_from(self, step: int | None, rebuild: CheckpointTransaction | None = None) -> Progress:
         """Load the checkpoint of `step` and return the training progress.
 
-        The run log is opened only after all clusters confirm that they can start. If the checkpoint was rebuilt from
-        other clusters, `rebuild` is the transaction that wrote it. The transaction is also committed only after the
-        confirmation.
+        After loading, all clusters must confirm that they can start training. Only then is the run log opened.
+
+        Args:
+            step: the step to resume from, or None for a new run.
+            rebuild: the uncommitted write of a checkpoint that was recovered from other clusters, if any.
+                The write is committed once all clusters have confirmed.
         """
         with self._loading():
             error = try_on_cluster(self._fabric, self._load_and_check, step)
@@ -183,7 +191,7 @@ class Restorer:
     def _log_peer_restores(self, step: int) -> None:
         """Log which other clusters restored their experts from a checkpoint older than `step`.
 
-        This is recorded locally because the logs of those clusters may not be accessible from here.
+        The entries go to this cluster's event log, because the other clusters' logs may not be accessible from here.
         """
         for cluster, restored in self._peer_steps.items():
             name = self._clusters[cluster]

@@ -133,7 +133,11 @@ class FragmentMoeRouter(ExactBuffers):
         return torch.topk(choice_TE, self.top_k, dim=-1, sorted=self.scoring == "softmax").indices
 
     def _best_groups(self, choice_TE: Tensor) -> Tensor:
-        """Return a mask [T, E] of the `topk_group` expert groups whose two best scores have the largest sum."""
+        """Select the best `topk_group` groups of experts for each token, as in DeepSeek-V3.
+
+        Groups are ranked by the sum of their two highest expert scores. The result is a mask [tokens, experts] that is
+        True for the experts in the selected groups.
+        """
         choice_TGX = choice_TE.unflatten(-1, (self.n_group, -1))
         sums_TG = choice_TGX.topk(2, dim=-1).values.sum(dim=-1)
         best_TG = torch.zeros_like(sums_TG, dtype=torch.bool)
@@ -141,10 +145,12 @@ class FragmentMoeRouter(ExactBuffers):
         return best_TG.unsqueeze(-1).expand_as(choice_TGX).flatten(1)
 
     def restrict(self, held: tuple[int, ...] | None) -> None:
-        """Route only to the experts in `held`, which must list at least `top_k` ids. None lifts the restriction.
+        """Restrict routing to the expert ids in `held`.
 
-        If `held` has only part of one of the `n_group` expert groups, group-limited routing is disabled, because the
-        best groups might have too few experts.
+        `held` must list at least `top_k` experts. Pass None to allow all experts again.
+
+        Some routers first select groups of experts, as in DeepSeek-V3. Group selection is turned off if `held` covers
+        only part of a group, because the selected groups might then have fewer than `top_k` allowed experts.
         """
         if held is not None and len(held) < self.top_k:
             raise ValueError(
@@ -181,7 +187,11 @@ class FragmentMoeRouter(ExactBuffers):
 
     @torch.no_grad()
     def count(self, index_TK: Tensor, token_mask_T: Tensor | None = None) -> None:
-        """Add the assignments of non-padding tokens to `tokens_per_expert`, if `is_counting` is set."""
+        """Add the number of tokens routed to each expert to `tokens_per_expert`.
+
+        `index_TK` holds the expert ids chosen for each token. Padding tokens are not counted. This method does nothing
+        if `self.is_counting` is False.
+        """
         # Do not count again when activation checkpointing reruns the forward during backward.
         if not self.is_counting or torch._C._current_graph_task_id() != -1:
             return
@@ -192,7 +202,11 @@ class FragmentMoeRouter(ExactBuffers):
 
 
 def assignments(index_TK: Tensor, num_experts: int, token_mask_T: Tensor | None = None) -> Tensor:
-    """Count the non-padding tokens assigned to each expert, deterministically: [..., T, K] to int64 [..., E]."""
+    """Count the non-padding tokens routed to each expert.
+
+    `index_TK` holds the chosen expert ids, with shape [..., tokens, top_k]. The result is an int64 tensor
+    [..., num_experts]. The computation is deterministic.
+    """
     counts_TK = torch.ones_like(index_TK)
     if token_mask_T is not None:
         counts_TK = counts_TK * token_mask_T[..., None].bool()
@@ -201,15 +215,22 @@ def assignments(index_TK: Tensor, num_experts: int, token_mask_T: Tensor | None 
 
 
 def balance_loss(scores_BSE: Tensor, index_BSK: Tensor, token_mask_BS: Tensor | None = None) -> Tensor:
-    """Compute one layer's sequence-wise load-balancing loss, `E * sum_e f_e P_e`, from unbiased scores.
+    """Compute the load-balancing loss of one MoE layer.
 
-    This is the Switch loss (arXiv 2101.03961, eq. 4 to 6) within each sequence (DeepSeek-V3, arXiv 2412.19437, eq.
-    17 to 20). `f_e` is the number of assignments to expert e per token, and `P_e` its mean normalized score.
-    Uniform routing gives K, and collapse onto K experts up to E. Tokens that are False in the mask are excluded;
-    without any token the loss is 0.
+    This is the Switch Transformer loss (arXiv 2101.03961, eq. 4 to 6). It is computed per sequence, as in DeepSeek-V3
+    (arXiv 2412.19437, eq. 17 to 20). Balance over the global batch is left to the router bias.
 
-    Sequences are averaged with their token counts as weights, so the step's loss does not depend on how it is split
-    over micro-batches and ranks. Balance over the global batch is left to the router bias.
+    With E experts, a sequence's loss is `E * sum_e f_e P_e`. `f_e` is the fraction of tokens routed to expert e. `P_e`
+    is that expert's mean normalized score. With top-K routing, the loss is K if the load is uniform. It can reach E if
+    all tokens choose the same experts.
+
+    The result is the mean over sequences, weighted by token count. It therefore does not matter how a batch is split
+    over micro-batches and ranks.
+
+    Args:
+        scores_BSE: the router's scores without the bias, [batch, sequence, E].
+        index_BSK: the chosen expert ids, [batch, sequence, K].
+        token_mask_BS: False for tokens to ignore. The loss is 0 if all tokens are ignored.
     """
     batch, length, num_experts = scores_BSE.shape
     share_BSE = scores_BSE / scores_BSE.sum(dim=-1, keepdim=True).clamp(min=_SIGMOID_SUM_EPS)
@@ -266,10 +287,14 @@ def reset_router_load(model: nn.Module) -> None:
 
 @torch.no_grad()
 def update_router_bias(model: nn.Module, load_LE: Tensor, present_LE: Tensor | None = None) -> None:
-    """Update every router's selection bias once (arXiv 2408.15664, algorithm 1).
+    """Update every router's load-balancing bias (arXiv 2408.15664, algorithm 1).
 
-    The update is `bias += rate * sign(mean load - load)`, centered to prevent drift. Call it once per optimizer
-    step on every rank, with `router_load` summed over all ranks. Only experts in the mask `present_LE` are updated.
+    The update is `bias += rate * sign(mean load - load)`, centered on zero to prevent drift. Call this function on
+    every rank, once per optimizer step.
+
+    Args:
+        load_LE: token counts [MoE layers, experts] from `router_load`, summed over all ranks.
+        present_LE: a mask of the same shape that selects the experts to update. The default is all experts.
     """
     all_routers = routers(model)
     if not all_routers or any(router.e_score_correction_bias is None for router in all_routers):

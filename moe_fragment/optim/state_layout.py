@@ -143,8 +143,8 @@ def _rebuild(optimizer: Any, group: Mapping[str, Any], parameter: torch.Tensor) 
 def _assign_keys(state: Mapping[str, Any]) -> dict[str, str]:
     """Choose the checkpoint key for each tensor in a parameter's optimizer state.
 
-    Returns a mapping from checkpoint key (`exp_avg` or `exp_avg_sq`) to the key in `state`. Momentum is always saved as
-    `exp_avg`, because some codecs read the running mean gradient from that key.
+    Checkpoints use Adam's keys, `exp_avg` and `exp_avg_sq`, for every optimizer. The result maps these keys to the
+    optimizer's own keys in `state`. Momentum is always saved as `exp_avg`, because some codecs read it from there.
     """
     keys = sorted(key for key, value in state.items() if key != "step" and value is not None)
     for key in keys:

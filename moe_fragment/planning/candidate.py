@@ -23,7 +23,10 @@ class Engine(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Candidate:
-    """A training configuration. Per-cluster tuples follow the order of `Fleet.sites`."""
+    """A training configuration for the planner to evaluate.
+
+    Some fields are tuples with one entry per cluster, in the same order as the fleet's cluster list (`Fleet.sites`).
+    """
 
     strategy: PlannedStrategy
     """Trunk sync strategy. `pipeline` splits the layers across clusters instead; each cluster then holds all

@@ -16,9 +16,10 @@ if TYPE_CHECKING:
 
 
 class OuterSteps:
-    """Runs cross-cluster synchronization between optimizer steps; collective over the fleet.
+    """Synchronizes the clusters between optimizer steps.
 
-    `admit` is a callback that lets waiting clusters rejoin.
+    Methods are collective over the fleet. While this cluster waits for its peers, it calls the `admit` callback so that
+    disconnected clusters can rejoin.
     """
 
     def __init__(
@@ -50,7 +51,11 @@ class OuterSteps:
         return report.plus(time.monotonic() - started_s, self._fabric.clock.reset()), syncs
 
     def final_sync(self, tokens: float) -> list[SyncReport]:
-        """Run a final outer step on all synced parameters, with retries. `tokens` is the last step's token count."""
+        """Run the last outer step of training, retrying on failure.
+
+        This outer step covers all parameters that are synchronized across clusters. `tokens` is the number of tokens
+        that this cluster processed in its last training step.
+        """
         syncs: list[SyncReport] = []
         attempts = self._config.fabric.max_retries + 1
         for _ in range(attempts):
@@ -69,9 +74,10 @@ class OuterSteps:
             callback.post_sync(reports)
 
     def wait_for_peers(self, *, last: bool = False) -> None:
-        """With asynchronous sync, wait until the other clusters have reached this cluster's step.
+        """Wait until the other clusters have reached this cluster's training step.
 
-        Lost clusters can rejoin during the wait. Pass `last=True` when waiting before the run's final outer step.
+        Only asynchronous strategies need to wait. Disconnected clusters can rejoin in the meantime. Pass `last=True` at
+        the end of training, to tell the other clusters that this one has finished.
         """
         while not self._executor.sync.barrier(self._fleet.progress.step, last=last):
             if self._fabric.should_stop(alone=True):

@@ -1,4 +1,7 @@
-"""Limits on the size and structure of configuration files, checked before any section is built."""
+"""Limits on the size and nesting depth of configuration files.
+
+The limits are checked before a file's contents are converted to settings objects.
+"""
 
 from __future__ import annotations
 

@@ -109,7 +109,11 @@ class FleetConfig(RecipeSection):
 
     @classmethod
     def from_dict(cls, data: Mapping[str, Any], where: str = "recipe") -> Self:
-        """Validate a raw configuration whose referenced files are already inlined. Errors start with `where`."""
+        """Build and validate a configuration from a dictionary.
+
+        References to other files, such as a topology file, must already be replaced by their contents. `where` names
+        the source of `data` and is used as the prefix of error messages.
+        """
         try:
             config = cls(**data)
             normalized = cls.normalize(data)
@@ -229,12 +233,19 @@ class FleetConfig(RecipeSection):
         return self.stages_of(self.fleet().names[0])
 
     def stages_of(self, cluster: str) -> int:
-        """Return the number of pipeline stages inside a cluster: always 1 for a user's own training script."""
+        """Return the number of pipeline stages inside a cluster.
+
+        This base class, used by custom training scripts, always returns 1. The `Recipe` subclass reads the number from
+        the DeepSpeed configuration.
+        """
         return 1
 
     @property
     def given_layers(self) -> dict[str, int] | None:
-        """The layer count per cluster from `cross_cluster_pipeline.layers`, or None if no counts are given."""
+        """The number of layers that the user assigned to each cluster of a cross-cluster pipeline.
+
+        None if the `cross_cluster_pipeline.layers` setting gives no explicit counts.
+        """
         return self.chain.layers if self.chain is not None and isinstance(self.chain.layers, dict) else None
 
     @property
@@ -286,7 +297,10 @@ class FleetConfig(RecipeSection):
 
     @property
     def replica_refresh_steps(self) -> int:
-        """Steps between refreshes of a cluster's frozen copies of remote experts (`experts.exchange: replicas`)."""
+        """The number of steps between updates of a cluster's copies of other clusters' experts.
+
+        Clusters keep these frozen copies only with the setting `experts.exchange: replicas`.
+        """
         default = _DEFAULT_REFRESH_STEPS if self.sync.is_gradient else self.sync.every
         return self.experts.replica_refresh_every or default
 
@@ -342,11 +356,13 @@ class FleetConfig(RecipeSection):
     def place(
         self, topology: Topology, *, num_experts: int, layers: Sequence[int], top_k: int | None = None
     ) -> Placement:
-        """Assign the model's experts to clusters. `layers` lists the indices of the MoE layers.
+        """Assign the model's experts to clusters.
 
-        Some settings route tokens only within their own cluster. Every cluster must then hold at least `top_k` experts
-        per layer; `top_k=None` skips this check. `transformers` models do not need the check, because they drop any
-        remote experts that the router selects.
+        Args:
+            layers: the indices of the MoE layers.
+            top_k: the number of experts chosen per token. If the settings keep tokens within their own cluster,
+                each cluster must hold at least this many experts per layer. Pass None to skip this check.
+                `transformers` models can skip it, because they ignore selected experts that are not local.
 
         Raises:
             ConfigError: the placement does not fit the model or the fleet.
@@ -375,9 +391,10 @@ class FleetConfig(RecipeSection):
     def facts(self) -> dict[str, Any]:
         """Return the settings that must be equal on all clusters.
 
-        Each key is the word `recipe` and a setting's name, as in `recipe train.steps`. Paths, addresses, trackers and
-        the script are omitted, because they may differ between clusters. The list of failed-over clusters is omitted
-        too, because a rejoining cluster learns it from its peers.
+        Keys have the form `"recipe <setting>"`, such as `"recipe train.steps"`. The result omits:
+
+        * Paths, addresses, metric trackers and the training script, which may differ between clusters.
+        * The list of failed clusters whose experts were reassigned. A rejoining cluster gets this list from its peers.
         """
         topology = self.fleet()
         facts: dict[str, Any] = {}
@@ -390,10 +407,10 @@ class FleetConfig(RecipeSection):
         return facts
 
     def dump(self) -> str:
-        """Return the fields that the user set as YAML, including overrides and the contents of referenced files.
+        """Return the user's settings as YAML, without filling in defaults.
 
-        Some fields also accept an older name. The output uses the current names, unless the user wrote only older
-        names.
+        Overrides and the contents of referenced files are included. A configuration written entirely with legacy field
+        names keeps those names. Any other configuration is written with the current field names.
         """
         return dump_yaml(self._written)
 

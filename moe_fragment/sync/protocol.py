@@ -75,7 +75,8 @@ class SyncStrategy(Protocol):
         gradients. It may run while the trunk gradients are being transferred.
 
         Returns:
-            The squared norm of this gateway's slice of the summed trunk gradient, or 0 if it summed nothing.
+            The squared L2 norm of this gateway's slice of the all-reduced trunk gradient.
+            The result is 0 if this rank did not all-reduce any trunk gradients across clusters.
         """
         self.layout.align_tied_gradients(flats)
         overlap()
@@ -122,19 +123,24 @@ class SyncStrategy(Protocol):
     def codec_loss(self) -> tuple[float, ...]:
         """Return statistics on the error that gradient compression caused in the last step.
 
-        The values are four squared norms, described in `GradientSync.codec_loss`. Not collective.
+        The result holds the squared L2 norms of four vectors: the compression error, the codec's input, the
+        error-feedback residual and the raw gradient. Not collective.
         """
         return (0.0, 0.0, 0.0, 0.0)
 
     def merged_positions(self) -> list[int] | None:
-        """Return the number of training sequences that each cluster has contributed to the global weights.
+        """Return, for each cluster, how many of its sequences the global weights have been trained on.
 
-        Returns None if this strategy does not track these counts. Collective over the cluster.
+        A sequence counts once its update has been merged into the global weights. Only asynchronous strategies track
+        these counts; the others return None. Collective over the cluster.
         """
         return None
 
     def fingerprint(self) -> dict[str, Any]:
-        """Return named values that must be equal on all clusters at startup. Collective over the cluster."""
+        """Return a summary of this strategy's state, such as a hash of the global weights.
+
+        The clusters compare their summaries at startup to check that they are in sync. Collective over the cluster.
+        """
         return {}
 
     def state_dict(self) -> dict[str, Any]:
@@ -143,7 +149,10 @@ class SyncStrategy(Protocol):
         return {"rounds": [], "again": [], "pushed": None, "ended": self.ended}
 
     def state_tensors(self) -> Iterator[StoredPiece]:
-        """Yield this rank's tensors for a checkpoint. Call `state_dict` first. Not collective."""
+        """Yield the tensors that this rank saves in a checkpoint, such as outer momentum.
+
+        Call `state_dict` first, because some strategies take a snapshot of their tensors in that call. Not collective.
+        """
         return iter(())
 
     def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:

@@ -31,7 +31,10 @@ class RecipeTrainer:
         self.fleet = FleetManager(recipe, world, facts=joining_facts(recipe, self.data.facts))
 
     def prepare(self) -> None:
-        """Build the model, then start from scratch, resume or rejoin."""
+        """Build the model and initialize the training state.
+
+        The state is new, loaded from a checkpoint, or recovered by rejoining a fleet that is already training.
+        """
         fleet = self.fleet
         recipe = self.recipe.with_failover(fleet.config.placement.adopted)
         recipe, self.data = agree_on_data(recipe, self.data, fleet.fabric)

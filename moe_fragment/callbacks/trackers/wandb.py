@@ -1,4 +1,8 @@
-"""Logs each cluster as a Weights & Biases run, grouped by fleet. W&B's own settings select the account and mode."""
+"""Logs training metrics to Weights & Biases (W&B).
+
+Each cluster has its own W&B run, and all runs of a fleet share one W&B group. The account and the online or offline
+mode come from the user's W&B settings.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +71,11 @@ class WandbTracker:
 
 
 def _run_id(directory: Path, *, resumes: bool) -> str:
-    """Return the id of the W&B run to resume. If there is none, store a new id in the cluster's run directory."""
+    """Return the W&B run id for this cluster.
+
+    If training resumes and `directory` holds a saved id, that id is reused. Otherwise, a new id is generated and saved
+    in `directory`.
+    """
     if resumes:
         with contextlib.suppress(FileNotFoundError):
             if re.fullmatch(rb"[0-9a-f]{16}", stored := (directory / _ID_FILE).read_bytes().strip()):

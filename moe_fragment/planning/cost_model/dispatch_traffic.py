@@ -47,9 +47,10 @@ def token_bytes(job: Job, candidate: Candidate) -> TokenBytes:
 
 
 def dispatch_counts(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndarray]:
-    """Return two matrices whose entry [i, j] counts the tokens that cluster i sends to cluster j per layer and step.
+    """Estimate how many tokens the clusters send to each other's experts, per layer and step.
 
-    The first holds what the router requests, and the second what the job's traffic budget allows.
+    Returns two matrices, in which entry [i, j] counts the tokens from cluster i to cluster j. The first matrix assumes
+    unlimited traffic. The second applies the job's limit on cross-cluster traffic.
     """
     shape, clusters = job.model, len(candidate.batches)
     dispatches = candidate.exchange == "tokens" and shape.num_experts
@@ -102,7 +103,9 @@ def with_steady_state_budget(
 
 
 def _dispatch_probability(job: Job, candidate: Candidate, pinned: int) -> float:
-    """Return the probability that a token is sent to a remote cluster that owns `pinned` experts per layer.
+    """Return the probability that a token is sent to a given remote cluster.
+
+    `pinned` is the number of experts per layer that only that cluster holds.
 
     Some routers limit each token to a few groups of experts, as in DeepSeek-V3. The estimate ignores that limit if any
     group is split across clusters.

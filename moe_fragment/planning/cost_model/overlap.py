@@ -1,8 +1,12 @@
-"""Reproduces the utilisation simulator of Streaming DiLoCo (arXiv:2501.18512), for `plan --check`.
+"""Simulates compute utilisation as in the Streaming DiLoCo paper (arXiv:2501.18512).
 
-Forward takes a third of a step and backward two thirds, split over equal layers. When a layer finishes backward,
-its reduction joins a FIFO queue on one link. The layer's next forward waits for the result (one step later with
-`streaming_overlap`). Latency, jitter, stragglers, heterogeneous clusters and link sharing are not modelled.
+The `plan --check` command uses this module to reproduce published results.
+
+All layers take the same time, and the backward pass takes twice as long as the forward pass. After a layer's backward
+pass, its all-reduce is queued on a single FIFO link. The layer's next forward pass waits for the result. The
+`streaming_overlap` strategy postpones that wait by one step.
+
+Latency, jitter, stragglers, heterogeneous clusters and link sharing are not modelled.
 """
 
 from __future__ import annotations

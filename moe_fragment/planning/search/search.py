@@ -57,8 +57,11 @@ class Screened:
     def merit(self) -> tuple[float, ...]:
         """The key for ranking training configurations; larger is better.
 
-        Configurations that hide some of a pretrained model's experts from its router rank last. The next criterion is
-        meeting the budget and deadline, followed by the score. `PlanRow.better` uses the same order.
+        The criteria are the same as in `PlanRow.better`. In order of priority, they prefer:
+
+        1. Letting a pretrained model route to all its experts, because restricted routing harms such a model.
+        2. Meeting the budget and deadline.
+        3. A higher score.
         """
         return -self.masks_pretrained, -self.excess, self.score
 
@@ -148,14 +151,15 @@ class Search:
     def _subsets(self, clusters: tuple[int, ...]) -> Iterator[tuple[int, ...]]:
         """Yield the subsets of clusters that the search considers training on.
 
-        A small fleet yields all its subsets. A large fleet has too many, so it yields only these:
+        With at most `MAX_EXHAUSTIVE` clusters, every subset is yielded. A larger fleet has too many subsets, so only
+        these are yielded:
 
         * Every subset of the `MAX_EXHAUSTIVE` fastest clusters.
         * Each cluster alone.
         * The whole fleet, with and without its slowest cluster.
         * Groups of clusters that are joined by fast links.
-
-        Weak clusters are then removed from the best-scoring group one at a time, until its score stops improving.
+        * Subsets from a greedy search, which removes one cluster at a time while the estimated score improves.
+          This search starts from the best subset of the previous two kinds.
         """
         fastest = sorted(clusters, key=lambda index: -self._speed(self._fleet.sites[index]))
         for size in range(min(MAX_EXHAUSTIVE, len(clusters)), 0, -1):
@@ -311,9 +315,10 @@ class Search:
         return wanted if fits else otherwise
 
     def _interleave_chunks(self, fleet: Fleet, candidate: Candidate) -> int:
-        """Return into how many chunks to split a micro-batch, so that token dispatch overlaps with compute.
+        """Return the number of chunks to split each micro-batch into.
 
-        This is the smallest micro-batch size of any cluster, capped at `MAX_INTERLEAVE`.
+        Splitting lets one chunk's communication overlap with another chunk's compute. A chunk needs at least one
+        sequence, so the result is the smallest micro-batch size of any cluster, capped at `MAX_INTERLEAVE`.
         """
         sequences = (
             batch // (stage_ranks(site, candidate) * candidate.micro_batches)
@@ -397,7 +402,7 @@ class Search:
 
 
 def with_stage_rails(fleet: Fleet, candidate: Candidate) -> Fleet:
-    """Return a copy of `fleet` in which every pipeline stage has the same number of rails.
+    """Return a copy of `fleet` whose rails can be divided evenly among the pipeline stages of `candidate`.
 
     The rail count is rounded down to a multiple of the stage count, with at least one rail per stage.
     """

@@ -127,7 +127,11 @@ class Links:
         return float(leaves) + extra_s
 
     def _share(self, link: tuple[int, int], concurrent: tuple[int, ...]) -> float:
-        """Return the fair bandwidth of `link` while its source also sends to the `concurrent` targets."""
+        """Return the bandwidth available on `link`, a (source, target) pair of clusters.
+
+        `concurrent` lists other clusters that the source sends to at the same time. The source's outgoing bandwidth is
+        divided fairly among all these transfers.
+        """
         source = link[0]
         if (link, concurrent) not in self._shares:
             flows = [link, *((source, target) for target in concurrent)]
