@@ -29,7 +29,9 @@ class _Replica:
 
 
 class ConsolidatedModel:
-    """Reads the complete model from `checkpoints`, which maps each cluster's name to its checkpoint of one step.
+    """Reads one complete model from the checkpoints of all clusters.
+
+    `checkpoints` maps each cluster's name to its checkpoint. All checkpoints must be from the same step.
 
     Under DiLoCo it returns the global weights of the last outer step, which the Streaming DiLoCo paper finds better
     than any single replica. Under gossip averaging it returns the mean of the replicas.

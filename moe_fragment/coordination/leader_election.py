@@ -46,7 +46,10 @@ _STORE_TIMEOUT_S = 60.0
 
 
 class LeaderElection:
-    """A transport that finds the coordinator through an object store, and hosts it if there is none.
+    """Connects this process to the fleet's coordinator through an object store.
+
+    The fleet's processes elect a leader, which runs the coordinator. If there is no leader, this process tries to
+    become the leader.
 
     Args:
         address: the fleet's folder in the store.
@@ -93,7 +96,11 @@ class LeaderElection:
         return self._client.failure
 
     def now(self) -> float:
-        """Return a monotonic time in seconds that pauses during store outages."""
+        """Return the time in seconds on the monotonic clock used for heartbeat timeouts.
+
+        The clock pauses while the object store is unreachable. Heartbeats travel through the store, so an outage would
+        otherwise make healthy processes look dead.
+        """
         return self._client.now()
 
     def connect(self, timeout_s: float) -> socket.socket:
@@ -255,7 +262,10 @@ class _HostedCoordinator:
         threading.Thread(target=self._monitor, name="lead", daemon=True).start()
 
     def _monitor(self) -> None:
-        """Periodically delete stale objects from the store, and step down when a newer leader appears."""
+        """Poll the object store, and stop this coordinator once another process is elected leader.
+
+        Each poll also deletes old election records and the messages of exited processes.
+        """
         with contextlib.suppress(ConnectionError):  # this process is leaving the fleet
             while not self._ended.wait(self._heartbeat_s / _POLLS_PER_TIMEOUT):
                 terms = self._client.names(_TERMS)

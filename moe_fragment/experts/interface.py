@@ -37,10 +37,13 @@ def cross_cluster_experts_forward(
 ) -> torch.Tensor:
     """Return each token's weighted sum over its selected experts, [T, D], wherever those experts are placed.
 
-    `module` is an experts module that `fragment` has prepared, and `ids_TK` holds global expert ids.
+    `module` is an experts module of a model that `fragment()` has split among clusters. `ids_TK` holds global expert
+    ids.
 
-    Collective over the fleet, except under `exchange: local`: all ranks call it equally often, with any number of
-    tokens including zero. After a failed exchange, remote outputs are zero and the fleet discards the step.
+    This is a collective call: every rank of the fleet must make it, even with zero tokens. The exception is the setting
+    `exchange: local`, which keeps tokens within their cluster.
+
+    If a transfer between clusters fails, remote experts contribute zeros and the fleet discards the training step.
     """
     path: ExpertPath = getattr(module, ATTRIBUTE)
     if path.force_backward and torch.is_grad_enabled() and not hidden_TD.requires_grad:
@@ -71,7 +74,11 @@ def cross_cluster_experts_forward(
 def with_fetched_experts(
     module: Any, hidden_TD: torch.Tensor, ids_TK: torch.Tensor, weights_TK: torch.Tensor
 ) -> torch.Tensor:
-    """Compute the experts' output [T, D] by fetching remote weights instead of dispatching tokens."""
+    """Compute an MoE layer's expert output without sending tokens to other clusters.
+
+    The parameters of other clusters' experts are copied here instead, and those experts run locally. The result has
+    shape [tokens, hidden size].
+    """
     path: ExpertPath = getattr(module, ATTRIBUTE)
     assert path.weight_gather is not None
     exchange, ticket = path.weight_gather.send(module, hidden_TD)
@@ -88,9 +95,10 @@ def cluster_experts(
 ) -> torch.Tensor:
     """Run this cluster's experts, and return each token's weighted sum of their outputs.
 
-    `slots_TK` holds each token's top-k choices, as indices into this cluster's experts. `work` holds the numbers of
-    tokens to process, as computed by `ExpertPath.work(slots_TK)`. With expert parallelism, all ranks of the cluster
-    must call this function together.
+    `slots_TK` holds each token's top-k choices, as indices into this cluster's experts. `work` says how many (token,
+    expert) pairs there are to compute. Pass the result of `ExpertPath.work(slots_TK)` as a list.
+
+    With expert parallelism, all ranks of the cluster must call this function together.
     """
     path: ExpertPath = getattr(module, ATTRIBUTE)
 
@@ -121,7 +129,8 @@ def experts(
     """Run this rank's experts with a grouped matmul. Return each token's weighted sum of their outputs.
 
     `slots_TK` holds each token's top-k choices, as indices into this rank's experts. The value `module.num_experts`
-    marks an expert on another rank. Such choices are skipped, whereas transformers would process them as zero rows.
+    marks an expert on another rank. Such choices are filtered out first, because transformers would spend work on them
+    only to output zeros.
 
     `pairs` is the number of choices that are not skipped. Passing it avoids a device synchronization. The outputs are
     summed without atomic additions, so the summation order is deterministic.

@@ -1,7 +1,9 @@
 """Exports the checkpoints of all clusters as one model for plain `transformers`, or as an adapter for plain `peft`.
 
-Every file, tensor and config key of the base model that training did not change is either copied to an exported model
-or listed in `Exported.left_out`. At most one layer is in memory at a time.
+A pretrained base model may have files, tensors and config keys that training did not change. These are copied into the
+exported model, and any omissions are listed in `Exported.left_out`.
+
+The export holds at most one layer in memory at a time.
 """
 
 from __future__ import annotations

@@ -49,7 +49,8 @@ def latest_backup(
 ) -> Checkpoint | None:
     """Return the newest intact backup of `cluster`'s experts in the run directory `directory`.
 
-    If that cluster is `gone`, also search its own run directory, in case it is on the same file system. With
+    Pass `gone=True` if `cluster` has left the fleet. The checkpoints that `cluster` wrote itself are then searched too,
+    provided that they are on this file system. With
     `covering`, skip backups that lack experts which have since moved to that cluster in the given placement.
     """
     directories = [*([directory.parent / cluster] if gone else []), _directory(directory, cluster)]
@@ -95,7 +96,7 @@ def _source_hash(backups: Path) -> bytes:
 class ExpertBackup:
     """Sends this cluster's expert backups and stores those of other clusters. Runs on the cluster's rank 0.
 
-    `rates` limits the bytes per second sent to each cluster, by index.
+    `rates` maps a destination cluster's index to the bandwidth limit for backups, in bytes per second.
     """
 
     def __init__(self, directory: Path, clusters: Sequence[str], rates: Mapping[int, float]) -> None:

@@ -4,9 +4,10 @@ This is needed after a lost disk, an outage, or a change of the expert placement
 checkpoint with weights, optimizer state, buffers and sync state, so sender and receiver may be sharded differently.
 Parameters that no peer holds come from the receiver's older checkpoint or from a backup of its experts.
 
-Under DiLoCo, the receiver starts from the global weights. Its count of unsynced tokens and its error-feedback residual
-are reset. A receiver that has saved the same step itself keeps its local progress and residual instead. Every receiver
-keeps its own RNG seed, and its data loader skips to the expected position.
+Under DiLoCo, the restored cluster starts from the global weights. Its count of tokens since the last outer step is
+reset, and so is the codec's error-feedback residual. The exception is a cluster that has its own checkpoint of the same
+step: it keeps its local progress and residual. Every restored cluster keeps its own RNG seed, and its data loader skips
+to the position for the restored step.
 
 When experts move, one cluster's old checkpoint may hold experts that another cluster needs. Old checkpoints are
 therefore replaced only after all new ones are complete. They are deleted only after all clusters agree to start
@@ -97,8 +98,8 @@ class PeerRestore:
     def run(self) -> str:
         """Rebuild the checkpoints of the clusters that are being restored.
 
-        All ranks of the fleet must call this. A restored cluster gets a log message that says where its state came
-        from. The other clusters get an empty string.
+        All ranks of the fleet must call this. On a restored cluster, the return value is a log message that says where
+        the state came from. On other clusters, the return value is an empty string.
 
         Raises:
             FleetError: no cluster has a required parameter, or a transfer failed.
@@ -180,7 +181,10 @@ class PeerRestore:
         return message
 
     def _all_gather(self, key: str, value: Any) -> dict[int, Any]:
-        """All-gather `value` across the present clusters and return the results by cluster index."""
+        """All-gather `value` across the currently connected clusters.
+
+        `key` is a name that identifies this collective call. Returns a dict from cluster index to that cluster's value.
+        """
         return dict(zip(self._fabric.present, self._fabric.gather(key, value), strict=True))
 
     def _try_on_rank_zero(self, function: Callable[..., None], *arguments: Any) -> str | None:
@@ -254,8 +258,9 @@ class PeerRestore:
     def _keeps_inner_steps(self, donor: int, receiver: int) -> bool:
         """Return whether a restored cluster keeps its training progress since the last outer step.
 
-        This requires that the cluster is restored from its own checkpoint (`donor == receiver`). Under asynchronous
-        sync the progress is always dropped, because it may already have been sent to the parameter server.
+        `receiver` is the cluster being restored, and `donor` is the cluster that supplies the checkpoint. The progress
+        is kept only if they are the same cluster. Under asynchronous sync it is always dropped, because the parameter
+        server may already have received that progress.
         """
         return donor == receiver and not self._config.sync.is_asynchronous
 

@@ -1,4 +1,7 @@
-"""Detect optimizers that were built before `fragment` and would silently train the replaced expert parameters.
+"""Detect optimizers that hold outdated expert parameters.
+
+`fragment()` splits a model's experts among the clusters and replaces their parameter objects. An optimizer built before
+that call would silently keep the old objects, which the model no longer uses.
 
 The check runs when an optimizer steps. Finding optimizers earlier would mean scanning every object in the process,
 including partly constructed objects of other threads.

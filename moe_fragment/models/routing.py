@@ -31,7 +31,8 @@ def route_text(model: Any, tokenizer: Any, text: str) -> RoutedText:
     The model is not modified. Text beyond its context length is truncated.
 
     Raises:
-        RoutingError: If the text is empty, the tokenizer does not match, or the model is dense or fragmented.
+        RoutingError: If the text is empty, the tokenizer does not match, or the model has no MoE layers.
+            Also raised if the model's experts have been split among clusters.
     """
     if not text:
         raise RoutingError("there is no text to route; enter some text")

@@ -1,4 +1,4 @@
-"""Writer for one cluster's run log; `layout` describes the format.
+"""Writes one cluster's metrics and events to disk. The `layout` module describes the file format.
 
 One process per cluster owns the writer. Writes are unbuffered, so local readers see each step immediately and a killed
 process loses at most the step it was writing.

@@ -75,7 +75,12 @@ class World:
     watchdog: Watchdog = field(init=False, repr=False, compare=False)
 
     def leave(self) -> None:
-        """Report that this rank is done. The rank that serves the `TCPStore` and coordinator waits for all others."""
+        """Report that this rank has finished the run.
+
+        This matters only if one launcher started the whole fleet. One rank then hosts the `TCPStore` and possibly the
+        coordinator. The other ranks depend on these servers, so the hosting rank waits a limited time for all ranks to
+        finish.
+        """
         if self.store is None:
             return
         self.store.add("left", 1)
@@ -144,10 +149,13 @@ def find_world(
     environment: MutableMapping[str, str] = os.environ,
     timeout: timedelta = _DEFAULT_TIMEOUT,
 ) -> World:
-    """Read the launcher's environment. If `cluster` is None, rewrite it to describe this rank's cluster only.
+    """Determine this process's cluster and rank from the launcher's environment variables.
 
-    `coordinator` defaults to the topology's. `heartbeat_timeout_s` applies if this process starts the coordinator.
-    `timeout` limits each wait for the launcher's other ranks.
+    `cluster=None` means that one launcher started the whole fleet. Variables such as `RANK` and `WORLD_SIZE` are then
+    rewritten in `environment`, so that DeepSpeed sees only this process's cluster.
+
+    `coordinator` is the coordinator's address, by default `topology.coordinator`. `heartbeat_timeout_s` is used only if
+    this process starts the coordinator. `timeout` limits each wait for the launcher's other ranks.
 
     Raises:
         WorldError: no launcher started this process, the number of ranks is wrong, or the coordinator is unknown.
@@ -291,8 +299,11 @@ def host_store(host: str, port: int) -> dist.TCPStore:
 def _use_network(hardware: Cluster, environment: MutableMapping[str, str]) -> None:
     """Select the network interface for gloo and NCCL in a cluster with several hosts.
 
-    NCCL chooses its own interfaces unless `inner_network` is set. gloo would resolve the host name, which often gives
-    loopback. Raises `ConfigError` if this host is not in `inner_network`.
+    If the cluster's topology entry sets `inner_network`, both libraries use this host's interface on that network.
+    `ConfigError` is raised if there is no such interface.
+
+    Otherwise, NCCL chooses for itself. gloo gets the interface that reaches `MASTER_ADDR`, unless the user has set one.
+    gloo's default is avoided because it resolves the host name, which often gives a loopback address.
     """
     if _is_on_one_host(environment):
         return  # `init_cluster` selects loopback

@@ -209,9 +209,11 @@ class SyncConfig(RecipeSection):
     def fitted(self, steps: int, inner_momentum: float) -> SyncConfig:
         """Return a copy with the outer momentum and learning rate adapted to a run of `steps` steps.
 
-        This applies only with `outer.auto_scale`. It lowers the momentum and moves the learning rate towards 1.
-        Momentum m averages over 1 / (1 - m) outer steps, so a short run would carry its first, large updates to the
-        end. With a short sync interval, it would also reapply updates that the inner optimizer's momentum still holds.
+        This applies only with `outer.auto_scale`. The momentum is lowered, and the learning rate moves towards 1.
+
+        High outer momentum hurts in two cases. Momentum m averages over 1 / (1 - m) outer steps, so a short run never
+        forgets its large early updates. With frequent syncs, the outer and inner momentum both repeat the same recent
+        updates. `inner_momentum` is the inner optimizer's momentum coefficient.
         """
         given = self.outer
         if not given.fit:

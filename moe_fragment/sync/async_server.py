@@ -24,7 +24,10 @@ _ENDED = "the parameter server has stopped"
 
 @dataclass(frozen=True)
 class SyncerAnswer:
-    """The parameter server's reply to a push: the fragment's global weights after the outer step.
+    """The parameter server's reply to a cluster that sent a pseudo-gradient.
+
+    The model is synchronized in parts called fragments. The reply carries one fragment's global weights after the outer
+    step.
 
     Attributes:
         version: the number of outer steps that this server has applied to the fragment.
@@ -93,7 +96,10 @@ class SyncerHost:
             thread.start()
 
     def offer(self, push: Push) -> Future[SyncerAnswer]:
-        """Submit a fragment's pseudo-gradient to the server, and return a future for its next global weights."""
+        """Submit a cluster's pseudo-gradient to the parameter server.
+
+        Returns a future for the server's reply, which holds the updated global weights.
+        """
         future: Future[SyncerAnswer] = Future()
         with self._changed:
             if self._ended:
@@ -105,7 +111,7 @@ class SyncerHost:
         return future
 
     def leave(self, cluster: int) -> None:
-        """Stop waiting for pushes from `cluster`."""
+        """Mark `cluster` as inactive, so that outer steps no longer wait for its pseudo-gradients."""
         with self._changed:
             self._syncer.leave(cluster, time.monotonic())
             self._changed.notify_all()

@@ -47,9 +47,9 @@ class Policy:
     Attributes:
         outer: the outer optimizer.
         quorum: the number of clusters that must push a fragment before its outer step.
-        overlap: the time budget of a push, in training steps.
+        overlap: the time budget for the server's reply, measured in training steps. Clusters keep training meanwhile.
         grace: the fraction of the remaining time budget to spend waiting for more pushes once `quorum` is reached.
-            The budget starts at the first push.
+            The budget starts when the first push for an outer step arrives.
         merge: how to combine pushes. `average` takes their weighted mean. `rda` averages each tensor's norm and
             direction separately, except for embeddings and the output head.
         staleness: how many pushes a cluster may be ahead of the slowest cluster. Beyond that, the server delays its
@@ -66,7 +66,9 @@ class Policy:
 
 @dataclass(frozen=True)
 class Push:
-    """One cluster's pseudo-gradient for one fragment.
+    """A pseudo-gradient that a cluster sends to the parameter server.
+
+    The model is synchronized in parts called fragments. Each `Push` covers one fragment.
 
     Attributes:
         version: the number of outer steps included in the weights that the cluster started from.
@@ -122,6 +124,12 @@ class ServerState:
         """Load the parameter server's state from a cluster's checkpoint.
 
         Returns None if the checkpoint has no server state.
+
+        Args:
+            vectors: the parameter layout of each separately synchronized part of the model.
+            read: reads tensor data from the checkpoint.
+            holds: given a kind of state and a parameter name, returns whether the checkpoint has that tensor.
+            counts: loads the number of training sequences that each cluster has contributed.
         """
 
         def stored(kind: str, vector: RailVector) -> torch.Tensor | None:
@@ -192,7 +200,10 @@ class Syncer:
         return ServerState(list(self.weights), list(self.velocities), list(self.counts))
 
     def offer(self, push: Push, now_s: float) -> None:
-        """Queue a push for the next outer step. Each cluster may have at most one push queued."""
+        """Queue a cluster's pseudo-gradient for the next outer step.
+
+        `now_s` is the time of arrival. Each cluster may have at most one pseudo-gradient queued.
+        """
         pending = self._pending.setdefault(push.fragment, _PendingRound(now_s))
         pending.pushes[push.cluster] = push
         self._pushed[push.cluster] += 1
@@ -200,7 +211,7 @@ class Syncer:
         self._update_deadline(pending, now_s)
 
     def leave(self, cluster: int, now_s: float) -> None:
-        """Stop waiting for pushes from `cluster`."""
+        """Mark `cluster` as inactive, so that outer steps no longer wait for its pseudo-gradients."""
         self._active.discard(cluster)
         for pending in self._pending.values():
             self._update_deadline(pending, now_s)
@@ -226,7 +237,10 @@ class Syncer:
 
     @property
     def next_deadline_s(self) -> float | None:
-        """When the next outer step is due if no more updates arrive, or None if too few clusters have sent one."""
+        """The time for which the next outer step is scheduled, in seconds.
+
+        None if too few clusters have sent their pseudo-gradients. The step may run earlier if more of them arrive.
+        """
         deadlines = [
             pending.deadline_s for pending in self._pending.values() if pending.deadline_s is not None
         ]
@@ -235,8 +249,10 @@ class Syncer:
     def merge(self, now_s: float) -> list[tuple[int, int]]:
         """Apply the outer optimizer steps that are due at time `now_s`.
 
-        Returns (cluster, model fragment) pairs that say which updated weights to send to which cluster. A cluster that
-        is too far ahead of the slowest one is left out until a later call.
+        The model is synchronized in parts called fragments. Returns the replies to send, as (cluster, fragment) index
+        pairs. The caller should send each listed cluster the new weights of that fragment.
+
+        If a cluster is too far ahead of the slowest cluster, its reply is held back until a later call.
         """
         due = [
             fragment

@@ -1,4 +1,8 @@
-"""Fleet-wide evaluation. Every rank runs the same number of forwards, whatever its share of the held-out data."""
+"""Evaluates the model on held-out data, which is divided among the fleet's ranks.
+
+A forward pass can involve collective communication. All ranks therefore run the same number of forward passes, even if
+some have fewer sequences to evaluate.
+"""
 
 from __future__ import annotations
 
@@ -144,9 +148,9 @@ def _assign(
 
     Returns this rank's sequences and an upper bound on the number of sequences per rank.
 
-    Each entry of `groups` holds sequences that certain clusters can read. They are assigned round-robin to those
-    clusters' ranks, so every rank evaluates a part of every dataset of its cluster. This matters when the trunk's
-    weights differ between clusters.
+    Each entry of `groups` holds sequences and lists the clusters that can read them. The sequences are assigned
+    round-robin to those clusters' ranks. Every rank thus evaluates a part of each dataset that it can read. Clusters
+    may have different trunk weights, so an uneven mix of datasets would bias the loss.
     """
     local, counts = [groups[0].sequences[:0]], [0] * len(replicas)
     for group, size in zip(groups, sizes, strict=True):

@@ -20,7 +20,11 @@ _MAGNITUDES = [0.0, *(2.0**-power for power in range(6, -1, -1))]
 
 @stage("fp4")
 class Fp4(ValueFormat, Fp4Options):
-    """Four bits per value, covering 7 powers of two. The relative error on Gaussian data is 0.195 at any block size."""
+    """A codec stage that quantizes each value to a 4-bit float.
+
+    Each block of values shares a scale. A magnitude is rounded to zero, or to the scale times one of 7 powers of two.
+    The relative error on Gaussian data is 0.195, regardless of the block size.
+    """
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
         """Encode each value in four bits: the sign in the highest bit, and an exponent code e in the other three.

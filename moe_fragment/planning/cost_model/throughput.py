@@ -25,9 +25,11 @@ def bubble_fraction(stages: int, micro_batches: int, chunks: int = 1) -> float:
 def goodput(chips: float, mtbi_s: float, clusters: int, lost_s: float = LOST_S) -> float:
     """Estimate the fraction of time that is spent training rather than recovering from failures.
 
-    The estimate is `1 / (1 + chips / clusters^PARTS_EXPONENT * lost_s / mtbi_s)`. It ignores that repair times vary,
-    and that a run may need a minimum number of clusters. The planner uses the per-cluster model in the `availability`
-    module instead.
+    The estimate is `1 / (1 + chips / clusters^PARTS_EXPONENT * lost_s / mtbi_s)`. `PARTS_EXPONENT` is a fitted constant
+    for how much splitting the chips into clusters reduces downtime.
+
+    The formula ignores that repair times vary, and that a run may need a minimum number of clusters. The planner
+    therefore uses the more detailed `availability` module instead.
 
     Args:
         mtbi_s: the mean time between interruptions of one chip.

@@ -118,7 +118,11 @@ class Simulator:
         return StepState(self.now, self.links.sent.copy(), dict(self.waits))
 
     def repeat(self, since: StepState, times: int) -> None:
-        """Fast-forward the simulation by replaying the interval from the snapshot `since` until now, `times` times."""
+        """Fast-forward through a part of the simulation that repeats.
+
+        One repetition is everything that has happened after the snapshot `since`. The clocks and counters advance by
+        `times` more repetitions, without simulating their steps.
+        """
         later = times * (self.now - since.now)
         self.now = self.now + later
         if not self.independent:  # Clusters in lockstep advance equally, and so do their queues.
@@ -148,14 +152,16 @@ class Simulator:
         return [FastEngine(*run, links, traffic.hop_s) for run in runs]
 
     def exchanges(self, index: int) -> bool:
-        """Return whether step `index` uses remote experts."""
+        """Return whether clusters use each other's experts in training step `index`."""
         return self.candidate.uses_remote_experts and index % self.candidate.exchange_every == 0
 
     def sync_free_steps(self, index: int, end: int) -> int:
-        """Return how many consecutive steps in `range(index, end)` come before the next sync event.
+        """Count the steps from `index` until the next step that starts or awaits an outer sync.
 
-        A sync event is the start of an outer step, or a wait for its result. Returns 0 if clusters wait for updates to
-        their copies of remote experts, because those updates are sent in every step.
+        Only steps before `end` are counted.
+
+        Clusters may also keep read-only copies of each other's experts, which are refreshed in every step. If training
+        waits for these refreshes, no step is free of synchronization and the result is 0.
         """
         if self.refresh_delay:
             return 0
@@ -211,7 +217,10 @@ class Simulator:
         self._record_wait("meeting", before)
 
     def _micro_batches(self, exchanges: bool) -> None:
-        """Simulate a step's micro-batches, or reuse the cached result for the same initial clocks and link queues.
+        """Simulate the forward and backward passes of one step, with caching.
+
+        An earlier step's result is reused if that step started in the same state. The state consists of the time
+        offsets between clusters and the backlog on each link.
 
         `exchanges` is whether the step uses experts on other clusters.
         """
@@ -266,7 +275,11 @@ class Simulator:
         return now, waits if exchanges else 0.0
 
     def _reduce(self, exchanges: list[Messages], *, side: bool = False) -> np.ndarray:
-        """Simulate an all-reduce and return its finish times. With `side`, it runs in the background."""
+        """Simulate an all-reduce between clusters, and return the time at which each cluster finishes.
+
+        `exchanges` holds the messages of each communication round. If `side` is true, the all-reduce runs in the
+        background and does not advance the clusters' simulated clocks.
+        """
         starts = self.now
         for messages in exchanges:
             starts = self.links.exchange(starts, messages, "trunk sync", side=side)
@@ -275,13 +288,20 @@ class Simulator:
         return starts
 
     def _reduce_overlapped(self, exchanges: list[Messages], ago_s: np.ndarray) -> None:
-        """Simulate a gradient all-reduce that started `ago_s` seconds ago, during the backward pass."""
+        """Simulate a gradient all-reduce that overlaps with the backward pass.
+
+        `exchanges` holds the messages of each communication round. `ago_s` says how many seconds ago each cluster
+        started the all-reduce. The simulated clocks advance to the end of the all-reduce.
+        """
         soonest = self.now + self._remainder_s
         self.now = self.now - ago_s
         self.now = np.maximum(self._reduce(exchanges), soonest)
 
     def _wait_for_due(self, done: int) -> None:
-        """Wait for the background transfers that are due once `done` steps are complete."""
+        """Simulate waiting for background weight syncs that have reached their deadline.
+
+        A sync may overlap with only a fixed number of training steps. `done` is the number of steps completed so far.
+        """
         for due in [due for due in self.due if due <= done]:
             for arrival in self.due.pop(due):
                 self.now = np.maximum(self.now, arrival)
@@ -331,7 +351,11 @@ class Simulator:
         self._record_span(cause, before)
 
     def _record_span(self, cause: str, before: np.ndarray) -> None:
-        """Record a cluster-wide trace span from `before` until now."""
+        """Add an activity to each cluster's timeline, if tracing is enabled.
+
+        `cause` names the activity. `before` holds each cluster's start time. The activity ends at the cluster's current
+        simulated time.
+        """
         if self.links.trace is not None:
             self.links.trace.work("commit vote" if cause == "meeting" else cause, 0, before, self.now)
 
