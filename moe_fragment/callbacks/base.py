@@ -23,10 +23,18 @@ class Callback:
     """The manager that calls the hooks, set by `FleetManager.prepare`."""
 
     def check_start(self, resumed_step: int | None) -> None:
-        """Raise `ConfigError` to keep all clusters from starting. `resumed_step` is None for a new run."""
+        """Called before training starts, to validate the run.
+
+        Raise `ConfigError` to abort the start on all clusters. `resumed_step` is the step of the loaded checkpoint, or
+        None for a new run.
+        """
 
     def post_start(self, resumed_step: int | None) -> None:
-        """Open files or connections after a start, resume, rejoin or rollback."""
+        """Called when training starts. Override this hook to open files or connections.
+
+        It is also called after a resume, a rejoin or a rollback. `resumed_step` is the step from which training
+        continues, or None for a new run.
+        """
 
     def post_step(self, step: Step) -> None:
         """Called after each training step, even if the optimizer update was skipped.
@@ -35,7 +43,10 @@ class Callback:
         """
 
     def post_sync(self, reports: Sequence[SyncReport]) -> None:
-        """Handle the outer steps that have just succeeded or failed."""
+        """Called after outer steps finish, whether they succeeded or failed.
+
+        Each report describes the cross-cluster sync of one group of parameters.
+        """
 
     def evaluate(self) -> None:
         """Evaluate the model every `train.eval_every` steps and after the last step."""

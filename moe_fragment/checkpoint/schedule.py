@@ -1,9 +1,10 @@
 """Decides after which steps a cluster writes a checkpoint.
 
-Clocks and disks differ between sites, but clusters must save the same step. Each cluster therefore adds one bit to the
-vote on whether to apply a step, set once its own timer has expired, and the fleet saves after a vote in which all bits
-are set. Clusters that only communicate at outer steps save at an outer step. Asynchronous clusters share neither votes
-nor a step counter, so each follows its own timer.
+All clusters must save the same step, although their clocks and disk speeds differ. Each cluster therefore has its own
+timer, and the fleet saves once all timers have expired. Clusters report their timers in the message that confirms a
+successful step. Clusters that only communicate at outer steps save at an outer step.
+
+In asynchronous training, clusters have no common step counter. Each cluster then saves when its own timer expires.
 """
 
 from __future__ import annotations
@@ -34,7 +35,10 @@ class CheckpointSchedule:
         self._due_s = -math.inf if fabric.is_late_joiner else self._started_s + self._interval_s(0.0)
 
     def before_step(self) -> None:
-        """Decide whether this cluster votes for a checkpoint in the next step. Collective over the cluster."""
+        """Check whether this cluster's checkpoint timer has expired. All ranks of the cluster must call this.
+
+        The result is stored in `fabric.wants_checkpoint`, which the clusters use to agree on when to save.
+        """
         fabric = self._fabric
         fabric.checkpoint_agreed = False
         fabric.wants_checkpoint = self._train.checkpoints_by_time and bool(
@@ -42,7 +46,11 @@ class CheckpointSchedule:
         )
 
     def is_due(self, step: int, *, asynchronous: bool = False) -> bool:
-        """Return whether to save after `step`, counted from 1."""
+        """Return whether to save a checkpoint after training step `step`. Steps are counted from 1.
+
+        A time-based checkpoint normally requires all clusters to agree. With `asynchronous`, this cluster decides
+        alone.
+        """
         every = self._train.checkpoint_every
         if step == self._train.steps or (every and step % every == 0):
             return True

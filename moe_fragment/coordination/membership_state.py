@@ -150,7 +150,10 @@ class MembershipState:
         return any(state.member and state.lost_at_s is None for state in self._states.values())
 
     def is_late_joiner(self, cluster: str) -> bool:
-        """Return True if a connecting cluster has missed the start: training has begun or will begin without it."""
+        """Return whether `cluster` is connecting too late to start together with the other clusters.
+
+        This is the case if training is already running, or if the fleet has decided to start without this cluster.
+        """
         return self.is_training or (
             self._initial_members is not None and cluster not in self._initial_members
         )
@@ -228,9 +231,10 @@ class MembershipState:
         ]
 
     def record_progress(self, gateway: Gateway) -> None:
-        """Record that `gateway` is making progress, and restart the other gateways' timeouts.
+        """Record that `gateway` is making progress.
 
-        This keeps them from timing out while they wait for a slow but working peer.
+        Other gateways may be waiting for this one. Their timeouts restart, so that a slow peer is not treated as
+        failed.
         """
         sender = self._states.get(gateway.cluster)
         if sender is None or (self.is_late_joiner(gateway.cluster) and not sender.member):
@@ -350,9 +354,11 @@ class MembershipState:
     def _can_start_without(self, topic: AllGather, missing: Collection[str]) -> bool:
         """Return whether the fleet may start without the `missing` clusters.
 
-        `topic` is the startup all-gather. If only optional clusters are missing, the fleet starts after a short wait.
-        Otherwise it starts at the timeout, provided that the minimum `topic.least` is set and that many clusters have
-        arrived.
+        `topic` is the all-gather at which clusters wait for each other at startup. If all missing clusters are
+        optional, the fleet starts after a short wait.
+
+        Otherwise the all-gather must have timed out, with at least `topic.least` clusters present. If `topic.least` is
+        0, the fleet never starts without a required cluster.
         """
         if topic.spares.issuperset(missing):
             topic.required_ready_at_s = min(topic.required_ready_at_s, self._now())
@@ -376,10 +382,12 @@ class MembershipState:
         return self._now() >= self._states[name].rejoin_at_s
 
     def _try_form_quorum(self, gone: dict[str, str]) -> None:
-        """Complete the pending rendezvous if possible, which decides the clusters that train together.
+        """Complete the pending rendezvous if enough clusters have arrived.
 
-        Normally every member of the fleet must have arrived. After a timeout, the minimum number of clusters stated in
-        the requests is enough. Lost clusters are not awaited; `gone` maps their names to why they were lost.
+        The rendezvous decides which clusters train together. It normally waits for every member of the fleet. After a
+        timeout, late members are evicted, provided that the fleet keeps its minimum size.
+
+        `gone` maps the names of lost clusters to why they were lost. These clusters are not awaited.
         """
         pending = {name: entry for name, entry in self._pending.items() if name not in gone}
         members = {name for name, state in self._states.items() if state.member}
@@ -431,10 +439,12 @@ class MembershipState:
             entry.announced = False
 
     def _evict_unreachable(self, present: dict[str, RendezvousRequest]) -> dict[str, str]:
-        """Evict clusters that repeatedly fail to connect to each other.
+        """Evict clusters from the fleet to resolve links that repeatedly fail to connect.
 
-        `present` holds the clusters at this rendezvous and is modified in place. Eviction stops once no such pair of
-        clusters remains. Returns the reason for each evicted cluster.
+        The cluster with the most broken links is evicted, and this repeats until no broken link remains. Evicted
+        clusters are removed from `present`, which holds the clusters at this rendezvous.
+
+        Returns a mapping from each evicted cluster's name to the reason.
         """
         missed = {
             frozenset((name, other))

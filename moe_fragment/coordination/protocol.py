@@ -115,10 +115,12 @@ def enable_keepalive(connection: socket.socket, timeout_s: float) -> None:
 
 
 def is_unreachable(connection: socket.socket, timeout_s: float) -> bool:
-    """Return whether the peer's host has ignored repeated TCP retransmissions or probes for `timeout_s`.
+    """Return whether the peer's host has stopped responding on a TCP connection.
 
-    Probes cover the case where a lost route prevents sending at all. Unlike TCP_USER_TIMEOUT, this check tolerates a
-    peer process that is merely not reading, because its kernel still responds.
+    This means that the kernel has retried several times and has received no ACK for `timeout_s`. Both retransmissions
+    and TCP probes count as retries, because without a network route no data is sent at all.
+
+    Unlike TCP_USER_TIMEOUT, this check tolerates a peer process that is alive but not reading.
     """
     if connection.family == socket.AF_UNIX or not hasattr(socket, "TCP_INFO"):
         return False

@@ -24,7 +24,10 @@ Indices = npt.NDArray[np.int64]
 
 @dataclass(frozen=True)
 class Split:
-    """How the training datasets (domains) are divided among the clusters. Checkpoints store these fields."""
+    """Describes how the training datasets are divided among the clusters.
+
+    A "domain" is one named dataset. Checkpoints store this object's fields so that the read order can be recomputed.
+    """
 
     mixtures: dict[str, dict[str, float]]
     """The sampling weights by cluster and domain."""
@@ -48,7 +51,7 @@ class Split:
 class SampleOrder:
     """The order in which one cluster reads its training sequences.
 
-    An order is valid until clusters are added to or removed from the topology.
+    Adding or removing clusters is called a topology change. Each such change requires a new `SampleOrder`.
 
     Args:
         sizes: the number of training sequences in each dataset that is available locally.
@@ -110,10 +113,12 @@ class SampleOrder:
 def unread_sequences(
     changes: Sequence[Mapping[str, Any]], sizes: Mapping[str, int], seed: int
 ) -> dict[str, Indices]:
-    """Return the indices of the sequences that remain to be read in each dataset's current epoch.
+    """Return, for each dataset, the indices of the sequences that are still unread in the current epoch.
 
-    `changes` lists the run's past topology changes. Reads are counted up to the latest change. A sequence remains if it
-    was read less often than the dataset's most-read sequence. The least-read sequences come first.
+    `changes` has one record for each time that clusters were added to or removed from the run. The result describes
+    the moment of the last change.
+
+    A sequence counts as unread if another sequence of its dataset was read more often. The least-read come first.
     """
     reads = {name: np.zeros(size, dtype=np.int32) for name, size in sizes.items()}
     unread: dict[str, Indices] = {}

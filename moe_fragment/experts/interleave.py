@@ -27,10 +27,12 @@ Hooks = tuple[Any, Any]
 
 @dataclass(frozen=True)
 class _Scheduler:
-    """State shared by the forward passes that take turns on one thread.
+    """State shared by several forward passes that take turns on one thread.
 
-    A pass pauses by switching to `greenlet`. `modes` and `hooks` count the torch dispatch modes and saved-tensor hooks
-    that were active before the passes started. Those stay active across switches.
+    Attributes:
+        greenlet: the coroutine that schedules the passes. A pass pauses by switching to this coroutine.
+        modes: the number of torch dispatch modes entered before the passes started. These stay active for all passes.
+        hooks: the number of saved-tensor hooks installed before the passes started. These also stay active.
     """
 
     greenlet: greenlet

@@ -153,8 +153,8 @@ class TokenDropper:
     ) -> Sequence[torch.Tensor]:
         """Sort the remote clusters from least to most important, separately for each token.
 
-        Importance is the router score that the token would lose without the cluster's experts. Each returned tensor
-        holds one cluster index per token. The first tensor holds the least important clusters.
+        Importance is the router score that the token would lose without the cluster's experts. `result[i][t]` is the
+        index of the `i`-th least important cluster for token `t`.
         """
         others = [cluster for cluster in range(self._clusters) if cluster != self._local_cluster]
         remote_TR = torch.cat(

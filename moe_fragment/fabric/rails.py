@@ -27,11 +27,11 @@ from moe_fragment.fabric.wire import FRAME_BYTES, KINDS, Frame, kind_name
 
 
 class ExchangeError(RuntimeError):
-    """Raised when a cross-cluster exchange fails, which causes its step to be discarded.
+    """Raised when a data transfer between clusters fails. The current training step is then discarded.
 
     Attributes:
-        lost: whether a peer has already reported that the step failed.
-        silent: the name of the cluster whose host is unreachable, if that is the cause.
+        lost: True if another cluster has already declared the training step failed.
+        silent: the name of the cluster whose host stopped responding. Empty if the failure had another cause.
     """
 
     def __init__(self, message: str, *, lost: bool = False, silent: str = "") -> None:
@@ -198,15 +198,24 @@ class Rail:
         return PostedExchange(header, channel, links, tuple(sending), timeout_s)
 
     def send_to(self, cluster: int, number: int, data: torch.Tensor, channel: str) -> None:
-        """Send the step's `number`-th point-to-point message (contiguous uint8, CPU) to `cluster`.
+        """Send `data`, a contiguous uint8 CPU tensor, to the gateway of `cluster`.
 
-        This must precede the step's first all-to-all on this rail. For each peer, one thread may send while another
-        receives, and either may block for a whole step. A lost peer or a timeout raises ExchangeError.
+        `number` identifies the message within the training step. The receiver passes the same number to `receive_from`.
+        Call this before the step's first all-to-all, which uses the same connections.
+
+        The call may block for a whole step. Meanwhile, another thread may receive from the same peer.
+
+        Raises:
+            ExchangeError: the peer was lost or timed out.
         """
         self.send(self._put("handover", number, {cluster: data}, channel, self._patience_s))
 
     def receive_from(self, cluster: int, number: int, size_bytes: int, channel: str) -> torch.Tensor:
-        """Receive the step's `number`-th point-to-point message from `cluster`. Raise ExchangeError on failure."""
+        """Receive a message that `cluster` sent with `send_to`.
+
+        `number` identifies the message within the training step and must match the sender's number. Raises
+        ExchangeError on failure.
+        """
         awaited = self._put("handover", number, {}, channel, self._patience_s)
         if cluster not in awaited.links:
             raise ExchangeError(

@@ -143,7 +143,10 @@ class Inbox:
 
     @property
     def header(self) -> dict[str, Any]:
-        """The stream's JSON header: the manifest, the total size and the source checkpoint's hash."""
+        """The JSON header of the checkpoint that is being received.
+
+        The header holds the checkpoint's manifest, the total size in bytes and the hash of the sender's checkpoint.
+        """
         header: dict[str, Any] = json.loads(self._header)
         return header
 

@@ -53,7 +53,7 @@ class Inventory:
     """The expert backups that this cluster stores, by the name of their owner."""
 
     def to_json(self) -> dict[str, Any]:
-        """Serialize the inventory for the other clusters."""
+        """Return this cluster's required parameters and available checkpoints as JSON-compatible data."""
 
         def encode(contents: Contents | None) -> list[Any] | None:
             return (
@@ -86,13 +86,16 @@ def plan_donations(
     *,
     chain: bool = False,
 ) -> list[Donation]:
-    """Choose the clusters that send the parameters that `receivers` need to resume from `step`.
+    """Plan from which clusters the `receivers` get the parameters that they need to resume from `step`.
 
-    To spread the load, each receiver prefers the next cluster in ring order. Set `chain` for a cross-cluster pipeline.
-    The checkpoint's metadata then comes from the first cluster that supplies any layers.
+    To spread the load, each receiver prefers the next cluster in ring order.
+
+    A receiver also needs checkpoint metadata, such as data positions. Normally any checkpoint of `step` can supply the
+    metadata. Set `chain` if the clusters are pipeline stages. The metadata then comes from the first cluster that sends
+    parameters to the receiver.
 
     Raises:
-        FleetError: no present cluster has a parameter that a receiver needs.
+        FleetError: a required parameter is not available on any connected cluster.
     """
     donations = []
     for receiver in receivers:
@@ -120,8 +123,11 @@ def _sources(
 ) -> Iterator[tuple[int, Contents, str | None]]:
     """Yield the checkpoints and expert backups from which cluster `receiver` could restore parameters.
 
-    The preferred source comes first. Each item is `(index of the storing cluster, contents, owner)`. For a backup,
-    `owner` names the cluster whose experts were backed up. For a checkpoint, it is None.
+    Checkpoints of `step` come first, then the other sources from newest to oldest. Each item is a tuple of:
+
+    * the index of the cluster that stores the source;
+    * the source's step and parameter names;
+    * the name of the cluster whose experts were backed up, or None if the source is a checkpoint.
     """
     older: list[tuple[int, Contents, str | None]] = []
     for donor in ((receiver + distance) % len(clusters) for distance in range(len(clusters))):

@@ -50,10 +50,10 @@ class Failover:
         fabric.can_fail_over = lambda: bool(self._ready)
 
     def agreed(self) -> Sequence[str]:
-        """Return the names of the lost clusters whose experts must be taken over now.
+        """Return the names of the lost clusters whose experts the surviving clusters must now take over.
 
-        The result is empty until a surviving cluster requests a failover. After such a request, this call is a
-        collective over the fleet.
+        Usually no cluster has requested a takeover, and the result is empty. After a request, the survivors run an
+        all-gather here to agree on the names. All ranks must therefore call this method.
         """
         if self._after_s is None:
             return ()

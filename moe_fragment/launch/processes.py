@@ -62,7 +62,11 @@ class Launcher:
         secret: str = "",
         is_script: bool = False,
     ) -> Launcher:
-        """Start a single-node cluster on this machine. An empty `secret` keeps the one in the environment."""
+        """Start a single-node cluster on this machine.
+
+        `secret` is the fleet's shared authentication secret. If it is empty, the ranks inherit the secret from this
+        process's environment.
+        """
         command = [
             *local_launcher_command(devices),
             *rank_arguments(recipe, overrides, cluster, coordinator, is_script),
@@ -190,7 +194,10 @@ class Launcher:
 
 
 def mark_not_training(directory: Path) -> None:
-    """Note in a cluster's launcher.log that it is not training, so that a shutdown does not wait for its checkpoint."""
+    """Write a "not training" marker to the launcher.log in a cluster's `directory`.
+
+    A shutdown normally waits for each cluster to save a checkpoint. It does not wait for a cluster with this marker.
+    """
     with contextlib.suppress(OSError), (directory / "launcher.log").open("a", encoding="utf-8") as log:
         log.write(_NOT_TRAINING)
 
@@ -259,7 +266,8 @@ def stop(launchers: Sequence[Launcher]) -> None:
 def _sessions(launchers: Sequence[Launcher]) -> list[psutil.Process]:
     """Return all processes in the Unix sessions of the deepspeed launchers.
 
-    The launchers themselves are listed last, because a launcher kills all of its ranks as soon as one rank exits.
+    Callers signal the processes in this order, so the ranks are listed before the launchers. A launcher kills all of
+    its ranks as soon as one rank exits.
     """
     groups = {launcher.process.pid for launcher in launchers}
     processes = []

@@ -1,6 +1,7 @@
 """The FragmentMoe model, and tools that load MoE models and shard their experts over clusters.
 
-Names are imported lazily: the configuration does not import the model, and neither imports the fabric.
+Exports are imported lazily. Importing the configuration class does not load the model code. Importing either of them
+does not load the networking code.
 """
 
 from __future__ import annotations

@@ -100,15 +100,22 @@ class BatchBalancer:
         return f"the batch was rebalanced by speed: {shares} sequences per step"
 
     def _per_rank(self, cluster: int, share: int) -> int:
-        """Return the number of sequences on the cluster's busiest data-parallel rank."""
+        """Return the largest number of sequences that one rank of `cluster` processes.
+
+        `share` is the cluster's total number of sequences, which is divided among its data-parallel ranks.
+        """
         return -(-share // self._rank.replicas[cluster])
 
 
 @functools.lru_cache(maxsize=64)
 def split_by_speed(total: int, paces: tuple[float, ...], widths: tuple[int, ...]) -> tuple[int, ...]:
-    """Split `total` sequences over clusters, at least one each, to minimize the time of the slowest cluster.
+    """Divide `total` sequences among the clusters so that the step finishes as early as possible.
 
-    `paces` holds each cluster's seconds per sequence on one rank, and `widths` its data-parallel size.
+    Returns the number of sequences for each cluster. Every cluster gets at least one.
+
+    Args:
+        paces: for each cluster, the seconds that one rank needs per sequence.
+        widths: the data-parallel size of each cluster.
     """
     counts = [1] * len(paces)
 

@@ -30,7 +30,10 @@ class RowFormat:
     """Whether a Hadamard rotation spreads outliers over neighboring channels before quantization."""
 
     def row_bytes(self, width: int, item_bytes: float) -> float:
-        """Return the encoded size, including scales, of a vector with `width` channels of `item_bytes` each."""
+        """Return the encoded size of one token's vector in bytes, including any quantization scales.
+
+        Before encoding, the vector has `width` elements of `item_bytes` each.
+        """
         if self.bits is None:
             return width * item_bytes
         if self.block is None:
@@ -48,9 +51,10 @@ class RowFormats:
     """Format of the summed expert outputs, and of the gradients of the dispatched hidden vectors."""
 
     def row_bytes(self, width: int, item_bytes: float) -> tuple[float, float]:
-        """Return the encoded bytes of one token's vector as (sent to remote experts, returned by them).
+        """Return one token's encoded size in bytes for each direction of travel.
 
-        Before encoding, the vector has `width` elements of `item_bytes` each.
+        The first size is for the vector sent to remote experts, and the second is for their reply. Before encoding,
+        each vector has `width` elements of `item_bytes` each.
         """
         return self.copied.row_bytes(width, item_bytes), self.summed.row_bytes(width, item_bytes)
 

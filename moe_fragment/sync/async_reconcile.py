@@ -17,13 +17,16 @@ from moe_fragment.fabric.collectives import all_reduce
 
 @dataclass(frozen=True)
 class ReconciledState:
-    """The state from which all asynchronous clusters continue after a rendezvous.
+    """The common state from which asynchronous training continues after the clusters regroup.
+
+    A fragment is a group of parameters that are synced together.
 
     Attributes:
-        host: the cluster that runs the parameter server: the previous host if present, else the most up-to-date one.
-        copies: this gateway's slice of each fragment's global weights, fp32.
+        host: the cluster that runs the parameter server. If the previous host left, the most up-to-date cluster is
+            used.
+        copies: the fp32 global weights that this gateway syncs, one tensor per fragment.
         counts_FC: entry [f, c] is the number of cluster c's sequences that fragment f's weights were trained on.
-        steps: the current step of each cluster, by index.
+        steps: maps each cluster's index to its current training step.
     """
 
     host: int
@@ -37,7 +40,8 @@ def reconcile(
 ) -> ReconciledState:
     """Give every cluster the newest global weights of each model fragment. Collective over the fleet.
 
-    If communication fails, the result is undefined. The clusters detect the failure when they next vote on success.
+    A fragment is a group of parameters that are synced together. If communication fails, the result is undefined. The
+    failure is only reported later, when the clusters check with each other that their transfers succeeded.
 
     Args:
         held: this gateway's `(global weights, counts)` for each fragment. `counts[c]` is the number of sequences

@@ -1,4 +1,7 @@
-"""Labels the data fingerprints that clusters compare before training, so that a mismatch gives a clear error."""
+"""Prepares the hashes with which clusters check that they use the same training data.
+
+Each hash gets a readable name, so that an error message can say what differs.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,11 @@ _REVISION_HINT = (
 
 
 def joining_facts(recipe: Recipe, data: Mapping[str, str]) -> dict[str, Any]:
-    """Return the data fingerprints that must be equal on all clusters, keyed by the label shown on a mismatch."""
+    """Return the hashes of the training data that clusters compare at startup.
+
+    `data` maps recipe fields, such as `data.tokenizer`, to hashes. The result's keys appear in the error message if
+    clusters disagree, so some keys get a troubleshooting hint appended.
+    """
     hints = {
         f"data.domains.{name}": " (the built-in corpus depends on Python's version)"
         if domain.source == "builtin"

@@ -14,8 +14,9 @@ def split(
     """Divide `total` items in proportion to non-negative `weights`, by the largest-remainder method.
 
     Args:
-        quanta: preferred multiple for each share. Leftover items are assigned one at a time.
-        least: minimum share, taken from the largest one. `total` must be large enough.
+        quanta: if given, share `i` is a multiple of `quanta[i]` where possible. Leftover items are assigned singly.
+        least: the minimum size of a share. Smaller shares take items from the largest share. `total` must be at least
+            `least * len(weights)`.
     """
     counts = list(split_batch(total, weights) if quanta is None else _multiples(total, weights, quanta))
     while min(counts) < least:
