@@ -87,10 +87,12 @@ def collect_user_state(
 
 
 def load_user_state(checkpoint: Checkpoint, name: str, stateful: Stateful, rank: int, ranks: int) -> int:
-    """Load the state saved as `name` into `stateful`, and return the step at which it was saved.
+    """Load the state saved as `name` into `stateful`, and return the step at which the state was saved.
 
-    Returns 0 and loads nothing if the checkpoint has no such state. State that differs between ranks is skipped in the
-    same way if the number of ranks has changed.
+    If the checkpoint does not contain `name`, load nothing and return 0.
+
+    Rank-specific state can only be restored with an unchanged number of ranks. If `ranks` differs from the saved
+    number, such state is not loaded and the result is also 0.
     """
     record = checkpoint.manifest.user_state.get(name)
     if record is None or (any(record["ranks"]) and len(record["ranks"]) != ranks):

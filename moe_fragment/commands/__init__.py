@@ -42,7 +42,10 @@ def print_warnings(warnings: Iterable[str]) -> None:
 
 
 def shipped_or_file(kind: Kind) -> Callable[[str], list[str]]:
-    """Return a shell completer for built-in file names. If none matches, the shell completes paths."""
+    """Return a shell completion function for the names of the configuration files bundled with this package.
+
+    `kind` selects the type of file, such as "recipe". If no name matches, the shell completes file paths instead.
+    """
 
     def complete(incomplete: str) -> list[str]:  # typer requires this parameter name
         return [name for name in shipped(kind) if name.startswith(incomplete)]

@@ -21,7 +21,7 @@ Script = Annotated[
 
 
 def with_script(overrides: list[str] | None, script: Path | None) -> list[str]:
-    """Return the overrides, plus one that sets the `script` field if a script is given."""
+    """Return the config overrides with `script=<path>` appended. Nothing is appended if `script` is None."""
     return [*(overrides or []), *([_override("script", str(script))] if script else [])]
 
 

@@ -67,9 +67,12 @@ class TextDomain:
 
 
 class ExampleDomain:
-    """Supervised examples: one per sequence, or as many as fit with packing. Held-out examples are never packed.
+    """A supervised fine-tuning dataset, arranged into fixed-length sequences.
 
-    `parts` holds the training examples and optionally separate evaluation examples.
+    Each sequence holds one example. With `config.packing`, a training sequence holds as many examples as fit.
+    Evaluation examples are never packed.
+
+    `parts` is either `[training examples]` or `[training examples, evaluation examples]`.
     """
 
     def __init__(self, parts: list[Examples], config: DataConfig) -> None:
@@ -131,11 +134,13 @@ def open_domain(
     *,
     add_bos: bool = True,
 ) -> TextDomain | ExampleDomain:
-    """Read and tokenize the dataset `name` from the paths of `cluster`, or memory-map it from the cache.
+    """Load and tokenize the dataset `name`, using the data paths configured for `cluster`.
+
+    If the tokens are already cached on disk, they are memory-mapped instead.
 
     Args:
-        users: Number of clusters that divide the training sequences.
-        add_bos: Whether documents start with the tokens that the tokenizer prepends at inference.
+        users: Number of clusters that train on this dataset. Each needs at least one training sequence.
+        add_bos: Whether to start each document with the tokenizer's beginning-of-sequence tokens, as at inference.
 
     Raises:
         ConfigError: If the data is unreadable, malformed or too small.
@@ -181,9 +186,10 @@ def open_domain(
 
 
 def read_datasets(config: DataConfig, name: str, cluster: str, cache: Path) -> list[Dataset]:
-    """Load the recipe's `data.domains.<name>`: its training dataset, followed by its evaluation dataset if any.
+    """Load the datasets configured under `data.domains.<name>`.
 
-    Only plain-text datasets have a `TEXT` column.
+    Return `[training dataset]` or `[training dataset, evaluation dataset]`. Callers can tell plain text from supervised
+    examples by the `TEXT` column, which only plain text has.
     """
     domain, where = config.domains[name], f"data.domains.{name}"
     if domain.source == "builtin":
@@ -202,7 +208,10 @@ def read_datasets(config: DataConfig, name: str, cluster: str, cache: Path) -> l
 
 
 def permutation(size: int, *seed: Any) -> npt.NDArray[np.int64]:
-    """Return a seeded permutation by sorting raw PCG64 output, which numpy keeps stable across versions."""
+    """Return a random permutation of `range(size)`, determined by `seed`.
+
+    The result is the same in all NumPy versions, because it depends only on the raw output of the PCG64 generator.
+    """
     return np.argsort(np.random.PCG64(int(stable_hash(*seed), 16)).random_raw(size), kind="stable")
 
 

@@ -117,7 +117,11 @@ def without_nulls(value: Any) -> Any:
 
 
 def parse_row(row: Any, row_format: str = "auto") -> tuple[str, Conversation | Completion | Example]:
-    """Validate a row and return its format name and parsed contents, or raise `RowError` if it is malformed."""
+    """Parse one row of a supervised fine-tuning dataset.
+
+    Return the name of the row's format, such as "alpaca", and the parsed contents. Raise `RowError` if the row is
+    malformed.
+    """
     if not isinstance(row, dict):
         raise _expected("row", "an object", row)
     row = {column_name(key): value for key, value in row.items() if value is not None}
@@ -164,7 +168,11 @@ def _conversation(row: Mapping[str, Any], messages: list[Message]) -> Conversati
 
 
 def _is_blank(answer: Message) -> bool:
-    """Return whether an answer is empty. That is usually a missing value, and would teach the model to say nothing."""
+    """Return whether an assistant message has neither text nor tool calls.
+
+    Such a message usually comes from a missing value in the dataset. Training on it would teach the model to say
+    nothing.
+    """
     return not answer["content"].strip() and "tool_calls" not in answer
 
 

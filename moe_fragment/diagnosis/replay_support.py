@@ -1,4 +1,7 @@
-"""Which steps of a run can be replayed. The advice of `diagnose` and the replay itself share these rules."""
+"""Checks whether a past training step can be replayed, that is, run again for debugging.
+
+The `diagnose` command uses these checks both before suggesting a replay and before running one.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,11 @@ def uncompressed_overrides(recipe: FleetConfig) -> list[str]:
 
 
 def replay_refusal(recipe: FleetConfig, log: RunLog, step: int, how: ReplayMode) -> str:
-    """Return the reason why `step` cannot be replayed in this mode, or an empty string if it can."""
+    """Return an error message if training step `step` cannot be replayed, or an empty string if it can.
+
+    A replay reruns the step to diagnose a problem. `how` selects whether the step runs unchanged, without compression,
+    or on a different cluster.
+    """
     if recipe.script:
         return f"--replay: run {log.name} was trained by a script; only the built-in trainer can replay steps"
     if step not in log.step_numbers:
@@ -65,10 +72,10 @@ def replay_refusal(recipe: FleetConfig, log: RunLog, step: int, how: ReplayMode)
 
 
 def _unreproducible_state(recipe: FleetConfig, log: RunLog, step: int) -> str:
-    """Return why a checkpoint is not enough to reproduce `step`, or an empty string if it is enough.
+    """Return the reason why `step` cannot be rerun exactly from a checkpoint, or an empty string if it can.
 
-    Checkpoints do not store a cluster's read-only copies of remote experts. A replay also cannot reproduce a cluster
-    outage.
+    There are two possible reasons. The run may use cached copies of remote experts, which checkpoints do not store. Or
+    a cluster may have been down during the steps that must be rerun.
     """
     # Replicas of frozen experts have no age, and are the same at every start.
     if recipe.experts.exchange == "replicas" and REPLICA_AGE in log.steps and log.steps[REPLICA_AGE].any():

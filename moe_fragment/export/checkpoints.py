@@ -16,8 +16,8 @@ from moe_fragment.run_directory import member_directories
 def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint]:
     """Open the checkpoints saved at `step` and return them by cluster name.
 
-    The default is the latest step that all required clusters saved. A cluster that was absent at that step is required
-    only if it holds trained weights that no other cluster has.
+    By default, use the latest step at which the whole model was saved. This normally requires a checkpoint from every
+    cluster. A cluster that had left the fleet is not required if the other checkpoints contain all trained weights.
 
     Raises:
         CheckpointError: a required checkpoint is missing.
@@ -51,7 +51,11 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
 
 
 def _needed_clusters(run: Path, steps: Mapping[str, Sequence[int]], step: int) -> list[str]:
-    """Return the clusters whose checkpoints make up the model at `step`, given each cluster's saved steps."""
+    """Return the clusters whose checkpoints are needed to export the model at `step`.
+
+    `steps` lists each cluster's checkpoint steps. A cluster that had left the fleet is not needed if the other
+    checkpoints contain all trained weights.
+    """
     lacking = {name for name, saved in steps.items() if step not in saved}
     # The caller reports a damaged checkpoint if it needs this step.
     with suppress(CheckpointError):
@@ -82,7 +86,10 @@ def _is_complete_without(manifest: Manifest, clusters: set[str]) -> bool:
 
 
 def whole_state(checkpoints: Mapping[str, Checkpoint]) -> dict[str, torch.Tensor]:
-    """Load the consolidated fp32 state dict. Raises `CheckpointError` if replicas differ or an expert is missing."""
+    """Merge the checkpoints of all clusters into one fp32 state dict.
+
+    Raise `CheckpointError` if an expert is missing, or if two copies of the same parameter differ.
+    """
     joined = ConsolidatedModel(checkpoints)
     return {name: joined.read(name) for name in joined.outline}
 

@@ -106,7 +106,10 @@ class Link:
         """The monotonic times at which the latest message's header and last byte were received."""
 
     def took_s(self, frame: Frame) -> float:
-        """Return how long the latest message took to receive, from its first byte, including any emulated delay."""
+        """Return the seconds from the first byte of the latest received message to its delivery.
+
+        `frame` is that message's header. When a slow network is emulated, the result includes the artificial delay.
+        """
         return max(self.complete_at_s, frame.deliver_at_s) - self.head_at_s
 
     def poll_events(self, *, sends: bool, receives: bool) -> Iterator[tuple[int, int]]:
@@ -246,7 +249,8 @@ def move(
         timeout_s: the maximum time without progress. A transfer may take any time while bytes flow.
         validate: raises if a received frame header is not the expected one.
         may_read: False if another thread is receiving on the `sending` links.
-        activity: records this transfer's progress, and restarts the timeout when a peer makes progress.
+        activity: a progress tracker shared with the heartbeat thread. The timeout also restarts when a peer's
+            heartbeat reports progress.
 
     Raises:
         LinkError: a link broke or timed out.

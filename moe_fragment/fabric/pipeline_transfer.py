@@ -75,13 +75,14 @@ class _PipelineTransfer(ABC):
             raise self._error
 
     def _row_counts(self, index: int) -> tuple[dict[int, int], dict[int, int]]:
-        """Count the tokens of micro-batch `index` that pass between this rank and the ranks of its cluster.
+        """Count the tokens of micro-batch `index` that this rank exchanges within its cluster.
 
-        Tokens enter and leave a cluster only through its gateways.
+        Only gateways talk to other clusters, so they relay the tokens of all ranks.
 
         Returns:
-            Two dicts keyed by local rank. The first gives how many of this rank's tokens each gateway relays.
-            The second gives how many tokens this rank relays for each rank; it is empty unless this rank is a gateway.
+            Two dicts keyed by local rank. In the first, entry g counts this rank's tokens that go through gateway g.
+            In the second, entry r counts rank r's tokens that go through this rank. The second dict is empty unless
+            this rank is a gateway.
         """
         gateways, rank = self._fabric.gateways, self._fabric.local_rank
         ranks = dict(enumerate(pairwise([0, *accumulate(self._rows_MR[index])])))

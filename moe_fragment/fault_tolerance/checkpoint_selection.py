@@ -46,8 +46,11 @@ def newest_intact(
 ) -> tuple[int | None, list[int], list[str]]:
     """Find the newest checkpoint step from which the fleet can resume, skipping corrupt checkpoints.
 
-    `saved` lists each cluster's checkpoint steps. `verify(step)` returns an error message or None for each cluster. It
-    is called at most once per step.
+    `saved` lists each cluster's checkpoint steps. `absent` maps a step to the clusters that did not take part in it.
+    Those clusters need no checkpoint of that step.
+
+    `verify(step)` checks the checkpoints and returns an error message or None for each cluster. Each step is verified
+    at most once.
 
     Returns:
         The step, the indices of the clusters that lack its checkpoint, and a message per corrupt checkpoint found.

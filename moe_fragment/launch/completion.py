@@ -19,7 +19,11 @@ from moe_fragment.settings.recipe import Recipe
 
 
 def total_steps(config: FleetConfig, cluster: str | None = None) -> int:
-    """Return the run's total number of steps, as recorded by `cluster` (default: any cluster); 0 if not yet known."""
+    """Return the number of steps that the run will train for, or 0 if that is not known yet.
+
+    Clusters record this number in their run directories. `cluster` selects the directory to read. By default, all are
+    searched.
+    """
     if isinstance(config, Recipe):
         return epochs.total_steps(config, cluster)
     names = [cluster] if cluster else config.fleet().names
@@ -27,7 +31,10 @@ def total_steps(config: FleetConfig, cluster: str | None = None) -> int:
 
 
 def has_finished(config: FleetConfig, cluster: str) -> bool:
-    """Return whether the cluster has saved its final checkpoint, or its script has run to its end."""
+    """Return whether `cluster` has finished training.
+
+    A cluster has finished once the final checkpoint is saved or the user's training script has completed.
+    """
     directory, steps = config.run_directory / cluster, total_steps(config, cluster)
     return (steps > 0 and is_final_checkpoint(directory, steps)) or bool(
         config.script and is_script_finished(directory)
@@ -37,8 +44,8 @@ def has_finished(config: FleetConfig, cluster: str) -> bool:
 class ScriptAttempt:
     """Tracks one execution of a user's training script, to recognize failures that a restart would not fix.
 
-    Create this object before starting `clusters`. The constructor discards the previous execution's record of how far
-    the script got, because the script may have changed.
+    Create this object before starting the script on `clusters`. The constructor resets the script's completion status
+    in their run directories, because the user may have edited the script since the last execution.
     """
 
     def __init__(self, config: FleetConfig, clusters: Iterable[str]) -> None:

@@ -114,17 +114,22 @@ class Fragmented:
         return not self.statistics.paused
 
     def count(self, counts: bool) -> None:
-        """Enable or disable the counting of routing statistics and router load."""
+        """Set whether forward passes count the tokens routed to each expert.
+
+        The counts are used for metrics and for load balancing.
+        """
         self.statistics.paused = not counts
         for router in self.routers:
             router.is_counting = counts
 
     def enable_token_dropping(self, dropper: TokenDropper) -> None:
-        """Reduce training traffic by not sending a token to clusters whose experts matter little to it.
+        """Reduce training traffic by skipping remote experts that contribute little to a token's output.
 
-        A cluster is skipped if its share of the token's routing weight or score is below a threshold in `dropper`. A
-        FragmentMoe model then picks other experts, provided that this cluster has enough of its own. Otherwise the
-        token goes through fewer experts.
+        A token is not sent to a cluster if that cluster's share of the token's routing weight or score is
+        below the threshold in `dropper`.
+
+        The built-in FragmentMoe model replaces the skipped experts if the local cluster has enough experts. Otherwise
+        the token goes through fewer experts.
         """
         for position, layer in enumerate(self.layers):
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
@@ -150,7 +155,11 @@ class Fragmented:
             path.weight_gather = WeightGather(path, self.placement, self.held(layer), shapes, groups)
 
     def set_locality_bias(self, bias: float) -> None:
-        """Add `bias` to the logits of local experts when FragmentMoe's routers select experts during training."""
+        """Make the routers prefer this cluster's experts during training.
+
+        `bias` is added to the logits of those experts for top-k selection. Only the built-in FragmentMoe model supports
+        this.
+        """
         for layer, router in zip(self.layers, self.routers, strict=True):
             router.preferred_E = torch.zeros(router.num_experts)
             router.preferred_E[list(self.placement.experts_of(layer.index, self.cluster))] = bias
@@ -163,8 +172,9 @@ class Fragmented:
     def set_present_clusters(self, present: tuple[int, ...]) -> None:
         """Route tokens only to the experts of the clusters that are currently training.
 
-        `present` holds the indices of those clusters. If at least top-k experts remain, a FragmentMoe model's routers
-        choose among them. In all other cases, routers choose as usual and unavailable experts are skipped.
+        `present` holds the indices of those clusters. The built-in FragmentMoe model picks its top-k among the
+        remaining experts. With other models, or if fewer than k experts remain, routers pick among all experts and the
+        unavailable ones are skipped.
         """
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
@@ -187,8 +197,8 @@ class Fragmented:
 
         Args:
             replicas: this cluster's replicas by layer index.
-            servers: the cluster that computes each replicated expert, by layer index and expert id.
-            complete: whether every cluster has replicas of all remote experts, so that tokens need not leave it.
+            servers: `servers[layer][expert]` is the index of the cluster whose replica processes that expert's tokens.
+            complete: whether every cluster has replicas of all remote experts, so that all tokens stay local.
         """
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
@@ -223,12 +233,13 @@ class Fragmented:
         return torch.stack([every_E if absent_E is None else ~absent_E.cpu() for absent_E in absent])
 
     def competing_groups(self) -> list[torch.Tensor | None]:
-        """Return the groups of experts within which load can be balanced, as [layers, experts] masks.
+        """Return the groups of experts that compete for the same tokens, for use in load balancing.
 
-        Normally all available experts form one group. None in place of a mask stands for all experts.
+        Each group is a boolean mask of shape [layers, experts], or None for all experts. Normally all available experts
+        form one group.
 
-        If each cluster routes only to its own experts, the tokens per expert can differ between clusters. Experts are
-        then grouped by the active clusters that hold them.
+        If each cluster routes only to its own experts, experts on different clusters never see the same tokens. A group
+        then consists of the experts held by the same set of active clusters.
         """
         paths: list[ExpertPath] = [getattr(layer.module, ATTRIBUTE) for layer in self.layers]
         if not paths or not self.routes_locally or self.replicates_all:
@@ -252,10 +263,11 @@ class Fragmented:
         return all(getattr(layer.module, ATTRIBUTE).local_only for layer in self.layers)
 
     def route_locally(self, local: bool) -> None:
-        """Restrict routing to this cluster's experts (`exchange: local`), or lift the restriction.
+        """Set whether tokens are routed only to this cluster's experts, as with `experts.exchange: local`.
 
-        FragmentMoe's routers select among the local experts, and raise `ValueError` if there are fewer than top-k.
-        With other routers, the selected remote experts are dropped.
+        If `local` is True, the built-in FragmentMoe model picks its top-k among the local experts. It raises
+        `ValueError` if there are fewer than k. Other models pick among all experts as usual, and the remote experts are
+        skipped.
         """
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)

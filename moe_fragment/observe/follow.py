@@ -145,7 +145,10 @@ class Follower:
         return {name: row for name, row in written.items() if name not in absent}
 
     def new_messages(self) -> list[str]:
-        """Return one message for each evaluation and non-routine event since the previous call."""
+        """Return progress messages for the evaluation results and events logged since the previous call.
+
+        Routine events, such as saving a checkpoint, are left out.
+        """
         messages = []
         for name in self._clusters:
             for row in self._files[name, EVALUATIONS_FILE].new():
@@ -185,7 +188,10 @@ def _loss_sum(row: dict[str, Any]) -> float:
 
 
 class _JsonlTail:
-    """Incremental reader of a JSON Lines file that returns newly appended rows with the expected fields."""
+    """Reads the lines appended to a JSON Lines file, like `tail -f`.
+
+    `fields` maps the expected JSON keys to their types. Lines that do not match are skipped.
+    """
 
     def __init__(self, path: Path, fields: Mapping[str, Any]) -> None:
         self._path, self._fields = path, fields

@@ -63,8 +63,8 @@ def fleet_of(
         dtype: the training dtype. Measurements in another dtype are ignored.
         streams: TCP connections per rail and peer. None uses the number that `launch` would open.
         backend: ignored; accepted for backward compatibility.
-        emulated: model emulated links, which have no TCP window limit and ignore measured bandwidth and latency.
-            Packet loss then limits all flows together.
+        emulated: whether the network between clusters is emulated in software. If True, TCP window limits and measured
+            bandwidth and latency are ignored. Packet loss then limits a link's total rate, not each connection's rate.
         model: the model's name. Step times measured with another model are ignored.
         mfu: fixed MFU for unmeasured clusters. By default, `cost_model.compute` estimates their speed.
         own_accelerators: YAML file that extends or overrides the built-in table of accelerator specifications.
@@ -206,7 +206,11 @@ def _accelerator(
     measured: MeasuredCompute | None,
     notes: list[str],
 ) -> tuple[str, Accelerator | None]:
-    """Look up the catalogue name and entry of a cluster's accelerator. An unlisted device needs a measurement."""
+    """Return the name and specifications of a cluster's accelerator from the table `rows`.
+
+    If the device is not in the table, the specifications are None. The device's speed must then be given in `measured`,
+    or `ConfigError` is raised.
+    """
     if cluster.accelerator == "cpu":
         if measured is None:
             raise ConfigError(
@@ -253,8 +257,10 @@ def _flops(
 ) -> tuple[float, str, float]:
     """Estimate the compute speed of one rank of `cluster`.
 
-    Returns (sustained FLOP/s, description of the estimate's source, memory bandwidth in bytes/s). The bandwidth is
-    infinite if the FLOP/s figure already accounts for memory-bound operations.
+    The benchmark results in `measured` take precedence over the accelerator's specifications in `row`.
+
+    Return the sustained FLOP/s, a description of that figure's source, and the memory bandwidth in bytes/s. If the
+    FLOP/s figure already includes memory-bound operations, the bandwidth is infinite to avoid counting them twice.
     """
     vector = row.memory_bandwidth if row is not None and row.memory_bandwidth else math.inf
     share, where = (PRODUCT_SHARE, " in matrix products") if vector < math.inf else (MATMUL_SHARE, "")

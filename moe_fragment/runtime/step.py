@@ -22,7 +22,10 @@ class BatchSource(Protocol):
 
     @property
     def fingerprint(self) -> str:
-        """An identifier of the data. A resume logs a warning if it differs from the checkpoint's."""
+        """A string that identifies the training data.
+
+        The fingerprint is saved in checkpoints. Resuming with a different fingerprint logs a warning.
+        """
 
     def read(self, start: int, count: int, ranges: Ranges) -> list[Any]:
         """Return this rank's micro-batches. Equal arguments must return equal samples.
@@ -77,7 +80,10 @@ class Step:
 
     @property
     def loss(self) -> float:
-        """Mean loss per token over the clusters that took this step together; NaN until `with step:` has exited."""
+        """The step's mean loss per token, or NaN until the `with step:` block has exited.
+
+        If several clusters run the step synchronously, the mean covers the tokens of all those clusters.
+        """
         return self.report.loss
 
     def __enter__(self) -> Step:
@@ -130,9 +136,10 @@ class Step:
             self._totals.loss = self._totals.loss + loss.detach().double() * weight
 
     def forward_backward(self) -> None:
-        """Run all micro-batches with the built-in causal language modeling loss, in the back end's own schedule.
+        """Run the forward and backward passes of all micro-batches, with the built-in causal language modeling loss.
 
-        Pipeline parallelism and communication overlap need this method. The data must yield `data.batch.Batch` objects.
+        Use this method instead of your own micro-batch loop with pipeline parallelism or communication overlap. Both
+        features need to control the order of the passes. The data loader must yield `data.batch.Batch` objects.
         """
         if self._backwards or not self._is_open:
             raise RuntimeError(

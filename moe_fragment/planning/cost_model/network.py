@@ -1,7 +1,9 @@
-"""Throughput of one uncontended TCP path: header overhead, window limits, slow start and packet loss.
+"""Estimates TCP throughput between two hosts when there is no competing traffic.
 
-The window sizes here are fitted to published measurements, but depend on the operating system: other hosts sent 0.9
-to 3.1 MB per stream and round trip.
+The estimates account for header overhead, window limits, slow start and packet loss.
+
+The TCP window sizes in this module are fitted to published measurements. Real windows depend on the operating system;
+values from 0.9 to 3.1 MB per stream have been measured.
 """
 
 from __future__ import annotations

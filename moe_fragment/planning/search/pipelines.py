@@ -1,9 +1,13 @@
-"""Searches for the fastest cross-cluster pipeline: layer split, 1F1B warm-up and parallelism inside clusters.
+"""Searches for the fastest way to run pipeline parallelism across clusters.
 
-Layers are assigned in proportion to speed, within memory limits. As in the trainer, the number of extra warm-up
-micro-batches is halved until they fit in memory. Partitioning treats dense and MoE layers alike; predictions do not.
+The search chooses each cluster's layer count and internal parallelism. Clusters get layers in proportion to their
+speed, within their memory limits. This split assumes that dense and MoE layers cost the same, but the predicted step
+time accounts for the difference.
 
-Shape suffix: C is clusters, in pipeline order.
+Extra 1F1B warm-up micro-batches hide the delay between clusters. As in training, the number of extra micro-batches is
+halved until the activations fit in memory.
+
+A variable whose name ends in `_C` has one entry per cluster, in pipeline order.
 """
 
 from __future__ import annotations
@@ -28,7 +32,11 @@ PRUNE_RATIO = 0.98
 
 
 def best_pipeline(job: Job, fleet: Fleet, start: Candidate, layouts: Layouts) -> Candidate | None:
-    """Return the cross-cluster pipeline with the shortest estimated step, or None if none fits in memory."""
+    """Return the fastest configuration for pipeline parallelism across clusters, or None if none fits in memory.
+
+    `start` is the base configuration. `layouts` generates variants of `start` with different parallelism inside the
+    clusters. The variants are compared by estimated step time.
+    """
     partitioners = sorted(
         (Partitioner(job, fleet, candidate, layouts) for candidate in layouts.every(fleet, start)),
         key=Partitioner.rough_s,
@@ -83,9 +91,10 @@ class Partitioner:
         """The best partition and warm-up depth if memory were unlimited."""
 
     def rough_s(self) -> float:
-        """Roughly estimate the step time with the fastest assignment of layers to clusters (`self.fastest`).
+        """Return a quick estimate of the step time in seconds, ignoring memory limits.
 
-        The first micro-batch crosses the whole pipeline; each further one adds the time of the slowest stage or link.
+        The estimate starts with the time for one micro-batch to cross the whole pipeline. Every further micro-batch
+        adds the time of the slowest stage or link. The layers are assigned to clusters as in `self.fastest`.
         """
         compute_s = sum(
             count * layer_s for count, layer_s in zip(self.fastest.layers, self._layer_s_C, strict=True)
@@ -98,8 +107,8 @@ class Partitioner:
     def fitting(self) -> Iterator[Candidate]:
         """Yield pipeline configurations that fit in memory, from the longest 1F1B warm-up to the shortest.
 
-        Extra warm-up micro-batches hide link delay, but their memory use can force a slower split of the layers. Their
-        number is halved repeatedly, until they no longer affect the split.
+        Extra warm-up micro-batches hide network delay but use memory, which can push layers onto slower clusters. The
+        search therefore keeps halving the number of extra micro-batches. It stops once they displace no layers.
         """
         no_warmup = self.with_warmup(0)
         if no_warmup is None:
@@ -114,9 +123,10 @@ class Partitioner:
         yield no_warmup
 
     def with_warmup(self, count: int) -> Candidate | None:
-        """Return the fastest assignment of layers to clusters that fits in memory, or None.
+        """Return the fastest pipeline configuration that has `count` extra 1F1B warm-up micro-batches per link.
 
-        `count` is the number of extra 1F1B warm-up micro-batches that hide the delay of each cross-cluster link.
+        The extra micro-batches hide the network delay between clusters, but use memory. Layers are moved off clusters
+        that run out of memory. Return None if no assignment of layers fits.
         """
         candidate, limit_C = replace(self.fastest, cover=count), [self._count] * len(self._stages_C)
         while full := [
@@ -138,7 +148,8 @@ class Partitioner:
     def _capacity(self, candidate: Candidate, index: int) -> int:
         """Return the largest number of layers that fits in the memory of cluster `index`.
 
-        The configuration `candidate` must already exceed that cluster's memory. Only smaller layer counts are tried.
+        Call this when the pipeline configuration `candidate` gives that cluster too many layers. The binary search only
+        tries counts below `candidate.layers[index]`.
         """
         neighbour = index - 1 if index else 1
 
@@ -155,7 +166,10 @@ class Partitioner:
         )
 
     def _stage_s(self, index: int, count: int) -> float:
-        """Return the time per micro-batch on the slowest stage of cluster `index` if it holds `count` layers."""
+        """Return the seconds per micro-batch of the slowest pipeline stage in cluster `index`.
+
+        A cluster can run several stages. `count` is the number of layers to divide among those stages.
+        """
         stages, layer_s = self._stages_C[index], self._layer_s_C[index]
         head_s = self._head_s if index == len(self._stages_C) - 1 else 0.0
         return max(math.ceil(count / stages) * layer_s, count // stages * layer_s + head_s)

@@ -120,10 +120,12 @@ def _updated_recipe(row: PlanRow, topology: Topology, recipe: Recipe) -> dict[st
 
 
 def _keep_data_at_its_sites(data: dict[str, Any], recipe: Recipe, clusters: tuple[str, ...]) -> None:
-    """Remove the data paths of clusters that the plan leaves out.
+    """Remove the dataset paths of unused clusters from `data`, in place.
+
+    `data` is the new recipe as a dict, and `recipe` is the original. `clusters` names the clusters that remain in use.
 
     Raises:
-        ConfigError: the plan would make a cluster read a dataset that only other clusters read in the recipe.
+        ConfigError: a remaining cluster would need a dataset that is stored only on other clusters.
     """
     fleet, section = recipe.fleet(), data.get("data", {})
     before, users = recipe.data_readers(), DataConfig(**section).users(clusters)
