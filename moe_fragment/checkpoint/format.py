@@ -127,7 +127,10 @@ class Manifest:
 
     @property
     def has_legacy_layout(self) -> bool:
-        """Whether a pretrained model must be loaded with the parameter layout of release 0.1."""
+        """Whether the pretrained model must be built as in moe_fragment 0.1 to match this checkpoint.
+
+        That release handled multimodal models and tied weights differently.
+        """
         return self.base is None or self.base.legacy_layout
 
     def to_json(self) -> dict[str, Any]:
@@ -167,7 +170,7 @@ def save(
 ) -> Path:
     """Write a checkpoint and return its path. Collective over the cluster, whose ranks must share a file system.
 
-    Checkpoints of later steps stem from an attempt that was rolled back. They are deleted and not counted in `keep`.
+    If training was rolled back, checkpoints of later steps may still exist. They are deleted and not counted in `keep`.
 
     Args:
         run: the cluster's run directory.
@@ -175,7 +178,7 @@ def save(
         tensors: this rank's tensors by key.
         gather: all-gathers one JSON-serializable object per rank of the cluster.
         keep: the number of checkpoints to retain; None deletes nothing.
-        protect: steps that are always retained, because they may be the newest that all clusters have.
+        protect: steps whose checkpoints are never deleted, because the fleet may need to resume from them.
         beside: a callback that writes additional files before this rank's tensors.
 
     Raises:

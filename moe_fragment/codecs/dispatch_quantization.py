@@ -3,8 +3,8 @@
 Each token is one row and has its own scales. Its encoding therefore does not depend on the batch, and activation
 checkpointing reproduces it exactly.
 
-Integer formats split a row into blocks. Besides the quantized values, they store one byte for the row's exponent and
-one byte for each block's scale. The scale is an offset below the exponent, with eight steps per factor of 2.
+Integer formats split a row into blocks. One byte per row stores the fp32 exponent of the row's largest magnitude. One
+byte per block stores the block's scale relative to that exponent. There are eight possible scales per power of two.
 
 A row with NaN or infinity gets the maximum exponent. All its channels then decode as non-finite, so the fleet discards
 the training step.
@@ -58,7 +58,7 @@ class VectorLayout:
 
     @property
     def row_bytes(self) -> int:
-        """The size of one packed row in bytes."""
+        """The number of bytes of packed data per token."""
         return self._layout.row_bytes
 
     def start(self, rows_ND: torch.Tensor, *beside: torch.Tensor) -> HostCopy:
@@ -78,7 +78,10 @@ class VectorLayout:
         return self._coder.decode(*columns[:coded]), *columns[coded:]
 
     def beside(self, packed: torch.Tensor, index: int) -> torch.Tensor:
-        """Extract unquantized column `index`, such as the expert ids, from packed rows on their current device."""
+        """Extract a tensor that was packed alongside the hidden vectors, such as the expert ids.
+
+        `index` selects among these extra tensors, in packing order. The result is on the same device as `packed`.
+        """
         return self._layout.column(packed, len(self._coder.columns) + index)
 
 
@@ -94,11 +97,14 @@ class _Coder(Protocol):
         """
 
     def decode(self, *columns: torch.Tensor) -> torch.Tensor:
-        """Reconstruct the hidden vectors [N, D] from their encoded columns."""
+        """Reconstruct the hidden vectors [tokens, hidden size] from the tensors that `encode` returned."""
 
 
 class _Floats:
-    """Sends hidden vectors as floats: in their own dtype, or downcast if bf16 is requested and is narrower."""
+    """Encodes hidden vectors as floating-point values.
+
+    If the format is bf16, wider dtypes such as fp32 are downcast. Otherwise the vectors keep their dtype.
+    """
 
     def __init__(self, form: RowFormat, width: int, dtype: torch.dtype) -> None:
         narrows = form.bits is not None and 8 * dtype.itemsize > form.bits
@@ -113,10 +119,12 @@ class _Floats:
 
 
 class _Integers:
-    """Blockwise symmetric integer quantization. Each block's scale is rounded up by at most 12.5% to fit one byte.
+    """Quantizes hidden vectors to signed integers, with one scale per block of channels.
 
-    Both activations and gradients use round-to-nearest. In measurements, stochastic rounding increased the error of
-    gradients summed over tokens by 20 to 40%.
+    Each scale is stored in one byte, which rounds the scale up by at most 12.5%.
+
+    Activations and gradients are both rounded to the nearest integer. Stochastic rounding was less accurate in
+    measurements: after summing gradients over tokens, the error was 20 to 40% higher.
     """
 
     def __init__(self, form: RowFormat, width: int, dtype: torch.dtype) -> None:
@@ -156,12 +164,19 @@ class _Integers:
         return ((rotate(values_ND, back=True) if self._rotated else values_ND).to(self._dtype).contiguous(),)
 
     def _scales(self, exponent_N1: torch.Tensor, offset_NB: torch.Tensor) -> torch.Tensor:
-        """Decode each block's scale, fp32 [N, B, 1]. It is 0 for an all-zero row and infinite for a non-finite row."""
+        """Decode the quantization scales, as fp32 [tokens, blocks, 1].
+
+        The scales are stored as one exponent per token and one offset per block. An all-zero token gets scales of 0. A
+        token that contains NaN or infinity gets infinite scales.
+        """
         end_NB = (_TWO - offset_NB.to(torch.int32) << _EIGHTH).view(torch.float32)
         return (end_NB / self._levels * _power(exponent_N1)).unsqueeze(2)
 
     def _in_blocks(self, matrix: torch.Tensor) -> torch.Tensor:
-        """Reshape N rows to B blocks of W channels, [N, B, W], truncating or zero-padding each row to B * W."""
+        """Reshape `matrix` from [tokens, channels] to [tokens, quantization blocks, block size].
+
+        An incomplete last block is padded with zeros. Any channels beyond the last block are dropped.
+        """
         padded_width = self._blocks * self._block
         matrix = matrix[:, :padded_width]
         if matrix.shape[1] < padded_width:
@@ -192,7 +207,10 @@ class _Integers:
 def _apply_in_chunks(
     call: Callable[..., tuple[torch.Tensor, ...]], *matrices: torch.Tensor
 ) -> tuple[torch.Tensor, ...]:
-    """Apply `call` to chunks of rows that fit the CPU cache. Accelerator tensors are processed in one call."""
+    """Compute `call(*matrices)` in chunks of rows, and concatenate the results.
+
+    The chunks are sized to fit the CPU cache. Tensors on an accelerator are not chunked.
+    """
     rows = max(1, _CHUNK_ELEMENTS // max(matrix.shape[1] for matrix in matrices))
     if matrices[0].device.type != "cpu" or len(matrices[0]) <= rows:
         return call(*matrices)
@@ -209,10 +227,12 @@ def _power(exponent_N1: torch.Tensor) -> torch.Tensor:
 
 
 def rotate(rows_ND: torch.Tensor, *, back: bool = False) -> torch.Tensor:
-    """Apply an orthogonal Hadamard rotation to each group of 128 channels of fp32 rows, or undo it if `back`.
+    """Apply a Hadamard rotation to hidden vectors, to spread out outliers before quantization.
 
-    If the width is not a multiple of 128, the last 128 channels form a group that overlaps the previous one. This is
-    still invertible and needs no padding.
+    `rows_ND` is fp32 [tokens, hidden size]. `back=True` applies the inverse rotation.
+
+    Channels are rotated in groups of 128. If the hidden size is not a multiple of 128, the last two groups overlap. The
+    rotation is then still invertible and needs no padding.
     """
     width = rows_ND.shape[1]
     size = min(_ROTATION_SIZE, 1 << width.bit_length() - 1)

@@ -1,7 +1,7 @@
-"""Packs tensors of different dtypes into one byte matrix for expert dispatch and combine.
+"""Packs tensors of different dtypes into one byte matrix, to send tokens to remote experts and back.
 
-A dispatched row is one token for one cluster. It holds, without padding, the hidden vector, the K selected expert
-ids (negative for experts on other clusters) and the K routing weights.
+Each row of the matrix holds one token, without padding. On the way to the experts, a row contains the hidden vector,
+the top-k expert ids and their routing weights. An id is negative if that expert is not on the destination cluster.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class RowLayout:
 
     @property
     def row_bytes(self) -> int:
-        """The size of one packed row in bytes."""
+        """The number of bytes of packed data per token."""
         return sum(width * dtype.itemsize for width, dtype in self.columns)
 
     def join(self, *tensors: torch.Tensor) -> torch.Tensor:
@@ -52,7 +52,10 @@ class RowLayout:
         return HostCopy.of(self.join(*tensors))
 
     def unpack(self, rows: torch.Tensor, device: torch.device) -> tuple[torch.Tensor, ...]:
-        """Move packed rows to `device` in one copy and split them into their columns."""
+        """Split packed token data back into the original tensors, on `device`.
+
+        `rows` has one row of bytes per token. It is moved to `device` in a single copy.
+        """
         rows = to_device(rows, device)
         return tuple(self.column(rows, index) for index in range(len(self.columns)))
 

@@ -77,8 +77,9 @@ class SeekableLoader:
     def read(self, start: int, count: int, ranges: Sequence[tuple[int, int]]) -> list[Any]:
         """Return this rank's collated batches of one step, one for each non-empty range.
 
-        Repeating a call returns equal batches, even if the caller modified them. Workers prefetch
-        for a next call at `start + count` with the same count and ranges; any other call seeks.
+        Repeating a call returns equal batches, even if the caller modified them. Workers prefetch the next step,
+        assuming that it begins at `start + count` and has the same `count` and `ranges`. Reading anything else
+        restarts the workers.
 
         Args:
             start: Number of samples that the cluster has read before this step.
@@ -118,7 +119,7 @@ class SeekableLoader:
         """Skip the samples that the fleet had already read when clusters were added or removed.
 
         `changes` comes from `Progress.topology_changes` and records how far every cluster had read at each change.
-        Reading resumes after the furthest global batch that any cluster had started.
+        A global batch is skipped entirely if any cluster had started reading it, so no sample is repeated.
         """
         if not self.split["shares"]:
             return
@@ -161,7 +162,10 @@ class SeekableLoader:
 
 
 class _SamplerOrder:
-    """Maps positions in the endless sample order to indices of a map-style dataset."""
+    """Gives random access to the dataset indices that a sampler yields.
+
+    All epochs are treated as one continuous sequence. The dataset must be map-style.
+    """
 
     def __init__(self, sampler: Any, dataset: Any, seed: int) -> None:
         if not isinstance(sampler, Sized):
@@ -177,7 +181,10 @@ class _SamplerOrder:
         self.description = f"{size} {len(self._indices)} {','.join(map(str, self._indices[:1024]))}"
 
     def take(self, positions: list[int]) -> list[Any]:
-        """Return the dataset index at each of the given positions in the sampler's order."""
+        """Return the dataset indices that the sampler yields at `positions`.
+
+        A position counts samples from the start of the first epoch, and keeps increasing across epochs.
+        """
         taken = []
         for position in positions:
             epoch, index = divmod(position, len(self._indices))

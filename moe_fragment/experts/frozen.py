@@ -27,7 +27,10 @@ _RANK_ALIGNMENT = 8
 
 @dataclass(frozen=True)
 class QuantizedWeight:
-    """A frozen weight [E, *shape], stored as one quantized payload per expert and decoded for each matmul."""
+    """The quantized, frozen weight matrices of several experts.
+
+    Each expert's matrix is stored separately and is dequantized for every matmul.
+    """
 
     payloads: torch.Tensor
     layout: BlockFormat
@@ -35,7 +38,11 @@ class QuantizedWeight:
     requires_grad = False
 
     def matmul(self, x_PI: torch.Tensor, ends_E: torch.Tensor, *, transpose: bool) -> torch.Tensor:
-        """Multiply each expert's tokens by its weight, or by the weight's transpose, outside of autograd."""
+        """Multiply each token by its expert's dequantized weight matrix, outside of autograd.
+
+        `x_PI` is [tokens, input features], sorted by expert. `ends_E` holds the cumulative token counts of the experts.
+        If `transpose` is true, each weight matrix is transposed first.
+        """
 
         def decode(payloads: torch.Tensor) -> torch.Tensor:
             weight = dequantize(payloads, self.layout, self.shape).to(x_PI.dtype)
@@ -99,7 +106,11 @@ def _grouped_mm(x_PI: torch.Tensor, weight_EIO: torch.Tensor, ends_E: torch.Tens
 def _frozen_mm(
     x_PI: torch.Tensor, weight: torch.Tensor | QuantizedWeight, ends_E: torch.Tensor, *, transpose: bool
 ) -> torch.Tensor:
-    """Compute a grouped matmul in the dtype of the tokens, outside of autograd."""
+    """Multiply each token by its expert's frozen weight matrix, outside of autograd.
+
+    `x_PI` is [tokens, input features], sorted by expert. `ends_E` holds the cumulative token counts of the experts. If
+    `transpose` is true, each weight matrix is transposed first. The computation uses the dtype of `x_PI`.
+    """
     if isinstance(weight, QuantizedWeight):
         return weight.matmul(x_PI, ends_E, transpose=transpose)
     weight_EIO = weight.mT if transpose else weight

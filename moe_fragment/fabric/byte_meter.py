@@ -1,8 +1,13 @@
-"""Counts the bytes transferred between clusters, by peer and channel.
+"""Counts the bytes transferred between clusters, by peer and traffic category (channel).
 
-Payload (tokens, expert ids, routing weights, gradients) is counted separately from framing, so that it can be
-compared exactly with the predicted traffic. TCP/IP overhead is not counted. The channels are `dispatch` and `combine`
-(both including the backward pass), `trunk`, `control` (votes and membership) and `heal` (recovery and backups).
+Payload bytes are counted separately from message headers, so that they can be compared exactly with the predicted
+traffic. TCP/IP overhead is not counted. The channels are:
+
+* `dispatch`: tokens sent to experts, with their expert ids and routing weights. Includes the backward pass.
+* `combine`: the experts' outputs. Includes the backward pass.
+* `trunk`: synchronization of the trunk.
+* `control`: votes on whether to apply a step, and changes in fleet membership.
+* `heal`: backups, and recovery after a failure.
 """
 
 from __future__ import annotations

@@ -46,7 +46,7 @@ class Frame:
         return Frame(step, sequence, kind, size, deliver_at_s)
 
     def agrees(self, other: Frame) -> bool:
-        """Return whether both headers belong to the same exchange of the same step."""
+        """Return whether both headers have the same training step, sequence number and message type."""
         return (self.step, self.sequence, self.kind) == (other.step, other.sequence, other.kind)
 
 

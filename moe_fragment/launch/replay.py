@@ -38,8 +38,9 @@ def replay(log: RunLog, step: int, how: ReplayMode, *, quiet: bool = False) -> P
 def replay_launches(log: RunLog, step: int, how: ReplayMode) -> tuple[Path, Path, list[list[str]]]:
     """Plan the launches that rerun training step `step` of an earlier run.
 
-    One launch is usually enough. A replay without compression needs a checkpoint of `step - 1`. If there is none, an
-    extra launch first trains up to `step - 1` with the original settings.
+    One launch is usually enough. With `how="uncompressed"`, compression is turned off for `step` only, so the replay
+    must start from a checkpoint of `step - 1`. If that checkpoint is missing, an extra launch first creates it by
+    training with the original settings.
 
     Returns:
         The path of the run's recipe, the replay's directory, and a list of config overrides for each launch.

@@ -30,7 +30,11 @@ _LAYER_PREFIX = re.compile(r"^.*?\.\d+\.")
 
 @dataclass(frozen=True)
 class Adapter:
-    """The LoRA adapter of one weight. For an expert weight, its methods expect the unsharded A and B matrices."""
+    """Describes the LoRA adapter of one weight: the names of the A and B matrices, and the scaling.
+
+    The methods take A and B as arguments. For routed experts, pass the matrices of all the layer's experts, not a
+    shard.
+    """
 
     a: str
     """Parameter name of the factor A: [R, I], or [E, R, I] for routed experts."""
@@ -43,7 +47,10 @@ class Adapter:
     """Whether the base weight is stored as [E, I, O]."""
 
     def merge(self, weight: torch.Tensor, a: torch.Tensor, b: torch.Tensor) -> torch.Tensor:
-        """Return the base weight plus the adapter's update, in the dtype of the factors."""
+        """Return `weight` with the LoRA update `scaling * b @ a` added.
+
+        The result has the dtype of `a` and `b`.
+        """
         update = a.mT @ b.mT if self.is_transposed else b @ a
         return update.mul_(self.scaling).add_(weight)
 
@@ -89,10 +96,10 @@ def add_adapters(model: Any, config: LoraConfig) -> Adapters:
     """Freeze a model and add LoRA adapters to it, in place.
 
     The new parameters are on the meta device. Call this before `fragment()`, which shards the experts over clusters.
-    The adapters of routed experts take effect only after that sharding.
+    The adapters of routed experts are not used in the forward pass until `fragment()` has run.
 
     Raises:
-        ConfigError: a target matches nothing, or something that cannot be adapted.
+        ConfigError: a target name in `config` is not in the model, or names a weight that does not support LoRA.
     """
     import peft
     from peft.tuners import lora
@@ -153,7 +160,10 @@ def add_adapters(model: Any, config: LoraConfig) -> Adapters:
 
 
 def _is_fused(model: Any, name: str) -> bool:
-    """Return whether a Mamba kernel reads this linear layer's weight directly, which would bypass an adapter."""
+    """Return whether the linear layer `name` is the output projection of a Mamba block.
+
+    Mamba's fused kernel reads that layer's weight without calling the layer, so a LoRA adapter would have no effect.
+    """
     parent, _, attribute = name.rpartition(".")
     return attribute == "out_proj" and "Mamba" in type(model.get_submodule(parent)).__name__
 

@@ -1,8 +1,11 @@
-"""Deferred initialization: each rank materializes only its weights, bit-identical to an eagerly built model.
+"""Deferred initialization, which lets each rank allocate only the weights that it holds.
 
-Transformers initializes modules in order from one random stream. Under `DeferredInit`, large tensors stay on the
-meta device, and a random fill only records the generator state and advances it. A tensor, or some of its rows, is
-later replayed from that state. Out-of-place operations, such as a logarithm, materialize their inputs.
+The values are bit-identical to those of a normally built model. Transformers initializes all modules in order from one
+RNG, so skipping a tensor would change every later tensor.
+
+Under `DeferredInit`, large tensors stay on the meta device. An operation such as `normal_` only saves the RNG state and
+advances the RNG. The tensor, or a slice of it, is computed later from the saved state. Out-of-place operations, such as
+`log`, materialize their inputs immediately.
 """
 
 from __future__ import annotations
@@ -104,7 +107,8 @@ class _Operation:
 def _chunks(elements: int) -> list[tuple[int, int]]:
     """Split a tensor of length `elements` into (start, end) ranges for generating random numbers.
 
-    The last range has at least `_BLOCK` elements, the block size of torch's normal sampler.
+    Torch samples normal values in blocks of `_BLOCK` elements, and uses a different algorithm for shorter tensors. A
+    remainder shorter than `_BLOCK` is therefore merged into the previous range.
     """
     starts = range(0, elements - _BLOCK + 1, CHUNK_ELEMENTS)
     return list(zip(starts, [*starts[1:], elements], strict=True))
@@ -154,10 +158,13 @@ class _History:
 
 
 class DeferredInit(TorchDispatchMode):
-    """Context that creates large tensors on the meta device and records their initialization for `read`.
+    """A context manager that defers the allocation and initialization of large tensors.
 
-    Tensors with at least `min_elements` elements are deferred. With `draws=False`, their random fills are skipped
-    and do not advance the generator; use this if they will never be read.
+    Tensors with at least `min_elements` elements are created on the meta device. Their initialization is recorded, so
+    that `read` can compute the values later.
+
+    Pass `draws=False` if the values will never be read. Random initialization of these tensors is then skipped, and the
+    RNG state does not advance.
     """
 
     def __init__(self, min_elements: int = MIN_ELEMENTS, *, draws: bool = True) -> None:
@@ -169,7 +176,10 @@ class DeferredInit(TorchDispatchMode):
         """Buffer for discarded random numbers, reused to avoid heap fragmentation between the saved RNG states."""
 
     def read(self, tensor: torch.Tensor, rows: Sequence[int] | None = None) -> torch.Tensor:
-        """Materialize a deferred tensor, or only the given rows. Every call replays the initialization."""
+        """Compute the initial values of a meta tensor that was created in this context.
+
+        `rows` selects indices along the first dimension. The result is not cached.
+        """
         history = self._histories[_storage(tensor)]
         layout = _View.of(tensor, history.elements)
         if rows is None or not layout.is_full:
@@ -228,10 +238,11 @@ class DeferredInit(TorchDispatchMode):
                 op(layout.view(torch.empty(history.elements, dtype=tensor.dtype)), *arguments, **options)
 
     def _advance_generator(self, op: Any, elements: int) -> tuple[torch.Tensor, ...]:
-        """Advance the random number generator as if `op` had filled a tensor with this many elements.
+        """Advance the RNG as if the random operation `op` had filled a tensor of length `elements`.
 
-        Numbers are drawn in chunks, and the generator's state before each chunk is returned. Uniform sampling is always
-        used, because it consumes the same random numbers as normal sampling in less than half the time.
+        Numbers are drawn in chunks and discarded. Returns the RNG state before each chunk, so that any chunk can be
+        regenerated later. Even if `op` is `normal_`, this calls `uniform_`, which advances the RNG equally in less than
+        half the time.
         """
         states = []
         for low, high in _chunks(elements):

@@ -1,4 +1,7 @@
-"""Build a recipe's back end: remove other clusters' experts, split into pipeline stages if set, and start DeepSpeed."""
+"""Builds the DeepSpeed engine that trains one cluster's part of a model.
+
+The experts of other clusters are removed first. With pipeline parallelism, the model is then split into stages.
+"""
 
 from __future__ import annotations
 
@@ -47,9 +50,10 @@ from moe_fragment.settings.sections import MUON_MOMENTUM, OptimizerName
 def parameter_groups(
     model: nn.Module, fragmented: Fragmented, weight_decay: float, muon_names: Collection[str] = ()
 ) -> list[dict[str, Any]]:
-    """Group parameters into trunk matrices, trunk vectors (no weight decay) and experts, sorted by name.
+    """Return the optimizer's parameter groups: trunk matrices, trunk vectors and experts.
 
-    The parameters in `muon_names` get separate groups.
+    Trunk vectors have no weight decay. Parameters in `muon_names` go into separate groups for the Muon optimizer. Each
+    group is sorted by parameter name.
     """
     groups: dict[str, list[nn.Parameter]] = {"matrices": [], "vectors": [], "experts": []}
     groups |= {f"muon {kind}": [] for kind in groups}

@@ -59,9 +59,11 @@ class Pursuit(ValueFormat, PursuitOptions):
         scratch: Scratch,
         seed: int,
     ) -> None:
-        """Approximate each block by a sum of sparse sign vectors (atoms), found greedily by matching pursuit.
+        """Encode `values` into `out`, spending more bits where `gradient` is large.
 
-        The payload keeps the atoms that most reduce the squared error, weighted by each block's `gradient` norm.
+        `values` is split into blocks. Matching pursuit approximates each block by a sum of sparse vectors. The payload
+        keeps the vectors that reduce the squared error most. If `gradient` is given, each block's error is weighted by
+        that block's gradient norm.
         """
         size = len(values)
         if not size:
@@ -141,10 +143,13 @@ class Pursuit(ValueFormat, PursuitOptions):
         return norm_B * inverse(norm_B.mean()) + _MIN_WEIGHT
 
     def _parts(self, payload: torch.Tensor, size: int) -> list[tuple[int, int, torch.Tensor]]:
-        """Split the payload that encodes `size` values into its three bit-packed integer arrays.
+        """Split `payload` into its three bit-packed integer arrays.
 
-        The arrays describe sparse vectors: their count per block, their magnitudes, and their positions and signs. Each
-        array is returned as (number of integers, bits per integer, view of the payload's bytes).
+        The payload encodes `size` values in blocks, and each block is a sum of sparse vectors. The first array holds
+        the number of vectors per block. The second holds the vectors' magnitudes. The third holds the positions and
+        signs of the nonzero entries.
+
+        Each array is returned as (number of integers, bits per integer, view of the payload's bytes).
         """
         sections = self.sections(size)
         parts = payload[SCALE_BYTES:].split([packed_bytes(*section) for section in sections])

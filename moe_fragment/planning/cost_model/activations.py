@@ -1,8 +1,9 @@
-"""Activation memory that a layer saves for its backward pass.
+"""Estimates the activation memory that a layer saves for its backward pass.
 
-The count follows Korthikanti et al. (arXiv:2205.05198, section 4.1), adapted to fp32 RMSNorm, grouped-query
-attention, gated feed-forward blocks, no dropout, and fused attention that saves no score matrix. Below, b is
-`itemsize`, the bytes per element; D is the hidden size and I the inner width.
+The formulas are adapted from Korthikanti et al. (arXiv:2205.05198, section 4.1). They assume fp32 RMSNorm,
+grouped-query attention, gated feed-forward blocks and no dropout. Attention is fused and saves no score matrix.
+
+In all functions, `itemsize` is the number of bytes per element.
 """
 
 from __future__ import annotations
@@ -70,9 +71,10 @@ def row_bytes(shape: ModelShape, itemsize: int) -> float:
 
 
 def delayed_wgrad_bytes(shape: ModelShape, itemsize: int) -> float:
-    """Return the bytes kept per (token, expert) pair while its weight gradient is delayed, `b (2 D + 3 I)`.
+    """Return the bytes per token that an expert must keep to compute its weight gradients later.
 
-    Here b is `itemsize`, D the hidden size and I the expert's intermediate size.
+    The backward pass can postpone the experts' weight gradients. The inputs and output gradients of the expert's
+    projections then stay in memory. These are two vectors of the hidden size and three of the intermediate size.
     """
     return itemsize * (2 * shape.hidden_size + 3 * (shape.moe_intermediate_size or 0))
 

@@ -70,12 +70,14 @@ def local_collectives(
 
     * ZeRO-0 all-reduces gradients once, in the weights' dtype. ZeRO-1 all-reduces them in fp32 and all-gathers the
       weights. ZeRO-2 all-reduces after every micro-batch (`use_multi_rank_bucket_allreduce`).
-    * ZeRO-3 all-gathers each layer twice and reduce-scatters its gradient in every micro-batch. Parameter reuse
-      (`stage3_max_reuse_distance`) is ignored, which overstates gathers up to twofold below 1e9 parameters.
+    * ZeRO-3 all-gathers each layer twice and reduce-scatters its gradient in every micro-batch. DeepSpeed can reuse
+      gathered weights (`stage3_max_reuse_distance`), but the estimate ignores that. For models below 1e9 parameters,
+      the all-gather time may therefore be up to twice too high.
     * Gradients whose cross-cluster all-reduce overlaps with backward need one extra reduction.
-    * Fetched expert weights are distributed to all ranks as under ZeRO-3.
+    * Expert weights received from other clusters are distributed to all ranks as under ZeRO-3.
     * Expert parallelism exchanges token counts, then sends each token to and from every rank with one of its experts.
-      Frozen replicas are always sharded, and need a second such exchange.
+    * A cluster may keep copies of other clusters' frozen experts. These copies are always sharded over the ranks, so
+      they need a separate token exchange.
     """
     shape, counts, item = job.model, count(job.model), ITEM_BYTES[job.dtype]
     width = stage_ranks(site, candidate)

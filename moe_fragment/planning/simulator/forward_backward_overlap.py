@@ -1,11 +1,12 @@
 """Predicts the effect of `experts.overlap_forward_backward` on step time.
 
 That setting overlaps each forward pass with the previous micro-batch's backward pass. Only the first forward and the
-last backward run alone. During overlap, each cross-cluster all-to-all is charged the longest of three times:
+last backward run alone. During overlap, each cross-cluster all-to-all is assumed to take the longest of three times:
 
 * `compute`: the compute time of both passes, divided among the all-to-alls in proportion to their bytes.
-* `transmission`: the time to send its bytes.
-* `(compute / parts + transmission + latency) / 2`, where each micro-batch is split into `parts` chunks.
+* `transmission`: the time to send the all-to-all's bytes.
+* `(compute / parts + transmission + latency) / 2`: the time to compute and deliver one of a micro-batch's `parts`
+  chunks. It is halved because two passes are in progress at once.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ from moe_fragment.planning.simulator.passes import LayerExchange, Pass, PassDire
 
 
 def overlap_passes(stage: dict[PassDirection, Pass], parts: int) -> dict[PassDirection, Pass]:
-    """Return the timings of a pipeline stage's forward and backward passes, adjusted for overlap between them.
+    """Adjust a pipeline stage's simulated timings for running forward and backward passes concurrently.
 
-    The simulator runs passes one after the other, so the adjusted timings add up to the overlapped duration. `parts` is
-    the number of chunks that each micro-batch is split into.
+    The simulator can only run passes one after the other. The returned timings are therefore chosen so that forward
+    plus backward equals the time of running both together. `parts` is the number of chunks per micro-batch.
     """
     exchanges = [exchange for work in stage.values() for exchange in work.exchanges]
     layer = Work(

@@ -23,7 +23,11 @@ ENCODE_S, DECODE_S = 7e-9, 3e-9
 
 
 def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
-    """Return each cluster's gateway compute time for syncing `size` bytes of fp32 values, excluding the transfer."""
+    """Return the seconds that each cluster's gateways spend computing during one sync.
+
+    `size` is the size of the synced values in bytes, as fp32. The time includes encoding, decoding and summing, but not
+    the network transfer.
+    """
     clusters = len(fleet.sites)
     if clusters == 1:
         return np.zeros(1)
@@ -88,9 +92,9 @@ def push_bytes(candidate: Candidate, size: float, rails: int) -> tuple[float, fl
 def send_schedule(candidate: Candidate) -> Counter[int]:
     """Return how many trunk fragments are sent at each step of a sync interval.
 
-    As in Streaming DiLoCo, the fragments are due at evenly spaced steps, with the last at the end of the interval.
-    Synchronous strategies send each fragment `candidate.overlap` steps early. Asynchronous strategies send it when it
-    is due.
+    As in Streaming DiLoCo, the fragments are synced at evenly spaced steps. The last sync is at the end of the
+    interval. Synchronous strategies start each transfer `candidate.overlap` steps earlier, to overlap it with training.
+    Asynchronous strategies do not start early.
     """
     if candidate.strategy in GRADIENT or candidate.strategy == "pipeline":
         return Counter()
