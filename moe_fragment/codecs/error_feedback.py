@@ -1,7 +1,10 @@
 """Error feedback: the compression error of one sync round is added to the input of the next.
 
-The residual follows e <- (decay * e + delta) - sent, so with decay 1 no update is lost (1-bit Adam, DeMo,
-SparseLoCo). It is local to a rank, is saved in checkpoints, and changes only when a round is committed.
+The accumulated error is called the residual. Each round sets `residual = decay * residual + update - sent`, where
+`sent` is what the receiver decodes. With `decay=1` no part of an update is lost. 1-bit Adam, DeMo and SparseLoCo also
+use error feedback.
+
+Each rank keeps its own residual and saves it in checkpoints. A failed round leaves the residual unchanged.
 """
 
 from __future__ import annotations
@@ -44,14 +47,18 @@ class ErrorFeedback:
 
     @property
     def pending(self) -> torch.Tensor | None:
-        """The residual from the last `encode`, fp32 [n], until it is committed or discarded; otherwise None."""
+        """The compression error of the last `encode` call, as a 1-D fp32 tensor.
+
+        The value is None before the first `encode`, and after `commit` or `discard`.
+        """
         return self._next if self._pending else None
 
     @pending.setter
     def pending(self, state: torch.Tensor | None) -> None:
-        """Restore the compression error of a sync that was still running when a checkpoint was saved.
+        """Restore the compression error of an unfinished sync from a checkpoint.
 
-        The error takes effect at the next `commit`. Pass None if there is no such error.
+        `state` replaces the accumulated compression error when `commit` is next called. Pass None if no sync was
+        running when the checkpoint was saved.
         """
         self.discard()
         if state is None:

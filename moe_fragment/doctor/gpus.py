@@ -37,7 +37,10 @@ class Gpus:
 
     @property
     def uses_mig(self) -> bool:
-        """Whether `CUDA_VISIBLE_DEVICES` names MIG instances, which `devices` does not list."""
+        """Whether `CUDA_VISIBLE_DEVICES` selects Multi-Instance GPU (MIG) partitions.
+
+        Such partitions do not appear in `self.devices`, which lists only whole GPUs.
+        """
         return "MIG-" in os.environ.get(VISIBLE, "")
 
     @property

@@ -1,7 +1,9 @@
-"""Runs a fleet inside one process, with one thread per cluster on the real fabric.
+"""Runs a fleet inside one process, with one thread per cluster.
 
-Use it without a launcher, for example in a notebook, to check that `fragment()` supports a model and preserves its
-outputs. Training needs separate processes, because threads share the device, the RNG state and the GIL.
+The threads use the same communication code as a real run, but need no launcher. In a notebook, for example, you can
+check that a model gives the same outputs after `fragment()` splits its experts across clusters.
+
+Training needs separate processes, because threads share the device, the RNG state and the GIL.
 """
 
 from __future__ import annotations
@@ -24,9 +26,12 @@ T = TypeVar("T")
 
 
 def in_threads(topology: Topology, act: Callable[[Fabric], T]) -> dict[str, T]:
-    """Call `act(fabric)` concurrently for every cluster as one fleet step, and return the results by cluster name.
+    """Run `act` in one thread per cluster, and return the results by cluster name.
 
-    Links are not emulated. Grad mode is thread-local, so gradients are enabled regardless of the caller's mode.
+    Each call receives a `Fabric`, the cluster's connection to the other clusters. All communication in `act` counts as
+    a single training step. The topology's bandwidth limits and latencies are not emulated.
+
+    Gradients are enabled even if the caller uses `torch.no_grad()`, because grad mode is thread-local.
 
     Raises:
         ValueError: the topology has remote hosts, or a cluster with more than one rank.

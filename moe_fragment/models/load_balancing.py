@@ -1,8 +1,10 @@
-"""Auxiliary-loss-free load balancing: update the routers' selection biases from the fleet's expert load.
+"""Auxiliary-loss-free load balancing: adjust router biases so that overloaded experts receive fewer tokens.
 
-FragmentMoe's routers count their own load and have their own update rate. For other models the load comes from the
-dispatch statistics. Clusters that step together see the same load and so keep identical biases. Clusters that take
-local steps use their own load, and average their biases at each outer step.
+In the built-in FragmentMoe model, the routers count the tokens per expert and define the bias update rate. For other
+models, tokens are counted as they are sent to the experts.
+
+In synchronous training, all clusters use fleet-wide counts and so keep identical biases. With DiLoCo-style local steps,
+each cluster uses its own counts, and the biases are averaged at each outer step.
 """
 
 from __future__ import annotations
@@ -30,8 +32,9 @@ class RouterBalance:
     `model` is a sharded model or one pipeline stage. All ranks of a cluster must construct this object together.
 
     Args:
-        rate: Bias change per step for transformers' own routers. 0 disables updates, and None selects `RATE`.
-        exclusive_layers: Whether only this cluster has these layers, as in a cross-cluster pipeline.
+        rate: Bias change per step. 0 disables updates, and None means 0.001. The built-in FragmentMoe model takes the
+            size of the change from its configuration instead.
+        exclusive_layers: Whether no other cluster holds the layers of `model`, as in a cross-cluster pipeline.
         local_steps: Whether clusters step independently between outer steps.
     """
 

@@ -28,9 +28,12 @@ _LIMITED_CONTEXT = re.compile("sliding|chunked|linear|mamba|conv|recurrent")
 
 
 def shape_of(configuration: Any, settings: ModelConfig | None = None) -> ModelShape:
-    """Return a causal LM's dimensions and parameter counts, applying any LoRA or freezing in `settings`.
+    """Return a causal LM's dimensions and parameter counts.
 
-    Dense layers are treated as if they came first, and layers of one kind are represented by their mean size.
+    The counts reflect any LoRA adapters or frozen weights in `settings`.
+
+    The result simplifies the model in two ways. All dense layers are placed before the MoE layers. Layer sizes are
+    averaged, separately for dense layers and for MoE layers.
 
     Raises:
         ConfigError: If the model cannot be built, its experts are unsupported, or `settings` names unknown

@@ -1,7 +1,7 @@
 """The dimensions of an MoE transformer, from which parameter counts and FLOPs are computed.
 
-A shape has dense layers followed by MoE layers. Dense layers between MoE layers count as leading ones, which
-affects only pipelines. Encoders, vision towers and multi-token-prediction heads are not modelled.
+All dense layers are assumed to come before the MoE layers, even if the real model interleaves them. The order matters
+only for estimates of pipeline parallelism. Encoders, vision towers and multi-token-prediction heads are not modelled.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from moe_fragment.schema import ConfigError, Count, FieldError, Section, Whole, 
 
 
 class ParameterCounts(Section):
-    """Parameter counts taken from an instantiated model, averaged if layers of one kind differ."""
+    """Parameter counts taken from an instantiated model.
+
+    Layer sizes are averaged, separately for dense layers and for MoE layers.
+    """
 
     dense_layer: Whole
     """Parameters per dense layer; 0 if there is none."""
@@ -218,7 +221,10 @@ def from_transformers(
 
 
 def _check_layout(config: Mapping[str, Any]) -> None:
-    """Reject configurations whose parameters cannot be counted correctly without building the model."""
+    """Raise `ConfigError` if the planner cannot count a model's parameters from its `config.json` alone.
+
+    Examples are dense layers between MoE layers, layers without attention, and unrecognized expert-count fields.
+    """
     if config.get("mlp_only_layers") or config.get("decoder_sparse_step", 1) != 1:
         raise ConfigError(
             "mlp_only_layers: the planner cannot model a config.json with dense layers between MoE layers"

@@ -39,17 +39,18 @@ class CodecConfig:
 
     @property
     def value_bits(self) -> int:
-        """Bits per transmitted value, excluding scales and indices.
+        """Bits per transmitted value, excluding quantization scales and sparse indices.
 
-        A codec with at most two bits per value requires error feedback.
+        At two bits or fewer, error feedback is required, because training degrades badly without it.
         """
         return self.values.value_bits
 
     @property
     def bits(self) -> float:
-        """Average encoded bits per element of a large vector, including scales and indices.
+        """Average encoded bits per input element, including quantization scales and sparse indices.
 
-        With the `threshold` sparsifier this is an estimate, because the number of values sent depends on the data.
+        Fixed overheads such as padding are ignored, so short vectors may cost more. With the `threshold` sparsifier the
+        result is an estimate, because the number of values sent depends on the data.
         """
         if self.sparsifier is None:
             return self.values.bits
@@ -64,7 +65,10 @@ class CodecConfig:
 
 
 def read_codec(spec: object) -> CodecConfig:
-    """Parse a stage name, a `{name: options}` mapping, or a list of them. Values are fp32 unless a format is given.
+    """Parse a codec specification, such as `int8` or `[{topk: {k: 64}}, int8]`.
+
+    `spec` is one compression stage or a list of stages. Each stage is a name or a `{name: options}` mapping. If no
+    stage sets a number format, values are sent as fp32.
 
     Raises:
         ValueError: the specification is malformed. A `FieldError` names the invalid stage.

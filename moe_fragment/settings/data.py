@@ -181,7 +181,8 @@ class DataConfig(Section):
         `everywhere=True`, every cluster loads every dataset.
 
         Raises:
-            ConfigError: the mixture or the paths by cluster do not fit the fleet.
+            ConfigError: `data.mixture` is invalid for `clusters`, or a dataset's per-cluster paths do not name exactly
+                the clusters that load the dataset.
         """
         readers = self.users(clusters)
         for name, domain in self.domains.items():

@@ -79,5 +79,8 @@ class ModelConfig(Section):
 
     @property
     def is_partly_frozen(self) -> bool:
-        """Whether some weights are frozen. They are always loaded from the pretrained model, not from a checkpoint."""
+        """Whether some of the model's weights are frozen.
+
+        Frozen weights are always loaded from the pretrained model, never from a training checkpoint.
+        """
         return self.lora is not None or bool(self.freeze)

@@ -97,7 +97,11 @@ def to_internal(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
 
 
 def to_standard(data: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
-    """Convert a raw recipe, or its section at `prefix` (such as `sync.`), to documented field and value names."""
+    """Convert a raw recipe to the names that the documentation uses.
+
+    Some recipe fields and values were renamed, and this function replaces their old names. If `data` is only one
+    section of a recipe, `prefix` is that section's path, such as `sync.`.
+    """
     return _convert(data, prefix, standard_path, standard_value)
 
 

@@ -55,7 +55,10 @@ class Shared:
 
 
 class ModelHost(Protocol):
-    """The attributes of `backends.Backend` that lower-level packages, which cannot import it, may read."""
+    """The part of a training back end's interface that gives access to the model.
+
+    Lower-level packages are not allowed to import `backends.Backend`, so they use this protocol instead.
+    """
 
     module: Any
     fragmented: Fragmented
@@ -104,7 +107,10 @@ class ShardedState(ABC):
 
     @abstractmethod
     def gradient(self, flat: int) -> torch.Tensor:
-        """Return the fp32 gradient of one buffer, possibly as a copy. Valid after the step's last backward."""
+        """Return the fp32 gradient of this rank's flattened parameter buffer at index `flat`.
+
+        The result may be a copy. Call this only after the step's last backward pass.
+        """
 
     @abstractmethod
     def set_gradients(self, flats: list[torch.Tensor]) -> None:
@@ -133,14 +139,18 @@ class ShardedState(ABC):
 
     @abstractmethod
     def moments(self, flat: int) -> Mapping[str, torch.Tensor]:
-        """Return the optimizer state of parameter buffer number `flat`, or an empty mapping before the first step.
+        """Return the optimizer state of this rank's flattened parameter buffer at index `flat`.
 
-        It holds the `step` count and the moments, which are 1-D tensors that may be modified in place.
+        The state holds the `step` count and moments such as `exp_avg`. The moments are 1-D tensors that may be modified
+        in place. Before the first optimizer step, the state is empty.
         """
 
     @abstractmethod
     def set_moments(self, flat: int, moments: Mapping[str, torch.Tensor]) -> None:
-        """Replace one buffer's optimizer state. An empty mapping resets the state."""
+        """Replace the optimizer state of this rank's flattened parameter buffer at index `flat`.
+
+        Pass an empty `moments` to reset the state.
+        """
 
     def is_orthogonalized(self, name: str) -> bool:
         """Return whether Muon orthogonalizes this parameter's update, which then depends on the whole matrix."""
@@ -154,7 +164,10 @@ class ShardedState(ABC):
         return {name: size for name, size in self.canonical_sizes.items() if is_expert(name) == experts}
 
     def gradients(self) -> list[torch.Tensor]:
-        """Return the fp32 gradients of all buffers. Valid after the step's last backward."""
+        """Return this rank's fp32 gradients, one tensor per flattened parameter buffer.
+
+        Call this only after the step's last backward pass.
+        """
         return [self.gradient(flat) for flat in range(len(self.masters()))]
 
     def mean_gradients(self) -> list[torch.Tensor]:
@@ -168,7 +181,10 @@ class ShardedState(ABC):
         ]
 
     def weight_tensors(self) -> dict[str, torch.Tensor]:
-        """Return every tensor that stores weights on this rank, by name: master weights first, then the model's."""
+        """Return all of this rank's weight tensors by name.
+
+        The fp32 master weights come first, followed by the model's parameters.
+        """
         masters = {f"master weights {flat}": master for flat, master in enumerate(self.masters())}
         return masters | dict(self.engine.module.named_parameters())
 

@@ -1,7 +1,11 @@
-"""The local proxy for a remote cluster. Arguments: `CONFIG CLUSTER COORDINATOR [FIELD=VALUE ...]`.
+"""A local process that stands in for a cluster running on remote hosts.
 
-The launcher supervises this process like a local deepspeed launcher. It mirrors the remote run directory and prints the
-remote log on stdout. On SIGINT the cluster checkpoints and leaves; on SIGTERM it exits immediately.
+The launcher can therefore supervise local and remote clusters in the same way. This process copies the cluster's logs
+to the local run directory and prints the cluster's output on stdout.
+
+SIGINT makes the cluster save a checkpoint and leave the fleet. SIGTERM stops the cluster immediately.
+
+Command-line arguments: `CONFIG CLUSTER COORDINATOR [FIELD=VALUE ...]`.
 """
 
 from __future__ import annotations
@@ -24,7 +28,10 @@ from moe_fragment.settings.recipe import load_config
 
 
 def supervise(config: FleetConfig, cluster: str, coordinator: str) -> int:
-    """Run a cluster through its remote agent and return the exit code, as defined by `moe-fragment join`."""
+    """Run `cluster` on its remote hosts and wait for it to exit.
+
+    Returns the cluster's exit code. The codes are the same as those of the `moe-fragment join` command.
+    """
     topology = config.fleet()
     spec = topology.clusters[topology.index(cluster)]
     directory = config.run_directory / cluster

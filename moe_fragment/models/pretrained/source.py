@@ -34,7 +34,10 @@ class Source:
 
     @staticmethod
     def locate(name: str, revision: str | None = None) -> Source:
-        """Resolve a directory or hub name; at most `config.json` is downloaded."""
+        """Find a pretrained model, given a local directory or a Hugging Face Hub name.
+
+        For a model on the Hub, only `config.json` is downloaded at this point.
+        """
         path = Path(name)
         if not path.is_dir() and (path.is_absolute() or name.startswith(".")):
             raise FileNotFoundError("no such directory")
@@ -49,7 +52,10 @@ class Source:
         return Source(name, snapshot.name, snapshot)
 
     def read_config(self) -> dict[str, Any]:
-        """Return the content of `config.json`, without defaults or renamed keys."""
+        """Return the model's `config.json` as written.
+
+        Unlike `AutoConfig`, this method does not fill in defaults or rename keys.
+        """
         return dict(PreTrainedConfig.get_config_dict(self.directory)[0])
 
     def find(self, file: str, *, download: bool = True) -> Path | None:
@@ -60,7 +66,11 @@ class Source:
         return path if path.is_file() else None
 
     def weight_files(self, *, download: bool = True) -> list[Path]:
-        """Return the weight files that transformers would load. Without `download`, files may be missing."""
+        """Return the local paths of the weight files that transformers would load.
+
+        With `download=False`, nothing is fetched from the Hub. The list may then be empty or name files that are not on
+        disk yet.
+        """
         explicit = self.read_config().get("transformers_weights")
         names = [explicit] if explicit else _WEIGHT_FILES
         for name in names:

@@ -34,7 +34,10 @@ class Parameters:
 
     @property
     def trunk(self) -> int:
-        """The number of parameters outside routed experts, which every cluster holds."""
+        """The number of trunk parameters: everything except the routed experts.
+
+        Every cluster holds a copy of the trunk.
+        """
         return self.total - self.experts
 
     @property
@@ -59,13 +62,20 @@ class Parameters:
 
     @property
     def matmul(self) -> int:
-        """Active parameters that cost FLOPs: all but the embedding lookup. Norms and biases are included."""
+        """The number of active parameters per token, as used in FLOP estimates.
+
+        The input embedding is excluded, because a lookup costs no FLOPs. Norms and biases are included.
+        """
         return self.active_without_embedding
 
 
 @dataclass(frozen=True, kw_only=True)
 class TrainableParameters:
-    """Trainable parameter counts, with fields named as in `Parameters`. Per-layer counts are averaged over layers."""
+    """A model's trainable parameter counts by component.
+
+    The field names match those of `Parameters`, which also counts frozen weights. Fields that describe a single layer
+    hold the average over layers.
+    """
 
     trunk: int
     experts: int
@@ -132,11 +142,15 @@ def count_overlappable(shape: ModelShape) -> int:
 
 @functools.lru_cache(maxsize=64)
 def count(shape: ModelShape) -> Parameters:
-    """Count a model's parameters, following the definitions in transformers.
+    """Count a model's parameters, following the layer definitions in transformers.
 
-    For hidden size D, an embedding or head has `vocabulary * D`, a gated block `3 D * inner width`, a router `D *
-    experts`, and grouped-query attention `2 D (query width + key width)`, plus biases and norms. Latent attention
-    follows DeepSeek-V2 (arXiv:2405.04434, appendix C).
+    With hidden size D, the components have these sizes, plus biases and norms:
+
+    * Embedding or output head: `vocabulary size * D`.
+    * Gated feed-forward block: `3 * D * intermediate size`.
+    * Router: `D * number of experts`.
+    * Grouped-query attention: `2 * D * (query heads + key heads) * head size`.
+    * Multi-head latent attention: as in DeepSeek-V2 (arXiv:2405.04434, appendix C).
     """
     norm = shape.hidden_size * (2 if shape.ln_bias else 1)
     layers, sparse = shape.num_layers, shape.num_layers - shape.dense_layers
@@ -202,11 +216,14 @@ def _expert(shape: ModelShape) -> int:
 
 
 def attention_flops_per_token(shape: ModelShape, sequence: int) -> float:
-    """Return the forward plus backward FLOPs per token of causal attention's scores and weighted sums.
+    """Return the FLOPs per token of causal attention, for the forward and backward passes together.
 
-    The formula is `6 * layers * sequence * heads * (key width + value width) / 2`: PaLM's (arXiv:2204.02311,
-    appendix B), halved for the causal mask (arXiv:2307.08691, section 4.1). Sliding-window and state-space layers
-    are free if `shape.context_layers` excludes them, and count as full attention otherwise.
+    Only the attention scores and the weighted sums of values are counted:
+    `6 * layers * sequence * heads * (key width + value width) / 2`. This is PaLM's formula (arXiv:2204.02311, appendix
+    B), halved for the causal mask (arXiv:2307.08691, section 4.1).
+
+    `layers` is `shape.context_layers`, the number of full-attention layers. If that field is None, all layers count,
+    including sliding-window and state-space layers.
     """
     if shape.attention == "mla":
         widths = shape.qk_nope + shape.qk_rope + shape.v_head_dim
@@ -217,10 +234,13 @@ def attention_flops_per_token(shape: ModelShape, sequence: int) -> float:
 
 
 def training_flops_per_token(shape: ModelShape, sequence: int) -> float:
-    """Return the forward plus backward FLOPs per token: 6 per active parameter, plus causal attention.
+    """Return the training FLOPs per token, for the forward and backward passes together.
 
-    The rule is from Kaplan et al. (arXiv:2001.08361, section 2.1). A `sequence` length of 0 omits attention. A
-    frozen parameter costs 4 FLOPs, even below the lowest trainable layer. Recomputation, the optimizer and the
+    Each active parameter costs 6 FLOPs (Kaplan et al., arXiv:2001.08361, section 2.1). A frozen parameter costs 4,
+    because it needs no weight gradient. The backward pass is assumed to reach every layer, even if the first layers are
+    frozen.
+
+    Causal attention over `sequence` tokens is added; pass 0 to omit it. Activation recomputation, the optimizer and the
     router's sort are not counted.
     """
     matrices = 4.0 * count(shape).matmul + 2.0 * count_trainable(shape).matmul

@@ -1,10 +1,10 @@
-"""Simulates delaying the experts' weight-gradient computation (`experts.delay_wgrad`).
+"""Simulates delaying the experts' weight-gradient computation to hide communication time.
 
 Micro-batches are first simulated without this computation. The delayed work then fills the time spent waiting for
 communication after the first forward pass.
 
-Leftover work overlaps with the trunk's all-reduce, up to a limit of `Candidate.defer` layers. Work beyond that limit
-lengthens the step.
+Work that is still pending after the backward pass overlaps with the trunk's all-reduce. The `experts.delay_wgrad`
+setting limits how many layers may be pending. Work beyond that limit lengthens the step.
 """
 
 from __future__ import annotations

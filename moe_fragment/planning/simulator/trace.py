@@ -17,7 +17,10 @@ _LINKS = 100
 
 
 class Trace:
-    """Collects compute and communication spans for the clusters `names`."""
+    """Records a timeline of simulated computation and communication, for display in a trace viewer.
+
+    `names` lists the names of the clusters.
+    """
 
     def __init__(self, names: Sequence[str]) -> None:
         self.events: list[dict[str, Any]] = []
@@ -72,6 +75,10 @@ class Trace:
         self.events.append({"ph": "X", "name": name, "pid": site, "tid": thread, **times, "args": details})
 
     def write(self, path: str | Path) -> None:
-        """Write the trace as JSON, sorted by start time and then longest first, as span nesting requires."""
+        """Write the trace to `path` as Chrome trace JSON.
+
+        Events are sorted by start time. Among events that start together, the longest comes first, so that trace
+        viewers draw the shorter events inside it.
+        """
         events = sorted(self.events, key=lambda event: (event.get("ts", -1.0), -event.get("dur", 0.0)))
         Path(path).write_text(json.dumps({"traceEvents": events, "displayTimeUnit": "ms"}))

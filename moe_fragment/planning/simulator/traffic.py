@@ -73,9 +73,10 @@ class LayerTraffic:
 
 
 def traffic_of(job: Job, fleet: Fleet, candidate: Candidate) -> LayerTraffic:
-    """Validate a training configuration and derive its compute times and message sizes.
+    """Estimate the compute times and message sizes of training `job` on `fleet`.
 
-    The result is cached and does not depend on link speeds.
+    `candidate` holds the training settings to evaluate, which are validated first. The result is cached and does not
+    depend on link speeds.
     """
     return _traffic_of(job, fleet.sites, fleet.rails, candidate)
 

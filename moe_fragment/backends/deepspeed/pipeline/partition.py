@@ -1,4 +1,7 @@
-"""Partition a model's layers into pipeline stages, with DeepSpeed's methods or by measurement."""
+"""Partition a model's layers into pipeline stages.
+
+The split uses either one of DeepSpeed's partition methods or the measured cost of each layer.
+"""
 
 from __future__ import annotations
 
@@ -64,9 +67,10 @@ def partition_by_measurement(
     sample: tuple[int, int],
     micro_batches: int,
 ) -> list[int]:
-    """Return stage boundaries that balance the layer costs measured by rank 0 of every cluster.
+    """Measure the cost of each layer, and return pipeline stage boundaries that balance the costs.
 
-    Collective over the fleet. `model` must still have all its experts; `sample` is a micro-batch's (sequences, length).
+    Every rank of the fleet must call this, but only rank 0 of each cluster measures. Pass the full `model`, before its
+    experts are split across clusters. `sample` is the shape of a micro-batch: (batch size, sequence length).
 
     Raises:
         ConfigError: the model has fewer layers than there are stages.
