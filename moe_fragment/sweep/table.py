@@ -19,14 +19,13 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
-from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, checkpoint_path
 from moe_fragment.launch import is_complete
 from moe_fragment.observe import STEP_SKIPPED, SYNC_FAILED, RunLog
 from moe_fragment.observe.curves import OUTER_STEP_COLUMNS, loss_curve, outer_steps
 from moe_fragment.observe.log_warnings import log_warnings
 from moe_fragment.schema import dump_yaml
-from moe_fragment.settings.epochs import total_steps
 from moe_fragment.sweep.config import Sweep, SweepJob, resolved
+from moe_fragment.sweep.memory import FP32_BYTES, final_checkpoints, memory_columns
 from moe_fragment.sweep.run import failure
 
 TABLE_FILE = "table.csv"
@@ -35,7 +34,6 @@ MERGES_FILE = "merges.csv"
 _CURVE = ("step", "wan_bytes", "seconds", "eval_loss")
 _QUARTERS = (0.25, 0.5, 0.75, 1.0)
 _DECADES = 10.0 ** np.arange(3, 16)
-_FP32_BYTES = 4
 
 
 @dataclass(frozen=True)
@@ -215,7 +213,7 @@ def _measured(job: SweepJob, log: RunLog) -> dict[str, Any]:
     row["seconds"] = summary["elapsed_s"]
     for name in ("compute_s", "wan_wait_s"):
         row[name] = float(np.mean([stats[name] or 0.0 for stats in summary["per_cluster"].values()]))
-    return row
+    return row | memory_columns(job.recipe, log)
 
 
 def plain_bytes_per_step(job: SweepJob) -> float:
@@ -226,15 +224,10 @@ def plain_bytes_per_step(job: SweepJob) -> float:
     missing.
     """
     replica_sizes: dict[str, list[int]] = {}
-    for cluster in job.recipe.fleet().names:
-        directory = checkpoint_path(job.recipe.run_directory / cluster, total_steps(job.recipe))
-        try:
-            sizes = Checkpoint(directory).manifest.sizes
-        except CheckpointError:
-            return 0.0
-        for name, size in sizes.items():
+    for checkpoint in final_checkpoints(job.recipe):
+        for name, size in checkpoint.manifest.sizes.items():
             replica_sizes.setdefault(name, []).append(size)
-    return float(sum(2 * (len(sizes) - 1) * sizes[0] * _FP32_BYTES for sizes in replica_sizes.values()))
+    return float(sum(2 * (len(sizes) - 1) * sizes[0] * FP32_BYTES for sizes in replica_sizes.values()))
 
 
 def _outer_step_stats(merges: pd.DataFrame, log: RunLog) -> dict[str, Any]:
