@@ -75,7 +75,7 @@ def plan_table(rows: Sequence[PlanRow], chosen: int | None, title_suffix: str) -
             "USD / 10^9",
         ),
         rows=tuple(_cells(rank, row) for rank, row in enumerate(rows, start=1)),
-        widths=(0.4, 4.1, 3.3, 1.0, 1.5, 1.2, 1.2, 1.7, 1.3),
+        widths=(0.4, 4.0, 4.9, 1.0, 1.3, 1.1, 1.2, 1.7, 1.4),
         chosen=chosen,
         empty=NO_PLAN,
     )
