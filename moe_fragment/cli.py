@@ -106,8 +106,9 @@ def sweep(
 
     `trunk` and `hundredth` sync the trunk with 1 % of the traffic of all-reduce.
 
-    Three sweeps use four clusters. `four-clusters` repeats the best variants of `travel` and `trunk`.
+    Four sweeps use four clusters. `four-clusters` repeats the best variants of `travel` and `trunk`.
     `hundredth-four` repeats `hundredth`, and `hundredth-narrow` does so at half the model width.
+    `exchange` compares token exchange, frozen replicas, full replication and masking.
     """
     with heavy_imports():
         from moe_fragment.sweep import Sweep, SweepError, build_table, print_table, run_sweep

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from moe_fragment.viz.views.compression import CompressionView
     from moe_fragment.viz.views.diagnosis import DiagnosisView
     from moe_fragment.viz.views.dispatch import DispatchView, TravelView
+    from moe_fragment.viz.views.exchange import ExchangeView
     from moe_fragment.viz.views.live import LiveView
     from moe_fragment.viz.views.placement import PlaceView
     from moe_fragment.viz.views.planning import PlanView
@@ -29,6 +30,7 @@ __all__ = [
     "CompressionView",
     "DiagnosisView",
     "DispatchView",
+    "ExchangeView",
     "LiveView",
     "PlaceView",
     "PlanView",
@@ -46,6 +48,7 @@ _MODULES = {
     "CompressionView": "moe_fragment.viz.views.compression",
     "DiagnosisView": "moe_fragment.viz.views.diagnosis",
     "DispatchView": "moe_fragment.viz.views.dispatch",
+    "ExchangeView": "moe_fragment.viz.views.exchange",
     "LiveView": "moe_fragment.viz.views.live",
     "PlaceView": "moe_fragment.viz.views.placement",
     "PlanView": "moe_fragment.viz.views.planning",

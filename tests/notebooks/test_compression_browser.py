@@ -1,4 +1,4 @@
-"""Browser tests for `CompressionView`. Training new runs is covered in `test_live_browser`."""
+"""Browser tests for `CompressionView` and `ExchangeView`. Training new runs is covered in `test_live_browser`."""
 
 from __future__ import annotations
 
@@ -74,4 +74,15 @@ def test_controls_and_clicks_change_the_drawing(lab: Lab, tmp_path: Path) -> Non
     typed.press_sequentially("diloco-64")
     typed.press("Tab")
     curves(notebook, 3)
+    notebook.close()
+
+
+@pytest.mark.timeout(200)
+def test_exchange_view_draws_the_recorded_runs(lab: Lab) -> None:
+    recorded = SWEEP.with_name("exchange")
+    notebook = lab.open("from moe_fragment.viz import ExchangeView", f"ExchangeView({str(recorded)!r})")
+    notebook.run()
+    for name in ("loss", "traffic", "memory", "relative"):
+        notebook.drawn(name)
+        expect(notebook.panel(name)).to_contain_text("frozen-replicas")
     notebook.close()

@@ -1,4 +1,4 @@
-"""Tests that the recorded compression sweep and its documentation figures are reproducible."""
+"""Tests that the recorded sweeps and their documentation figures are reproducible."""
 
 from __future__ import annotations
 
@@ -28,9 +28,10 @@ def script() -> Any:
 
 
 @pytest.mark.slow
-def test_recorded_table_matches_the_bundled_sweep() -> None:
-    sweep = Sweep.load(ROOT / "recipes" / "sweeps" / "compression.yaml")
-    table = pd.read_csv(RECORDED / "table.csv")
+@pytest.mark.parametrize("name", ["compression", "exchange"])
+def test_recorded_table_matches_the_bundled_sweep(name: str) -> None:
+    sweep = Sweep.load(ROOT / "recipes" / "sweeps" / f"{name}.yaml")
+    table = pd.read_csv(RECORDED.with_name(name) / "table.csv")
     assert [*zip(table["run"], table["seed"], strict=True)] == [(job.name, job.seed) for job in sweep.jobs]
     assert set(table["status"]) == {"complete"}
 

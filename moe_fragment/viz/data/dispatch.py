@@ -8,7 +8,7 @@ from pathlib import Path
 import pandas as pd
 
 from moe_fragment.observe.paired_comparison import PairedLoss, paired
-from moe_fragment.viz.data.sweep import read_table
+from moe_fragment.viz.data.sweep import read_results
 from moe_fragment.viz.errors import ViewError
 
 METHODS = {
@@ -57,12 +57,7 @@ def savings(path: str | Path) -> Savings:
         ViewError: if the table is missing or malformed, or no run shares at least two completed random seeds with
             the baseline (the sweep's first run).
     """
-    file = Path(path, "table.csv") if Path(path).is_dir() else Path(path)
-    table = read_table(file, ("run", "status", *_NUMERIC_COLUMNS)).dropna(how="all").astype({"run": str})
-    table = table.assign(status=table["status"].astype(str).str.strip().str.lower())
-    for column in _NUMERIC_COLUMNS if len(table) else ():
-        if not pd.api.types.is_numeric_dtype(table[column]):
-            raise ViewError(f"{file}: expected numbers in the column {column!r}; rerun the sweep")
+    file, table = read_results(path, _NUMERIC_COLUMNS)
     if not (losses := paired(table)):
         raise ViewError(
             f"{file}: nothing to compare; no run shares at least two completed seeds with the first (baseline) run"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -202,8 +202,25 @@ def read_table(path: Path, columns: tuple[str, ...]) -> pd.DataFrame:
     except (ValueError, pd.errors.ParserError):
         raise ViewError(f"{path}: not a valid CSV file") from None
     if missing := [name for name in columns if name not in result]:
-        raise ViewError(f"{path}: not a sweep table; it has no column {missing[0]!r}")
+        raise ViewError(
+            f"{path}: the table has no column {missing[0]!r}; rerun `moe-fragment sweep` to write it"
+        )
     return result
+
+
+def read_results(path: str | Path, numeric: Sequence[str]) -> tuple[Path, pd.DataFrame]:
+    """Return the path and rows of a sweep's `table.csv`, given that file or its directory.
+
+    Raises:
+        ViewError: if the file is unreadable, or one of the `numeric` columns is missing or holds text.
+    """
+    file = Path(path, "table.csv") if Path(path).is_dir() else Path(path)
+    table = read_table(file, ("run", "status", *numeric)).dropna(how="all").astype({"run": str})
+    table = table.assign(status=table["status"].astype(str).str.strip().str.lower())
+    for column in numeric if len(table) else ():
+        if not pd.api.types.is_numeric_dtype(table[column]):
+            raise ViewError(f"{file}: expected numbers in the column {column!r}; rerun the sweep")
+    return file, table
 
 
 def _sync(row: pd.Series) -> dict[str, Any]:

@@ -70,7 +70,7 @@ def test_tables_that_cannot_be_read(tmp_path: Path) -> None:
         read_sweep(tmp_path)
     write_tables(tmp_path)
     (tmp_path / "curves.csv").write_text("a,b\n1,2\n")
-    with pytest.raises(ViewError, match=r"curves\.csv: not a sweep table; it has no column 'run'"):
+    with pytest.raises(ViewError, match=r"curves\.csv: the table has no column 'run'"):
         read_sweep(tmp_path)
     (tmp_path / "curves.csv").write_text("")
     with pytest.raises(ViewError, match=r"curves\.csv: not a valid CSV file"):

@@ -1,0 +1,38 @@
+"""Loss, traffic and memory of each run in a sweep."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pandas as pd
+
+from moe_fragment.viz.data.sweep import read_results
+from moe_fragment.viz.errors import ViewError
+
+TRAFFIC = {f"{channel}_bytes_per_step": channel for channel in ("dispatch", "combine", "trunk")}
+"""Traffic channels by their column in a sweep table."""
+MEMORY = {
+    "weight_memory_bytes": "weights",
+    "gradient_memory_bytes": "gradients",
+    "optimizer_memory_bytes": "optimizer",
+    "sync_memory_bytes": "sync state",
+    "replica_memory_bytes": "frozen replicas",
+}
+"""Parts of the training state by their column in a sweep table."""
+
+
+def run_costs(path: str | Path) -> pd.DataFrame:
+    """Read a sweep directory or its `table.csv`, and return each complete run's means over its seeds.
+
+    The columns are `eval_loss`, those of `TRAFFIC` and `MEMORY`, and their sums `bytes_per_step` and `memory_bytes`.
+
+    Raises:
+        ViewError: if the table is missing or malformed, or has no complete run.
+    """
+    columns = ["eval_loss", *TRAFFIC, *MEMORY]
+    file, table = read_results(path, columns)
+    complete = table[table["status"] == "complete"].dropna(subset=columns)
+    if complete.empty:
+        raise ViewError(f"{file}: no run is complete; let the sweep finish first")
+    runs = complete.groupby("run", sort=False)[columns].mean()
+    return runs.assign(bytes_per_step=runs[[*TRAFFIC]].sum(axis=1), memory_bytes=runs[[*MEMORY]].sum(axis=1))
