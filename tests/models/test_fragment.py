@@ -191,3 +191,10 @@ def test_a_model_without_experts_is_refused(fabric: Fabric) -> None:
     )
     with pytest.raises(ValueError, match="LlamaForCausalLM has no experts module"):
         expert_layers(LlamaForCausalLM(config))
+
+
+def test_routing_is_counted_again_after_an_uncounted_pass_fails(fabric: Fabric) -> None:
+    fragmented = fragment(build("qwen3"), placed(), fabric).fragmented
+    with pytest.raises(MemoryError), fragmented.micro_batch(0, counted=False):
+        raise MemoryError
+    assert fragmented.counts
