@@ -146,9 +146,9 @@ class FleetConfig(RecipeSection):
         if not self.experts.uses_remote_experts and not self.sync.is_gradient and 0 in batches:
             raise FieldError(
                 "train.shares",
-                f"cluster {topology.names[batches.index(0)]} gets 0 sequences per step. It would be idle, because "
-                f"other clusters send it no tokens (experts.exchange: {self.experts.exchange}). Raise its share of "
-                "the batch or the global batch size",
+                f"cluster {topology.names[batches.index(0)]} gets 0 sequences per step. That leaves it no work, "
+                f"because with experts.exchange: {self.experts.exchange} a cluster computes only its own sequences. "
+                "Raise its share of the batch or the global batch size",
             )
         return self
 
