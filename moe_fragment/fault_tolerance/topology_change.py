@@ -1,4 +1,7 @@
-"""Carries a run over to a new cluster list at a resume. `lineage.py` explains why the change is atomic."""
+"""Resumes a run after clusters have been added, removed or reordered.
+
+The checkpoints are rewritten for the new list of clusters. `lineage.py` explains how that rewrite is made atomic.
+"""
 
 from __future__ import annotations
 
@@ -36,19 +39,23 @@ class TopologyChange:
         before: Sequence[str],
         holders: Sequence[int],
     ) -> TopologyChange:
-        """Agree on the change from the cluster list `before` to the one in `config`. Collective over the fleet.
+        """Build the same record of added and removed clusters on every rank. Collective over the fleet.
 
-        The change is derived from the checkpoints of `step`; `holders` are the indices of the clusters that have one.
+        Args:
+            config: the configuration with the new list of clusters.
+            step: the step of the checkpoint from which the run resumes.
+            before: the cluster names before the change.
+            holders: the indices of the clusters that have a checkpoint of `step`.
 
         Raises:
-            ConfigError, FleetError: the run cannot take this change. Nothing has been written.
+            ConfigError, FleetError: the run cannot continue with the new list. No checkpoint has been modified.
         """
         fabric, names = checkpointer.fabric, checkpointer.fabric.names
         check_change(config, before)
         if absent := [name for index, name in enumerate(names) if index not in fabric.present]:
             raise FleetError(
                 f"the recipe {describe_change(before, names)}; this change needs every cluster in the new list, but "
-                f"{' and '.join(absent)} did not join; start it, or remove it from the topology too"
+                f"{' and '.join(absent)} did not join; start each missing cluster, or remove it from the topology"
             )
         local: dict[str, Any] = {}
 
@@ -90,7 +97,15 @@ class TopologyChange:
         return [name for name in self.record["before"] if name not in self.record["after"]]
 
     def check_sources(self, inventories: Mapping[int, Inventory], may_be_stale: Collection[str]) -> None:
-        """Raise `FleetError` if experts of a retired cluster would be lost, or be stale without the user's consent."""
+        """Check that the experts of removed clusters can be restored from a checkpoint or backup.
+
+        Args:
+            inventories: the contents of each cluster's checkpoint and backups.
+            may_be_stale: the removed clusters for which the user accepts outdated expert weights.
+
+        Raises:
+            FleetError: an expert has no copy, or has only an outdated copy that `may_be_stale` does not allow.
+        """
         step, needed = self.record["step"], {name for entry in inventories.values() for name in entry.needs}
         sources = [
             contents
@@ -107,8 +122,8 @@ class TopologyChange:
         )
         if stale.difference(*(source.names for source in sources)):
             raise FleetError(
-                f"{problem}, or copy the removed cluster's run directory beside that of a remaining cluster. "
-                "There is no backup of its experts"
+                f"{problem}. There is no backup of the removed cluster's experts. If you still have that cluster's "
+                "run directory, you can instead copy it next to the run directory of a remaining cluster"
             )
         if stale.difference(held_only_by(self.placement, may_be_stale, stale)):
             oldest = min(max(source.step for source in sources if name in source.names) for name in stale)
@@ -118,7 +133,10 @@ class TopologyChange:
             )
 
     def apply(self, manifest: Manifest) -> Manifest:
-        """Record the change in the manifest of a rebuilt checkpoint."""
+        """Return a copy of a checkpoint's manifest, updated for the new list of clusters.
+
+        This change is also appended to the manifest's history of topology changes.
+        """
         before, after = self.record["before"], self.record["after"]
         positions = {name: self.record["positions"][name] for name in after}
         return replace(

@@ -1,4 +1,8 @@
-"""Allocates a cluster's frozen replicas, sharded over the ranks of each pipeline stage, and addresses them by name."""
+"""Storage for replicas, which are frozen copies of other clusters' experts.
+
+Each layer's replicas are divided among the ranks of that layer's pipeline stage. Their parameters are read and written
+by name.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,10 @@ _NEVER = 2**62
 
 
 class ReplicaStore:
-    """This rank's part of a cluster's frozen replicas. `stages` is the cluster's number of pipeline stages."""
+    """Holds this rank's replicas, which are frozen copies of other clusters' experts.
+
+    `stages` is the cluster's number of pipeline stages. Each layer's replicas are divided among the ranks of one stage.
+    """
 
     def __init__(
         self, host: ModelHost, fabric: Fabric, quantization: ReplicaQuantization, stages: int
@@ -55,10 +62,15 @@ class ReplicaStore:
         self._peak_bytes: int | None = None
 
     def allocate(self, servers: Servers, *, complete: bool = False) -> None:
-        """Replace all replicas with empty ones, and route tokens to them. Collective over the cluster.
+        """Allocate empty expert replicas and route tokens to them. Collective over the cluster.
 
-        `servers` gives the cluster that computes each replicated expert, by layer index and expert id. Set `complete`
-        if the replicas cover all remote experts and are also used while the owners are present.
+        A replica is a frozen copy of another cluster's expert. Existing replicas are freed first. Call `write` to fill
+        the new replicas with weights.
+
+        Args:
+            servers: the cluster that runs each replica, by layer index and expert id.
+            complete: whether this cluster replicates all remote experts for use in normal training. If False, the
+                replicas only stand in for the experts of absent clusters.
         """
         self._layers, self.steps = {}, {}
         self._fragmented.set_replicas({}, {})  # frees the previous replicas first
@@ -94,33 +106,52 @@ class ReplicaStore:
         return ExpertParallel(rank, [1.0] * self._width, *groups[stage])
 
     def held(self, stack: str) -> Sequence[int]:
-        """Return the ids of the experts whose replicas of a stacked parameter are on this rank."""
+        """Return the ids of the experts that this rank replicates in one layer.
+
+        `stack` identifies the layer. It is the name of a parameter that stacks the weights of the layer's experts.
+        """
         layer = self._layers.get(layer_index(stack))
         return () if layer is None else layer.held
 
     def names(self) -> list[str]:
-        """Return the names of all replicated parameters on this rank, each as `<parameter name>#<expert id>`."""
+        """Return the names of the expert parameters of which this rank stores frozen copies.
+
+        Each name has the form `<parameter name>#<expert id>`.
+        """
         return [expert_name(stack, expert) for stack in self.specs for expert in self.held(stack)]
 
     def write(self, name: str, data: torch.Tensor, step: int) -> None:
-        """Replace a replica with its owner's weights of `step`, given as values or in the wire format."""
+        """Overwrite this rank's frozen copy of the expert parameter `name`.
+
+        `data` holds the weights as of training step `step`. It may be a plain tensor of weights, or the encoded form
+        that is sent between clusters.
+        """
         index, expert = locate(name)
         self._layers[index].write(_attribute(name), expert, data)
         self.steps[name] = step
 
     def read(self, name: str) -> torch.Tensor:
-        """Return a CPU copy of a replica in a form that `write` accepts."""
+        """Return this rank's frozen copy of the expert parameter `name` as a new CPU tensor.
+
+        The result can be passed back to `write`.
+        """
         index, expert = locate(name)
         return self._layers[index].read(_attribute(name), expert)
 
     def capacity(self) -> int:
-        """Return how many replicas per layer fit in the cluster's device memory. Collective over the cluster."""
+        """Return how many expert replicas per layer fit in the cluster's device memory.
+
+        A replica is a frozen copy of another cluster's expert. Collective over the cluster.
+        """
         expert_bytes = sum(spec.stored_bytes for spec in self.specs.values())
         room = int(FAILOVER_MEMORY_FRACTION * self._free_bytes()) // expert_bytes if expert_bytes else _NEVER
         return self._width * self.fabric.cluster_min(max(0, min(room, self.placement.num_experts)))
 
     def _free_bytes(self) -> int:
-        """Return the device memory that this rank does not need for a training step without replicas."""
+        """Estimate the bytes of device memory that this rank can spare for frozen copies of experts.
+
+        Memory that a training step needs is excluded. Memory that the current copies occupy counts as available.
+        """
         if self._device.type == "cpu":
             return (
                 psutil.virtual_memory().available // int(os.environ.get("LOCAL_SIZE", 1)) + self._rank_bytes
@@ -133,7 +164,11 @@ class ReplicaStore:
         return (usable - torch.accelerator.memory_allocated(self._device) + self._rank_bytes) // 4
 
     def record_peak_memory(self) -> None:
-        """Record after a step how much device memory training needs, excluding the largest replicas held so far."""
+        """Record the peak device memory that training needs. Call this after a step.
+
+        The result determines how much room is left for frozen copies of experts. The copies' own peak size is therefore
+        subtracted from the measurement.
+        """
         if self._device.type != "cpu":
             peak = torch.accelerator.max_memory_allocated(self._device) - self._largest_bytes
             self._peak_bytes = max(peak, self._peak_bytes or 0)
@@ -143,7 +178,10 @@ class ReplicaStore:
         return sum(spec.stored_bytes * len(self.held(stack)) for stack, spec in self.specs.items())
 
     def measure(self) -> None:
-        """Recompute the size and age metrics after replicas were allocated or written. Collective over the cluster."""
+        """Update the size and age metrics of the cluster's frozen expert copies.
+
+        Call this after `allocate` or `write`. Collective over the cluster.
+        """
         trained = (step for name, step in self.steps.items() if name.partition("#")[0] in self.trainable)
         steps, sizes = zip(
             *self.fabric.cluster_gather((min(trained, default=_NEVER), self._rank_bytes)), strict=True
@@ -152,7 +190,11 @@ class ReplicaStore:
         self.oldest_step, self._cluster_bytes = min(steps), sum(sizes)
 
     def scalars(self, step: int) -> dict[str, float]:
-        """Return metrics of the cluster's replicas, if it has any: their total bytes and maximum age in steps."""
+        """Return metrics to log about the cluster's frozen expert copies.
+
+        The metrics are the total size in bytes and the age of the oldest copy in steps. The result is empty if the
+        cluster has no copies.
+        """
         if not self._cluster_bytes:
             return {}
         return {REPLICA_BYTES: self._cluster_bytes, REPLICA_AGE: max(0, step - self.oldest_step)}

@@ -1,7 +1,8 @@
-"""Moves snapshots of expert weights between the ranks of a cluster, and between gateways in the background.
+"""Transfers snapshots of expert weights within and between clusters.
 
-A message between gateways is a safetensors file of snapshots. It also names the step up to which the sender has sent
-everything, so that a receiver can wait for a step without knowing what was due in it.
+Gateways send snapshots to each other in the background, in safetensors format. Each message also carries a step number,
+which confirms that all snapshots up to that step have been sent. A receiver can thus wait for a step without knowing
+which snapshots to expect.
 """
 
 from __future__ import annotations
@@ -36,7 +37,10 @@ _READY = "ready"
 
 @dataclass(frozen=True, eq=False)
 class Snapshot:
-    """The values of the expert parameter `name` after `step`. A partial snapshot starts at element `offset`."""
+    """A copy of the expert parameter `name`, taken after training step `step`.
+
+    `data` may hold only a slice of the parameter. `offset` is then the index of the slice's first element.
+    """
 
     name: str
     step: int
@@ -60,9 +64,10 @@ def _unpack(message: torch.Tensor) -> list[Snapshot]:
 def redistribute(
     fabric: Fabric, snapshots: Iterable[Snapshot], rank_of: Callable[[str], int]
 ) -> list[Snapshot]:
-    """Send each snapshot to the rank that `rank_of` gives for its name, and return the ones for this rank.
+    """Exchange snapshots of expert weights among the ranks of this cluster.
 
-    Collective over the cluster.
+    Each snapshot goes to the rank `rank_of(snapshot.name)`. Return the snapshots addressed to this rank. Collective
+    over the cluster.
     """
     by_rank: list[list[Snapshot]] = [[] for _ in range(fabric.local_ranks)]
     for snapshot in snapshots:
@@ -83,10 +88,12 @@ def redistribute(
 
 
 class ReplicaChannel:
-    """A gateway's queues of expert weight snapshots, with one sending and one receiving thread per peer cluster.
+    """Exchanges snapshots of expert weights with other clusters in the background.
 
-    With `newest_only`, a queued snapshot is replaced by a newer one of the same parameter. This bounds the queues if
-    training never waits for them. On a rank that is not a gateway, the channel has no peers.
+    A gateway runs one sending and one receiving thread per peer cluster. Other ranks transfer nothing.
+
+    With `newest_only`, the send and receive queues keep only the newest snapshot of each parameter. This bounds memory
+    use when training runs ahead of the transfers.
     """
 
     def __init__(self, *, newest_only: bool) -> None:
@@ -108,9 +115,10 @@ class ReplicaChannel:
         self._heard_at_s = 0.0
 
     def connect(self, mailbox: Mailbox | None) -> None:
-        """Switch to the connections in `mailbox` after the clusters have reconnected. None disconnects.
+        """Use the connections in `mailbox` to reach other clusters, or disconnect if `mailbox` is None.
 
-        Snapshots that are still queued for the remaining peers are sent over the new connections.
+        Call this whenever the clusters have reconnected. Expert weights queued for a cluster are still sent if
+        `mailbox` has a connection to that cluster.
         """
         peers = () if mailbox is None else mailbox.peers
         with self._changed:
@@ -131,7 +139,11 @@ class ReplicaChannel:
             session.join()
 
     def publish(self, step: int, by_peer: Mapping[int, Sequence[Snapshot]]) -> None:
-        """Queue snapshots for each peer, and declare that nothing else is due up to `step`."""
+        """Queue snapshots of expert weights for sending to other clusters.
+
+        `by_peer` maps each destination cluster to the snapshots to send. The call also marks `step` as complete:
+        once the queue has been delivered, receivers stop waiting for weights of that step.
+        """
         with self._changed:
             for peer, outbox in self._outboxes.items():
                 outbox.update((self._key(item), item) for item in by_peer.get(peer, ()))
@@ -140,23 +152,40 @@ class ReplicaChannel:
             self._changed.notify_all()
 
     def finish_initial_transfer(self, step: int, peers: Iterable[int]) -> None:
-        """Tell starting peers that they have been sent all of this cluster's experts."""
+        """Tell the clusters in `peers` that all of this cluster's experts have been sent.
+
+        A cluster that is starting up needs a first copy of every remote expert, so it waits for this message.
+        """
         self.publish(step, {peer: [Snapshot(_COMPLETE, step, torch.zeros(1))] for peer in peers})
 
     def wait_for_initial_transfer(self, peers: Collection[int], timeout_s: float) -> list[int]:
-        """Wait until `peers` have sent all their experts, and return those that disconnected or fell silent instead."""
+        """Wait for the first full copy of the experts of each cluster in `peers`.
+
+        Return the clusters whose transfer failed. A transfer fails if the sender disconnects, or if no data arrives for
+        `timeout_s` seconds.
+        """
         return self._wait(peers, self._complete.__contains__, timeout_s)
 
     def announce_ready(self, step: int) -> None:
-        """Tell all peers that this cluster, which starts after `step`, has all its replicas."""
+        """Tell the other clusters that this cluster has loaded copies of their experts and is ready to train.
+
+        `step` is the last completed training step.
+        """
         self.publish(step, {peer: [Snapshot(_READY, step, torch.zeros(1))] for peer in self._outboxes})
 
     def wait_until_ready(self, peers: Collection[int], timeout_s: float) -> None:
-        """Wait until each of `peers` has called `announce_ready` or has disconnected, or until the timeout."""
+        """Wait until the clusters in `peers` report that they are ready to train.
+
+        A cluster reports this by calling `announce_ready`. Disconnected clusters are skipped. The wait also ends if no
+        data arrives for `timeout_s` seconds.
+        """
         self._wait(peers, self._ready.__contains__, timeout_s)
 
     def wait_for_step(self, step: int, peers: Collection[int], timeout_s: float) -> None:
-        """Wait for the snapshots of `peers` up to `step`, unless nothing arrives for `timeout_s`."""
+        """Wait until all expert weight updates up to `step` have arrived from the clusters in `peers`.
+
+        If no data arrives for `timeout_s` seconds, return without raising an error.
+        """
         self._wait(peers, lambda peer: self._received[peer] >= step, timeout_s)
 
     def _wait(self, peers: Collection[int], is_done: Callable[[int], bool], timeout_s: float) -> list[int]:
@@ -171,7 +200,11 @@ class ReplicaChannel:
             return [peer for peer in peers if not is_done(peer)]
 
     def take(self, step: float = math.inf, limit_bytes: float = math.inf) -> list[Snapshot]:
-        """Remove and return the received snapshots up to `step` in order of arrival, about `limit_bytes` at most."""
+        """Pop snapshots of expert weights from the receive queue, in order of arrival.
+
+        Snapshots newer than `step` stay in the queue. Popping stops once the total size reaches `limit_bytes`, so the
+        result may exceed that limit by one snapshot.
+        """
         with self._changed:
             taken = _first_bytes((item for item in self._inbox.values() if item.step <= step), limit_bytes)
             return [self._inbox.pop(self._key(item)) for item in taken]
@@ -244,7 +277,10 @@ class ReplicaChannel:
 
 
 def _first_bytes(snapshots: Iterable[Snapshot], limit_bytes: float) -> list[Snapshot]:
-    """Return the first snapshots, up to and including the one that brings their total size to `limit_bytes`."""
+    """Take items from `snapshots` until their total size reaches `limit_bytes`.
+
+    The item that crosses the limit is included in the result.
+    """
     taken = []
     for item in snapshots:
         taken.append(item)

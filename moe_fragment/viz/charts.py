@@ -120,7 +120,10 @@ class Heatmap:
 
     @property
     def scale_max(self) -> float:
-        """Upper limit of the colour scale in the units of `scaled`. The lower limit is 0."""
+        """The upper limit of the colour scale, which starts at 0.
+
+        If the heatmap is logarithmic, this is the log10 of the limit.
+        """
         top = self.top
         if top is None:
             top = ceiling(self.values)
@@ -246,7 +249,10 @@ class TableChart:
 
 @dataclass(frozen=True, kw_only=True)
 class Tiles:
-    """A categorical heatmap in which hue encodes the category and saturation encodes a weight."""
+    """A grid of coloured tiles.
+
+    A tile's hue shows its category. Its saturation shows a value between 0 and 1.
+    """
 
     title: str
     caption: str = ""
@@ -268,10 +274,10 @@ Chart = Lines | Heatmap | Bars | Map | Flow | Timeline | TableChart | Tiles
 
 
 def ceiling(values: Floats) -> float:
-    """Return an axis limit at most about 12 % above the largest value.
+    """Round the largest of `values` up for use as an axis limit.
 
-    There are only 20 possible limits per decade, so the scale is stable under small changes. This keeps consecutive
-    steps comparable and avoids full redraws.
+    The possible limits are about 12 % apart (20 per power of ten), so small changes in the data rarely move the axis.
+    This keeps charts of consecutive training steps comparable and avoids full redraws.
     """
     largest = float(np.nanmax(values, initial=0.0))
     return 10 ** (math.ceil(20 * math.log10(largest)) / 20) if largest > 0 else 1.0

@@ -85,14 +85,21 @@ class Run:
 
     @property
     def channel_labels(self) -> dict[str, str]:
-        """What the traffic channels carry in this run, where that differs from their usual content."""
+        """Run-specific descriptions of traffic types for chart captions, keyed by type name.
+
+        Only types whose default description does not fit are included. For example, in a cross-cluster pipeline,
+        "dispatch" traffic is activations and their gradients instead of routed tokens.
+        """
         if self.is_pipeline:
             return {"dispatch": "activations and their gradients", "trunk": "gradients of tied weights"}
         return {"trunk": "trunk sync and frozen replica updates"} if has_replica_exchange(self.log) else {}
 
     @cached_property
     def layer_names(self) -> tuple[str, ...]:
-        """The model's layer index of each MoE layer, as display strings."""
+        """A display label for each MoE layer.
+
+        The label is the layer's index among all layers of the model, including dense layers.
+        """
         if self.placement is not None and len(self.placement.layers) == self.log.layers:
             return tuple(map(str, self.placement.layers))
         return tuple(map(str, range(self.log.layers)))

@@ -29,9 +29,11 @@ _NUMERIC_COLUMNS = ("seed", "eval_loss", "bytes_per_token")
 
 @dataclass(frozen=True, kw_only=True)
 class Saving:
-    """One run's dispatch traffic and its loss increase over the sweep's baseline run, compared seed by seed.
+    """The token dispatch traffic and loss of one run in a sweep.
 
-    The `means` attribute names the technique that the run uses to reduce traffic, such as "group-limited routing".
+    Attributes:
+        means: the technique that the run uses to reduce traffic, such as "group-limited routing".
+        loss: the loss increase over the sweep's baseline run. Results with the same random seed are compared.
     """
 
     name: str
@@ -43,7 +45,11 @@ class Saving:
 
 @dataclass(frozen=True, kw_only=True)
 class Savings:
-    """The name and traffic of a sweep's baseline run, and the other runs sorted by decreasing traffic."""
+    """A comparison of token dispatch traffic between a sweep's baseline run and the other runs.
+
+    `first` and `bytes_per_token` are the baseline's name and traffic. `runs` lists the other runs, highest traffic
+    first.
+    """
 
     first: str
     bytes_per_token: float
@@ -79,7 +85,10 @@ def savings(path: str | Path) -> Savings:
 
 
 def _method(changes: pd.Series) -> str:
-    """Label a run, given the values of the fields in which it differs from the baseline."""
+    """Return the name of the technique that a run uses to reduce traffic, such as "quantization".
+
+    `changes` holds the run's settings that differ from the sweep's baseline run.
+    """
     exchanges = {"replicas": "frozen replicas", "weights": "weight gathering", "tokens": "token dispatch"}
     return exchanges.get(changes.get("experts.exchange")) or next(
         map(METHODS.__getitem__, changes.index), "other"

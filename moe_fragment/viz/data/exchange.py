@@ -22,12 +22,14 @@ MEMORY = {
 
 
 def run_costs(path: str | Path) -> pd.DataFrame:
-    """Read a sweep directory or its `table.csv`, and return each complete run's means over its seeds.
+    """Return a table of the loss, traffic and memory of each complete run in a sweep.
 
-    The columns are `eval_loss`, those of `TRAFFIC` and `MEMORY`, and their sums `bytes_per_step` and `memory_bytes`.
+    `path` is the sweep directory or its `table.csv`. Values are averaged over random seeds. The main columns are
+    `eval_loss`, `bytes_per_step` and `memory_bytes`. The columns listed in `TRAFFIC` and `MEMORY` break down the two
+    byte totals.
 
     Raises:
-        ViewError: if the table is missing or malformed, or has no complete run.
+        ViewError: if `table.csv` is missing or malformed, or has no complete run.
     """
     columns = ["eval_loss", *TRAFFIC, *MEMORY]
     file, table = read_results(path, columns)

@@ -1,9 +1,10 @@
-"""Training metrics summed over bins of steps, and incremental tracking of an ongoing run.
+"""Reads the training metrics of a finished or ongoing run for plotting.
 
-Memory stays bounded: a tracker keeps a few thousand bins, whose width doubles as needed, plus the most recent steps
-individually. The cost of a refresh is proportional to the new data.
+To bound memory use, metrics are summed over bins of consecutive steps. `RunTracker` keeps a few thousand bins and
+doubles their width as the run grows. It also keeps per-step metrics for the most recent steps. Each refresh reads only
+the new part of the log.
 
-Shapes: n bins, C clusters, K channels (types of traffic, such as token dispatch or trunk sync).
+Array shapes use n for bins, C for clusters and K for traffic types, such as token dispatch or trunk sync.
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ class Progress:
     """[bins, clusters] number of steps that each cluster logged in each bin. Unlike `sums`, this is never smoothed."""
 
     def metric(self, name: str) -> Floats:
-        """Return one metric summed over each bin of steps, with shape [bins, clusters]; 0 where not measured."""
+        """Return the metric `name` as a [bins, clusters] array.
+
+        A bin is a group of consecutive steps, over which the metric is summed. Missing measurements count as 0.
+        """
         return self.sums[..., _NAMES.index(name)]
 
     def __len__(self) -> int:
@@ -83,7 +87,10 @@ class Progress:
         return self[: int(np.searchsorted(self.steps, step))]
 
     def trailing(self, bins: int) -> Progress:
-        """Smooth the metrics by replacing each bin of steps with the sum of itself and the `bins - 1` before it."""
+        """Return the metrics smoothed with a rolling sum.
+
+        Metrics are stored in bins of consecutive steps. `bins` is the number of bins in the rolling window.
+        """
         if bins <= 1:
             return self
         sums = {
@@ -94,7 +101,10 @@ class Progress:
         return Progress(steps=self.steps, time=self.time, presence=self.presence, **sums)
 
     def rebin(self, width: int) -> Progress:
-        """Combine the bins into bins of `width` steps, starting at step 1."""
+        """Return the metrics summed over groups of `width` consecutive steps.
+
+        The first group covers steps 1 to `width`.
+        """
         if not len(self):
             return self
         first, last = bins(self.steps, width)
@@ -124,7 +134,7 @@ _EMPTY = Progress(
 
 
 def read_progress(log: RunLog, since: int = 0) -> Progress:
-    """Read the metrics from step `since` onward, with one bin per step."""
+    """Read the per-step training metrics from step `since` onward."""
     frame = log.steps
     frame = frame[frame["step"] >= since]
     steps, index = np.unique(frame["step"].to_numpy(dtype=np.int64), return_inverse=True)
@@ -162,7 +172,10 @@ def read_progress(log: RunLog, since: int = 0) -> Progress:
 
 
 def evaluation_curve(evaluations: pd.DataFrame) -> tuple[Floats, Floats]:
-    """Return the steps in `RunLog.evaluations` and the token-weighted mean loss over clusters at each."""
+    """Return the evaluation loss curve as (steps, losses).
+
+    `evaluations` is the table `RunLog.evaluations`. Each loss is the mean over clusters, weighted by token count.
+    """
     known = evaluations[evaluations["loss"].notna()]
     steps, index = np.unique(known["step"].to_numpy(dtype=np.float64), return_inverse=True)
     loss, tokens = (known[name].to_numpy(dtype=np.float64) for name in ("loss", "tokens"))
@@ -175,9 +188,10 @@ def ratio(numerator: Floats, denominator: Floats) -> Floats:
 
 
 def has_log(path: str | Path | Sequence[str | Path]) -> bool:
-    """Return whether `path` contains log files; a run directory can exist before its log does.
+    """Return whether a run has started writing log files in the directory `path`.
 
-    The result is also True if `path` is a file, so that the caller tries to open it as a run and gets an error.
+    If `path` is mistakenly a file, return True as well. The caller then fails to open the run and reports the mistake,
+    instead of waiting forever for a log.
     """
     paths = [Path(item).expanduser() for item in ([path] if isinstance(path, str | Path) else path)]
     logs = [where + name for where in ("", "*/") for name in (SCHEMA_FILE, METRICS_FILE)]
@@ -236,7 +250,10 @@ class RunTracker:
         self._compact(log)
 
     def _compact(self, log: RunLog) -> None:
-        """Merge adjacent bins of steps until at most `MAX_POINTS` remain, and free per-step data no longer needed."""
+        """Reduce the resolution of the stored metrics to bound memory use.
+
+        Consecutive steps are summed until at most `MAX_POINTS` data points remain. Old per-step data is freed.
+        """
         while len(self.all) > MAX_POINTS:
             self.width *= 2
             self.all = self.all.rebin(self.width)
@@ -255,5 +272,8 @@ def _complete(log: RunLog, recent: Progress) -> int:
 
 
 def _log_state(log: RunLog) -> object:
-    """Return a value that changes when a resume or a new cluster invalidates previously read steps."""
+    """Return a fingerprint of the run's restarts and of the clusters that have a log.
+
+    If the fingerprint changes, previously read steps may be outdated, so the whole log must be read again.
+    """
     return log.attempts, log.present

@@ -51,9 +51,9 @@ class Settings:
 
     @classmethod
     def of(cls, sync: Mapping[str, Any], others: str = "") -> Settings:
-        """Extract the settings from the resolved `sync` section of a recipe.
+        """Build `Settings` from the `sync` section of a run's resolved configuration.
 
-        `others` is text for the legend that describes any other settings that distinguish the run.
+        `others` is extra text to append to the run's legend label, such as "learning rate 0.001".
         """
         decay = sync.get("error_feedback")
         return cls(
@@ -119,7 +119,10 @@ class SeededRun:
         return _spread(self.curve, "eval_loss")
 
     def at(self, axis: str) -> Floats:
-        """Return the value of `axis` (one of `AXES`) at each evaluation, averaged over seeds."""
+        """Return the x coordinates of the evaluation loss curve, averaged over random seeds.
+
+        `axis` selects the quantity: "step", "wan_bytes" (bytes sent between clusters so far) or "seconds".
+        """
         return _spread(self.curve, axis).mean if axis != "step" else _steps(self.curve)
 
     def outer_step_metric(self, metric: str) -> tuple[Floats, SeedSpread]:
@@ -139,7 +142,10 @@ class SeededRun:
 
 
 def from_run(run: Run, *, new: bool = False) -> SeededRun:
-    """Build a single-seed `SeededRun` from the steps that a run has logged so far."""
+    """Convert a run's log so far to a `SeededRun`, for comparison with the runs of a sweep.
+
+    The result has a single random seed. If `new` is set, the legend label starts with "new:".
+    """
     known = len(run.log.step_numbers) > 0
     curve = loss_curve(run.log) if known else pd.DataFrame(columns=[*AXES, "eval_loss"])
     syncs = outer_steps(run.log) if known else pd.DataFrame(columns=list(OUTER_STEP_COLUMNS))
@@ -232,10 +238,10 @@ def _sync(row: pd.Series) -> dict[str, Any]:
 
 
 def _others(rows: pd.DataFrame) -> dict[str, str]:
-    """Describe, for each run's legend label, the settings in which it differs from most runs of the sweep.
+    """Return extra legend text for each run of a sweep, keyed by run name.
 
-    Settings that the label already shows (`_LABELLED_FIELDS`) are left out.
-    A `sync.*` setting is compared only among runs with the same strategy.
+    The text lists settings whose value differs from the most common value in the sweep. A `sync.*` setting is compared
+    only among runs with the same sync strategy. `_LABELLED_FIELDS` are omitted because the legend already shows them.
     """
     settings = list(rows.columns[: list(rows.columns).index("status")])
     result = {str(run): "" for run in rows.index}

@@ -80,7 +80,11 @@ def loss(
 
 
 def absences(progress: Progress, clusters: Sequence[str]) -> tuple[Span, ...]:
-    """Return a shaded range for each cluster outage, from the step before it began. `progress` must be unsmoothed."""
+    """Return the step ranges to shade in a chart, one per cluster outage.
+
+    Each range starts at the last step before the outage. `progress` must not be smoothed, because smoothing would make
+    outages look longer.
+    """
     spans = []
     for index, name in enumerate(clusters):
         missed = np.flatnonzero(progress.metric("absent")[:, index])
@@ -108,7 +112,10 @@ def _loss_caption(progress: Progress, selected: Sequence[int], held_out: Floats)
 def step_times(
     progress: Progress, clusters: Sequence[str], selected: Sequence[int], *, emulated: bool
 ) -> Bars:
-    """Plot each cluster's mean step time breakdown, annotated with the transfer time that overlapped with compute."""
+    """Plot each selected cluster's mean step time, split into compute, waiting and other time.
+
+    A label beside each bar gives the communication time that overlapped with compute.
+    """
     mean_C = {
         name: ratio(progress.metric(name).sum(axis=0), progress.metric("recorded").sum(axis=0))[
             list(selected)
@@ -145,7 +152,10 @@ def _time_caption(parts: Mapping[str, Floats]) -> str:
 
 
 def bar_limits(parts: Iterable[Floats], factor: float) -> tuple[float, float] | None:
-    """Return axis limits from 0 to `factor` times the longest stacked bar, which leaves space for its label."""
+    """Return the (min, max) limits of the value axis of a stacked bar chart.
+
+    The axis runs from 0 to `factor` times the longest bar. A `factor` above 1 leaves room for labels beside the bars.
+    """
     longest = float(np.max(sum(parts), initial=0.0))
     return (0.0, factor * longest) if longest else None
 
@@ -170,7 +180,11 @@ def throughput(progress: Progress, spans: Sequence[Span] = (), *, emulated: bool
 
 
 def sent(progress: Progress, channels: Sequence[str], labels: Mapping[str, str] | None = None) -> Lines:
-    """Plot cross-cluster traffic per step, stacked by channel. `labels` overrides what a channel carries."""
+    """Plot cross-cluster traffic per step, stacked by traffic type.
+
+    `channels` names the traffic types, such as "dispatch". `labels` maps these names to custom descriptions for the
+    chart's caption.
+    """
     per_step_nK = ratio(progress.sent, np.broadcast_to(progress.count[:, None], progress.sent.shape)) / 1e6
     return Lines(
         title="Cross-cluster traffic",
@@ -233,7 +247,10 @@ def _colour(kind: str) -> str:
 
 
 def event_table(events: pd.DataFrame) -> TableChart:
-    """Tabulate the non-routine events that `notable` selected, newest first."""
+    """Build a table of a run's latest events, newest first.
+
+    `events` must come from `notable()`, which drops routine events such as checkpoints.
+    """
     last = f"; the last {_MAX_ROWS} of {len(events)}" if len(events) > _MAX_ROWS else ""
     newest = events.iloc[::-1].head(_MAX_ROWS)
     return TableChart(

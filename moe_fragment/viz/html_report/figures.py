@@ -98,7 +98,10 @@ def routing(run: Run) -> list[Figure]:
 
 
 def outer_steps(run: Run) -> list[Figure]:
-    """Plot the distance between model replicas and the compression error; return [] for a run without outer steps."""
+    """Build the figures about DiLoCo outer steps, or return [] if the run has no outer steps.
+
+    The figures show how far the clusters' trunk weights drift apart, and the error caused by compressing updates.
+    """
     trained = {run.log.name: from_run(run)}
     charts = {
         metric: compression.outer_step_metric(trained, {run.log.name: palette.INK}, metric)

@@ -135,7 +135,10 @@ def _cycle(colours: dict[str, str], index: int) -> str:
 
 
 def tint(colour: str, strength: float) -> str:
-    """Blend a colour with white. It is faint at strength 0, and still light enough for black text at strength 1."""
+    """Return a lighter shade of `colour` for use as a background.
+
+    `strength` ranges from 0 (almost white) to 1 (darkest). Black text is readable at every strength.
+    """
     part = 0.15 + 0.45 * strength
     mixed = (round(255 + part * (int(colour[i : i + 2], 16) - 255)) for i in (1, 3, 5))
     return "#" + "".join(f"{value:02x}" for value in mixed)

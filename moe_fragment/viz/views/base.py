@@ -43,7 +43,10 @@ class View(widgets.VBox):
     """The static image that a saved notebook shows in place of the widget."""
 
     def __new__(cls, *args: Any, **options: Any) -> Self:
-        """Send plotly.js to the browser before `__init__`, so that it loads while `__init__` reads the run log."""
+        """Create the view and start loading plotly.js in the browser.
+
+        Starting this early lets the browser load the library while `__init__` reads the run log.
+        """
         library()
         return super().__new__(cls, *args, **options)
 
@@ -163,7 +166,10 @@ class View(widgets.VBox):
             self._set_follow_button(down=True)
 
     def stop(self) -> None:
-        """Stop live updates, refresh once more, and update the static fallback image."""
+        """Stop live updates after one last refresh.
+
+        This also updates the static image that a saved notebook shows in place of the view.
+        """
         follower, self._follower = self._follower, None
         if follower is None:
             return
@@ -200,7 +206,7 @@ class View(widgets.VBox):
             self.stop()
 
     def _set_follow_button(self, *, down: bool) -> None:
-        """Set the `follow` toggle button, if the view has one."""
+        """Press or release the toggle button for live updates, if the view has that button."""
         if "follow" in self._controls:
             self._controls["follow"].value = down
 

@@ -115,7 +115,10 @@ class LiveView(View):
         return () if self.run.run is None else self.run.run.clusters
 
     def _shown(self, smooth: int) -> Progress:
-        """Return the metrics of the selected window as rolling sums over `smooth` steps."""
+        """Return the metrics to plot, smoothed with a rolling sum over `smooth` steps.
+
+        The view's `window` control sets how many recent steps are included.
+        """
         window, run = self._window.value, self.run
         if not window:
             return run.all.trailing(smooth // run.width)

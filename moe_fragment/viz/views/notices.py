@@ -1,4 +1,7 @@
-"""Status and error messages for widgets, which wrap and inherit the notebook theme."""
+"""HTML formatting of status and error messages in notebook widgets.
+
+The messages are word-wrapped and follow the notebook's theme.
+"""
 
 from __future__ import annotations
 

@@ -38,7 +38,10 @@ class StaticFallback:
         self._shown = display(draw(), display_id=True)
 
     def invalidate(self) -> None:
-        """Schedule a debounced update of the static output that a saved notebook shows in place of the widget."""
+        """Schedule a redraw of the widget's static preview.
+
+        A saved notebook shows this preview when no kernel is running. Calls in quick succession cause only one redraw.
+        """
         now = time.monotonic()
         self._since = self._since or now
         self.end()
@@ -53,6 +56,9 @@ class StaticFallback:
         self._shown.update(self._draw())
 
     def end(self) -> None:
-        """Cancel any scheduled update of the static output that a saved notebook shows in place of the widget."""
+        """Cancel any scheduled redraw of the widget's static preview.
+
+        A saved notebook shows this preview when no kernel is running.
+        """
         if self._timer is not None:
             self._timer.cancel()
