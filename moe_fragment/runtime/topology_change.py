@@ -1,4 +1,7 @@
-"""The training loop's part in a change of the cluster list: stop at a common step, and redistribute the data."""
+"""Training loop support for adding clusters to a run or removing them.
+
+All clusters stop at the same step. After the restart, the unread data is divided among the new set of clusters.
+"""
 
 from __future__ import annotations
 
@@ -14,20 +17,25 @@ if TYPE_CHECKING:
 
 @runtime_checkable
 class DividedSource(Protocol):
-    """A `BatchSource` that divides common data among the clusters."""
+    """A `BatchSource` that gives each cluster a different part of one shared dataset."""
 
     split: dict[str, Any]
     """A JSON description of the division, which is saved in checkpoints."""
 
     def continue_after(self, changes: Sequence[Mapping[str, Any]]) -> None:
-        """Skip the samples that the fleet read before its cluster list changed.
+        """Skip the samples that were already read before clusters were added or removed.
 
-        `changes` is the run's `Progress.topology_changes` and must not be empty.
+        `changes` has one record for each time that the run's set of clusters changed, as saved in
+        `Progress.topology_changes`. There must be at least one record.
         """
 
 
 class TopologyChanges:
-    """Prepares a run for a new cluster list, and continues it afterwards. `Resume` makes the change itself."""
+    """Handles the training loop's work when clusters are added to or removed from a run.
+
+    Such a change needs a restart. This class saves a checkpoint before the stop, and adjusts the data order after the
+    restart. Loading the checkpoint onto the new set of clusters is left to `Resume`.
+    """
 
     def __init__(self, loop: TrainLoop, data: object) -> None:
         self._loop, self._fleet, self._fabric = loop, loop.fleet, loop.fleet.fabric
@@ -35,9 +43,10 @@ class TopologyChanges:
         loop.checkpointer.data_split = self._data.split if self._data is not None else {}
 
     def start(self) -> None:
-        """Adapt the data order and status files to earlier changes of the cluster list.
+        """Account for clusters that were added or removed earlier in the run.
 
-        Call this after the training progress has been restored. Not collective.
+        The data source skips the samples that were read before the change. Outdated entries are cleared from the status
+        files in the run directory. Call this after restoring the training progress. Not collective.
         """
         changes, directory = self._loop.progress.topology_changes, self._fleet.directory
         if changes and self._data is not None:
@@ -49,12 +58,12 @@ class TopologyChanges:
                 write_failed_over(directory, [name for name in failed_over if name in self._fabric.names])
 
     def prepare_if_due(self, *, can_train: bool) -> str:
-        """Prepare to stop if a change of the cluster list was requested. Collective over the fleet.
+        """Prepare to stop training if the user has asked to add or remove clusters. Collective over the fleet.
 
-        Saves a checkpoint and copies the experts of retiring clusters to one that stays. Returns the reason to stop, or
-        an empty string to keep training.
+        Saves a checkpoint and copies the experts of departing clusters to a remaining cluster. If `can_train` is True,
+        this is postponed until an outer step, so that the departing clusters' inner steps are not lost.
 
-        A fleet that `can_train` first reaches an outer step, so that no inner step of a retiring cluster is lost.
+        Returns the reason for stopping, or an empty string if training should continue.
         """
         loop, fabric, config, progress = self._loop, self._fabric, self._fleet.config, self._loop.progress
         if not (config.placement.hand_over or fabric.change_requested):

@@ -1,7 +1,9 @@
-"""Predicts what the remaining clusters do when one cluster is lost: use frozen replicas, wait, stop or mask.
+"""Predicts what the remaining clusters do when one cluster fails.
 
-Clusters are lost one at a time, after the run's first checkpoint and backup. Sites are assumed not to share a file
-system, unless `Job.expert_source` says so.
+They may wait, stop, run frozen copies of the missing experts, or train without those experts.
+
+The prediction assumes that only one cluster fails at a time. It also assumes that the first checkpoint and any expert
+backup already exist. Clusters can read each other's checkpoints only if `Job.expert_source` is `checkpoint`.
 """
 
 from __future__ import annotations
@@ -50,7 +52,11 @@ class ClusterLoss:
 
     @property
     def halts_progress(self) -> bool:
-        """Whether useful training halts until the lost cluster returns: the others wait, stop or mask its experts."""
+        """Whether the run makes no useful progress until the failed cluster returns.
+
+        This is true if the surviving clusters wait or stop. Training on with the missing experts hidden from the router
+        also counts as no progress.
+        """
         return self.response in ("wait", "stop", "mask")
 
 
@@ -59,7 +65,8 @@ def cluster_loss(
 ) -> ClusterLoss:
     """Predict what the other clusters do when the cluster with index `lost` fails.
 
-    `memory` is each cluster's peak memory use. If it is empty, frozen copies of the lost experts are assumed to fit.
+    The survivors may need spare memory to load frozen copies of the failed cluster's experts. `memory` gives each
+    cluster's peak memory use before the failure. If `memory` is empty, the copies are assumed to fit.
     """
     if len(fleet.sites) == 1:
         return ClusterLoss("stop", "training stops, and resumes from the last checkpoint")
@@ -83,9 +90,10 @@ def cluster_loss(
 
 
 def _sources(job: Job, clusters: int, lost: int) -> dict[int, str]:
-    """Return, by surviving cluster, where it finds the newest weights of cluster `lost`'s experts.
+    """Find where the surviving clusters can load the experts of the failed cluster `lost`.
 
-    The values are `checkpoint`, `backup`, `pretrained` or `initial`. Clusters without such weights are omitted.
+    The result maps each survivor's index to its newest source of weights: `checkpoint`, `backup`, `pretrained` or
+    `initial`. Survivors without a source are omitted.
     """
     survivors = [cluster for cluster in range(clusters) if cluster != lost]
     if not count_trainable(job.model).experts:
@@ -101,9 +109,10 @@ def _sources(job: Job, clusters: int, lost: int) -> dict[int, str]:
 def _failover(
     job: Job, fleet: Fleet, candidate: Candidate, lost: int, memory: Sequence[Memory]
 ) -> ClusterLoss:
-    """Predict which surviving clusters run frozen copies of a lost cluster's experts, or that training must wait.
+    """Predict which clusters take over the experts of the failed cluster `lost`.
 
-    Survivors with the most recent weights of those experts are preferred, as far as their memory allows.
+    Survivors load frozen copies of the experts into spare memory. Survivors with access to newer weights are chosen
+    first. If no weights are available or the copies do not fit, the prediction is that training waits.
     """
     sites, sources = fleet.sites, _sources(job, len(fleet.sites), lost)
     if not sources:

@@ -1,7 +1,10 @@
-"""Estimates the loss penalty of infrequent syncs, masking, frozen replicas and token dropping, and its cost in tokens.
+"""Estimates how much traffic-saving techniques raise the loss, and how many extra tokens make up for that.
 
-A penalty of 0.01 means a 1 % higher loss than synchronous training after the same number of tokens. Differences
-between the clusters' data, and routing over fewer tokens, are not modelled.
+The techniques are syncing less often, hiding remote experts from the router, running frozen copies of remote experts,
+and dropping tokens. A penalty of 0.01 means a 1 % higher loss than synchronous training on as many tokens.
+
+The estimates ignore differences between the clusters' data. They also ignore that a cluster's router sees only part of
+the global batch.
 """
 
 from __future__ import annotations
@@ -69,10 +72,11 @@ class Penalty:
 
 
 def penalty(job: Job, candidate: Candidate, *, stale_replicas: bool = False) -> Penalty:
-    """Estimate how much a training configuration raises the loss over synchronous training.
+    """Estimate how much the configuration `candidate` raises the loss compared with synchronous training.
 
-    The estimate depends on the sync strategy, on how remote experts are reached, and on the job's traffic budget.
-    `stale_replicas` says that the links cannot carry all updates of the frozen replicas.
+    The estimate covers infrequent syncs and techniques that reduce expert traffic, such as dropping tokens. Clusters
+    may also run frozen copies of remote experts. Set `stale_replicas` if the links are too slow to keep those copies up
+    to date; the result then lists this as a penalty of unknown size.
     """
     total = _strategy_penalty(job, candidate)
     for increase, source in _expert_penalties(job, candidate):
@@ -86,9 +90,10 @@ def penalty(job: Job, candidate: Candidate, *, stale_replicas: bool = False) -> 
 
 
 def _expert_penalties(job: Job, candidate: Candidate) -> Iterator[tuple[float, str]]:
-    """Yield (relative loss increase, description of the evidence) for each approximation of remote experts.
+    """Yield a loss penalty for each technique that `candidate` uses to send fewer tokens to other clusters.
 
-    The approximations are masking the experts, using frozen replicas, and dropping tokens to meet a traffic budget.
+    The techniques are hiding remote experts from the router, running frozen local copies of them, and dropping tokens
+    to meet a traffic budget. Each item is (relative loss increase, note on how that figure was measured).
     """
     if candidate.masks_pretrained(job):
         yield candidate.masked_steps * PRETRAINED_MASKING, "masking: measured on a pretrained model"
@@ -110,7 +115,10 @@ def _expert_penalties(job: Job, candidate: Candidate) -> Iterator[tuple[float, s
 
 
 def _remote_share(job: Job, candidate: Candidate) -> float:
-    """Return the fraction of experts that a token's own cluster does not own, averaged over the batch."""
+    """Return the mean fraction of experts that are remote from a cluster's point of view.
+
+    An expert is remote if another cluster owns it. The mean over clusters is weighted by their batch sizes.
+    """
     total = sum(candidate.pinned)
     remote = sum(
         batch * (total - own) for batch, own in zip(candidate.batches, candidate.pinned, strict=True)
@@ -123,10 +131,10 @@ def _interpolate(table: Mapping[float, float], at: float) -> float:
 
 
 def _strategy_penalty(job: Job, candidate: Candidate) -> Penalty:
-    """Estimate the penalty of the sync strategy.
+    """Estimate how much the sync strategy raises the loss compared with synchronous training.
 
-    No scaling law has been published for MoEs, so the laws for dense models are evaluated at the active parameter
-    count.
+    DiLoCo's scaling laws have been published only for dense models. The MoE is therefore treated as a dense model with
+    the same number of active parameters.
     """
     clusters = sum(1 for batch in candidate.batches if batch)
     if candidate.strategy not in HAS_PUBLISHED_PENALTY or clusters == 1:
@@ -143,10 +151,10 @@ def _strategy_penalty(job: Job, candidate: Candidate) -> Penalty:
 
 
 def replicas_penalty(parameters: float, replicas: int) -> float:
-    """Return DiLoCo's loss with 30 inner steps divided by the loss of data-parallel training; at least 1.
+    """Estimate the ratio of DiLoCo's loss to the loss of data-parallel training.
 
-    Published scaling laws cover a few numbers of DiLoCo replicas. Between those, the ratio is interpolated on a log-log
-    scale.
+    The estimate uses published scaling laws, which were fitted with 30 inner steps for 1, 2, 4 and 8 replicas. Replica
+    counts in between are interpolated on a log-log scale. The result is at least 1.
     """
     size = min(parameters, LARGEST)
     if replicas > max(DILOCO):

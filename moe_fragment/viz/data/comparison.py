@@ -31,7 +31,10 @@ class RunSnapshot:
 
     @classmethod
     def of(cls, run: RunTracker) -> RunSnapshot:
-        """Copy the current state of a `RunTracker`, which must have read its run's log at least once."""
+        """Create a snapshot from a `RunTracker`.
+
+        The tracker must already have read the run's log.
+        """
         assert run.run is not None
         return cls(
             emulated=run.run.log.emulated,
@@ -42,7 +45,11 @@ class RunSnapshot:
         )
 
     def at(self, axis: str) -> Floats:
-        """Return the running total of `axis` (`step`, `tokens`, `wan_bytes` or `seconds`) after each bin of steps."""
+        """Return the x coordinates for plotting the run's curves.
+
+        `axis` selects what x measures: `step`, `tokens`, `wan_bytes` or `seconds`. Each value is a total since the
+        start of the run. One point may cover several consecutive steps.
+        """
         if axis == "step":
             return self.progress.steps.astype(np.float64)
         spent = {
@@ -95,7 +102,11 @@ def _ratio(amount: float, total: float) -> float:
 
 
 def differences(recipes: Sequence[Mapping[str, Any]]) -> dict[str, tuple[Any, ...]]:
-    """Return each recipe's value for every dotted field on which the recipes differ; None where it is unset."""
+    """Return the settings that differ between the recipes.
+
+    The result maps a field name, such as `sync.every`, to a tuple with one value per recipe. The value is None if that
+    recipe does not set the field.
+    """
     flat = [dict(_leaves(recipe)) for recipe in recipes]
     names = dict.fromkeys(name for fields in flat for name in fields)
     by_field = {

@@ -1,6 +1,7 @@
-"""Planner predictions for figures: the ranked plans, and a comparison of sync methods at one sync interval H.
+"""Computes the data for the planner's charts: a ranking of training plans and a comparison of sync methods.
 
-Most sync methods take milliseconds to predict. The plan search takes seconds, so views request it separately.
+The two are computed separately, so that the comparison can appear first. Predicting a sync method usually takes
+milliseconds, whereas searching for the best plans takes seconds.
 """
 
 from __future__ import annotations
@@ -55,7 +56,11 @@ class SearchRequest:
     objective: PlanObjective = "fastest"
 
     def fleet(self) -> tuple[Fleet, tuple[str, ...]]:
-        """Return the planner's `Fleet` and notes on where its numbers come from. Raise ConfigError if invalid."""
+        """Convert the topology to a `Fleet`, the planner's description of the clusters and links.
+
+        Also returns notes for the user on where the hardware figures come from. Raises ConfigError if the topology is
+        invalid.
+        """
         return fleet_of(self.topology, dtype=self.job.dtype, streams=None)
 
     def plan(self, check: Callable[[], None] = lambda: None) -> Plan:
@@ -72,7 +77,11 @@ class SearchRequest:
 
 @dataclass(frozen=True)
 class UtilisationCurve:
-    """A sync method's compute utilisation (`used`, 0 to 1) against the slowest link's bandwidth (`rates`, bytes/s)."""
+    """The compute utilisation of one sync method as a function of bandwidth.
+
+    `rates` holds bandwidths of the fleet's slowest link, in bytes per second. `used` holds the utilisation at each
+    bandwidth, from 0 to 1.
+    """
 
     rates: Floats
     used: Floats
@@ -80,9 +89,10 @@ class UtilisationCurve:
 
 @dataclass(frozen=True, kw_only=True)
 class Methods:
-    """The planner's predictions for each sync method that can run the job, keyed by method name.
+    """The predicted performance of several sync methods, such as DiLoCo, on one training job.
 
-    The methods are compared at one given number of steps between syncs.
+    The dicts are keyed by method name and omit methods that cannot run the job. Methods that sync periodically all use
+    the same interval.
     """
 
     rows: dict[str, PlanRow]
@@ -109,7 +119,10 @@ class Methods:
 
 
 class Comparison:
-    """Compares sync methods, caching predictions so that a slider change recomputes only what it affects."""
+    """Predicts the performance of several sync methods for the planning notebook.
+
+    Predictions are cached. When the user changes an input, only the affected predictions are recomputed.
+    """
 
     def __init__(self) -> None:
         self._cache: dict[object, Any] = {}
@@ -148,7 +161,11 @@ class Comparison:
         return self._cached(key, lambda: make_row(job, fleet, candidate, predict(job, fleet, candidate)))
 
     def _curve(self, row: PlanRow, check: Callable[[], None] | None) -> UtilisationCurve:
-        """Return a plan's compute utilisation against bandwidth. The cache key ignores the current bandwidth."""
+        """Predict a plan's compute utilisation over a range of link bandwidths.
+
+        The result is cached. Scaling the bandwidth of all links does not change the curve, so it needs no new
+        prediction. `check` is called before each point and may raise to cancel.
+        """
         is_slow = _is_expensive(row.candidate) or row.candidate.exchange == "replicas"
         rates = RATES[::_COARSE_STRIDE] if is_slow else RATES
 
@@ -182,7 +199,10 @@ class Comparison:
 
 
 def _is_expensive(candidate: Candidate) -> bool:
-    """Return whether a plan takes seconds to predict, because the simulator can skip few of its events."""
+    """Return whether simulating this training plan takes seconds rather than milliseconds.
+
+    The simulator normally saves time by skipping repetitive work, but some plans allow little skipping.
+    """
     if candidate.exchange == "replicas":
         return candidate.every > _MAX_QUICK_INTERVAL
     return candidate.uses_remote_experts and candidate.stages > 1
@@ -198,10 +218,11 @@ def _key(fleet: Fleet) -> object:
 
 
 def ranked(result: Plan | None, extra: Sequence[PlanRow], objective: PlanObjective) -> tuple[PlanRow, ...]:
-    """Rank the best plan of each category in the search `result`, together with the `extra` plans.
+    """Return the training plans to display, sorted best first by `objective`.
 
-    Plans are in one category if they use the same sync method and handle experts across clusters in the same way.
-    An extra plan is dropped if one of those best plans has the same category and sync interval.
+    The plans in the search `result` are grouped by sync method and by how they use remote experts. Only the best plan
+    of each group is kept. The `extra` plans are then added, except those with the same group and sync interval as a
+    kept plan.
     """
     kinds: dict[object, PlanRow] = {}
     for row in () if result is None else result.rows:

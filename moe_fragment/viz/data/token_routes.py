@@ -41,7 +41,10 @@ class TokenRoutes:
 def trace_routes(
     routed: RoutedText, placement: Placement, home: int, near: Sequence[int] = ()
 ) -> TokenRoutes:
-    """Determine which cluster computes each selected expert. As in training, the nearest replica is used.
+    """Determine which clusters process each token of a text.
+
+    `routed` gives the experts that each token selected. If several clusters hold an expert, the cluster nearest to
+    `home` runs it, as in training.
 
     Args:
         home: index of the cluster on which the tokens originate.

@@ -48,7 +48,11 @@ def traffic(log: RunLog, steps: Steps, layer: int | None) -> Floats:
 
 
 def loads(log: RunLog, steps: Steps) -> Floats:
-    """Return the [layers, experts] fleet-wide expert load over `steps`, where 1 is a perfectly balanced load."""
+    """Return the relative load of each expert, with shape [layers, experts].
+
+    Tokens are counted over all clusters and the given `steps`. Each count is divided by the mean of its layer, so 1
+    means perfectly balanced.
+    """
     if not len(steps):
         return np.full((log.layers, log.experts), np.nan)
     tokens = log.load(steps=steps).sum(axis=(0, 1)).astype(np.float64)
@@ -68,7 +72,10 @@ def flows(log: RunLog, steps: Steps, layer: int | None) -> Floats:
 
 
 def elapsed(log: RunLog, steps: Steps | None = None) -> pd.Series:
-    """Return the slowest cluster's duration in seconds for each of `steps` (default: all); NaN if not measured."""
+    """Return the duration of each training step in seconds, taking the maximum over clusters.
+
+    `steps` defaults to all logged steps. A step that was not timed gives NaN.
+    """
     index = log.step_numbers if steps is None else steps
     if not len(index) or "step_s" not in log.steps:
         return pd.Series(np.nan, index=index)
@@ -111,13 +118,20 @@ def history(log: RunLog, max_bins: int = MAX_POINTS) -> History:
 
 
 def bins(steps: Steps, width: int) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
-    """Group sorted steps into bins of `width`, starting at step 1, and return each bin's first and last index."""
+    """Group sorted step numbers into bins of `width` steps.
+
+    The bins cover steps 1 to `width`, `width + 1` to `2 * width`, and so on. Returns two arrays of indices into
+    `steps`: the first and the last element of each non-empty bin.
+    """
     first = np.flatnonzero(np.diff((steps - 1) // width, prepend=-1))
     return first, np.append(first[1:], len(steps)) - 1
 
 
 class TrafficAccumulator:
-    """Sums a run's cross-cluster traffic in at most `max_bins` bins of steps, doubling the steps per bin as needed."""
+    """Accumulates a run's cross-cluster traffic as a time series of bounded length.
+
+    Consecutive steps are summed into bins. When there would be more than `max_bins` bins, the bin width doubles.
+    """
 
     def __init__(self, log: RunLog, max_bins: int = MAX_POINTS) -> None:
         self._max_bins, self._width = max_bins, 1
@@ -157,7 +171,10 @@ class TrafficAccumulator:
 
     @property
     def history(self) -> History:
-        """The binned traffic over time. To reduce noise, a last bin under half full is merged into the previous one."""
+        """The cross-cluster traffic over time, with one point per bin of consecutive steps.
+
+        If the last bin is less than half full, it is merged into the previous bin to reduce noise.
+        """
         last, sums = self._last, self._sums
         if len(last) > 1 and sums[-1, 0] < self._width / 2:
             last, sums = np.delete(last, -2), np.vstack([sums[:-2], sums[-2:].sum(axis=0)])
@@ -183,7 +200,10 @@ class TrafficAccumulator:
 
 
 def tokens(log: RunLog, steps: Steps) -> Floats:
-    """Return each cluster's mean tokens per step over the consecutive `steps`, excluding those masked from the loss."""
+    """Return the mean number of tokens that each cluster trains on per step.
+
+    The mean is taken over `steps`, which must be consecutive. Tokens that are masked out of the loss do not count.
+    """
     if not len(steps):
         return np.zeros(len(log.clusters))
     rows = _rows(log, steps)
@@ -192,6 +212,6 @@ def tokens(log: RunLog, steps: Steps) -> Floats:
 
 
 def _rows(log: RunLog, steps: Steps) -> pd.DataFrame:
-    """Return the rows of the `log.steps` table for the given consecutive training steps."""
+    """Return the logged metrics of the given training steps, which must be consecutive."""
     first, last = np.searchsorted(log.steps["step"], [steps[0], steps[-1] + 1])
     return log.steps.iloc[first:last]

@@ -39,7 +39,10 @@ _SEED_NOISE = 0.1
 
 
 def loss(runs: Mapping[str, SeededRun], colours: Mapping[str, str], against: str) -> Lines:
-    """Plot evaluation loss against one of `data.sweep.AXES`, with bands for the range over seeds."""
+    """Plot the evaluation loss curve of each run.
+
+    `against` selects the x axis: `step`, `wan_bytes` or `seconds`. A shaded band shows the range over random seeds.
+    """
     unit = {
         "step": "step",
         "wan_bytes": "cumulative WAN traffic (MB)",
@@ -79,7 +82,8 @@ def _loss_caption(runs: Sequence[SeededRun]) -> str:
 def cost(runs: Sequence[SeededRun], colours: Mapping[str, str], matching: Sequence[str]) -> Lines:
     """Plot each run's final loss against its cross-cluster traffic.
 
-    Runs that are not in `colours` are grey if they are in `matching` (they pass the view's filters), otherwise pale.
+    `colours` maps the names of highlighted runs to their colours. `matching` names the runs that pass the user's
+    filters, which are grey unless highlighted. All remaining runs are pale.
     """
     chosen = set(matching)
     return Lines(
@@ -106,9 +110,9 @@ def cost(runs: Sequence[SeededRun], colours: Mapping[str, str], matching: Sequen
 
 
 def _cost_caption(runs: Sequence[SeededRun]) -> str:
-    """Return a caption that names the run with the least traffic among those that nearly reach the lowest loss.
+    """Return a caption that names the run that reaches a near-best loss with the least traffic.
 
-    The tolerance is `_SEED_NOISE`, which allows for variation between random seeds.
+    A final loss is near-best if it is within `_SEED_NOISE` of the lowest. Random seeds alone can cause such a gap.
     """
     if len(runs) < 2:
         return ""

@@ -28,7 +28,7 @@ def loss(runs: pd.DataFrame) -> Bars:
 
 
 def traffic(runs: pd.DataFrame) -> Bars:
-    """Plot each run's cross-cluster traffic by channel."""
+    """Plot each run's cross-cluster traffic, split by purpose, such as syncing the trunk."""
     return _bars(
         runs[[*TRAFFIC]] / _MB,
         {channel: palette.CHANNELS[channel] for channel in TRAFFIC.values()},
@@ -39,7 +39,7 @@ def traffic(runs: pd.DataFrame) -> Bars:
 
 
 def memory(runs: pd.DataFrame) -> Bars:
-    """Plot the size of each run's training state by part."""
+    """Plot the memory that each run's training state needs per cluster, as stacked bars."""
     return _bars(
         runs[[*MEMORY]] / _MB,
         {part: palette.run(index) for index, part in enumerate(MEMORY.values())},
@@ -65,7 +65,10 @@ def relative(runs: pd.DataFrame) -> TableChart:
 
 
 def _bars(values: pd.DataFrame, colours: Mapping[str, str], *, title: str, caption: str, axis: str) -> Bars:
-    """Stack the columns of `values` into one bar per row. `colours` gives each column's label and colour, in order."""
+    """Build a stacked bar chart with one bar per row of `values`.
+
+    Each column is one segment of the bars. `colours` maps legend labels to colours, in the order of the columns.
+    """
     totals = floats(values.sum(axis=1))
     return Bars(
         title=title,

@@ -18,7 +18,7 @@ def dispatch_matrix(
     Args:
         top: upper limit of the colour scale, shared by the charts of the current and proposed expert placements.
         proposed: whether the title says "proposed" rather than "current" placement.
-        tokens: whether a token counts once per destination cluster rather than once per expert.
+        tokens: the unit of `visits_CC`. True means tokens, and False means (token, expert) pairs.
     """
     total, stay = float(visits_CC.sum()), float(np.trace(visits_CC))
     return Heatmap(

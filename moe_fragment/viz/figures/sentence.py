@@ -20,9 +20,11 @@ _MAX_TOKEN_CHARS = 12
 def chosen_experts(
     routed: RoutedText, routes: TokenRoutes, clusters: Sequence[str], layer: int | None, first: int = 0
 ) -> Tiles:
-    """Plot the selected experts of each token from index `first`, coloured by the cluster that computes them.
+    """Plot a grid of the experts that each token selects, with one column per token.
 
-    If `layer` is None, each row is a layer and shows its top expert. Otherwise the rows are that layer's top-k.
+    If `layer` is given, there is one row for each of the top-k choices in that layer. A cell's colour shows the cluster
+    that runs the expert. If `layer` is None, there is one row per layer, and the highest-weighted expert determines the
+    colour. `first` is the index of the first token shown.
     """
     shown = slice(first, first + WIDTH)
     share_LTK = routed.weights_LTK / np.maximum(routed.weights_LTK.sum(-1, keepdims=True), 1e-30)
@@ -111,7 +113,10 @@ def _kinds(clusters: Sequence[str]) -> tuple[tuple[str, str], ...]:
 
 
 def _ids(ids_K: Sequence[int]) -> str:
-    """Format the ids of a token's selected experts for a heatmap cell: all if they fit, otherwise only the first."""
+    """Format the ids of a token's selected experts as the label of a heatmap cell.
+
+    If the label would be too long, only the first id is shown.
+    """
     every = " ".join(map(str, ids_K))
     return every if len(every) <= _MAX_TILE_CHARS else str(ids_K[0])
 
@@ -135,7 +140,11 @@ def _hover_text(
     share_K: Floats,
     num_transfers: int,
 ) -> str:
-    """Describe the experts, weights and WAN transfers of the token at `place`, which is (layer, token)."""
+    """Return the tooltip for one token in one MoE layer.
+
+    `place` is (layer index, token index). The tooltip lists the selected experts with their clusters and routing
+    weights. It also says how many remote clusters the token is sent to.
+    """
     layer, token = place
     experts = zip(
         routed.ids_LTK[place].tolist(), routes.cluster_LTK[place].tolist(), share_K.tolist(), strict=True

@@ -74,7 +74,11 @@ def _busiest_link(clusters: Sequence[str], edges: Sequence[Edge]) -> str:
 
 
 def busiest(use_CC: Floats, sent_CC: Floats) -> list[tuple[int, int]]:
-    """Return all (source, target) links by decreasing utilisation, or by traffic where utilisation is unknown."""
+    """Return all links as (source cluster, target cluster) pairs, busiest first.
+
+    Links are sorted by their utilisation, `use_CC`. Links with unknown utilisation come last and are sorted by the
+    bytes sent, `sent_CC`.
+    """
     order = np.lexsort((-np.nan_to_num(sent_CC).ravel(), -np.nan_to_num(use_CC, nan=-1.0).ravel()))
     pairs = [divmod(int(place), len(sent_CC)) for place in order]
     return [(source, target) for source, target in pairs if source != target]
@@ -111,7 +115,10 @@ def token_matrix(clusters: Sequence[str], traffic_CC: Floats, layer: str | None)
 def expert_loads(
     loads_LE: Floats, layer_names: Sequence[str], owners: Sequence[Owners], clusters: Sequence[str]
 ) -> Heatmap:
-    """Plot each expert's load relative to a balanced load, marking the cluster that holds it if there is room."""
+    """Plot a heatmap of the load on each expert, where 1 is a perfectly balanced load.
+
+    If the heatmap has few enough cells, a square in each cell shows which cluster holds the expert.
+    """
     marked = bool(owners) and loads_LE.size <= _MAX_OWNER_MARKS
     sole_owner = (
         [[holders[0] if len(holders) == 1 else -1 for holders in row] for row in owners] if marked else []
@@ -202,11 +209,15 @@ def _by_owner(owners: Owners, clusters: Sequence[str], experts: int) -> list[tup
 def token_flow(
     flows_CE: Floats, owners: Owners, clusters: Sequence[str], layer: str | None, *, replicas: bool = False
 ) -> Flow:
-    """Plot the flow of tokens from their source cluster to the clusters that hold their experts.
+    """Plot a Sankey diagram of tokens, from their source cluster to the clusters that hold their experts.
 
-    A replicated expert counts as local if the source has a replica, and under "several clusters" otherwise. `flows_CE`
-    holds tokens per step by [source cluster, expert]. If `layer` is None, the experts of all layers are concatenated.
-    Set `replicas` if the run computes remote experts from frozen replicas.
+    An expert may have copies on several clusters. Its tokens count as local if their source cluster has a copy.
+    Otherwise they flow to a node labelled "several clusters".
+
+    Args:
+        flows_CE: tokens per step, indexed by [source cluster, expert].
+        layer: the layer name for the title. None means that `flows_CE` covers the experts of all layers.
+        replicas: whether the run uses frozen local copies of remote experts. Affects only the caption.
     """
     count = len(clusters)
     groups = [*clusters, "several clusters"]
@@ -240,9 +251,11 @@ def token_flow(
 
 @lru_cache(maxsize=64)
 def _computed_by(owners: tuple[tuple[int, ...], ...], clusters: int) -> npt.NDArray[np.int64]:
-    """Return a [source cluster, expert] array: the index of the cluster that runs the expert for that source.
+    """Return which cluster processes the tokens that each source cluster routes to each expert.
 
-    The out-of-range index `clusters` marks a replicated expert that the source does not hold.
+    `owners[e]` lists the clusters that hold expert e. The result has shape [source clusters, experts] and contains
+    cluster indices. If only remote clusters hold an expert and there are several, the destination is unknown. Such
+    entries are set to `clusters`, one past the last valid index.
     """
     return np.array(
         [
@@ -269,9 +282,11 @@ def remote_fraction(history: History, step: int | None) -> Lines:
 
 
 def link_bytes(history: History, clusters: Sequence[str], step: int | None) -> Lines:
-    """Plot the bytes per step of the busiest links over time and the mean of the others, marking `step` if given.
+    """Plot the bytes that each link carries per step, over time.
 
-    Each dispatched token returns an output, so traffic is often symmetric. One curve then represents both directions.
+    The busiest links get their own curves, and the rest are averaged into one curve. The two directions of a link share
+    a curve if their traffic is nearly equal. This is common, because an output comes back for each dispatched token. If
+    `step` is given, a vertical line marks it.
     """
     series = _directions(history, clusters)
     series.sort(key=lambda one: -float(one[1].sum()))
@@ -295,9 +310,10 @@ def link_bytes(history: History, clusters: Sequence[str], step: int | None) -> L
 
 
 def _directions(history: History, clusters: Sequence[str]) -> list[tuple[str, Floats, npt.NDArray[np.bool_]]]:
-    """Return (label, bytes per step, mask of when both clusters were online) for each direction of each link.
+    """Return a traffic time series for each direction of each link.
 
-    A link with nearly equal traffic in both directions gets a single entry.
+    Each item is (label, bytes per step, online mask). The mask is True at times when both ends of the link were online.
+    The two directions share one item if their traffic is nearly equal.
     """
     series = []
     for first, second in itertools.combinations(range(len(clusters)), 2):

@@ -69,7 +69,10 @@ def setup(run: Run) -> TextTable:
 
 
 def _format_sections(recipe: Mapping[str, Mapping[str, Any]], *sections: str) -> str:
-    """Format the fields of recipe sections, such as `strategy DiLoCo, every 20`, with the strategy or policy first."""
+    """Format the settings in the given recipe sections as one line of text.
+
+    An example is `strategy DiLoCo, every 20`. Fields named `preset`, `strategy` or `policy` come first.
+    """
     fields = [
         (
             name,

@@ -54,7 +54,11 @@ _GRID: Spec = {
 
 
 def spec(chart: Chart, height: int = HEIGHT) -> Spec:
-    """Convert a chart to a plotly specification. Trace names and keys are stable for each chart type."""
+    """Convert a chart to a dict that describes a plotly figure.
+
+    Traces keep their names and ids when a chart is redrawn with new data. This lets plotly remember which traces the
+    user has hidden.
+    """
     layout = {**_LAYOUT, "height": height, "annotations": [], "shapes": []}
     figure: Spec = {"data": [], "layout": layout, "heading": [chart.title, chart.caption]}
     _DRAW[type(chart)](chart, figure["data"], layout)
@@ -143,7 +147,11 @@ def _band(line: Line, low: Floats, high: Floats) -> Spec:
 
 
 def _marks(chart: Lines, data: list[Spec], layout: Spec) -> None:
-    """Add shaded ranges, dotted event lines, and a hover marker at the base of each labelled line."""
+    """Add a line chart's annotations to a plotly figure.
+
+    Ranges of x are shaded, and events are drawn as dotted vertical lines. An event with a label also gets a marker that
+    shows the label on hover.
+    """
     upright = {"xref": "x", "yref": "paper", "y0": 0, "y1": 1}
     layout["shapes"] = [
         {

@@ -80,7 +80,10 @@ def draw_map(chart: Map, data: list[Spec], layout: Spec) -> None:
 
 
 def _text_position(x: float, y: float) -> str:
-    """Return the plotly text position that puts a cluster's name outside the circle of clusters."""
+    """Return the plotly `textposition` for the label of the cluster drawn at (x, y).
+
+    The fleet map arranges the clusters in a ring, and the labels go on the outside.
+    """
     _, _, side = label_place(x, y)
     if side == "center":
         return "top center" if y > 0 else "bottom center"
@@ -99,7 +102,10 @@ def _colour(use: float) -> str:
 
 
 def draw_flow(chart: Flow, data: list[Spec], layout: Spec) -> None:
-    """Add a flow diagram to a plotly figure, avoiding plotly's Sankey trace, which fades in for 0.5 s per update."""
+    """Add a Sankey diagram to a plotly figure.
+
+    The diagram is drawn from basic shapes, because plotly's own Sankey trace fades in for 0.5 s on every update.
+    """
     layout |= {
         "xaxis": {"visible": False, "range": [-0.03, 1.03]},
         "yaxis": {"visible": False, "range": [1.02, -0.02]},
@@ -171,5 +177,5 @@ def draw_flow(chart: Flow, data: list[Spec], layout: Spec) -> None:
 
 
 def _outline(band: Band) -> str:
-    """Format a band's outline as an SVG path."""
+    """Return the SVG path of one ribbon in a Sankey diagram."""
     return _OUTLINE % tuple(place for point in band.outline for place in point)

@@ -87,7 +87,10 @@ def _draw_title(chart: Chart, axes: Axes) -> None:
 
 
 def _grid_cells(charts: Sequence[Chart], columns: int) -> list[tuple[int, slice]]:
-    """Return each chart's grid row and columns. Tables get their own row, and the last chart in a row fills it."""
+    """Lay out charts in a grid, and return (row index, column slice) for each chart.
+
+    A table takes a whole row. The last chart in a row stretches over any remaining columns.
+    """
     positions: list[tuple[int, slice]] = []
     row, column = 0, 0
     for index, chart in enumerate(charts):

@@ -45,7 +45,11 @@ class DiagnosisView(View):
         super().__init__({"finding": self._finding})
 
     def charts(self) -> dict[str, Chart]:
-        """Build the anomaly chart, the evidence chart and the table of details."""
+        """Build two charts and a table for the selected problem.
+
+        The charts show the symptom and the evidence for its cause, and the table gives details. If no problem is
+        selected, the charts show loss and step time, and the table lists all problems.
+        """
         evidence, findings = self._evidence, self.diagnosis.findings
         if self._finding.value == ALL:
             return {

@@ -26,10 +26,13 @@ _STEP_DIVISORS = (1, 2, 5)
 
 
 class NewRun(widgets.VBox):
-    """Notebook controls that train an additional run with a sync strategy, interval and codec chosen from a sweep.
+    """Notebook controls for training one more run to compare with the runs of a sweep.
 
-    The strategy and interval default to the sweep's most common values. A run with fewer steps decays its learning
-    rate sooner, so only its final loss can be compared with the other curves.
+    The user picks a sync strategy, sync interval and codec from those in the sweep. The strategy and interval default
+    to the most common values.
+
+    The user can also shorten the run. Its learning rate then decays sooner, so only its final loss is comparable with
+    the sweep's loss curves.
 
     Args:
         sweep: a sweep file, or the name of a bundled sweep.
@@ -75,7 +78,10 @@ class NewRun(widgets.VBox):
             control.observe(lambda _: self.prepare(), "value")
 
     def prepare(self) -> None:
-        """Recreate the `training` widget with the selected settings, unless its run is still in progress."""
+        """Apply the selected settings to the next run by replacing the `training` widget.
+
+        Does nothing while a run is in progress.
+        """
         if not self.training.running and self.training.overrides != tuple(self._overrides()):
             old, self.training = self.training, self._make_training()
             old.close()
@@ -111,10 +117,10 @@ class NewRun(widgets.VBox):
 
 
 class _ObservedTraining(Training):
-    """A `Training` widget that calls `on_start` when its run starts.
+    """A `Training` widget that calls `on_start` when training starts.
 
-    Changing the run's settings creates a new widget, but a lagging browser may still show the old start button.
-    Calling `start` on an outdated widget therefore starts the newest widget instead.
+    The widget is replaced whenever the user changes a setting. A slow browser may still show the old widget's start
+    button, so `start` always forwards to the current widget, which `newest()` returns.
     """
 
     def __init__(

@@ -143,7 +143,10 @@ class PlanView(View):
 
     @property
     def plan(self) -> Plan:
-        """The search result for the current controls. Blocks until it is ready; raises ViewError if no plan fits."""
+        """The planner's result for the model and fleet that are selected in the view.
+
+        Blocks until the background search finishes. Raises ViewError if there is no feasible training plan.
+        """
         question = self.question()
         while self._answer[0] != question and not self._search.wait(0.05):
             pass
@@ -195,7 +198,7 @@ class PlanView(View):
             self._controls["plan"].value = chart.names.index(key)
 
     def redraw(self) -> None:
-        """Draw the predictions that are ready, and compute the remaining ones in the background."""
+        """Redraw the charts with the planner's results so far, and compute missing results in the background."""
         super().redraw()
         self._request_search()
 
@@ -206,7 +209,10 @@ class PlanView(View):
         return png([*charts, figures.advice_table(self.advice)], self._columns)
 
     def _update_plan_options(self) -> None:
-        """List the plans in the `plan` dropdown, best first. The selected plan stays selected even if it moves."""
+        """Refill the `plan` dropdown with the ranked training plans, best first.
+
+        A plan that the user has picked stays selected when the ranking changes.
+        """
         pick = self._controls["plan"]
         if pick.value != self._selected_index:
             self._selected = self._listed[pick.value] if pick.value else None
@@ -235,16 +241,20 @@ class PlanView(View):
         )
 
     def _request_search(self) -> None:
-        """Start a background search if the current results are outdated or incomplete."""
+        """Start a background search for training plans, if one is needed.
+
+        A search is needed if the planner's inputs have changed, or if some predictions have not been computed yet.
+        """
         with contextlib.suppress(ConfigError, FieldError):
             question = self.question()
             if question != self._answer[0] or self._missing:
                 self._search.submit((question, self.state["every"]))
 
     def _work(self, request: tuple[SearchRequest, int], check: Callable[[], None]) -> Plan | str:
-        """Run the plan search and return its result or an error message.
+        """Search for training plans in the background, and return the result or an error message.
 
-        Also cache the predictions for the sync methods, including those that take seconds to compute.
+        `request` holds the search inputs and a sync interval. After the search, each sync method is simulated at that
+        interval and cached for the charts. `check` is called often and may raise to cancel.
         """
         question, every = request
         answer = self._answer[1]
@@ -316,9 +326,10 @@ class PlanView(View):
 
 
 def _find_plan(selected: PlanRow | None, rows: Sequence[PlanRow]) -> int:
-    """Return the index of the plan `selected` in `rows`.
+    """Return the index of the plan in `rows` that best matches `selected`.
 
-    If it is absent, use the first plan with the same sync method and expert placement, or else the best plan (index 0).
+    An exact match is preferred, then the first plan with the same sync method and expert placement. Without a match,
+    the result is 0, the index of the top-ranked plan.
     """
     for key in (attrgetter("name", "placement"), attrgetter("method", "placement")):
         for index, row in enumerate(rows):

@@ -26,9 +26,10 @@ _SIZE = (12.8, 3.0)
 
 
 class SentenceView(View):
-    """Shows the experts that each token selects per layer, and the clusters to which it is dispatched.
+    """A notebook view of the experts and clusters that process each token of a text.
 
-    Controls: `text`, `home` (the source cluster), `layer` (-1 for all) and `first` (first token shown of a long text).
+    The `text` control sets the input, and `home` selects the cluster that the tokens start from. `layer` selects an MoE
+    layer, or -1 for all layers. `first` scrolls through a long text by setting the first token shown.
 
     Args:
         route: `moe_fragment.models.routing.route_text` with the model and tokenizer bound.
