@@ -1,7 +1,7 @@
-"""Lets `launch` and `join` take over a run whose recipe has a new cluster list.
+"""Lets the `launch` and `join` commands restart a running fleet with a different set of clusters.
 
-A running cluster locks its run directory, and a command stops the fleet only if it finds that lock held. A command on a
-cluster that is not training, for example one that was removed from the run, therefore cannot interrupt the fleet.
+The command must first stop the fleet. It does so only if the local run directory is locked, which shows that the local
+cluster is training. A cluster that was removed from the run therefore cannot interrupt the others.
 """
 
 from __future__ import annotations
@@ -34,7 +34,10 @@ Report = Callable[[str], object]
 
 
 def stop_running_launcher(config: FleetConfig, report: Report) -> None:
-    """If another launcher runs this run with other clusters, ask it to stop for the change, and wait until it has."""
+    """Stop the run's active launcher if `config` changes the list of clusters.
+
+    The request is passed through a file in the run directory. Blocks until that launcher has stopped.
+    """
     run = config.run_directory
     if lock_holder(run) is None or not check_cluster_list(config):
         return
@@ -48,7 +51,11 @@ def stop_running_launcher(config: FleetConfig, report: Report) -> None:
 
 
 class ChangeRelay:
-    """Forwards the request of `stop_running_launcher` to the fleet. Create it while holding the run's lock."""
+    """Tells a running fleet to stop when the user relaunches the run with a different set of clusters.
+
+    The new launcher writes a request file to the run directory. The old launcher uses this class to forward the
+    request. Construct it only while holding the run directory's lock, because construction deletes any stale request.
+    """
 
     def __init__(self, run: Path) -> None:
         self._path = run / _REQUEST
@@ -57,7 +64,10 @@ class ChangeRelay:
         self.is_requested = False
 
     def poll(self, address: str, secret: str) -> None:
-        """Send a pending request to the coordinator. If this host cannot reach it, stop the run as `--stop` does."""
+        """Forward a pending request to change the set of clusters to the fleet's coordinator at `address`.
+
+        If the coordinator cannot be reached after several tries, stop the run by sending SIGTERM to this process.
+        """
         if time.monotonic() < self._due_s:
             return
         try:
@@ -78,9 +88,10 @@ class ChangeRelay:
 def hand_over_if_needed(
     config: FleetConfig, attempt: Callable[[Path, FleetConfig], object], report: Report
 ) -> None:
-    """If `config` removes clusters whose experts must first be copied to others, rerun the previous topology to do so.
+    """Move experts off the clusters that `config` removes from the run.
 
-    `attempt` launches a run, given its recipe path and settings.
+    If only those clusters hold some experts, the previous topology is launched once more to copy the experts to the
+    remaining clusters. `attempt(recipe_path, settings)` performs that launch.
 
     Raises:
         LaunchError: the previous topology could not run.
@@ -123,10 +134,13 @@ def _has_experts_to_hand_over(directory: Path, removed: list[str]) -> bool:
 
 
 def wait_for_previous_fleet(config: FleetConfig, cluster: str, address: str, report: Report) -> None:
-    """Wait until no fleet with other clusters uses the coordinator. If `cluster` is running in it, ask it to stop.
+    """Wait for the old fleet to stop after the run's list of clusters has changed.
+
+    `address` is the address of the fleet's coordinator. If `cluster` is still training in the old fleet, this function
+    also asks that fleet to stop.
 
     Raises:
-        LaunchError: that fleet was not stopped within `fabric.join_timeout`.
+        LaunchError: the old fleet did not stop within `fabric.join_timeout`.
     """
     directory, names = config.run_directory / cluster, [*config.fleet().names]
     if lock_holder(directory) is not None:

@@ -1,11 +1,12 @@
-"""Serves the experts of lost clusters from frozen replicas, so that the survivors keep training the complete model.
+"""Replaces the experts of disconnected clusters with frozen replicas, so that the model stays complete.
 
-After a membership change, each survivor reports in a fleet-wide vote how recent its stored copy of each lost cluster's
-experts is and how many replicas fit in its memory. All derive the same assignment from that vote, load their part, and
-confirm it in a second vote. Tokens are then dispatched to the serving clusters as they were to the owners.
+When the fleet's membership changes, the remaining clusters run two all-gathers. In the first, each cluster reports the
+age of its saved copies of the missing experts, and how many replicas fit in its memory. Every cluster then computes the
+same assignment of experts to clusters and loads its part. The second all-gather confirms that loading succeeded. From
+then on, tokens for the missing experts are dispatched to the replicas.
 
-This cannot deadlock, because every decision depends only on the membership and on vote results, which are equal on all
-clusters. A failed vote restarts the procedure after a rendezvous.
+This cannot deadlock: decisions depend only on the membership and the gathered values, which are equal on all clusters.
+If an all-gather fails, the clusters reconnect and start again.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _RETRY_CALLS = 60
 
 
 class NoReplicaError(Exception):
-    """The lost experts cannot be served from replicas. The message gives the reason."""
+    """Raised when frozen replicas cannot replace a disconnected cluster's experts. The message gives the reason."""
 
 
 class _VoteFailedError(Exception):
@@ -41,14 +42,17 @@ class _VoteFailedError(Exception):
 def assign_servers(
     placement: Placement, steps: Mapping[int, Mapping[int, int]], capacities: Mapping[int, int]
 ) -> tuple[Servers, int]:
-    """Assign each lost expert to the least loaded of the survivors that have its newest weights and room for it.
+    """Choose which remaining cluster runs a frozen replica of each expert of the disconnected clusters.
+
+    Only clusters with enough free memory are considered. The cluster with the newest saved weights is chosen. Ties go
+    to the cluster with the fewest replicas in that layer.
 
     Args:
-        steps: for each survivor, the step of the weights that it can load, by lost cluster.
-        capacities: how many replicas per layer fit on each survivor.
+        steps: `steps[a][b]` is the training step of remaining cluster a's saved copy of cluster b's experts.
+        capacities: how many replicas per layer fit on each remaining cluster.
 
     Returns:
-        The assignment, and the step of the oldest weights that it uses.
+        The chosen clusters as `{layer: {expert: cluster}}`, and the training step of the oldest weights to be loaded.
     """
     servers: dict[int, dict[int, int]] = {}
     used_steps = []
@@ -73,7 +77,7 @@ def assign_servers(
                     f"frozen replicas of {len(experts)} lost experts per layer do not fit in the free device "
                     f"memory of cluster "
                     f"{' and '.join(placement.clusters[cluster] for cluster in offer)} "
-                    "(experts.replica_quantization: int4 takes the least memory)"
+                    "(replicas are smallest with the setting experts.replica_quantization=int4)"
                 )
             *_, server = min((-offer[cluster], counts[cluster], cluster) for cluster in fitting)
             servers[layer][expert] = server
@@ -83,7 +87,10 @@ def assign_servers(
 
 
 def _lost_experts(placement: Placement, present: Sequence[int]) -> dict[int, dict[int, tuple[int, ...]]]:
-    """Return the owners of the experts that no present cluster holds, by layer index and expert id."""
+    """Find the experts that none of the clusters in `present` holds.
+
+    `result[layer][expert]` lists the absent clusters that own the expert.
+    """
     return {
         layer: {
             expert: placement.holders(layer, expert)
@@ -95,7 +102,11 @@ def _lost_experts(placement: Placement, present: Sequence[int]) -> dict[int, dic
 
 
 class ReplicaFailover(ReplicaPolicy):
-    """Applies `experts.on_cluster_loss` in a fleet whose steps use remote experts."""
+    """Handles the loss of a cluster whose experts process tokens for other clusters.
+
+    The setting `experts.on_cluster_loss` selects the response: replace the missing experts with frozen replicas, mask
+    them in the router, or wait for the cluster to return.
+    """
 
     def __init__(
         self, config: FleetConfig, store: ReplicaStore, sources: ReplicaSources, report: Report
@@ -191,7 +202,11 @@ class ReplicaFailover(ReplicaPolicy):
         )
 
     def _load(self, servers: Servers) -> str:
-        """Load this cluster's replicas, and return the first error of any of its ranks or an empty string."""
+        """Load the expert replicas that `servers` assigns to this cluster.
+
+        Returns an empty string on success. Otherwise every rank returns the error message of the first rank that
+        failed.
+        """
         if self._loaded == (servers, self._found):
             return ""
         message = ""
@@ -213,9 +228,10 @@ class ReplicaFailover(ReplicaPolicy):
         self._store.measure()
 
     def _all_gather(self, step: int, values: Sequence[int]) -> dict[int, list[int]]:
-        """All-gather integers over the clusters, and return them by cluster index.
+        """All-gather `values` across the clusters, and return each cluster's values by cluster index.
 
-        They are attached to a fleet-wide vote. Raises `_VoteFailedError` if the vote fails or the membership changes.
+        The exchange uses the fleet's commit protocol, so that the clusters agree on whether it succeeded. Raises
+        `_VoteFailedError` if the exchange fails, or if a cluster joins or leaves.
         """
         with self._fabric.commit_scope(step) as scope:
             vote = scope.vote(OK, values)

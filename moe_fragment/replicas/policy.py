@@ -1,4 +1,4 @@
-"""The hooks through which the training loop keeps frozen replicas available and up to date."""
+"""Training loop hooks that maintain frozen replicas, which are read-only copies of other clusters' experts."""
 
 from __future__ import annotations
 
@@ -11,33 +11,39 @@ Report = Callable[[str, str], None]
 
 
 class ReplicaPolicy:
-    """Decides which frozen replicas a cluster holds. This base class holds none.
+    """Manages a cluster's frozen replicas, which are read-only copies of other clusters' experts.
 
-    Methods are collective over the fleet unless noted.
+    This base class keeps no replicas. Methods are collective over the fleet unless noted.
     """
 
     problem = ""
     """Why training cannot continue with the current clusters, or an empty string. Empty on all clusters or on none."""
 
     def start(self, progress: Progress, newcomers: Sequence[int]) -> None:
-        """Prepare the frozen replicas before this cluster's first step.
+        """Prepare the frozen copies of remote experts before this cluster's first step.
 
-        If this cluster is rejoining a running fleet, `newcomers` lists all clusters that rejoin at this step.
+        If this cluster is rejoining a running fleet, `newcomers` lists all clusters that rejoin at this step. Otherwise
+        `newcomers` is empty.
         """
 
     def admit(self, step: int, newcomers: Sequence[int]) -> None:
-        """Send rejoining clusters the expert weights that they need for their replicas.
+        """Send expert weights to rejoining clusters, so that they can fill their frozen replicas.
 
-        Running clusters call this while the `newcomers` call `start`. `newcomers` is empty if the rejoin failed.
+        The clusters that kept running call this method, while the rejoining clusters call `start`. `newcomers` lists
+        the rejoining clusters, and is empty if they failed to rejoin.
         """
 
     def wait_until_ready(self, newcomers: Sequence[int]) -> None:
-        """Wait until the joining clusters have their replicas, because another rendezvous would abort the transfer."""
+        """Wait until the joining clusters in `newcomers` have received their expert replicas.
+
+        If training continued earlier, the fleet could reconnect its links and thereby abort the transfer.
+        """
 
     def update(self, progress: Progress) -> None:
-        """Adapt the replicas to the clusters now in the fleet. Call before each attempt at a step or an evaluation.
+        """Adapt the expert replicas to the clusters that are now in the fleet.
 
-        If training cannot continue with these clusters, `self.problem` is set to the reason.
+        Call this before every training step or evaluation, and again before retrying a failed one. If training cannot
+        continue with these clusters, `self.problem` is set to the reason.
         """
 
     def after_step(self, step: int) -> None:

@@ -1,6 +1,6 @@
 """Training without token traffic (`exchange: replicas`): every cluster has frozen replicas of all remote experts.
 
-With a refresh interval of H steps, owners send a different 1/H of their experts after each step, which keeps the load
+With a refresh interval of H steps, a cluster sends a different 1/H of its experts after each step, keeping the load
 on the links even. An update is a quantized snapshot of the weights, not a difference. Errors therefore never add up,
 and a lost update needs no repair. Receivers install a snapshot exactly ceil(H / 4) steps after it was taken, so results
 do not depend on timing. Under asynchronous strategies they install it on arrival instead.
@@ -8,8 +8,9 @@ do not depend on timing. Under asynchronous strategies they install it on arriva
 Waiting for a late snapshot cannot deadlock:
 
 1. A cluster waits only for a step that it has itself completed, including that step's collectives.
-2. A peer that cannot reach that step without this cluster is in a rendezvous, which first closes the replica links.
-3. Closed links end the wait, as do missed heartbeats and a time-out.
+2. The sender can therefore be blocked by this cluster only while the sender waits for the fleet to reconnect.
+3. Before reconnecting, the sender closes the links that carry snapshots.
+4. A closed link ends the wait for the snapshot, as do missed heartbeats and a time-out.
 """
 
 from __future__ import annotations
@@ -85,7 +86,10 @@ class ReplicaRefresh(ReplicaPolicy):
         return {name: rank for rank, part in enumerate(self._fabric.cluster_gather(names)) for name in part}
 
     def _index(self, name: str) -> int:
-        """Return the index of a parameter's expert among the experts of all layers."""
+        """Return the model-wide index of the expert that contains the parameter `name`.
+
+        Experts are numbered consecutively, layer by layer.
+        """
         layer, expert = locate(name)
         return self._positions[layer] * self._placement.num_experts + expert
 
@@ -117,7 +121,10 @@ class ReplicaRefresh(ReplicaPolicy):
             )
 
     def _load_remaining(self, progress: Progress) -> None:
-        """Fill from disk the replicas that no peer has sent: frozen parameters, and the experts of absent clusters."""
+        """Load from disk the replica weights that no other cluster has sent.
+
+        Non-trainable parameters are never sent. The experts of an absent cluster may also be missing.
+        """
         fabric, store, found = self._fabric, self._store, {}
         unsent = [
             name
@@ -176,14 +183,18 @@ class ReplicaRefresh(ReplicaPolicy):
         self._store.measure()
 
     def _publisher(self, name: str) -> int | None:
-        """Return the cluster that sends updates of a parameter, or None if all its holders are absent."""
+        """Return the cluster that sends the expert parameter `name` to the other clusters.
+
+        The sender is one of the clusters that train this expert. Returns None if all of them are absent.
+        """
         holders = self._fabric.filter_present(self._placement.holders(*locate(name)))
         return min(holders, key=self._fabric.catching_up.__contains__, default=None)
 
     def _snapshot(self, shards: Iterable[Shard], step: int) -> list[Snapshot]:
-        """Assemble and encode the master weights of the experts to send to peers. Collective over the cluster.
+        """Encode the master weights of experts for sending to other clusters.
 
-        `shards` are this rank's pieces of those weights. Each parameter is assembled on one rank, which returns it.
+        `shards` are this rank's pieces of the weights to send. The pieces of each parameter are gathered on one rank,
+        and each rank returns the parameters that it gathered. Collective over the cluster.
         """
         masters = self._shards.masters()
         local = (
@@ -211,7 +222,10 @@ class ReplicaRefresh(ReplicaPolicy):
         return snapshots
 
     def _publish(self, step: int, snapshots: Iterable[Snapshot], peers: Sequence[int]) -> None:
-        """Hand snapshots to the gateways, which queue them for the `peers` that lack these experts."""
+        """Queue encoded expert weights on the gateways, for sending to the clusters in `peers`.
+
+        A cluster does not receive the experts that it trains itself.
+        """
         gateways, by_peer = self._fabric.gateways, defaultdict(list)
 
         def gateway_of(name: str) -> int:  # the experts that are due in one step take different rails
@@ -223,7 +237,10 @@ class ReplicaRefresh(ReplicaPolicy):
         self._channel.publish(step, by_peer)
 
     def _install(self, step: int) -> None:
-        """Write the received snapshots up to `step` into the replicas. Collective over the cluster."""
+        """Copy expert weights received from other clusters into the local replicas.
+
+        Weights newer than `step` stay queued, unless training is asynchronous. Collective over the cluster.
+        """
         is_done = False
         while not is_done:
             snapshots = self._channel.take(math.inf if self._is_asynchronous else step, _INSTALL_BYTES)

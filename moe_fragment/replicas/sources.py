@@ -20,7 +20,10 @@ from moe_fragment.sync.sharded_state import expert_name
 
 @dataclass(frozen=True)
 class Source:
-    """A stored version of one cluster's experts. `path` is a checkpoint directory, or None for the initial weights."""
+    """The location from which one cluster's expert weights can be loaded.
+
+    `path` is a checkpoint directory. None selects the weights that the model had before training.
+    """
 
     step: int = 0
     """The step of the oldest weights, which is 0 if the base model must supply some experts."""
@@ -28,9 +31,10 @@ class Source:
 
 
 class ReplicaSources:
-    """Fills the replicas in `store` from the files that the cluster with run directory `directory` can read.
+    """Loads replicas of other clusters' experts from backups, checkpoints or the initial weights.
 
-    `shares` is the number of sequences per step of each cluster.
+    The weights are written to `store`. `directory` is this cluster's run directory. `shares` holds each cluster's batch
+    size in sequences. It identifies clusters that read no data but still train experts on other clusters' tokens.
     """
 
     def __init__(self, store: ReplicaStore, directory: Path, info: ModelInfo, shares: Sequence[int]) -> None:
@@ -44,9 +48,10 @@ class ReplicaSources:
         return self._initial is not None and self._initial.is_pretrained
 
     def find(self, cluster: int, progress: Progress) -> Source | None:
-        """Find the newest usable backup, checkpoint or initial weights of an absent cluster's experts.
+        """Find the newest stored weights of an absent cluster's experts, or return None.
 
-        Returns None if there are none. Collective over this cluster.
+        Backups and checkpoints are preferred to the initial weights. Random initial weights are not used if the absent
+        cluster may have saved trained weights. Collective over the calling cluster.
         """
         return self._fabric.cluster_broadcast(
             self._find(cluster, progress) if self._fabric.local_rank == 0 else None
@@ -71,13 +76,19 @@ class ReplicaSources:
         return None if is_trained and any(saved_steps(directory)) else Source()
 
     def describe(self, step: int) -> str:
-        """Return a phrase for log messages, such as "the weights of step 5". Step 0 means those before training."""
+        """Name the weights of `step` for a log message, for example "the weights of step 5".
+
+        Step 0 gives "the pretrained weights" or "the initial weights".
+        """
         if step:
             return f"the weights of step {step}"
         return "the pretrained weights" if self.is_pretrained else "the initial weights"
 
     def load(self, sources: Mapping[int, Source]) -> None:
-        """Fill this rank's empty replicas from `sources`, by owner index. Frozen parameters come from the base model.
+        """Load the expert replicas on this rank that have no weights yet.
+
+        `sources` maps a cluster's index to the stored weights of that cluster's experts. Non-trainable parameters are
+        read from the model that the run started from.
 
         Raises:
             ConfigError: a source is damaged or lacks an expert.
@@ -111,12 +122,13 @@ class ReplicaSources:
     def _load_initial(self, stack: str, experts: list[int]) -> None:
         if self._initial is None:
             raise ConfigError(
-                f"the initial values of {stack} are unknown; shard the model with FleetManager.fragment()"
+                f"cannot load replicas of expert parameter {stack}: its initial values were not recorded; "
+                "shard the model with FleetManager.fragment(), which records them"
             )
         for expert, values in zip(experts, self._initial.read(stack, experts), strict=True):
             self._store.write(expert_name(stack, expert), values, 0)
 
     def release(self) -> None:
-        """Free the initial weights that were kept in host memory."""
+        """Free the host copy of the initial expert weights, which was kept for filling replicas."""
         if self._initial is not None:
             self._initial.release()

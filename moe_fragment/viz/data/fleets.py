@@ -54,9 +54,10 @@ def longest_rtt_s(topology: Topology) -> float:
 
 
 def scale_links(topology: Topology, *, bytes_per_s: float, rtt_s: float) -> Topology:
-    """Scale all links proportionally, so that the slowest has `bytes_per_s` and the longest round trip is `rtt_s`.
+    """Return `topology` with rescaled link bandwidths and latencies.
 
-    Stored link measurements are dropped if anything changes.
+    The lowest bandwidth becomes `bytes_per_s`, and the longest round-trip time becomes `rtt_s`. The other links are
+    scaled in proportion. If the links change, their stored measurements no longer apply and are dropped.
     """
     rate, rtt = slowest_bytes_per_s(topology), longest_rtt_s(topology)
     if math.isclose(rate, bytes_per_s) and math.isclose(rtt, rtt_s, abs_tol=1e-9):

@@ -34,9 +34,10 @@ class RunStatus:
 
 
 def total_steps(directories: Iterable[Path]) -> int:
-    """Return the total number of training steps recorded in a run's cluster directories, or 0 if there is none.
+    """Read a run's total number of training steps from its clusters' output directories.
 
-    Custom training scripts and epoch-based recipes record this number, because their recipe does not state it.
+    Runs that use a custom script or train by epochs save this number, because their recipe does not state it. Returns 0
+    if no directory has the number.
     """
     return max((read_total_steps(path) or recorded_steps([path]) for path in directories), default=0)
 

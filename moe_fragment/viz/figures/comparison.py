@@ -35,7 +35,7 @@ def losses(
     """Plot each run's loss against steps, tokens, bytes or seconds.
 
     Args:
-        against: one of `data.comparison.AXES`.
+        against: the x axis: "step", "tokens", "wan_bytes" (cross-cluster traffic) or "seconds".
         smooth: the number of steps over which training loss is averaged.
         held_out: whether to plot evaluation loss instead of training loss.
     """

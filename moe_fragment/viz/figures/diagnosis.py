@@ -55,7 +55,10 @@ def scalar(evidence: Evidence, name: str, findings: Sequence[Finding], caption: 
 
 
 def anomaly_chart(evidence: Evidence, finding: Finding) -> Lines:
-    """Plot the metric that shows the first anomaly of `finding`, a problem diagnosed in the run."""
+    """Plot the symptom of a diagnosed training problem, such as a loss spike.
+
+    If `finding` lists several anomalies, the first determines which metric is plotted. With none, the loss is plotted.
+    """
     first = finding.anomalies[0] if finding.anomalies else None
     caption = _sentence(f"{format_steps(first.first_step, first.last_step)}: {first.text}") if first else ""
     return scalar(evidence, _ANOMALY_METRICS.get(first.kind, "loss") if first else "loss", [finding], caption)
@@ -84,7 +87,10 @@ def details_table(finding: Finding, number: int) -> TableChart:
 
 
 def overview(findings: Sequence[Finding], unseen: Sequence[str]) -> TableChart:
-    """Tabulate the problems diagnosed in a run. `unseen` lists what could not be checked, and becomes the caption."""
+    """Tabulate the problems diagnosed in a run.
+
+    `unseen` holds notes on the checks that could not be performed. The notes are shown as the table's caption.
+    """
     return TableChart(
         title="Findings",
         caption=" ".join(unseen),

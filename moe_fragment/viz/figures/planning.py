@@ -27,7 +27,7 @@ NO_PLAN = "no plan fits; see the message above"
 
 
 def kind(row: PlanRow) -> str:
-    """Return a short label for how a plan distributes the model over clusters."""
+    """Return a label for how a training plan splits the model across clusters, such as "pipeline"."""
     if len(row.clusters) == 1:
         return "one cluster"
     if row.candidate.strategy == "pipeline":
@@ -174,7 +174,11 @@ def _rate(needed: float) -> str:
 
 
 def timelines(methods: Methods, every: int) -> Timeline:
-    """Plot a timeline around one sync for each sync method: compute, idle time and transfers on the busiest link."""
+    """Plot a timeline of one synchronization for each sync method.
+
+    Each timeline shows compute, idle time and the transfers on the busiest link. `every` is the number of steps between
+    syncs, shown in the title.
+    """
     return Timeline(
         title=f"Timeline around a sync, H = {every}",
         lanes=tuple(methods.spans),
@@ -198,5 +202,8 @@ def timelines(methods: Methods, every: int) -> Timeline:
 
 
 def advice_table(texts: Sequence[str]) -> TableChart:
-    """Tabulate the planner's advice, so that it appears in the static image of the view."""
+    """Return the planner's advice as a one-column table.
+
+    A table is used so that the advice also appears when a notebook shows a static image instead of live widgets.
+    """
     return TableChart(title="", headings=("Advice",), rows=tuple((text,) for text in texts), widths=(1.0,))

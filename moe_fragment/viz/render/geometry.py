@@ -23,7 +23,7 @@ NODE = 0.02
 
 @dataclass(frozen=True)
 class Curve:
-    """A quadratic Bezier curve of one direction of a link."""
+    """A quadratic Bezier curve, used to draw an arrow from one cluster to another."""
 
     start: Point
     bend: Point
@@ -48,7 +48,10 @@ def circle(count: int) -> tuple[Floats, Floats]:
 
 
 def curve(x: Floats, y: Floats, source: int, target: int) -> Curve:
-    """Return the curve of the link from node `source` to node `target`, given the node coordinates."""
+    """Return the curved arrow from cluster `source` to cluster `target` in a diagram of the fleet.
+
+    `x` and `y` hold the positions of all clusters.
+    """
     start, end = (np.array([x[i], y[i]]) for i in (source, target))
     length = max(float(np.linalg.norm(end - start)), 1e-9)
     along = (end - start) / length
@@ -75,7 +78,10 @@ def label_place(x: float, y: float) -> tuple[float, float, str]:
 
 @dataclass(frozen=True)
 class Band:
-    """A ribbon between two nodes of a flow diagram; y runs from 0 at the top to 1 at the bottom."""
+    """A ribbon that connects two nodes of a Sankey diagram.
+
+    The y coordinates run from 0 at the top of the diagram to 1 at the bottom.
+    """
 
     above: Point
     """The y coordinates of the upper edge at its left and right ends."""
@@ -83,14 +89,20 @@ class Band:
 
     @property
     def outline(self) -> list[Point]:
-        """Eight control points: a cubic Bezier curve along the upper edge, and one back along the lower edge."""
+        """The outline of this Sankey diagram ribbon, as the control points of two cubic Bezier curves.
+
+        The first four points trace the upper edge from left to right. The last four trace the lower edge back.
+        """
         (left, right), (low_left, low_right) = self.above, self.below
         there = [(NODE, left), (0.5, left), (0.5, right), (1 - NODE, right)]
         return [*there, (1 - NODE, low_right), (0.5, low_right), (0.5, low_left), (NODE, low_left)]
 
 
 def bands(chart: Flow) -> tuple[list[Point], list[Band]]:
-    """Lay out a flow diagram, returning each node's (top, bottom) and the bands that connect the nodes."""
+    """Compute the layout of a Sankey diagram.
+
+    Returns the (top, bottom) y coordinates of each node, and the ribbons that connect the nodes.
+    """
     total = max(float(np.sum(chart.amounts)), 1e-9)
     nodes, free = [(0.0, 0.0)] * len(chart.names), [0.0] * len(chart.names)
     scales, totals = [], chart.node_totals
@@ -112,7 +124,11 @@ def bands(chart: Flow) -> tuple[list[Point], list[Band]]:
 
 
 def middles(flow_bands: Sequence[Band], parts: Floats) -> tuple[Floats, Floats]:
-    """Return x and y of points on each band's centre line at curve parameters `parts`, flattened band by band."""
+    """Sample points along the centre line of each ribbon in a Sankey diagram.
+
+    `parts` holds the positions to sample, from 0 at the left end to 1 at the right end. Returns flat x and y arrays in
+    which the points of each ribbon are consecutive.
+    """
     x = 3 * parts * (1 - parts) / 2 + parts**3 * (1 - NODE) + (1 - parts) ** 3 * NODE
     done = parts**2 * (3 - 2 * parts)
     ends = np.array([[*band.above, *band.below] for band in flow_bands]).reshape(-1, 2, 2).mean(axis=1)

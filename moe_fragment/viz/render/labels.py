@@ -22,9 +22,10 @@ def cells(chart: Heatmap) -> list[list[str]]:
 
 
 def corners(chart: Heatmap, owner: int) -> tuple[Floats, Floats]:
-    """Return the x and y positions of the markers on the heatmap cells whose expert is held by cluster `owner`.
+    """Return the x and y positions at which to mark the experts of cluster `owner` in a heatmap.
 
-    If the cells show their values, each marker is in its cell's top left corner.
+    Each cell represents one expert. If the cells show numbers, markers go in the top left corners to keep the numbers
+    readable. Otherwise markers are centred.
     """
     places = np.argwhere(np.asarray(chart.owners) == owner).reshape(-1, 2).astype(np.float64)
     offset = 0.34 if chart.values.size <= MAX_LABELLED_CELLS else 0.0

@@ -13,7 +13,10 @@ from moe_fragment.viz.render.plotly_specs import Spec, escape, to_lists
 
 
 def draw_tiles(chart: Tiles, data: list[Spec], layout: Spec) -> None:
-    """Add tiles to a plotly figure as one heatmap whose colour scale has a segment for each category."""
+    """Draw a grid of cells coloured by category, modifying a plotly figure's `data` and `layout` in place.
+
+    The grid is a single heatmap. Each category uses a separate range of the heatmap's colour scale.
+    """
     layout |= {
         "xaxis": {**_category_axis(chart.x), "side": "top"},
         "yaxis": {

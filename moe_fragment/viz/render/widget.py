@@ -1,9 +1,11 @@
 """A lightweight notebook widget that displays plotly figures.
 
-Plotly's FigureWidget sends its 5 MB script with every figure, so a view with seven takes a minute to open on a busy
+Plotly's FigureWidget sends its 5 MB script with every figure, so seven figures take a minute to open on a busy
 machine. This widget sends the script once per kernel, compressed, and updates figures in place, which preserves zoom
-and hidden traces. The browser detects a dark theme and substitutes colours itself. The static fallback image below a
-view is hidden once a figure has rendered.
+and hidden traces. The browser detects a dark theme and substitutes colours itself.
+
+Notebooks also show a static image of the figures, in case widgets cannot run. This widget hides that image once a
+figure has rendered.
 """
 
 from __future__ import annotations
@@ -47,7 +49,10 @@ _libraries: list[Library] = []
 
 
 def library() -> Library:
-    """Return this kernel's `Library` widget, creating one if there is none or it was closed."""
+    """Return the hidden widget that sends plotly.js to the browser.
+
+    All figures of a notebook kernel share this widget. It is created on first use, and again if it was closed.
+    """
     if not _libraries or _libraries[-1].comm is None:
         _libraries[:] = [Library(script=_script())]
     return _libraries[-1]
@@ -57,9 +62,10 @@ class Drawing(anywidget.AnyWidget):
     """A grid of plotly figures in a single widget, so that all updates are sent in one message.
 
     Args:
-        specs: per figure, plotly's `data` and `layout` (numpy arrays are allowed) and `heading` (title and caption).
+        specs: maps each figure's name to a dict. Its `data` and `layout` entries are in plotly's format and may contain
+            numpy arrays. Its `heading` entry holds the title and caption.
         wide: whether each figure takes a full row rather than half of one.
-        on_click: called with the figure's name and the key of the clicked point or bar.
+        on_click: called with the figure's name and the string that identifies the clicked point or bar.
     """
 
     _esm = _MODULE
@@ -118,7 +124,10 @@ def _json(value: Any) -> str:
 
 
 def _encode_numpy(value: Any) -> Any:
-    """Convert a numpy value for JSON. Large float arrays are base64-encoded for `parse` in `drawing.js`."""
+    """Convert a numpy value to a JSON-serializable object.
+
+    Large float arrays are base64-encoded, which is faster than a list. `drawing.js` decodes them in the browser.
+    """
     if not isinstance(value, np.ndarray) or value.dtype.kind != "f":
         return value.tolist()
     if value.size < _MIN_BINARY_SIZE:

@@ -23,8 +23,10 @@ class BackgroundWorker(Generic[_Request, _Result]):
     """Processes the most recent request on a background thread, which exits when idle.
 
     Args:
-        work: computes the result. It must often call its second argument, which raises if the request is superseded.
-        on_result: called on the worker thread with the request and result, unless the request is known to be stale.
+        work: called as `work(request, check)` to compute the result. It must call `check()` frequently, which raises
+            `Superseded` if the request has been replaced or cancelled.
+        on_result: called as `on_result(request, result)` on the worker thread. Skipped if the request was replaced or
+            cancelled before `work` returned.
     """
 
     def __init__(
@@ -39,7 +41,7 @@ class BackgroundWorker(Generic[_Request, _Result]):
         self._thread: threading.Thread | None = None
 
     def submit(self, request: _Request) -> None:
-        """Replace the pending request. Submitting an equal request again has no effect."""
+        """Schedule `request` in place of any unfinished request. Do nothing if the two are equal."""
         with self._condition:
             if request == self._request:
                 return
@@ -74,7 +76,11 @@ class BackgroundWorker(Generic[_Request, _Result]):
                 self._condition.notify_all()
 
     def _next(self) -> tuple[int, _Request] | None:
-        """Wait out the debounce delay and return (sequence number, request), or None if no request is pending."""
+        """Wait until requests stop arriving, and return the latest as (generation, request).
+
+        The generation is a counter that lets the worker detect a newer request or a cancellation. Returns None if no
+        request is pending.
+        """
         with self._condition:
             while self._request is not None:
                 generation = self._generation

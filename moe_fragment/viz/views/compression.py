@@ -80,7 +80,11 @@ class CompressionView(View):
         super().__init__({**self._facets, **chosen}, height=380)  # extra height for long legends
 
     def add(self, run: str | Path | Run) -> None:
-        """Add a curve by sweep run name or run directory. Raise ViewError if it is unknown or too many are shown."""
+        """Add a run's curve to the plots.
+
+        `run` is the name of a run in the sweep, a run directory or a `Run`. Raises ViewError if the run is not found,
+        or if `MAX_CURVES` curves are already shown.
+        """
         name = self._resolve_run(run)
         if name not in self._shown.value:
             if len(self._shown.value) >= MAX_CURVES:
@@ -120,7 +124,7 @@ class CompressionView(View):
         return self.new.training.start()
 
     def charts(self) -> dict[str, Chart]:
-        """Build the loss, traffic and outer-step metric charts."""
+        """Plot loss, traffic, compression error, error feedback norm and the distance between the clusters' trunks."""
         shown = {name: self._runs[name] for name in self._shown.value}
         colours = assign_colours(self._slots, shown)
         # Later points lie on top of others.
@@ -186,7 +190,10 @@ class CompressionView(View):
         self.follow()
 
     def _attach(self, training: Training) -> bool:
-        """Add a new run's curve once its log exists, and return whether it was added by this call."""
+        """Add the curve of a newly started training run to the plots.
+
+        Returns False if the run has no log yet or was added earlier, and True otherwise.
+        """
         if training.name in self._live:
             return False
         try:
@@ -226,9 +233,10 @@ class CompressionView(View):
         ]
 
     def _apply_filters(self, _: Any) -> None:
-        """Show up to `MAX_CURVES` runs that pass the filters.
+        """Update the plotted runs after a filter changes, showing at most `MAX_CURVES` runs.
 
-        With no filter set, show the runs that the view opened with and those added from outside the sweep.
+        If all filters are empty, the initial selection is restored. Runs that the user added from outside the sweep are
+        included regardless of the filters.
         """
         chosen = any(control.value for control in self._facets.values())
         names = self._matching() if chosen else [*self._initial, *self._live]
@@ -262,7 +270,7 @@ class CompressionView(View):
 
 
 def _disclosure_button(hidden: Any, label: str, tooltip: str) -> widgets.ToggleButton:
-    """Create a toggle button that reveals the initially hidden widget."""
+    """Hide the widget `hidden`, and return a toggle button that shows or hides it."""
     button = widgets.ToggleButton(description=label, tooltip=tooltip, layout={"width": "110px"})
 
     def change(_: Any = None) -> None:

@@ -13,10 +13,12 @@ from moe_fragment.viz.views.base import View
 
 
 class DispatchView(View):
-    """Compares the dispatch traffic and loss of a sweep's runs with its first run. `runs` holds the data.
+    """Compares the runs of a sweep by token dispatch traffic and loss.
 
-    Control: `budget`, a slider that selects the run to show in detail. It orders the runs by their cross-cluster
-    bytes per token, and its value is a run name.
+    The sweep's first run is the baseline. The `runs` attribute maps each run's name to its results.
+
+    The `budget` slider selects the run to show in detail. The slider's values are run names, ordered by cross-cluster
+    bytes per token.
 
     Args:
         sweep: a sweep directory or its `table.csv`.

@@ -11,7 +11,9 @@ from moe_fragment.viz.views.base import View
 
 
 class ExchangeView(View):
-    """Compares a sweep's complete runs by loss, traffic and memory. `runs` holds their means over seeds.
+    """Compares the finished runs of a sweep by loss, traffic and memory.
+
+    The `runs` attribute holds these results for each run, averaged over random seeds.
 
     Args:
         sweep: a sweep directory or its `table.csv`.

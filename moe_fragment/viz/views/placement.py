@@ -32,7 +32,10 @@ class PlaceView(View):
         super().__init__({"layer": self._layer})
 
     def charts(self) -> dict[str, Chart]:
-        """Chart dispatch traffic under the current and proposed placement (same colour scale) and savings per layer."""
+        """Build charts that compare token traffic under the current and the proposed expert placement.
+
+        Each placement gets a heatmap, with the same colour scale. A third chart shows the traffic saved in each layer.
+        """
         now, proposed, tokens = self.proposal.now, self.proposal.proposed, self.proposal.chosen
         layer, clusters = self._layer.value, self.run.clusters
         layers = slice(None) if layer == ALL_LAYERS else slice(layer, layer + 1)

@@ -252,7 +252,10 @@ class _RecipeSummary:
 
 
 def _read(path: Path, overrides: Sequence[str]) -> _RecipeSummary:
-    """Read a recipe's summary with overrides applied. Raise ConfigError if the file, name or topology is invalid."""
+    """Read the run name, output directory, step count and cluster count from a recipe file.
+
+    `overrides` are applied first. Raises ConfigError if the file or its topology is invalid, or the name is missing.
+    """
     file = find(path, "recipe")
     config = load_yaml(file)
     read = ("name", "out", "train", "topology")
