@@ -57,6 +57,24 @@ def test_replicas_add_an_all_to_all_and_dequantization_but_no_weight_gradients()
     assert (with_replicas.experts_s > without.experts_s).all()
 
 
+@pytest.mark.parametrize("recompute", [False, True])
+@pytest.mark.parametrize("exchange", ["replicas", "tokens", "weights", "local"])
+def test_compute_and_waits_add_up_to_the_step_time(exchange: Any, recompute: bool) -> None:
+    candidate = replace(REPLICAS, pinned=(8, 8), micro_batches=2, recompute=recompute)
+    candidate = replace(candidate, exchange=exchange, local_parallel=exchange != "replicas")
+    result = predict(job(), PAIR, candidate)
+    busy_s = result.compute_utilisation * result.step_s + traffic_of(job(), PAIR, candidate).optimizer_s[0]
+    assert busy_s + sum(result.terms.values()) == pytest.approx(result.step_s)
+
+
+def test_the_all_to_all_wait_is_averaged_over_pipeline_stages() -> None:
+    candidate = replace(REPLICAS, zero=1, stages=2, micro_batches=4, recompute=False)
+    traffic = traffic_of(job(), PAIR, candidate)
+    calls = 4 * 4 * 2  # micro-batches, layers per stage, directions
+    expected_s = (traffic.local_s + calls * traffic.experts_s).mean()
+    assert predict(job(), PAIR, candidate).terms["local"] == pytest.approx(expected_s)
+
+
 @pytest.mark.parametrize(
     "sync",
     [

@@ -177,6 +177,8 @@ class Simulator:
         before = self.now
         self.now = self.now + self.traffic.local_s
         self._record_wait("local", before)
+        # The all-to-alls inside a cluster are part of the passes, so the clocks already include them.
+        self.waits["local"] += float(self.traffic.step_experts_s.mean())
         before = self.now + left_s
         if self.candidate.defer and self.links.trace is not None:
             self.links.trace.work(_WGRAD_SPAN, 0, self.now, before)

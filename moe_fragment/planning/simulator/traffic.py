@@ -50,6 +50,8 @@ class LayerTraffic:
     """Transfer time between pipeline stages inside a cluster."""
     experts_s: np.ndarray
     """Expert-parallel dispatch and combine time inside a cluster."""
+    step_experts_s: np.ndarray
+    """The sum of `experts_s` over one step of an average stage."""
     local_s: np.ndarray
     """Non-overlapped time of intra-cluster reductions and gathers, per step."""
     optimizer_s: np.ndarray
@@ -140,6 +142,8 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     tied = () if counts.head or len(sites) == 1 or not trained.embedding else (4.0 * trained.embedding,)
     busy_s = candidate.micro_batches * compute_s
     replicated = 4.0 * trained.experts * candidate.replicated / experts
+    experts_s = np.array([cost.experts_s for cost in local])
+    stage_layers = np.array([sum(stage.sparse for stage in part) / len(part) for part in parts])
     return LayerTraffic(
         trunk_s=np.array([cost.trunk for cost in times]).T,
         shared_s=np.array([cost.shared for cost in times]).T,
@@ -150,7 +154,8 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         ends_s=np.array([cost.ends for cost in times]).T,
         recomputes=candidate.recomputes(job),
         hop_s=np.array([cost.stage_s for cost in local]),
-        experts_s=np.array([cost.experts_s for cost in local]),
+        experts_s=experts_s,
+        step_experts_s=(2 + candidate.recomputes(job)) * candidate.micro_batches * stage_layers * experts_s,
         local_s=np.array([cost.exposed_s(s) for cost, s in zip(local, busy_s, strict=True)]),
         optimizer_s=np.array([cost.optimizer_s for cost in times]),
         dispatch=rows * size.dispatch,
