@@ -123,7 +123,10 @@ class ClusterData:
         return BOS_MARK + digest if self.add_bos else digest
 
     def use_default_template(self) -> None:
-        """Give the tokenizer the default chat template if it has none, so exports include the template in use."""
+        """Give the tokenizer this package's fallback chat template if it has none of its own.
+
+        Training formats conversations with the fallback in that case, so the exported tokenizer needs it too.
+        """
         if not self.tokenizer.chat_template:
             self.tokenizer.chat_template = default_template(self.tokenizer)
             self.uses_default_template = True

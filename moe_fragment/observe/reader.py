@@ -319,7 +319,7 @@ class _StepRows:
                 raise ValueError(f"a step number in the run log is not an integer or exceeds {_MAX_STEP}")
             columns[name] = column.astype(np.int64)
         if ((columns["step"] < 0) & (columns["resume_step"] < 0)).any():
-            raise ValueError("a line of the log has no step number")
+            raise ValueError("metrics.jsonl is damaged: one of its lines has no step number")
         return columns, absent or _NO_ABSENCES
 
 

@@ -296,10 +296,10 @@ class FleetManager:
         return self._loop.steps()
 
     def single_step(self) -> Iterator[Step]:
-        """Yield the next training step only.
+        """Yield a `Step` context manager in which to run a single training step.
 
         If the step fails on any cluster, it is yielded again so that the caller can retry it. Unlike `steps`, this
-        method does not admit rejoining clusters, evaluate or save checkpoints.
+        method skips evaluation and checkpoints, and does not let lost clusters rejoin.
         """
         return self._loop.attempts()
 

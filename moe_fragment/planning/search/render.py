@@ -186,8 +186,8 @@ def _print_hanging(console: Console, prefix: str, text: str) -> None:
 def _listed(plan: Plan, shown: int) -> list[tuple[int, PlanRow]]:
     """Select the plans to print, as (position in the ranking, plan) pairs.
 
-    Up to `shown` plans are taken from the top, skipping any that resemble a better plan. Well-known baseline strategies
-    are then appended for comparison, unless they are already listed.
+    `plan` is the search result, which ranks all plans. Up to `shown` are taken from the top, skipping any that resemble
+    a better one. Well-known baseline strategies are then appended for comparison, unless they are already listed.
     """
     best: dict[object, tuple[int, PlanRow]] = {}
     for rank, row in enumerate(plan.rows, start=1):

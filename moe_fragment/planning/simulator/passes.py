@@ -36,7 +36,11 @@ Parts = tuple[tuple[str, np.ndarray], ...]
 
 @dataclass(frozen=True)
 class Work:
-    """A sequence of computations that is repeated `layers` times."""
+    """The simulated compute time of part of a forward or backward pass.
+
+    `parts` lists named computations, such as attention, with their seconds on each cluster. The list runs `layers`
+    times.
+    """
 
     parts: Parts = ()
     layers: int = 1
