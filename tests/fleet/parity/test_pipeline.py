@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import statistics
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -194,28 +193,26 @@ def test_profiled_partition_and_evaluation(fleets: Fleets, tmp_path: Path) -> No
     assert (waits / 2 - steps["wan_wait_s"]).abs().max() < 1e-6
 
 
-def bubbles(rank: Rank, scenario: Scenario) -> list[float]:
-    """Return the logged pipeline bubble of each step, with a fixed delay in every stage."""
+def timed_step(rank: Rank, scenario: Scenario, forward_s: float) -> tuple[float, float, float]:
+    """Run a step in which every stage sleeps. Return this rank's busy time and finish time, and the logged bubble."""
     from benchmarks.backends.pipeline_bubble import slow_down
     from moe_fragment.callbacks.metrics import measure
 
     stepper = start(rank, scenario)
-    slow_down(stepper.engine.deepspeed.module, forward_s=0.2)
-    actual = []
-    for step in range(scenario.steps):
-        batches = scenario.batches(step, scenario.reader(rank.place))
-        report = stepper.step(rank.next_step(), batches, learning_rate=1e-3)
-        counted = stepper.statistics.drain()
-        sizes = {"stages": scenario.stages, "micro_batches": scenario.accumulation}
-        measured = measure(rank.fabric, counted, report, [], rank.topology.names, **sizes)
-        actual.append(measured.scalars["bubble"])
+    slow_down(stepper.engine.deepspeed.module, forward_s)
+    batches = scenario.batches(0, scenario.reader(rank.place))
+    report = stepper.step(rank.next_step(), batches, learning_rate=1e-3)
+    sizes = {"stages": scenario.stages, "micro_batches": scenario.accumulation}
+    measured = measure(rank.fabric, stepper.statistics.drain(), report, [], rank.topology.names, **sizes)
     stepper.engine.destroy()
-    return actual
+    return report.stage.busy_s, report.stage.until_s, measured.scalars["bubble"]
 
 
-def test_bubble_of_equal_stages(fleets: Fleets) -> None:
-    """The bubble is within 10 % of (p - 1) / (m + p - 1) for p stages and m micro-batches."""
-    scenario = Scenario(sizes=(2, 2), accumulation=2, partition=(2, 3), steps=3)
-    for ranks in fleets(2, 2, stages=2).run(bubbles, scenario):
-        print("BUBBLE", [round(bubble, 3) for bubble in ranks[0]])
-        assert statistics.median(ranks[0]) == pytest.approx(1 / 3, rel=0.1)
+def test_bubble_counts_the_wait_for_other_stages(fleets: Fleets) -> None:
+    """Sleeps give lower bounds that hold under any load. The benchmark compares the bubble with its formula."""
+    scenario, forward_s = Scenario(sizes=(2, 2), accumulation=1, partition=(2, 3), steps=1), 0.2
+    for ranks in fleets(2, 2, stages=2).run(timed_step, scenario, forward_s):
+        busy_s, until_s, bubbles = zip(*ranks, strict=True)
+        assert min(busy_s) >= 3 * forward_s  # a backward sleeps twice as long as a forward
+        assert until_s[0] - busy_s[0] >= 3 * forward_s  # the first stage waits for both passes of the second
+        assert bubbles == pytest.approx([1 - sum(busy_s) / 2 / max(until_s)] * 2)
