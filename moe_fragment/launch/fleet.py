@@ -75,7 +75,8 @@ def launch(
         accepted: whether the model has been validated already.
 
     Returns:
-        the summary from `result`, plus `elsewhere`: the remote clusters, whose checkpoints `collect` can fetch.
+        a summary with the run's directory, steps, tokens, losses and traffic. Its key `elsewhere` lists the clusters
+        whose checkpoints are on remote hosts; `moe-fragment collect` fetches them.
 
     Raises:
         ConfigError: the config is invalid, or its run directory or object store cannot be used.

@@ -1,7 +1,7 @@
 """Lets the `launch` and `join` commands restart a running fleet with a different set of clusters.
 
-The command must first stop the fleet. It does so only if the local run directory is locked, which shows that the local
-cluster is training. A cluster that was removed from the run therefore cannot interrupt the others.
+Only a cluster that is currently training may stop the fleet for this. Otherwise, rerunning an old command on a retired
+cluster would interrupt the run. A cluster counts as training while its run directory is locked.
 """
 
 from __future__ import annotations

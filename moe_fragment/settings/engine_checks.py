@@ -130,7 +130,9 @@ def _reject_unused_fields(recipe: FleetConfig) -> None:
             raise FieldError(field, f"has no effect with cross_cluster_pipeline, where {reason}; remove it")
     if recipe.train.only_measure:
         raise FieldError(
-            "cross_cluster_pipeline", "profiling needs the whole model on each cluster; remove this section"
+            "cross_cluster_pipeline",
+            "profiling needs the whole model on each cluster; remove cross_cluster_pipeline while you run "
+            "`moe-fragment profile`",
         )
 
 
