@@ -212,8 +212,10 @@ def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read"):
         load_yaml(tmp_path)
     (tmp_path / "latin.yaml").write_bytes(b"name: ol\xe9\n")
-    with pytest.raises(ConfigError, match="latin.yaml: expected UTF-8 text, but byte 8 is not"):
+    with pytest.raises(
+        ConfigError, match="latin.yaml: expected UTF-8 text, but the byte at offset 8 is invalid"
+    ):
         load_yaml(tmp_path / "latin.yaml")
     (tmp_path / "marked.yaml").write_bytes(b"\xef\xbb\xbfname: ol\xe9\n")
-    with pytest.raises(ConfigError, match="but byte 11 is not"):
+    with pytest.raises(ConfigError, match="but the byte at offset 11 is invalid"):
         load_yaml(tmp_path / "marked.yaml")

@@ -46,7 +46,9 @@ class TextDomain:
             self._held_out = _padded([tokens[1]], width)[None]
             self._held_out[0, 0] |= EXAMPLE_START
         self.held_out = len(self._held_out)
-        self.shortage = f"too little text: {len(tokens[0])} tokens make {len(self.rows)} sequences of {width}"
+        self.shortage = (
+            f"too little text: {len(tokens[0])} tokens make {len(self.rows)} sequences of {width} tokens"
+        )
 
     def sequence(self, index: int) -> Sequences:
         """Return the training sequence at `index`, of shape [sequence_length + 1]."""
@@ -93,7 +95,9 @@ class ExampleDomain:
             self._order = shuffled[np.concatenate(groups)]
             self._bounds = np.cumsum([0, *map(len, groups)])
         self.train, self.held_out = len(self._bounds) - 1, len(self._held_out)
-        self.shortage = f"too few examples: {len(self.examples.usable)} make {self.train} training sequences"
+        self.shortage = (
+            f"too few examples: {len(self.examples.usable)} examples make {self.train} training sequences"
+        )
         self.statistics: dict[str, Any] = {
             "format": self.examples.format,
             "rows": sum(int(part.rows[-1]) + 1 for part in parts),
@@ -176,9 +180,8 @@ def open_domain(
         raise ConfigError(f"data.cache_dir: {cache} cannot be used ({error})") from None
     if domain.train < users:
         raise ConfigError(
-            f"{where}: {domain.shortage}. With {domain.held_out} held out for evaluation, "
-            f"{domain.train} sequences remain for training. Each of the {users} clusters needs at least one. Add "
-            "data."
+            f"{where}: {domain.shortage}. Training needs at least {users} sequence(s), one per cluster that reads "
+            f"this dataset, but has {max(0, domain.train)} after the evaluation data is held out. Add data."
         )
     if not domain.held_out:
         raise ConfigError(f"{where}.eval_files: the files contain no text")

@@ -122,14 +122,18 @@ class FleetTrainerMixin(Trainer):
                 "FleetManager.from_env() before creating TrainingArguments, and set use_cpu=True on a CPU cluster"
             )
         if not self._shard_data and args.max_steps <= 0:
-            raise ConfigError("epochs differ in length between clusters with shard_data=False; set max_steps")
+            raise ConfigError(
+                "with shard_data=False, epochs can differ in length between clusters, but all clusters must take the "
+                "same number of steps; set max_steps in TrainingArguments"
+            )
         return super().train(**kwargs)
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate this cluster's copy of the model, without communicating with the other clusters."""
         if not self._can_evaluate:
             raise ConfigError(
-                f"the Trainer's evaluation needs {_WHOLE_MODEL}; evaluate the exported model instead"
+                f"the Trainer's evaluation needs the whole model on every cluster; set {_WHOLE_MODEL} in the "
+                "fleet's configuration, or run `moe-fragment export` and evaluate the exported model instead"
             )
         self.model.fragmented.route_locally(True)
         with self.model.fragmented.micro_batch(0, counted=False):

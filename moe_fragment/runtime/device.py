@@ -33,7 +33,9 @@ def check_device(cluster: Cluster, accelerator: Any, device_index: int) -> None:
         )
     if device_index >= (count := accelerator.device_count()):
         raise DeviceError(
-            f"{requirement} with one device per rank, but this host has only {count} device(s); {advice}"
+            f"{requirement} with one device per rank, but this host has only {count} device(s) for at least "
+            f"{device_index + 1} ranks. Start fewer ranks on this host, or run `moe-fragment doctor` if a device is "
+            "missing"
         )
 
 

@@ -276,14 +276,18 @@ def host_store(host: str, port: int) -> dist.TCPStore:
     """Start a `TCPStore` that listens only on `host`. torch's default process group reuses it.
 
     Raises:
-        WorldError: the port is in use.
+        WorldError: the host cannot be resolved, or the port is in use.
     """
     try:
         listener = listen(host, port)
-    except FleetError as error:
+    except FleetError as error:  # its message is about the coordinator, which is not involved here
+        if not isinstance(cause := error.__cause__, OSError):
+            raise WorldError(
+                f"MASTER_ADDR {host} cannot be resolved; give the deepspeed launcher another --master_addr"
+            ) from None
         raise WorldError(
             f"port {port} of {host} is taken, perhaps by another run; give the deepspeed launcher another "
-            f"--master_port ({error})"
+            f"--master_port ({cause.strerror})"
         ) from None
     return dist.TCPStore(
         host,

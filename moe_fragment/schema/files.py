@@ -43,7 +43,7 @@ def read_text(path: Path) -> str:
         text = data.decode("utf-16" if is_utf16 else "utf-8").removeprefix("\ufeff")
     except UnicodeDecodeError as error:
         raise ConfigError(
-            f"{path}: expected UTF-8 text, but byte {error.start} is not; save the file as UTF-8"
+            f"{path}: expected UTF-8 text, but the byte at offset {error.start} is invalid; save the file as UTF-8"
         ) from None
     if "\0" in text:  # Typical of UTF-16 without a byte order mark.
         raise ConfigError(f"{path}: expected UTF-8 text, but there are NUL bytes; save the file as UTF-8")

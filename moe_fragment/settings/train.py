@@ -152,13 +152,19 @@ class TrainConfig(RecipeSection):
     @model_validator(mode="after")
     def _check_combinations(self) -> TrainConfig:
         if self.steps and self.epochs:
-            raise FieldError("epochs", "expected only one of steps and epochs")
+            raise FieldError("epochs", "expected only one of steps and epochs, got both")
         if self.requires_length and not self.steps and not self.epochs:
             raise FieldError("steps", "required, but not given; set it or train.epochs")
         if self.min_learning_rate > self.learning_rate:
-            raise FieldError("min_learning_rate", f"expected at most learning_rate = {self.learning_rate}")
+            raise FieldError(
+                "min_learning_rate",
+                f"expected at most learning_rate = {self.learning_rate}, got {self.min_learning_rate}",
+            )
         if self.muon_momentum != MUON_MOMENTUM and self.optimizer != "muon":
-            raise FieldError("muon_momentum", f"has no effect with optimizer: {self.optimizer}")
+            raise FieldError(
+                "muon_momentum",
+                f"has no effect with optimizer {self.optimizer}; remove it, or set train.optimizer: muon",
+            )
         return self
 
     @property

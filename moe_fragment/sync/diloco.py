@@ -30,6 +30,7 @@ import torch
 from moe_fragment.codecs import Codec, NonFiniteError
 from moe_fragment.fabric import FAILED, OK, CommitScope, Fabric, FleetError, Transfer
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
+from moe_fragment.schema import ConfigError
 from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
 from moe_fragment.sync.divergence_guard import Divergence, Guard
 from moe_fragment.sync.error_feedback import compression_norms, relative_residual_norm, settle_residual
@@ -73,10 +74,11 @@ class ParameterSync:
         gradients: Callable[[], list[torch.Tensor]] | None = None,
     ) -> None:
         if rounds.overlap and rounds.overlap * len(vectors) >= rounds.every:
-            raise ValueError(
-                f"expected an overlap below sync.every / sync.fragments = {rounds.every / len(vectors):g} "
-                f"steps, got {rounds.overlap}. Only one model fragment can be in transfer at a time; lower "
-                "sync.overlap or raise sync.every"
+            raise ConfigError(
+                f"sync.overlap: expected an overlap below sync.every / sync.fragments = "
+                f"{rounds.every / len(vectors):g} steps, got {rounds.overlap}. "
+                f"The model is split into {len(vectors)} fragment(s), and each must "
+                "finish syncing before the next starts. Lower sync.overlap or raise sync.every"
             )
         self._fabric: Fabric = vectors[0].fabric
         self._rounds = rounds

@@ -69,7 +69,7 @@ class MeasuredRate(UnitSection):
     @model_validator(mode="after")
     def _check(self) -> MeasuredRate:
         if not 0 < self.bytes_per_s < math.inf:
-            raise FieldError("rate", "expected a finite rate above zero")
+            raise FieldError("rate", f"expected a finite rate above zero, got {self.bytes_per_s:g} B/s")
         return self
 
 
@@ -92,7 +92,7 @@ class MeasuredLink(UnitSection):
         durations = {"rtt": self.rtt_s, "jitter": self.jitter_s, "message": self.message_s}
         for field, value in durations.items():
             if value is not None and not 0 <= value < math.inf:
-                raise FieldError(field, "expected a finite duration of zero or more")
+                raise FieldError(field, f"expected a finite duration of zero or more, got {value:g} s")
         if not self.bandwidth and all(value is None for value in durations.values()):
             raise FieldError(
                 "bandwidth",

@@ -223,7 +223,7 @@ def test_too_little_text(corpus: Path) -> None:
 def test_no_text_at_all(tmp_path: Path) -> None:
     (tmp_path / "empty.txt").touch()
     mine = {"mine": {"source": "files", "files": str(tmp_path / "empty.txt")}}
-    with pytest.raises(ValueError, match=r"data\.domains\.mine: too little text: 0 tokens"):
+    with pytest.raises(ValueError, match=r"data\.domains\.mine: too little text: 0 tokens.* but has 0 after"):
         ClusterData(make_config(tmp_path, domains=mine), CLUSTERS, 0)
 
 

@@ -47,7 +47,7 @@ def test_all_files_of_a_recipe(tmp_path: Path, encoding: str, line_end: str) -> 
     ("encoding", "sentence"),
     [
         ("utf-16-le", "expected UTF-8 text, but there are NUL bytes; save the file as UTF-8"),
-        ("cp1252", "expected UTF-8 text, but byte [0-9]+ is not; save the file as UTF-8"),
+        ("cp1252", "expected UTF-8 text, but the byte at offset [0-9]+ is invalid; save the file as UTF-8"),
     ],
 )
 def test_other_encodings_are_refused_with_the_reason(

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from moe_fragment.codecs import parse_codec
 from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.schema import ConfigError
 from moe_fragment.sync import OuterSGD, Rounds
 from tests.fabric.pair import fabrics, together
 from tests.fleet.harness import topology_of
@@ -219,7 +220,7 @@ def test_bytes_follow_the_closed_form(clusters: int, codec: Any) -> None:
 def test_overlap_must_fit_between_fragments() -> None:
     def run(fabric: Fabric) -> Any:
         with pytest.raises(
-            ValueError, match="expected an overlap below sync.every / sync.fragments = 3 steps, got 3"
+            ConfigError, match="expected an overlap below sync.every / sync.fragments = 3 steps, got 3"
         ):
             synced(fabric, Copy(SIZES), Rounds(every=6, outer=AVERAGE, overlap=3), fragments=2)
 

@@ -127,7 +127,7 @@ class Pretrained:
                 f"has {name} of shape {list(actual)}, expected {list(expected)} from the model configuration"
             )
         if missing := sorted(weights.loading_info["missing_keys"]):
-            more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
+            more = f" and {len(missing) - 1} more tensor(s)" if len(missing) > 1 else ""
             kind = type(weights.model).__name__
             raise self._error(f"lacks {missing[0]}{more}; is it a complete checkpoint of a {kind}?")
         return weights

@@ -149,7 +149,8 @@ def open_safetensors(path: Path, *, keep_open: bool = False) -> dict[str, FileTe
         tensors[key] = FileTensor(entry.shape, _DTYPES[entry.dtype], read)
     if (size_bytes := os.fstat(file.descriptor).st_size) != data_offset + end:
         raise ValueError(
-            f"{path.name} has {size_bytes} bytes, expected {data_offset + end} according to its header"
+            f"{path.name} has {size_bytes} bytes, expected {data_offset + end} according to its header; "
+            "the file is damaged or incomplete"
         )
     return tensors
 
@@ -163,7 +164,9 @@ def _read_header(file: _OpenFile) -> tuple[dict[str, _HeaderEntry], int]:
         entries = {key: entry for key, entry in json.loads(text).items() if key != "__metadata__"}
         return _HEADER.validate_python(entries), 8 + size_bytes
     except (ValueError, AttributeError, RecursionError):
-        raise ValueError(f"{file.path.name} has no valid safetensors header") from None
+        raise ValueError(
+            f"{file.path.name} has no valid safetensors header; it may be damaged or a Git LFS pointer"
+        ) from None
 
 
 def _read_file(source: Path | _OpenFile, offset: int, start: int, length: int) -> torch.Tensor:

@@ -102,7 +102,8 @@ def _check_bounds(bounds: Sequence[int], layers: Sequence[PipelineLayer]) -> lis
     if empty:
         raise ConfigError(
             f"deepspeed: pipeline.stages: stage {empty[0]} would have none of the model's {len(layers)} layers "
-            f"(embedding, decoder layers, norm, head). Use fewer stages."
+            f"(embedding, decoder layers, norm, head). The {len(bounds) - 1} stages are numbered from 0. "
+            "Use fewer stages."
         )
     return [int(bound) for bound in bounds]
 
