@@ -103,7 +103,7 @@ def parse_fraction(text: object) -> float:
     """Parse a percentage such as `0.1 %` into a fraction from 0 to 1."""
     value = _parse(text, _FRACTION)
     if value > 1:
-        raise UnitError(f"expected {_expected(_FRACTION)} that is at most 100 %, got {_got(text)}")
+        raise UnitError(f"expected a percentage of at most 100 %, got {_got(text)}")
     return float(value)
 
 

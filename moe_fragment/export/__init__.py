@@ -66,7 +66,8 @@ def export(
     cast = dtype if isinstance(dtype, torch.dtype) else None
     checkpoints = open_checkpoints(run, step)
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
-        raise CheckpointError(f"{out}: the output directory is not empty; choose another directory")
+        problem = "the output directory is not empty" if out.is_dir() else "the output path is a file"
+        raise CheckpointError(f"{out}: {problem}; choose another directory")
     first, joined = next(iter(checkpoints.values())), ConsolidatedModel(checkpoints)
     manifest, cluster_directory = first.manifest, first.path.parent.parent
     if adapter and not manifest.peft and (manifest.base is None or manifest.base.lora is None):

@@ -249,7 +249,8 @@ class Rail:
             if not frame.agrees(header):
                 raise ExchangeError(
                     f"the clusters are out of sync: cluster {link.name} is at {self._describe(frame)}, "
-                    f"this cluster at {self._describe(header)}"
+                    f"this cluster at {self._describe(header)}. "
+                    f"Completed steps: {frame.step} on {link.name}, {header.step} on this cluster"
                 )
             if expect_C is not None and frame.size != expect_C[receiving[link]]:
                 raise ExchangeError(
@@ -299,4 +300,5 @@ class Rail:
 
     @staticmethod
     def _describe(frame: Frame) -> str:
-        return f"exchange {frame.sequence} ({kind_name(frame.kind)}) of step {frame.step}"
+        # Callers name the step. `frame.step` counts completed steps, so during a step it is one less than users see.
+        return f"exchange {frame.sequence} ({kind_name(frame.kind)})"

@@ -73,7 +73,9 @@ def follow(config: FleetConfig, *, quiet: bool) -> bool:
         return True
     if was_ending:
         return False
-    raise LaunchError(f"the launcher of run {config.name} exited early; rerun the command to resume")
+    raise LaunchError(
+        f"the launcher of run {config.name} exited before training finished; rerun the command to resume"
+    )
 
 
 def stop(config: FleetConfig, *, quiet: bool) -> None:

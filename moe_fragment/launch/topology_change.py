@@ -112,9 +112,9 @@ def hand_over_if_needed(
         attempt(path, previous)
     except LaunchError as error:
         raise LaunchError(
-            f"{error}\nThe topology is unchanged. Repeat the command, or add "
-            f"placement.retire_from_backup=[{','.join(removed)}] to take the experts from a backup if the removed "
-            "cluster is gone for good"
+            f"{error}\nThe topology is unchanged. The experts of {' and '.join(pending)} could not be handed over. "
+            "Repeat the command to try again. If a removed cluster is gone for good, add "
+            f"placement.retire_from_backup=[{','.join(removed)}] to take the experts from a backup"
         ) from None
 
 

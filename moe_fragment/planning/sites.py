@@ -215,7 +215,7 @@ def _accelerator(
         if measured is None:
             raise ConfigError(
                 f"{field}.measured: the speed of CPU cluster '{cluster.name}' is unknown; run `moe-fragment "
-                "profile`, or set matmul_tflops or step_s_per_token"
+                "profile`, or set matmul_tflops or step_s_per_token under `measured` in the topology"
             )
         return cluster.accelerator, None
     try:
@@ -282,7 +282,7 @@ def _flops(
         return PROPORTIONS_ONLY_FLOPS, f"not known; steps were measured {measured.as_of}", math.inf
     raise ConfigError(
         f"{field}.measured: the {dtype} speed of '{name}' is unknown; set matmul_tflops for cluster "
-        f"'{cluster.name}' or run `moe-fragment profile`"
+        f"'{cluster.name}' under `measured` in the topology, or run `moe-fragment profile`"
     )
 
 

@@ -250,7 +250,7 @@ class FleetManager:
         if 0 in shares:
             raise ConfigError(
                 f"cluster {self.topology.names[shares.index(0)]} would read 0 samples per step from the DataLoader; "
-                "raise global_batch_size, or this cluster's part of it in train.shares"
+                "raise global_batch_size, or that cluster's share in train.shares"
             )
         seed = self.config.train.seed if seed is None else seed
         source = SeekableLoader(

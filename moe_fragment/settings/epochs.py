@@ -155,8 +155,8 @@ def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
     except ConfigError:
         previous = recipe  # this cluster has lost its disk; the others check
     advice = (
-        f"but train.epochs needs a constant value and run {recipe.name} is at step {step}; restore it, set "
-        "train.steps instead of train.epochs, or choose another name for a new run"
+        f"but must stay constant in a run that uses train.epochs. To resume run {recipe.name} from step {step}, "
+        "undo the change or set train.steps instead of train.epochs. To start a new run, choose another name"
     )
     if previous.train.batch != recipe.train.batch:
         raise ConfigError(

@@ -133,7 +133,7 @@ class FleetConfig(RecipeSection):
     def _finalize(self, topology: Topology) -> Self:
         """Check that the settings are consistent with each other and with `topology`, and return the configuration."""
         if self.script_args and self.script is None:
-            raise FieldError("script_args", "has no effect without script; set script, or remove it")
+            raise FieldError("script_args", "has no effect without script; set script, or remove script_args")
         shares = self.train.shares if isinstance(self.train.shares, dict) else {}
         check_cluster_names("train.shares", shares, topology)
         self._check_fabric(topology)
@@ -188,7 +188,7 @@ class FleetConfig(RecipeSection):
         if retiring and self.fixed_clusters_reason:
             raise FieldError(
                 "placement.hand_over",
-                f"cannot retire a cluster from this run, because {self.fixed_clusters_reason}; remove this setting",
+                f"{self.fixed_clusters_reason}; remove placement.hand_over",
             )
         if set(retiring) == set(topology.names):
             raise FieldError(
@@ -213,8 +213,12 @@ class FleetConfig(RecipeSection):
     def _check_asynchronous(self) -> None:
         for field, needs_lockstep, advice in (
             ("train.keep_global_batch_size", self.train.keep_batch, "remove it"),
-            ("train.shares", self.train.shares == "auto", "remove auto"),
-            ("fabric.failover_after", self.fabric.adopt_after_s is not None, "use placement.failed_over"),
+            ("train.shares", self.train.shares == "auto", "replace `auto` with fixed shares"),
+            (
+                "fabric.failover_after",
+                self.fabric.adopt_after_s is not None,
+                "remove this setting, and list lost clusters in placement.failed_over instead",
+            ),
             ("experts.exchange", self.experts.uses_remote_experts, "set experts.exchange: replicas"),
         ):
             if needs_lockstep:

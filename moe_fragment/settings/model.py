@@ -68,9 +68,14 @@ class ModelConfig(Section):
     def _check_frozen(self) -> ModelConfig:
         if self.is_partly_frozen and not self.pretrained:
             field = "freeze" if self.lora is None else "lora"
-            raise FieldError(field, "requires model.pretrained; frozen weights would stay random")
+            raise FieldError(
+                field, "requires model.pretrained, because the frozen weights would otherwise stay random"
+            )
         if self.lora is not None and self.freeze:
-            raise FieldError("freeze", "has no effect with model.lora, which freezes all pretrained weights")
+            raise FieldError(
+                "freeze",
+                "has no effect with model.lora, which freezes all pretrained weights; remove model.freeze",
+            )
         if self.lora is not None and self.router_bias_update_rate:
             raise FieldError(
                 "router_bias_update_rate", "must be 0 with model.lora; an adapter cannot store router biases"

@@ -65,8 +65,8 @@ def check_same_base(recipe: Recipe, base: Pretrained | None) -> None:
     for path, manifest in _latest_manifests(recipe):
         if difference := _difference(manifest.base, recipe.model, base):
             raise CheckpointError(
-                f"{path}: was trained with {difference}; restore the original model settings and weights, "
-                "or set another `name` to start a new run"
+                f"{path}: this checkpoint was trained with {difference}; restore the original model settings "
+                "and weights, or set another `name` to start a new run"
             )
 
 
@@ -85,7 +85,7 @@ def _difference(record: BaseRecord | None, config: ModelConfig, base: Pretrained
     if not is_pinned and not base.source.needs_download and base.fingerprint != record.fingerprint:
         return (
             f"the base model {record.name!r} (fingerprint {record.fingerprint}), but {base.name!r} has different "
-            f"weights ({base.fingerprint})"
+            f"weights (fingerprint {base.fingerprint})"
         )
     return None
 

@@ -102,7 +102,10 @@ def test_out_of_sequence_cluster_is_reported(size: int) -> None:
     results = together(clusters, exchange_and_vote)
     assert [outcome for _, outcome in results] == [FAILED] * size
     # Only the first cluster to notice is sure to report it. Others may see a closed link first.
-    named = "cluster bob is at exchange 4 (dispatch) of step 7, this cluster at exchange 1 (dispatch)"
+    named = (
+        "cluster bob is at exchange 4 (dispatch), this cluster at exchange 1 (dispatch). "
+        "Completed steps: 7 on bob, 7 on this cluster"
+    )
     assert any(named in text for text, _ in results)
 
 
@@ -119,7 +122,7 @@ def test_wrong_message_size_is_reported() -> None:
     ends_of(clusters[1]).tamper(shorten)
     (reason, first), (_, second) = together(clusters, exchange_and_vote)
     assert (first, second) == (FAILED, FAILED)
-    assert "cluster bob sent 4 bytes in exchange 2 (combine) of step 7, expected 8" in reason
+    assert "cluster bob sent 4 bytes in exchange 2 (combine), expected 8" in reason
 
 
 def test_invalid_frame_is_reported() -> None:
@@ -127,7 +130,7 @@ def test_invalid_frame_is_reported() -> None:
     ends_of(clusters[1]).tamper(lambda message: bytes(len(message)))
     (reason, first), (_, second) = together(clusters, exchange_and_vote)
     assert (first, second) == (FAILED, FAILED)
-    assert "received an invalid message header in exchange 1 (dispatch) of step 7" in reason
+    assert "received an invalid message header in exchange 1 (dispatch): " in reason
 
 
 def test_a_lost_message_fails_within_the_timeout() -> None:
@@ -137,7 +140,7 @@ def test_a_lost_message_fails_within_the_timeout() -> None:
     results = together(clusters, exchange_and_vote)
     assert [outcome for _, outcome in results] == [FAILED, FAILED]
     # Both clusters start waiting at about the same time, so either may time out first.
-    assert re.search(r"of step 7 failed: cluster (ada|bob) sent nothing for", results[0][0])
+    assert re.search(r"exchange \d+ \(\w+\) failed: cluster (ada|bob) sent nothing for", results[0][0])
 
 
 def test_straggler_does_not_fail_the_step() -> None:

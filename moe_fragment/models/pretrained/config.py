@@ -25,7 +25,10 @@ _MTP_COUNTS = ("num_nextn_predict_layers", "num_mtp_layers", "mtp_num_hidden_lay
 def parse_config(content: Json) -> Any:
     """Build the transformers configuration from the content of a `config.json`, without running remote code."""
     if content.get("model_type") not in CONFIG_MAPPING:
-        raise ValueError(f"transformers does not know the model type {content.get('model_type')!r}")
+        raise ValueError(
+            f"transformers does not know the model type {content.get('model_type')!r}; "
+            "check model_type in config.json, or upgrade transformers"
+        )
     return CONFIG_MAPPING[content["model_type"]].from_dict(deepcopy(content))
 
 
@@ -91,7 +94,8 @@ def _override_rope(section: Json, original: Json, overrides: Mapping[str, Any]) 
     if "rope_theta" not in original:
         for field in overrides.keys() & _ROPE_FIELDS - {"rope_parameters"}:
             raise ConfigError(
-                f"model.config.{field}: this model sets RoPE per layer type; use rope_parameters"
+                f"model.config.{field}: this model sets RoPE per layer type; "
+                "set model.config.rope_parameters instead"
             )
         section.pop("rope_scaling", None)
         return

@@ -137,8 +137,9 @@ def _keep_data_at_its_sites(data: dict[str, Any], recipe: Recipe, clusters: tupl
             if reader not in before[name] and (by_cluster or is_other_site):
                 raise ConfigError(
                     f"data.domains.{name}: the dataset is on {' and '.join(before[name])}, but the best plan reads "
-                    f"it on {reader}. Make the dataset available on {reader}. Alternatively, plan again with "
-                    "--together to use all clusters, and choose a --strategy other than pipeline"
+                    f"it on {reader}. Make the dataset available on {reader}, and add it to that cluster's "
+                    "data.mixture. Alternatively, plan again with --together to use all clusters, and choose a "
+                    "--strategy other than pipeline"
                 )
         for field in by_cluster:
             domain[field] = {reader: domain[field][reader] for reader in readers}
