@@ -41,7 +41,7 @@ class ConsolidatedModel:
     """
 
     def __init__(self, checkpoints: Mapping[str, Checkpoint]) -> None:
-        self._first_name, first = next(iter(checkpoints.items()))
+        first = next(iter(checkpoints.values()))
         if first.manifest.sync["ended"] and any(
             fragment["tokens"] for sync in first.manifest.sync["rounds"] for fragment in sync["own"]
         ):
@@ -87,7 +87,7 @@ class ConsolidatedModel:
         for parameter, experts in held.items():
             if missing := set(range(self._experts)) - experts:
                 raise CheckpointError(
-                    f"expert parameter {expert_name(parameter, min(missing))} is in no cluster's checkpoint; collect "
+                    f"expert {min(missing)} of {parameter} is in no cluster's checkpoint; collect "
                     "the run directories of all clusters"
                 )
         outline = {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
@@ -119,7 +119,7 @@ class ConsolidatedModel:
         for replica in others:
             if not self._is_gossip and not torch.equal(values, replica.read(name)):
                 raise CheckpointError(
-                    f"clusters {self._first_name} and {replica.cluster} hold different copies of {name}; "
+                    f"clusters {first.cluster} and {replica.cluster} hold different copies of {name}; "
                     "check that their checkpoints belong to the same run"
                 )
         return values

@@ -135,7 +135,9 @@ class LeaderElection:
         """Try to become the leader in election number `term`. Return False if another process won that election."""
         with self._lock:
             if self._closed:
-                raise ConnectionError("cannot host the coordinator: this process is leaving the fleet")
+                raise ConnectionError(
+                    "this process is already shutting down, so it will not host the coordinator; no action is needed"
+                )
             hosted = _HostedCoordinator(self._client, term, self._clusters, self.answer_s)
             if hosted.is_elected:
                 self._hosted = hosted
@@ -163,7 +165,7 @@ class LeaderElection:
             leader = self._client.read(f"{_TERMS}/{terms[-1]}")
         except AuthenticationError as error:
             raise FleetError(
-                f"cannot verify the file that names the coordinator: {error}; if an earlier run left that "
+                f"cannot verify the file that names the coordinator: {error}. If an earlier run left that "
                 "file in the object store, delete it"
             ) from None
         if leader is None:

@@ -31,8 +31,11 @@ def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint
     steps = {name: saved for name, saved in steps.items() if saved} or steps
     holders = {number: _needed_clusters(run, steps, number) for number in set().union(*steps.values())}
     common = {number for number, names in holders.items() if all(number in steps[name] for name in names)}
-    if step is None and not common:
-        raise CheckpointError(f"{run}: there is no step that all clusters saved; saved steps: {steps}")
+    if not common:
+        raise CheckpointError(
+            f"{run}: there is no step that all clusters saved; saved steps by cluster: {steps}. "
+            "Copy the current run directories of all clusters into this directory"
+        )
     chosen = max(common) if step is None else step
     if chosen not in common:
         raise CheckpointError(

@@ -315,8 +315,10 @@ class RendezvousClient(ClusterGroup):
             if peer.keys().isdisjoint(("undecided", "apart", "joins"))
         }
         if len(set(steps.values())) > 1:
-            details = " and ".join(f"{self.names[cluster]} at step {step}" for cluster, step in steps.items())
-            raise FleetError(f"the clusters are not at the same step: {details}")
+            details = " and ".join(
+                f"{self.names[cluster]} has completed {step} steps" for cluster, step in steps.items()
+            )
+            raise FleetError(f"the clusters are not at the same step: {details}; restart all clusters")
         self._quorum_id, self._vote_count, self._rendezvous_due = quorum.number, 0, False
         self._pending_quorum, self._unreachable, self._link_setup_failed = (
             (tuple(reports), dict(quorum.gone)),

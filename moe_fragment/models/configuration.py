@@ -174,8 +174,14 @@ class FragmentMoeConfig(PreTrainedConfig):
         _require(
             self.hidden_act in ACT2FN, "hidden_act", f"transformers has no activation {self.hidden_act!r}"
         )
-        _require(self.routed_scaling_factor > 0, "routed_scaling_factor", "must be above 0")
-        _require(self.attention_dropout < 1, "attention_dropout", "must be below 1")
+        _require(
+            self.routed_scaling_factor > 0,
+            "routed_scaling_factor",
+            f"must be above 0, got {self.routed_scaling_factor}",
+        )
+        _require(
+            self.attention_dropout < 1, "attention_dropout", f"must be below 1, got {self.attention_dropout}"
+        )
 
     def _check_groups(self) -> None:
         size, left = divmod(self.num_experts, self.n_group)

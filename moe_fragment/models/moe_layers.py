@@ -10,6 +10,7 @@ from torch import nn
 
 from moe_fragment.experts.frozen import PROJECTIONS, factor_names
 from moe_fragment.models.peft_support import check_not_adapted
+from moe_fragment.schema import ConfigError
 
 TOP_K = ("num_experts_per_tok", "num_experts_per_token", "moe_topk", "moe_k")
 """Names that different model configurations use for the number of experts per token."""
@@ -53,7 +54,7 @@ def expert_layers(model: nn.Module, *, may_have_none: bool = False) -> tuple[Exp
     """Return the MoE layers of a transformers model in order.
 
     Raises:
-        ValueError: If there are none and `may_have_none` is False, or experts are not stacked along dimension 0.
+        ConfigError: If there are none and `may_have_none` is False, or experts are not stacked along dimension 0.
     """
     layers = []
     for name, module in model.named_modules():
@@ -66,13 +67,13 @@ def expert_layers(model: nn.Module, *, may_have_none: bool = False) -> tuple[Exp
             if parameter.shape[0] != module.num_experts
         ]
         if wrong or not list(layer.stacked()):
-            raise ValueError(
+            raise ConfigError(
                 f"{name}: expected parameters that stack {module.num_experts} experts in the first dimension, "
                 f"got these parameters and shapes: {wrong}"
             )
         layers.append(layer)
     if not layers and not may_have_none:
-        raise ValueError(
+        raise ConfigError(
             f"{type(model).__name__} has no experts module that is supported. Either it is a dense model, "
             "or its MoE layers do not use the experts interface of transformers"
         )
@@ -85,14 +86,14 @@ def placeable_layers(model: nn.Module, *, part: bool = False) -> tuple[ExpertLay
     Set `part` if `model` is only one pipeline stage, which may have no MoE layers.
 
     Raises:
-        ValueError: If the model has no supported MoE layers, or its experts have tensors other than linear
+        ConfigError: If the model has no supported MoE layers, or its experts have tensors other than linear
             projections. Only the projections can be divided among clusters.
     """
     layers = expert_layers(model, may_have_none=part)
     for layer in layers:
         check_not_adapted(model.get_submodule(layer.name.rpartition(".")[0]), layer.name)
         if others := layer.others():
-            raise ValueError(
+            raise ConfigError(
                 f"the experts of {type(model).__name__} cannot be sharded over clusters. Only linear "
                 f"projections can be sharded, but these experts also have {', '.join(others)}. Use another "
                 "model family."
@@ -115,10 +116,10 @@ def top_k_of(configuration: Any) -> int | None:
 
 
 def layer_index(name: str) -> int:
-    """Return the decoder layer index in a dotted module or parameter name, or raise `ValueError` if it has none."""
+    """Return the decoder layer index in a dotted module or parameter name, or raise `ConfigError` if it has none."""
     numbers = [int(part) for part in name.split(".") if part.isdigit()]
     if not numbers:
-        raise ValueError(
+        raise ConfigError(
             f"{name}: cannot tell which decoder layer these experts belong to, as the name has no layer number"
         )
     return numbers[-1]

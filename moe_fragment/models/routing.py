@@ -49,7 +49,9 @@ def route_text(model: Any, tokenizer: Any, text: str) -> RoutedText:
     ids, names = _tokens(tokenizer, text)
     vocabulary = model.get_input_embeddings().num_embeddings
     if not ids or max(ids) >= vocabulary:
-        problem = f"token {max(ids)}, but the model's vocabulary size is {vocabulary}" if ids else "no token"
+        problem = (
+            f"token id {max(ids)}, but the model's vocabulary size is {vocabulary}" if ids else "no token"
+        )
         raise RoutingError(f"the tokenizer produced {problem}; use the model's own tokenizer")
     max_length = getattr(model.config.get_text_config(), "max_position_embeddings", None) or len(ids)
     with _recorded(layers) as choices, _evaluating(model), torch.no_grad():

@@ -112,9 +112,10 @@ class ReplicaSources:
                 ):
                     initial.append(expert)
                 else:
+                    absent = self._fabric.names[owners[0]]
                     raise ConfigError(
-                        f"no backup or checkpoint of cluster {self._fabric.names[owners[0]]} has the expert parameter "
-                        f"{name}, so its frozen replica cannot be loaded"
+                        f"the saved weights of cluster {absent} lack expert {expert} of {stack}; "
+                        f"restart {absent} unless it is already restarting"
                     )
             if initial:
                 self._load_initial(stack, initial)
@@ -122,7 +123,7 @@ class ReplicaSources:
     def _load_initial(self, stack: str, experts: list[int]) -> None:
         if self._initial is None:
             raise ConfigError(
-                f"cannot load replicas of expert parameter {stack}: its initial values were not recorded; "
+                f"the initial values of expert parameter {stack} were not recorded; "
                 "shard the model with FleetManager.fragment(), which records them"
             )
         for expert, values in zip(experts, self._initial.read(stack, experts), strict=True):

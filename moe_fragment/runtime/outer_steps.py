@@ -67,7 +67,9 @@ class OuterSteps:
             if not (failures := [sync.reason for sync in reports if sync.outcome == "failed"]):
                 return syncs
             tokens = 0.0
-        raise FleetError(f"the final outer step failed {attempts} times (fabric.max_retries): {failures[0]}")
+        raise FleetError(
+            f"the final outer step failed {attempts} times (fabric.max_retries is {attempts - 1}): {failures[0]}"
+        )
 
     def _report_syncs(self, reports: Sequence[SyncReport]) -> None:
         for callback in self._fleet.callbacks if reports else ():
@@ -82,7 +84,8 @@ class OuterSteps:
         while not self._executor.sync.barrier(self._fleet.progress.step, last=last):
             if self._fabric.should_stop(alone=True):
                 raise FleetError(
-                    f"the run was stopped while this cluster waited for its peers at step {self._fleet.progress.step}"
+                    f"the run was stopped while this cluster waited for the other clusters to finish "
+                    f"step {self._fleet.progress.step}"
                 )
             self._admit()
 
@@ -100,5 +103,5 @@ class OuterSteps:
                 return
         raise FleetError(
             f"averaging the router biases after step {step} failed {attempts} times in a row: "
-            f"{self._fabric.failure_reason()}"
+            f"{self._fabric.failure_reason() or 'see the logs of the other clusters'}"
         )

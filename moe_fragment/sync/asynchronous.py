@@ -130,7 +130,8 @@ class AsynchronousSync:
         else:
             raise FleetError(
                 "the clusters could not exchange the newest global weights to continue asynchronous training: "
-                f"{fabric.failure}; check the links with `moe-fragment doctor` and restart the run"
+                f"{fabric.failure or 'the exchange failed on another rank or cluster'}; "
+                "check the links with `moe-fragment doctor` and restart the run"
             )
         if not last:
             self._start_messaging(newest.steps)

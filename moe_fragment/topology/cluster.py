@@ -128,17 +128,23 @@ class Cluster(UnitSection):
         if not self.accelerator.strip():
             raise FieldError("accelerator", "expected a name such as 'cpu' or 'h100', got ''")
         if self.bandwidth_bytes_per_s is not None and not self.bandwidth_bytes_per_s > 0:
-            raise FieldError("bandwidth", "expected a rate above zero")
+            raise FieldError(
+                "bandwidth", f"expected a rate above zero, got {self.bandwidth_bytes_per_s:g} B/s"
+            )
         if self.one_way_s is not None and not 0 <= self.one_way_s < math.inf:
-            raise FieldError("latency", "expected a finite duration of zero or more")
+            raise FieldError(
+                "latency", f"expected a finite duration of zero or more, got {self.one_way_s:g} s one way"
+            )
         for field, rate in (
             ("node_bandwidth", self.node_bytes_per_s),
             ("egress_bandwidth", self.egress_bytes_per_s),
         ):
             if rate is not None and not rate > 0:
-                raise FieldError(field, "expected a rate above zero")
+                raise FieldError(field, f"expected a rate above zero, got {rate:g} B/s")
         if self.recovery_s is not None and not 0 <= self.recovery_s < math.inf:
-            raise FieldError("recovery", "expected a finite duration of zero or more")
+            raise FieldError(
+                "recovery", f"expected a finite duration of zero or more, got {self.recovery_s:g} s"
+            )
         if self.ranks_per_node is not None and self.ranks_per_node > self.size:
             raise FieldError(
                 "ranks_per_node",
@@ -171,7 +177,8 @@ class Cluster(UnitSection):
         if slurm and slurm.time_s and self.grace_period_s > max(slurm.time_s / 2, _GRACE_PERIOD_S):
             raise FieldError(
                 "grace_period",
-                f"expected at most half of start.slurm.time, got {exact_duration(self.grace_period_s)}. "
+                f"expected at most half of start.slurm.time, got {exact_duration(self.grace_period_s)} "
+                f"with a time limit of {exact_duration(slurm.time_s)}. "
                 "Training stops one grace_period before the Slurm job's time limit",
             )
         if slurm and self.hosts:

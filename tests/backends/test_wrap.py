@@ -19,6 +19,7 @@ from moe_fragment.backends import Backend, wrap
 from moe_fragment.checkpoint.canonical_state import owned_ranges, restore, step_counts
 from moe_fragment.models.fragment import fragment
 from moe_fragment.placement import Placement
+from moe_fragment.schema import ConfigError
 from tests.fleet import training
 from tests.fleet.harness import Fleets, Rank
 from tests.fleet.models import VOCABULARY, build, join
@@ -365,7 +366,7 @@ def wrap_unsupported_engines(rank: Rank) -> None:
         with pytest.raises(ValueError, match=cause):
             wrap(engine, accumulation=ACCUMULATION)
         engine.destroy()
-    with pytest.raises(ValueError, match="has no optimizer"):
+    with pytest.raises(ConfigError, match="has no optimizer"):
         wrap(initialize(fragmented_model(rank), None, 0))
     model = build("qwen3")
     engine = initialize(model, torch.optim.AdamW(model.parameters()), 1)

@@ -14,6 +14,7 @@ from moe_fragment.fabric import Fabric
 from moe_fragment.models.fragment import fragment
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.placement import Placement
+from moe_fragment.schema import ConfigError
 from tests.fabric.pair import fabrics
 from tests.fleet.models import LAYERS, build
 
@@ -189,7 +190,7 @@ def test_a_model_without_experts_is_refused(fabric: Fabric) -> None:
     config = LlamaConfig(
         vocab_size=8, hidden_size=8, intermediate_size=8, num_hidden_layers=1, num_attention_heads=1
     )
-    with pytest.raises(ValueError, match="LlamaForCausalLM has no experts module"):
+    with pytest.raises(ConfigError, match="LlamaForCausalLM has no experts module"):
         expert_layers(LlamaForCausalLM(config))
 
 

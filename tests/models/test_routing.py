@@ -95,7 +95,7 @@ def test_bad_input_gives_clear_errors() -> None:
     with pytest.raises(RoutingError, match="there is no text to route"):
         route(model, "")
     with pytest.raises(
-        RoutingError, match="token 122, but the model's vocabulary size is 64; use the model's own"
+        RoutingError, match="token id 122, but the model's vocabulary size is 64; use the model's own"
     ):
         route(build("qwen3"), "z")
     names = ("ada", "bob")

@@ -104,6 +104,7 @@ def require_zero_1_or_2(backend: object, field: str) -> ClusterEngine:
     """
     if not isinstance(backend, ClusterEngine) or backend.deepspeed.zero_optimization_stage() not in (1, 2):
         raise ConfigError(
-            f"{field}: requires DeepSpeed ZeRO stage 1 or 2. Use one of them, or remove the setting."
+            f"{field}: requires DeepSpeed ZeRO stage 1 or 2. Set zero_optimization.stage to 1 or 2 in the "
+            f"DeepSpeed configuration, or remove {field}."
         )
     return backend

@@ -14,6 +14,7 @@ from moe_fragment.backends.base import Backend
 from moe_fragment.backends.deepspeed.engine import ClusterEngine
 from moe_fragment.backends.pytorch import PyTorchBackend
 from moe_fragment.optim.state_layout import inspect_optimizer
+from moe_fragment.schema import ConfigError
 from moe_fragment.settings.deepspeed import check_deepspeed_config
 from moe_fragment.settings.deepspeed_keys import RECIPE_KEYS
 
@@ -34,7 +35,7 @@ class _Stage0Backend(PyTorchBackend):
 def wrap_engine(engine: Any, module: Any, optimizer: Any, accumulation: int | None) -> Backend:
     """Wrap a user's DeepSpeed engine in the `Backend` interface that fleet training uses.
 
-    `module` is the model inside the engine, as returned by `FleetManager.fragment`. Raises ValueError if the engine's
+    `module` is the model inside the engine, as returned by `FleetManager.fragment`. Raises ConfigError if the engine's
     settings are unsupported.
     """
     _check_engine(engine, optimizer, accumulation)
@@ -53,27 +54,29 @@ def wrap_engine(engine: Any, module: Any, optimizer: Any, accumulation: int | No
 
 def _check_engine(engine: Any, optimizer: Any, accumulation: int | None) -> None:
     if engine.fp16_enabled():
-        raise ValueError(
+        raise ConfigError(
             "fp16 is not supported, because clusters would choose different loss scales. Use bf16 or fp32."
         )
     config = {key: value for key, value in engine._config._param_dict.items() if key not in RECIPE_KEYS}
     check_deepspeed_config(config, "DeepSpeed configuration")
     if engine.basic_optimizer is None:
-        raise ValueError("The DeepSpeed engine has no optimizer. Pass one to deepspeed.initialize.")
+        raise ConfigError("The DeepSpeed engine has no optimizer. Pass one to deepspeed.initialize.")
     if optimizer not in (None, engine.optimizer, engine.basic_optimizer):
-        raise ValueError(
+        raise ConfigError(
             f"The optimizer argument ({type(optimizer).__name__}) is not the DeepSpeed engine's optimizer. "
             "Pass only the engine."
         )
     if accumulation not in (None, steps := engine.gradient_accumulation_steps()):
-        raise ValueError(
+        raise ConfigError(
             f"accumulation is {accumulation}, but the DeepSpeed engine has gradient_accumulation_steps={steps}. "
             f"Set both to the same value."
         )
     if engine.dp_world_size != engine.world_size or engine.has_moe_layers:
-        raise ValueError(
+        raise ConfigError(
             "The DeepSpeed engine uses model parallelism (mpu) or deepspeed.moe layers, which are not supported. "
             "Use ZeRO alone."
         )
     if engine.zero_optimization_stage() == 0 and engine.bfloat16_enabled():
-        raise ValueError("bf16 is not supported with ZeRO stage 0. Set zero_optimization.stage to 1, 2 or 3.")
+        raise ConfigError(
+            "bf16 is not supported with ZeRO stage 0. Set zero_optimization.stage to 1, 2 or 3."
+        )

@@ -70,7 +70,9 @@ class StoreEndpoint:
     def _open(self, name: str, peer: str) -> Stream:
         with self._lock:
             if self._closed:
-                raise ConnectionError("cannot open a connection: this process is leaving the fleet")
+                raise ConnectionError(
+                    "this process is already shutting down, so it opens no new connections; no action is needed"
+                )
             stream = Stream(
                 self._client,
                 f"{FOLDER}/{peer}/{name}.",

@@ -119,7 +119,9 @@ class S3Store:
             self._credentials.get_frozen_credentials()  # refreshes those of a role, SSO or `credential_process`
         except Exception as error:
             self._reload_credentials()
-            raise StoreError(f"s3://{self._bucket}: the credentials cannot be renewed ({error})") from None
+            raise StoreError(
+                f"s3://{self._bucket}: the credentials cannot be renewed ({error}); log in to AWS again on this host"
+            ) from None
         try:
             yield
         except (

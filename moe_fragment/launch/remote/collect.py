@@ -60,7 +60,7 @@ def collect(config: FleetConfig, *, step: int | None = None, quiet: bool = False
             step = max(set.intersection(*map(set, saved.values())), default=0)
         elif lacking := [name for name, steps in saved.items() if step not in steps]:
             raise ConfigError(
-                f"cluster {' and '.join(lacking)} has no checkpoint of step {step}; available steps: "
+                f"no checkpoint of step {step} was found on {' and '.join(lacking)}; steps saved on {lacking[0]}: "
                 f"{', '.join(map(str, saved[lacking[0]])) or 'none'}"
             )
         for connection in connections.values():

@@ -87,7 +87,7 @@ def run_jobs(
                     if requested_s is not None and time.monotonic() - requested_s > notice_s + _GRACE_S:
                         raise LaunchError(
                             f"Slurm job {job} was told to stop, did not exit within the cluster's grace_period, "
-                            "and was cancelled"
+                            "and was cancelled. Raise grace_period in the topology if saving needs more time"
                         )
                     time.sleep(_POLL_S)
             finally:

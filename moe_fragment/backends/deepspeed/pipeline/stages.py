@@ -41,11 +41,16 @@ def pipeline_layers(model: Any, asked_by: str = "deepspeed: pipeline.stages") ->
     missing = {EMBEDDING, "layers", NORM} - children.keys()
     if decoder is model or not isinstance(head, nn.Module) or unknown or missing:
         problem = (
-            f"has {min(unknown)}" if unknown else f"lacks {min(missing)}" if missing else "has another head"
+            f"has {min(unknown)}"
+            if unknown
+            else f"lacks {min(missing)}"
+            if missing
+            else f"has no separate decoder and {HEAD}"
         )
         raise ConfigError(
-            f"{asked_by}: {type(model).__name__} cannot be split into pipeline stages: it {problem}; expected an "
-            f"embedding, layers, a norm and {HEAD}. Train it without pipeline parallelism."
+            f"{asked_by}: {type(model).__name__} cannot be split into pipeline stages: it {problem}. "
+            f"The model must consist of exactly {EMBEDDING}, layers, {NORM} and {HEAD}. "
+            "Train it without pipeline parallelism."
         )
     if model.config.model_type == "kolibri1_1" or "shared" in getattr(decoder.config, "indexer_types", ()):
         raise ConfigError(
