@@ -219,7 +219,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
             "num_local_experts": 1, "num_experts_per_tok": 1, "hidden_size": 8, "num_attention_heads": 1,
             "num_key_value_heads": 1,
         }}},
-        "placement.num_experts: 1 experts cannot be spread over 2 clusters",
+        "placement.policy: 1 experts cannot be spread over 2 clusters",
     ),
     "field of another strategy": (
         {"sync": {"strategy": "local_sgd", "overlap": 2}},

@@ -268,7 +268,8 @@ class Member:
             with self._lock:
                 self._requests.pop(number, None)
             raise FleetError(
-                f"the coordinator at {self.address} has not answered for {format_duration(patience_s)}"
+                f"the coordinator at {self.address} has not answered for {format_duration(patience_s)}; "
+                "check that it is running and reachable"
             ) from None
         if self._transport.failure:  # a coordinator in this process would blame the other clusters
             raise FleetError(self._transport.failure)

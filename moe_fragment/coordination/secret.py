@@ -20,6 +20,7 @@ SECRET = "MOE_FRAGMENT_SECRET"
 SECRET_FILE = "MOE_FRAGMENT_SECRET_FILE"
 """The environment variable that holds the path of a file containing the shared secret."""
 
+_SECRET_ADVICE = f"give every host the same secret in {SECRET} or {SECRET_FILE}"
 _GREETING = b"moe_fragment fleet 1\n"
 _CHALLENGE_BYTES = 32
 _PROOF_BYTES = 32
@@ -77,7 +78,7 @@ def handshake(secret: str, *, connecting: bool) -> Handshake:
         yield response
     peer_response = yield _PROOF_BYTES
     if not hmac.compare_digest(peer_response, expected):
-        raise AuthenticationError(f"the peer has a different secret; check {SECRET} or {SECRET_FILE}")
+        raise AuthenticationError(f"the peer has a different secret; {_SECRET_ADVICE}")
     if not connecting:
         yield response
 
@@ -101,9 +102,7 @@ def authenticate(connection: socket.socket, secret: str, *, connecting: bool) ->
             else:
                 received = read_exactly(connection, step)
                 if not received and connecting and num_sent == 2:
-                    raise AuthenticationError(
-                        f"the peer rejected our secret; check {SECRET} or {SECRET_FILE}"
-                    )
+                    raise AuthenticationError(f"the peer rejected our secret; {_SECRET_ADVICE}")
                 if not received:
                     raise ConnectionError("the peer closed the connection during authentication")
                 step = steps.send(received)

@@ -30,7 +30,9 @@ def newest_common(
         missing = [cluster for cluster, steps in enumerate(saved) if step not in steps]
         if all(not saved[cluster] or cluster in (absent or {}).get(step, ()) for cluster in missing):
             return step, missing
-    listing = ", ".join(f"{name} {list(steps)}" for name, steps in zip(clusters, saved, strict=True))
+    listing = ", ".join(
+        f"{name} has steps {list(steps)}" for name, steps in zip(clusters, saved, strict=True)
+    )
     raise FleetError(
         f"run {run} has checkpoints, but none that all clusters have: {listing}; "
         "restore the missing checkpoints or use a new run name"

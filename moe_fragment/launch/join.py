@@ -141,7 +141,7 @@ def join(
             if had_recipe_file and not recipe_path.exists():
                 # Not bad input: a remote launch keeps the recipe in the run directory, and rewrites it when it retries.
                 raise LaunchError(
-                    f"cluster {cluster} cannot be restarted because {recipe_path} was deleted"
+                    f"cluster {cluster} cannot be restarted because its recipe {recipe_path} was deleted"
                 ) from None
             raise
         except KeyboardInterrupt:
@@ -284,8 +284,8 @@ class _ClusterSupervisor:
         if elapsed_s > self._notice_s - (_MULTINODE_KILL_S if self._multinode else _KILL_S):
             raise LaunchError(
                 f"cluster {self._cluster} was killed {format_duration(elapsed_s)} after the signal to stop, "
-                "because it did not save and exit in time; it will resume from its last checkpoint. Increase "
-                "its grace_period in the topology, or --grace-period"
+                "because it did not save and exit in time. When restarted, it will resume from its last checkpoint. "
+                "To allow more time, increase its grace_period in the topology, or --grace-period"
             )
         wait_s = self._notice_s / 2
         if self._job_step.read() == PREEMPTED:

@@ -218,7 +218,9 @@ class RunWriter:
             try:
                 number = value if isinstance(value, int) else float(value)
             except (TypeError, ValueError):
-                raise ValueError(f"scalars: {name!r} is {value!r}, not a number") from None
+                raise ValueError(
+                    f"scalars: expected a number for the metric {name!r}, got {value!r}"
+                ) from None
             line[name] = number if math.isfinite(number) else None
         return line
 
@@ -258,7 +260,10 @@ class RunWriter:
         if array.dtype.kind not in "iu":
             raise ValueError(f"{argument}: expected an integer dtype, got {array.dtype}")
         if array.size and (array.min() < 0 or array.max() > np.iinfo(wanted.base).max):
-            raise ValueError(f"{argument}: a count is negative or above {np.iinfo(wanted.base).max}")
+            raise ValueError(
+                f"{argument}: a count is negative or above {np.iinfo(wanted.base).max}; "
+                f"got counts from {array.min()} to {array.max()}"
+            )
         record = np.zeros((), dtype=record_type)
         record["step"] = step
         record["values"] = array

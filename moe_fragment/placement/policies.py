@@ -78,7 +78,7 @@ def place_experts(
     else:
         if num_experts < len(names):
             raise PlacementError(
-                f"num_experts: {num_experts} experts cannot be spread over {len(names)} clusters by policy "
+                f"policy: {num_experts} experts cannot be spread over {len(names)} clusters by policy "
                 f"'{policy}'. This policy needs at least one expert per cluster. Use more experts, fewer clusters, "
                 "or policy 'manual'."
             )
@@ -183,7 +183,8 @@ def _read_table(
     if not isinstance(table, Mapping) or not table:
         raise PlacementError(
             "table: expected a non-empty mapping, either {cluster name: expert ids} or "
-            "{layer index: {cluster name: expert ids}}"
+            "{layer index: {cluster name: expert ids}}, "
+            f"got {table!r}"
         )
     if not any(isinstance(entry, Mapping) for entry in table.values()):
         return dict.fromkeys(layers, _read_row(table, names, num_experts, "table"))

@@ -107,13 +107,20 @@ class ModelShape(Section):
     @model_validator(mode="after")
     def _check(self) -> ModelShape:
         if self.context_layers is not None and self.context_layers > self.num_layers:
-            raise FieldError("context_layers", f"expected at most num_layers ({self.num_layers})")
+            raise FieldError(
+                "context_layers",
+                f"expected at most num_layers ({self.num_layers}), got {self.context_layers}",
+            )
         if self.trainable and not len(self.trainable.layers) == len(self.trainable.expert) == self.num_layers:
             raise FieldError(
-                "trainable", f"expected trainable parameter counts for each of the {self.num_layers} layers"
+                "trainable",
+                f"expected trainable parameter counts for each of the {self.num_layers} layers, got "
+                f"{len(self.trainable.layers)} counts in `layers` and {len(self.trainable.expert)} in `expert`",
             )
         if self.first_k_dense > self.num_layers:
-            raise FieldError("first_k_dense", f"expected at most num_layers ({self.num_layers})")
+            raise FieldError(
+                "first_k_dense", f"expected at most num_layers ({self.num_layers}), got {self.first_k_dense}"
+            )
         if self.num_experts and not 1 <= self.top_k <= self.num_experts:
             raise FieldError("top_k", f"expected 1 to num_experts ({self.num_experts}), got {self.top_k}")
         if self.top_k and not self.num_experts:
@@ -130,7 +137,10 @@ class ModelShape(Section):
             if self.head_dim is None and self.hidden_size % self.num_heads:
                 raise FieldError("head_dim", "required when num_heads does not divide hidden_size")
             if self.num_heads % self.num_kv_heads:
-                raise FieldError("num_kv_heads", f"expected a divisor of num_heads ({self.num_heads})")
+                raise FieldError(
+                    "num_kv_heads",
+                    f"expected a divisor of num_heads ({self.num_heads}), got {self.num_kv_heads}",
+                )
         return self
 
     @property
@@ -176,6 +186,7 @@ _FAMILIES: dict[str, dict[str, Any]] = {
 """Features that a model family always has but does not list in its configuration."""
 EXACT_FAMILIES = ("mixtral", "deepseek_v2", *_FAMILIES)
 """Families whose exact parameter count follows from the configuration. Others are counted by building the model."""
+_SHAPE_ADVICE = "Describe the model's dimensions in a YAML file and pass that file with --models"
 
 
 def from_transformers(
@@ -226,12 +237,14 @@ def _check_layout(config: Mapping[str, Any]) -> None:
     Examples are dense layers between MoE layers, layers without attention, and unrecognized expert-count fields.
     """
     if config.get("mlp_only_layers") or config.get("decoder_sparse_step", 1) != 1:
+        field = "mlp_only_layers" if config.get("mlp_only_layers") else "decoder_sparse_step"
         raise ConfigError(
-            "mlp_only_layers: the planner cannot model a config.json with dense layers between MoE layers"
+            f"{field}: the planner cannot model a config.json with dense layers between MoE layers. {_SHAPE_ADVICE}"
         )
     if config.get("moe_layer_freq", 1) != 1:
         raise ConfigError(
-            "moe_layer_freq: expected 1 in config.json; the planner cannot model dense layers between MoE layers"
+            f"moe_layer_freq: expected 1 in config.json, got {config['moe_layer_freq']!r}. The planner cannot model "
+            f"dense layers between MoE layers. {_SHAPE_ADVICE}"
         )
     for field in ("layer_types", "layers_block_type"):
         others = set(config.get(field) or ()) - {"full_attention", "sliding_attention", "chunked_attention"}
@@ -249,8 +262,7 @@ def _check_layout(config: Mapping[str, Any]) -> None:
         if counts and field not in known and isinstance(value, int) and value > 0:
             raise ConfigError(
                 f"{field}: the planner does not recognize this field in the config.json of "
-                f"{config.get('model_type', 'this model')}. Describe the model's dimensions in a YAML file and pass "
-                "that file with --models"
+                f"{config.get('model_type', 'this model')}. {_SHAPE_ADVICE}"
             )
 
 

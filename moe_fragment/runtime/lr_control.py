@@ -21,8 +21,8 @@ class LearningRateControl:
     def __init__(self, schedule: Any, shards: ShardedState) -> None:
         if isinstance(schedule, ReduceLROnPlateau):
             raise ConfigError(
-                "lr_scheduler: ReduceLROnPlateau depends on metrics that a rejoining cluster has missed; use a "
-                "scheduler that depends only on the step"
+                "lr_scheduler: ReduceLROnPlateau is not supported, because a cluster that rejoins after a failure "
+                "would lack the past metrics. Use a scheduler that depends only on the step"
             )
         self._schedule, self._shards = schedule, shards
         self._step, self._expected_counter = 0, self._counter()

@@ -68,7 +68,12 @@ class DomainConfig(Section):
         used = {"hub": {"path", "name", "split", *rows}, "files": {"files", *rows}}
         allowed = {"source", "weight"} | used.get(self.source, set())
         for field in sorted(self.model_fields_set - allowed):
-            raise FieldError(field, f"has no effect with source '{self.source}'")
+            sources = " or ".join(f"'{source}'" for source, fields in used.items() if field in fields)
+            default = "" if "source" in self.model_fields_set else " (the default)"
+            raise FieldError(
+                field,
+                f"has no effect with source '{self.source}'{default}; set `source` to {sources}, or remove `{field}`",
+            )
         for source, field in (("hub", "path"), ("files", "files")):
             if self.source == source and not getattr(self, field):
                 raise FieldError(field, f"required with source '{source}', but not given")

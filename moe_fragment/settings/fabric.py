@@ -88,7 +88,9 @@ class FabricConfig(RecipeSection):
     def _check_combinations(self) -> FabricConfig:
         if self.nccl and self.through is not None:
             raise FieldError(
-                "nccl", "has no effect with object_store, where clusters do not connect to each other"
+                "nccl",
+                "has no effect with object_store, where clusters do not connect to each other; "
+                "remove fabric.nccl",
             )
         timeouts = ("heartbeat_timeout", "exchange_timeout", "quorum_timeout", "join_timeout")
         for shorter, longer in pairwise(timeouts):

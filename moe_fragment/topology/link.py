@@ -53,9 +53,11 @@ class Link(UnitSection):
         if not 0 <= self.jitter_s < math.inf:
             raise FieldError("jitter", "expected a finite duration of zero or more")
         if not self.loss < 1:
-            raise FieldError("loss", "expected a packet loss rate below 100 %")
+            raise FieldError("loss", f"expected a packet loss rate below 100 %, got {100 * self.loss:g} %")
         if self.loss < 0:
-            raise FieldError("loss", "expected a packet loss rate of at least 0 %")
+            raise FieldError(
+                "loss", f"expected a packet loss rate of at least 0 %, got {100 * self.loss:g} %"
+            )
         return self
 
 
@@ -124,8 +126,7 @@ def _directions(entry: Mapping[str, Any]) -> tuple[tuple[Any, Any], ...]:
         if source is not None or target is not None:
             raise FieldError("between", "expected either `between`, or `from` and `to`, got both")
         if not isinstance(between, (list, tuple)) or len(between) != 2:
-            got = len(between) if isinstance(between, (list, tuple)) else repr(between)
-            raise FieldError("between", f"expected two clusters, such as [alpha, beta], got {got}")
+            raise FieldError("between", f"expected two clusters, such as [alpha, beta], got {between!r}")
         source, target = between
     elif source is None and target is None:
         raise FieldError(
@@ -175,5 +176,7 @@ def check_pairs(names: Sequence[str], pairs: Iterable[tuple[str, str, str]]) -> 
         for target in names:
             if source != target and (source, target) not in given:
                 raise FieldError(
-                    "links", f"no link from '{source}' to '{target}', every pair needs one each way"
+                    "links",
+                    f"no link from '{source}' to '{target}'. Every pair of clusters needs a link in each "
+                    "direction. Add this link, or add an entry with `between: all` as the default",
                 )

@@ -180,6 +180,10 @@ FILES = {"source": "files", "files": "x"}
             {"domains": {"x": FILES | {"split": "t"}}},
             "data.domains.x.split: has no effect with source 'files'",
         ),
+        (
+            {"domains": {"x": {"files": "x.txt"}}},
+            "data.domains.x.files: has no effect with source 'builtin' (the default); set `source` to 'files'",
+        ),
         ({"domains": {"x": FILES | {"weight": 0}}}, "data.domains: every weight is zero"),
         ({"domains": {"x": FILES | {"weight": -1}}}, "data.domains.x.weight: expected at least 0"),
         ({"domains": {"x": FILES | {"weight": float("inf")}}}, "data.domains.x.weight: "),
@@ -209,7 +213,7 @@ def test_a_mixture_must_fit_the_fleet(corpus: Path) -> None:
     with pytest.raises(ValueError, match=r"data\.domains\.down: its sampling weight is 0 on all clusters"):
         make_config(corpus, mixture=only_up).mixtures(CLUSTERS)
     silent = {n: {"source": "files", "files": "x", "weight": 0} for n in ("up", "down")}
-    with pytest.raises(ValueError, match=r"data\.mixture\.oslo: not given"):
+    with pytest.raises(ValueError, match=r"data\.mixture\.oslo: required, because all datasets"):
         make_config(corpus, domains=silent, mixture={"berlin": {"up": 1}, "pune": {"down": 1}}).mixtures(
             CLUSTERS
         )

@@ -268,7 +268,7 @@ def test_writer_rejects_invalid_input(tmp_path: Path) -> None:
             writer.step(3, scalars, {}, *good)
         with pytest.raises(KeyError, match="'tokens' is missing"):
             writer.step(4, {"loss": 1.0}, {}, *good)
-        with pytest.raises(ValueError, match="'loss' is 'low', not a number"):
+        with pytest.raises(ValueError, match="expected a number for the metric 'loss', got 'low'"):
             writer.step(4, scalars | {"loss": "low"}, {}, *good)  # type: ignore[arg-type]
         with pytest.raises(ValueError, match="is reserved"):
             writer.step(4, scalars | {"cluster": 1}, {}, *good)

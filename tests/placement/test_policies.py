@@ -79,12 +79,12 @@ def test_manual(table: Any, layers: Any) -> None:
     [
         (
             {"num_experts": 2},
-            "num_experts: 2 experts cannot be spread over 3 clusters by policy 'even'. This policy needs at "
+            "policy: 2 experts cannot be spread over 3 clusters by policy 'even'. This policy needs at "
             "least one expert per cluster. Use more experts, fewer clusters, or policy 'manual'.",
         ),
         (
             {"num_experts": 2, "policy": "capacity", "capacities": (1, 1, 1)},
-            "num_experts: 2 experts cannot be spread over 3 clusters by policy 'capacity'",
+            "policy: 2 experts cannot be spread over 3 clusters by policy 'capacity'",
         ),
         ({"clusters": ()}, "clusters: expected at least one cluster name, got none"),
         ({"clusters": ("alpha", "alpha")}, "clusters[1]: 'alpha' is used twice"),

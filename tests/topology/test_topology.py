@@ -240,7 +240,7 @@ RATE = "expected a rate with its unit such as '5 Gbit/s', got "
         (
             "links.0.between",
             ["alpha"],
-            "links[0].between: expected two clusters, such as [alpha, beta], got 1",
+            "links[0].between: expected two clusters, such as [alpha, beta], got ['alpha']",
         ),
         ("links.0.between", ..., "links[0].between: expected two clusters, such as [alpha, beta]"),
         (

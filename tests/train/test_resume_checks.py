@@ -45,7 +45,10 @@ def test_no_intact_checkpoint() -> None:
         FleetError, match=r"^cluster ada: 4 is damaged; cluster bob: 4 is damaged; run run has no"
     ):
         chosen([[4], [4]], ("ada", 4), ("bob", 4))
-    apart = "^cluster ada: 4 is damaged; run run has checkpoints, but none that all clusters have: ada [2], bob [4]"
+    apart = (
+        "^cluster ada: 4 is damaged; run run has checkpoints, but none that all clusters have: "
+        "ada has steps [2], bob has steps [4]"
+    )
     with pytest.raises(FleetError, match=apart.replace("[", r"\[")):
         chosen([[2, 4], [4]], ("ada", 4))
 

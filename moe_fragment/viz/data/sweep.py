@@ -204,7 +204,9 @@ def read_table(path: Path, columns: tuple[str, ...]) -> pd.DataFrame:
     try:
         result = pd.read_csv(path)
     except OSError as error:
-        raise ViewError(f"{path}: cannot be read ({error.strerror}); let the sweep finish first") from None
+        raise ViewError(
+            f"{path}: cannot be read ({error.strerror}); check the path, or let the sweep finish first"
+        ) from None
     except (ValueError, pd.errors.ParserError):
         raise ViewError(f"{path}: not a valid CSV file") from None
     if missing := [name for name in columns if name not in result]:
@@ -225,7 +227,9 @@ def read_results(path: str | Path, numeric: Sequence[str]) -> tuple[Path, pd.Dat
     table = table.assign(status=table["status"].astype(str).str.strip().str.lower())
     for column in numeric if len(table) else ():
         if not pd.api.types.is_numeric_dtype(table[column]):
-            raise ViewError(f"{file}: expected numbers in the column {column!r}; rerun the sweep")
+            raise ViewError(
+                f"{file}: expected numbers in the column {column!r}, got text; correct the file or rerun the sweep"
+            )
     return file, table
 
 

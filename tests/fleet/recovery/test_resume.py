@@ -256,7 +256,8 @@ def test_checkpoints_of_interrupted_attempts(fleets: Fleets, tmp_path: Path) -> 
         for step in steps:
             shutil.rmtree(tmp_path / "apart-2" / cluster / "checkpoints" / f"step-{step:08d}")
     error_text = (
-        "FleetError: run apart-2 has checkpoints, but none that all clusters have: ada [1, 4], bob [2, 3]; "
+        "FleetError: run apart-2 has checkpoints, but none that all clusters have: "
+        "ada has steps [1, 4], bob has steps [2, 3]; "
         "restore the missing checkpoints or use a new run name"
     )
     assert fleet.run(refused, attempt) == [[error_text, error_text], [error_text]]

@@ -179,7 +179,10 @@ def test_invalid_shapes_are_rejected(change: dict[str, Any], message: str) -> No
     [
         ({"hidden_size": None}, "hidden_size: required"),
         ({"hidden_size": -1}, "hidden_size: expected at least 1"),
-        ({"decoder_sparse_step": 2}, "cannot model a config.json with dense layers between MoE layers"),
+        (
+            {"decoder_sparse_step": 2},
+            "decoder_sparse_step: the planner cannot model a config.json with dense layers between MoE layers",
+        ),
         ({"moe_layer_freq": 2}, "moe_layer_freq: expected 1"),
         ({"n_shared_experts": "two"}, "n_shared_experts: expected an integer"),
     ],
