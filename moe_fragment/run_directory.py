@@ -104,7 +104,7 @@ def read_manifest(checkpoint: Path) -> tuple[dict[str, Any], str]:
         text = path.read_bytes()
         fields = json.loads(text.decode("utf-8"))
     except FileNotFoundError:
-        raise CheckpointError(f"{checkpoint}: no checkpoint there") from None
+        raise CheckpointError(f"{checkpoint}: no checkpoint there ({MANIFEST} is missing)") from None
     except OSError as error:
         raise DamagedError(f"{path}: cannot be read ({error.strerror})") from None
     except (ValueError, RecursionError):
@@ -113,7 +113,8 @@ def read_manifest(checkpoint: Path) -> tuple[dict[str, Any], str]:
         raise DamagedError(f"{path}: damaged")
     if fields["version"] != VERSION:
         raise CheckpointError(
-            f"{path}: checkpoint format version {fields['version']}, but this package reads version {VERSION}"
+            f"{path}: checkpoint format version {fields['version']}, but this package reads version {VERSION}; "
+            "use the moe_fragment release that wrote the checkpoint"
         )
     if _CHECKSUM in fields and fields.pop(_CHECKSUM) != _hash(fields):
         raise DamagedError(f"{path}: damaged since it was written: checksum mismatch")

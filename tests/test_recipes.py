@@ -199,7 +199,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "two precisions": (
         {"deepspeed": {"config": ZERO1, "clusters": {"bob": {**ZERO1, "bf16": {"enabled": True}}}}},
-        "deepspeed.clusters.bob: bf16 on one cluster and fp32 on another",
+        "deepspeed.clusters.bob: cluster bob trains in bf16, but cluster ada trains in fp32",
     ),
     "master weights in bf16": (
         zero(bf16={"enabled": True, "bf16_master_weights_and_grads": True}),

@@ -86,7 +86,11 @@ class Examples:
         self.format = ", ".join(table["format"].unique().to_pylist())
         self.fingerprint = hashlib.sha256(table["digest"].to_numpy().tobytes()).hexdigest()[:32]
         if not len(self.usable):
-            advice = "raise data.sequence_length" if self.truncated else "check the rows"
+            advice = (
+                "raise data.sequence_length"
+                if self.truncated
+                else "check for empty responses or fully masked labels"
+            )
             raise ConfigError(
                 f"{where}: none of the {len(table)} examples has a token to train on in its first {width} tokens; "
                 f"{advice}"

@@ -241,7 +241,7 @@ def _json_rows(stream: IO[str], column: str, may_wrap: bool) -> Iterator[tuple[s
         row = json.loads(first)
     except json.JSONDecodeError as error:
         if error.pos < len(first.rstrip()):
-            raise NotText(f"line {number}: not JSON ({error.msg})") from None
+            raise _not_json(number, error) from None
         text = ""
         for number, line in head:
             text += "\n" * (number - 1 - text.count("\n")) + line
@@ -255,7 +255,7 @@ def _json_rows(stream: IO[str], column: str, may_wrap: bool) -> Iterator[tuple[s
         try:
             yield "line", number, json.loads(line)
         except json.JSONDecodeError as error:
-            raise NotText(f"line {number}: not JSON ({error.msg})") from None
+            raise _not_json(number, error) from None
 
 
 def _multiline_json_rows(text: str, column: str) -> Iterator[tuple[str, int, Any]]:
@@ -267,7 +267,7 @@ def _multiline_json_rows(text: str, column: str) -> Iterator[tuple[str, int, Any
         try:
             value, position = decoder.raw_decode(text, start)
         except json.JSONDecodeError as error:
-            raise NotText(f"line {error.lineno}: not JSON ({error.msg})") from None
+            raise _not_json(error.lineno, error) from None
         if isinstance(value, list):
             for number, (row, offset) in enumerate(
                 zip(value, _entry_lines(text, start), strict=False), start=1
@@ -276,6 +276,12 @@ def _multiline_json_rows(text: str, column: str) -> Iterator[tuple[str, int, Any
         else:
             yield from _unwrapped(value, column, line)
         line += text.count("\n", start, position)
+
+
+def _not_json(line: int, error: json.JSONDecodeError) -> NotText:
+    # Some messages expect a position to follow, such as "Unterminated string starting at".
+    position = f" column {error.colno}" if error.msg.endswith(" at") else ""
+    return NotText(f"line {line}: not JSON ({error.msg}{position})")
 
 
 def _entry_lines(text: str, start: int) -> Iterator[int]:

@@ -239,8 +239,9 @@ def _pretokenized(row: Mapping[str, Any]) -> Example:
     for key in ("input_ids", "labels", "attention_mask", *_MASKS):
         if key in row:
             columns[key] = values = _nested(row[key], list, key)
-            if not all(isinstance(value, int) for value in values):
-                raise _expected(key, "a list of integers", values)
+            for index, value in enumerate(values):
+                if not isinstance(value, int):
+                    raise _expected(f"{key}[{index}]", "an integer", value)
             if len(values) != len(columns["input_ids"]):
                 raise _expected(key, f"{len(columns['input_ids'])} entries, as in input_ids", len(values))
     ids = columns["input_ids"]

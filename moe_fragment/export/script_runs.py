@@ -80,7 +80,8 @@ def restore_adapters(model: Any, configs: Mapping[str, Any]) -> Adapters:
         if isinstance(wrapper, lora.LoraLayer):
             if not isinstance(wrapper, lora.Linear) or wrapper.lora_variant or path in tied:
                 raise _unsupported(
-                    f"an adapter on {path}. Only plain LoRA on linear layers without tied weights is supported"
+                    f"an adapter on {path}, because export supports only plain LoRA on linear layers "
+                    "without tied weights"
                 )
             a, b = (f"{path}.lora_{factor}.default.weight" for factor in "AB")
             by_weight[f"{path}.weight"] = Adapter(a, b, wrapper.scaling["default"], path)
@@ -91,5 +92,5 @@ def restore_adapters(model: Any, configs: Mapping[str, Any]) -> Adapters:
 def _unsupported(feature: str) -> CheckpointError:
     return CheckpointError(
         f"cannot export a peft model with {feature}. Call model.save_pretrained() after the training loop of your "
-        "script instead, and launch it again; it resumes from the last checkpoint."
+        "script instead, then launch the script again. Training resumes from the last checkpoint."
     )

@@ -118,17 +118,17 @@ class TopologyChange:
         clusters = ",".join(self.retired)
         problem = (
             f"the recipe removes {' and '.join(self.retired)}, whose experts of step {step} are on no remaining "
-            f"cluster; first run the previous topology with placement.hand_over=[{clusters}]"
+            f"cluster. To transfer these experts, first run the previous topology with placement.hand_over=[{clusters}]"
         )
         if stale.difference(*(source.names for source in sources)):
             raise FleetError(
-                f"{problem}. There is no backup of the removed cluster's experts. If you still have that cluster's "
-                "run directory, you can instead copy it next to the run directory of a remaining cluster"
+                f"{problem}. Alternatively, copy the removed cluster's run directory next to the run directory of a "
+                "remaining cluster. There is no backup to restore these experts from"
             )
         if stale.difference(held_only_by(self.placement, may_be_stale, stale)):
             oldest = min(max(source.step for source in sources if name in source.names) for name in stale)
             raise FleetError(
-                f"{problem}. If the removed cluster is gone for good, add "
+                f"{problem}. If the removed cluster is gone for good, keep the new topology and add "
                 f"placement.retire_from_backup=[{clusters}] to use its experts of step {oldest} from a backup"
             )
 

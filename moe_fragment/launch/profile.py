@@ -105,8 +105,9 @@ def write_into(path: Path, measured: Topology) -> None:
         with path.open("w", encoding="utf-8") as file:
             editor.dump(data, file)
     except (OSError, YAMLError, KeyError, TypeError) as error:
+        reason = f"the key {error} is missing" if isinstance(error, KeyError) else str(error)
         raise ConfigError(
-            f"{path}: cannot write the measurements ({error}); omit --write to print them"
+            f"{path}: cannot write the measurements ({reason}); omit --write to print them"
         ) from None
 
 

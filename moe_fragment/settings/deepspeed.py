@@ -6,6 +6,7 @@ fleet, so a DeepSpeed configuration must not set them. Values set to `auto` are 
 
 from __future__ import annotations
 
+import reprlib
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -42,7 +43,7 @@ def load_deepspeed_config(path: Path) -> dict[str, Any]:
     """Read a DeepSpeed JSON file; raise `ConfigError` if it is missing or malformed."""
     config = load_json(path)
     if not isinstance(config, dict):
-        raise ConfigError(f"{path}: expected a JSON object")
+        raise ConfigError(f"{path}: expected a JSON object of DeepSpeed settings, got {reprlib.repr(config)}")
     return config
 
 
@@ -129,7 +130,9 @@ def _check_pipeline(config: Mapping[str, Any]) -> None:
     if offloads(config):
         # Offloading forces DeepSpeed's gradient norm, which deadlocks if stages have different parameter groups.
         raise FieldError(
-            "zero_optimization.offload_optimizer", "is not supported with pipeline.stages; remove one"
+            "zero_optimization.offload_optimizer",
+            f"is not supported with pipeline.stages above 1 (got {stages}); turn off offloading, or set "
+            "pipeline.stages to 1",
         )
 
 

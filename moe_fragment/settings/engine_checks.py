@@ -51,9 +51,11 @@ def check_engines(recipe: FleetConfig, engines: Engines, topology: Topology) -> 
                 "that rank's share of the experts",
             )
         if is_bf16(config) != is_bf16(engines[first]):
+            in_bf16, in_fp32 = (name, first) if is_bf16(config) else (first, name)
             raise FieldError(
                 f"deepspeed.clusters.{name}",
-                "bf16 on one cluster and fp32 on another; clusters exchange activations, so use one precision",
+                f"cluster {in_bf16} trains in bf16, but cluster {in_fp32} trains in fp32. Clusters exchange "
+                "activations, so set bf16.enabled to the same value on every cluster",
             )
     check_overlap(recipe, engines)
     if recipe.chain is not None:

@@ -109,7 +109,10 @@ class ExpertsConfig(RecipeSection):
     @model_validator(mode="after")
     def _check_replica_options(self) -> ExpertsConfig:
         if self.replica_refresh_every is not None and self.exchange != "replicas":
-            raise FieldError("replica_refresh_every", "has no effect without exchange: replicas; remove it")
+            raise FieldError(
+                "replica_refresh_every",
+                f"has no effect with exchange: {self.exchange}; remove this field, or set exchange to replicas",
+            )
         if self.on_cluster_loss != "replicas" and not self.uses_remote_experts:
             raise FieldError(
                 "on_cluster_loss",

@@ -161,7 +161,9 @@ class Sweep:
         seen: set[str] = set()
         for run in runs:
             if run.name.lower() in seen:
-                raise ConfigError(f"{path}: runs: the name '{run.name}' is used twice")
+                raise ConfigError(
+                    f"{path}: runs: the name '{run.name}' is used twice (ignoring case); rename one run"
+                )
             seen.add(run.name.lower())
         sweep = cls(path=path, config=config, recipe=recipe, jobs=(), varied=())
         jobs = tuple(_jobs(sweep, runs, rest))
@@ -206,7 +208,8 @@ def _check(recipe: Recipe, checked: set[str]) -> None:
     topology = recipe.fleet()
     if not topology.is_local:
         raise ConfigError(
-            "topology.clusters: sweeps run only on local processes; use a topology without hosts"
+            "topology.clusters: sweeps run only on local processes; give every cluster a `processes` "
+            "count, and no `hosts` or `start` field"
         )
     key = json.dumps(recipe.model_dump(exclude=_UNCHECKED), default=str)
     if key not in checked:

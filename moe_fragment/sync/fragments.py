@@ -10,7 +10,15 @@ import re
 from collections import defaultdict
 from collections.abc import Mapping
 
+from moe_fragment.schema import ConfigError
+
 _LAYER = re.compile(r"\.(\d+)\.")
+
+
+class FragmentCountError(ConfigError):
+    """`sync.fragments` asks for more fragments than this rank's parameters can be split into."""
+
+    is_rank_specific = True  # pipeline stages hold different numbers of layers
 
 
 def split(sizes: Mapping[str, int], count: int) -> list[dict[str, int]]:
@@ -19,7 +27,7 @@ def split(sizes: Mapping[str, int], count: int) -> list[dict[str, int]]:
     The result does not depend on the order of `sizes`.
 
     Raises:
-        ValueError: `count` exceeds `max_fragments(sizes)`.
+        FragmentCountError: `count` exceeds `max_fragments(sizes)`.
     """
     layers: dict[int, list[str]] = defaultdict(list)
     outside = []
@@ -30,9 +38,9 @@ def split(sizes: Mapping[str, int], count: int) -> list[dict[str, int]]:
         else:
             outside.append(name)
     if max_fragments(sizes) < count:
-        raise ValueError(
-            f"expected at most {max_fragments(sizes)} fragments (one per layer, plus one per parameter outside the "
-            f"layers), got {count}; lower sync.fragments"
+        raise FragmentCountError(
+            f"sync.fragments: expected at most {max_fragments(sizes)} fragments (one per layer, plus one per "
+            f"parameter outside the layers), got {count}"
         )
     fragments: list[dict[str, int]] = [{} for _ in range(count)]
     for position, layer in enumerate(sorted(layers)):

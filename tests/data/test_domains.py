@@ -117,6 +117,7 @@ def test_a_text_column_takes_precedence_unless_a_format_is_set(
         ({"instruction": "Q"}, "missing required columns: expected"),
         ({"input_ids": [1, 10**6]}, "input_ids: 1000000 is outside the vocabulary"),
         ({"input_ids": [1, 2], "labels": [2, -100]}, "labels[0]: expected -100 or the unshifted input id 1"),
+        ({"input_ids": [1] * 9 + [2.5]}, "input_ids[9]: expected an integer, got 2.5"),
         ({"input_ids": [1, 2], "labels": [1]}, "labels: expected 2 entries"),
     ],
 )

@@ -143,6 +143,7 @@ CHAT = b'{"id": 1, "messages": [{"role": "user", "content": "hi"}], "summary": "
             r"line 3: no text .*; is it 'text_column: txt'\?",
         ),
         ("a.jsonl", b'{"text": "a"}\nnot json\n', r"line 2: not JSON \(Expecting value\)"),
+        ("a.jsonl", b'{"text": "a"}\n{"text": "b', r"line 2: not JSON \(Unterminated .* at column 10\)"),
         ("a.jsonl", b'{"text": "a" "b"}\n{}', r"line 1: not JSON \(Expecting ',' delimiter\)"),
         ("a.jsonl", b'{"text": 3}', r"line 1: no text under 'text', only 'text' \(a number\)"),
         ("a.jsonl", CHAT * 2, r"line 1: .* 'messages' \(a list\), .*; .* 'format: messages'"),

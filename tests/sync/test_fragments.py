@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from moe_fragment.schema import ConfigError
 from moe_fragment.sync.fragments import split
 
 
@@ -27,7 +28,7 @@ def model_of(layers: int, layer: int, outside: list[int]) -> dict[str, int]:
 def test_every_parameter_once(layers: int, layer: int, outside: list[int], count: int, seed: int) -> None:
     sizes = model_of(layers, layer, outside)
     if layers + len(outside) < count:
-        with pytest.raises(ValueError, match=f"expected at most {layers + len(outside)} fragments"):
+        with pytest.raises(ConfigError, match=f"expected at most {layers + len(outside)} fragments"):
             split(sizes, count)
         return
     fragments = split(sizes, count)

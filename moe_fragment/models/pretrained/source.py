@@ -85,7 +85,7 @@ class Source:
         if download:
             on_hub = (file_exists(self.name, name, revision=self.revision) for name in names)
             if self.revision and not is_offline_mode() and any(on_hub):  # `find` hides outages
-                raise ConnectionError("the Hub did not deliver the weights; try again")
+                raise ConnectionError("downloading the weights from the Hugging Face Hub failed; try again")
             raise FileNotFoundError(
                 f"the model has no weight file: found neither {SAFE_WEIGHTS_NAME} nor {WEIGHTS_NAME}"
             )

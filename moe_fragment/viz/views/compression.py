@@ -119,7 +119,9 @@ class CompressionView(View):
     def train(self, **choices: Any) -> Training:
         """Start training a new run in the background. `choices` may set `strategy`, `every`, `codec` and `steps`."""
         if self.new is None:
-            raise ViewError("training needs the sweep's YAML file: CompressionView(..., sweep_file=...)")
+            raise ViewError(
+                "training needs the sweep's YAML file; create the view with CompressionView(..., sweep_file=...)"
+            )
         self.set(**{f"new_{name}": value for name, value in choices.items()})
         return self.new.training.start()
 
