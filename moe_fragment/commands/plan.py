@@ -304,6 +304,7 @@ def plan(
     from moe_fragment.planning.search.recipe_writer import new_file, write_recipe
     from moe_fragment.planning.search.render import as_json as plan_json
     from moe_fragment.planning.search.render import print_plan
+    from moe_fragment.schema.errors import ConfigError
 
     query = PlanQuery(
         model=model,
@@ -347,10 +348,10 @@ def plan(
     )
     if write is not None:
         if result.best.excess > 1:
-            raise ValueError(f"{result.advice[0]}; no recipe was written")
+            raise ConfigError(f"{result.advice[0]}; no recipe was written")
         if result.best_launchable is None:
             reason = next(iter(result.launch_warnings), "No plan fits in memory")
-            raise ValueError(f"{reason}; no recipe was written")
+            raise ConfigError(f"{reason}; no recipe was written")
         write_recipe(
             result.best_launchable, query.full_topology(), write, loaded, pretrained=query.pretrained
         )

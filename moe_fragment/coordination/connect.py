@@ -87,7 +87,7 @@ def connect_with_retry(
         if left_s <= 0 or cancelled():
             raise FleetError(
                 f"no coordinator answers at {address} within {format_duration(patience_s)}{reason}; check that "
-                "it is running and reachable"
+                "the coordinator is running and reachable"
             )
         try:
             connection = transport.connect(max(left_s, 0.1))
@@ -99,7 +99,9 @@ def connect_with_retry(
             return handshake(connection, max(left_s, 0.1))
         except AuthenticationError as error:
             connection.close()
-            raise FleetError(f"{address} is not the coordinator of this fleet: {error}") from None
+            raise FleetError(
+                f"authentication failed, or {address} is not the coordinator of this fleet: {error}"
+            ) from None
         except OSError as error:
             connection.close()
             reason = f": {error}"

@@ -217,9 +217,10 @@ def check_layer(
     may list an expert twice. `where` is the field name to show in error messages.
     """
     if not isinstance(held, (list, tuple)) or len(held) != len(clusters):
+        found = f"a list of length {len(held)}" if isinstance(held, (list, tuple)) else repr(held)
         raise PlacementError(
             f"{where}: expected a list of expert ids for each of the {len(clusters)} clusters "
-            f"{', '.join(clusters)}"
+            f"{', '.join(clusters)}; got {found}"
         )
     placed: set[int] = set()
     for name, experts in zip(clusters, held, strict=True):

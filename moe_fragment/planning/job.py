@@ -97,7 +97,8 @@ class Job(Section):
         if self.tokens is not None and self.tokens < self.tokens_per_step:
             raise FieldError(
                 "tokens",
-                f"expected at least {self.tokens_per_step}, the number of tokens in one training step",
+                f"expected at least {self.tokens_per_step}, the number of tokens in one training step, "
+                f"got {self.tokens:.15g}",
             )
         if self.tokens is None and (self.budget_usd or self.deadline_s):
             raise FieldError(

@@ -206,7 +206,8 @@ class TrainLoop:
                 STEP_DISCARDED, f"step {index + 1} failed and is retried: {step.report.reason}"
             )
         raise FleetError(
-            f"step {index + 1} failed {attempts} times in a row (fabric.max_retries): {step.report.reason}"
+            f"step {index + 1} failed {attempts} times in a row (fabric.max_retries is {attempts - 1}). "
+            f"Last failure: {step.report.reason}"
         )
 
     def _open_step(self, index: int, scope: ExitStack) -> tuple[Step, StepTotals]:
@@ -337,7 +338,7 @@ class TrainLoop:
             self.executor.engine.fragmented.route_locally(is_local)
         except ValueError as error:
             raise ConfigError(
-                f"experts.exchange: local routes tokens only to this cluster's experts, which failed: {error}"
+                f"this cluster holds too few experts for `experts.exchange: local`: {error}"
             ) from None
 
     def _finish_catch_up(self) -> None:

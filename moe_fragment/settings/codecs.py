@@ -108,7 +108,8 @@ def split_stage(entry: object) -> tuple[str, object]:
     if isinstance(entry, Mapping):
         if len(entry) != 1:
             raise ValueError(
-                f"expected one codec stage per mapping, got {len(entry)}: {', '.join(map(str, entry))}"
+                f"expected one codec stage per mapping, got {len(entry)}: {', '.join(map(str, entry)) or '{}'}. "
+                "To combine stages, write a list with one entry per stage."
             )
         ((name, options),) = entry.items()
     if not isinstance(name, str):

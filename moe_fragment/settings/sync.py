@@ -141,7 +141,8 @@ class SyncConfig(RecipeSection):
             if given["strategy"] != PRESETS[name]["strategy"]:
                 raise FieldError(
                     "strategy",
-                    f"preset {name} requires strategy {PRESETS[name]['strategy']}; remove sync.strategy or sync.preset",
+                    f"preset {name} requires strategy {PRESETS[name]['strategy']}, "
+                    f"got {standard_value('sync.strategy', given['strategy'])!r}; remove sync.strategy or sync.preset",
                 )
         strategy = given.get("strategy", ALL_REDUCE)
         if not isinstance(strategy, str) or strategy not in STRATEGIES:
@@ -173,7 +174,11 @@ class SyncConfig(RecipeSection):
         if codec.lossless and self.error_feedback is not None:
             raise FieldError("error_feedback", "has no effect without a lossy codec; remove it")
         if self.outer.fit and not self.outer.momentum:
-            raise FieldError("outer.auto_scale", "has no effect without outer momentum")
+            raise FieldError(
+                "outer.auto_scale",
+                "has no effect without outer momentum; set sync.outer.auto_scale to false, or sync.outer.momentum "
+                "above 0",
+            )
         if self.guard is not None and codec.sparse:
             raise FieldError(
                 "guard",

@@ -40,7 +40,9 @@ def check_address(text: str) -> None:
     """Raise `ValueError` unless the text is a valid `host:port` address."""
     match = _ADDRESS.fullmatch(text)
     if match is None or not 0 < int(match["port"]) < 65536:
-        raise ValueError(f"expected 'host:port', got {text!r}")
+        raise ValueError(
+            f"expected 'host:port', got {text!r}. Use a port from 1 to 65535, as in node1:29400 or [fd00::1]:29400."
+        )
 
 
 class TopologyError(ConfigError):

@@ -257,6 +257,26 @@ def test_invalid_options_are_rejected(run_plan: Any, words: list[str], message: 
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["--tokens", "1e12", "--budget", "1"], "No plan stays within"),
+        (["--dtype", "fp8"], "launch cannot run them"),
+    ],
+)
+def test_write_without_a_usable_plan_is_an_input_error(
+    run_plan: Any, home: Path, words: list[str], message: str
+) -> None:
+    (home / "config.json").write_text(json.dumps(MODEL))
+    job = ["--model", str(home), *ARGS[2:], "--topology", "fleet.yaml", "--strategy", "allreduce"]
+    code, out, err = run_plan(*job, *words, "--write", "new.yaml")
+    assert (code, out) == (2, "")
+    assert message in err
+    assert err.endswith("; no recipe was written\n")
+    assert not (home / "new.yaml").exists()
+
+
+@pytest.mark.slow
 def test_output_path_is_checked_before_the_search(
     run_plan: Any, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -57,7 +57,10 @@ class ZeroShards(ShardedState):
             if parameter.requires_grad and id(parameter) not in seen
         ]
         if missing:
-            raise ValueError(f"{missing[0]} is trainable but in no optimizer group. Add it or freeze it.")
+            raise ValueError(
+                f"parameter {missing[0]} is trainable but in no optimizer group. Add it to the optimizer, or set "
+                "requires_grad=False."
+            )
         all_sizes = {name: size for sizes in gather(self.canonical_sizes) for name, size in sizes.items()}
         self.canonical_sizes = dict(sorted(all_sizes.items()))
         self._muon_names: set[str] = set()

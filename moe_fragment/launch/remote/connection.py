@@ -65,7 +65,12 @@ class AgentConnection:
         self.send(json.dumps(request).encode() + b"\n")
         if not any(line.endswith(READY) for line in iter(lambda: self.stdout.readline(1 << 16), b"")):
             code = self._process.wait()
-            python = "" if code == _UNREACHABLE else f"; start.python is {(cluster.start or Start()).python}"
+            python = ""
+            if code != _UNREACHABLE:
+                python = (
+                    "; check that moe_fragment is installed on that host for "
+                    f"`{(cluster.start or Start()).python}` (start.python in the topology)"
+                )
             raise LaunchError(
                 f"cluster {cluster.name} cannot be started on {self._host}: {self._failure_reason(code)}{python}"
             )
@@ -96,7 +101,7 @@ class AgentConnection:
 
     def _failure_reason(self, code: int) -> str:
         self._listener.join(_HEARTBEAT_S)
-        return self._last_error or f"code {code}"
+        return self._last_error or f"exit code {code}"
 
     def _read_stderr(self) -> None:
         assert self._process.stderr is not None

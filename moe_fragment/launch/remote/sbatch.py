@@ -87,7 +87,7 @@ def _submit_with_retries(script: Path, resources: Sequence[str]) -> str:
             if not result.returncode:
                 return result.stdout.partition(";")[0].strip()
             lines = [line.removeprefix("sbatch: error: ") for line in result.stderr.strip().splitlines()]
-            reason = "; ".join(lines) or f"code {result.returncode}"
+            reason = "; ".join(lines) or f"exit code {result.returncode}"
             if not _TRANSIENT.search(reason):
                 raise ConfigError(f"sbatch refuses the job: {reason}")
         write_log(f"Slurm is unavailable ({reason}); retrying in {wait_s:g} s")

@@ -42,7 +42,8 @@ class _JobInputs(Inputs):
         if self.tokens is not None and self.tokens < self.seq * self.batch:
             raise FieldError(
                 "tokens",
-                f"expected at least {self.seq * self.batch}, the number of tokens in one training step",
+                f"expected at least {self.seq * self.batch}, the number of tokens in one training step, "
+                f"got {self.tokens:.15g}",
             )
         job = Job(
             model=self.model,
@@ -124,10 +125,10 @@ class WholePlan(_JobInputs):
             """
             listed = next((row for row in result().choices if row.clusters == tuple(self.clusters)), None)
             if listed is None:
-                known = "; ".join(", ".join(row.clusters) for row in result().choices)
+                known = ", ".join(str(list(row.clusters)) for row in result().choices)
                 raise FieldError(
                     "clusters",
-                    f"the planner did not simulate this combination of clusters; choose one of: {known}",
+                    f"the planner did not simulate the combination {list(self.clusters)}; choose one of: {known}",
                 )
             alone = self._plan(self.topology, "topology", listed.clusters).choices
             standalone = next(row for row in alone if row.clusters == listed.clusters)
