@@ -101,7 +101,8 @@ def write_into(path: Path, measured: Topology) -> None:
                     if name in cluster
                 }
             )
-        mapping["links"][:] = _measured_links(mapping["links"], measured)
+        if measured.links:
+            mapping["links"][:] = _measured_links(mapping["links"], measured)
         with path.open("w", encoding="utf-8") as file:
             editor.dump(data, file)
     except (OSError, YAMLError, KeyError, TypeError) as error:

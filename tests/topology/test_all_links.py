@@ -66,3 +66,11 @@ def test_profile_adds_explicit_entries(tmp_path: Path) -> None:
     for _ in range(2):
         write_into(path, result)
         assert Topology.load(path) == result
+
+
+def test_profile_writes_a_single_cluster_without_links(tmp_path: Path) -> None:
+    path = tmp_path / "topology.yaml"
+    path.write_text(yaml.safe_dump({"clusters": CLUSTERS[:1]}))
+    measured = Topology.from_dict({"clusters": [CLUSTERS[0] | {"bandwidth": "100 Gbit/s"}]})
+    write_into(path, measured)
+    assert Topology.load(path) == measured
