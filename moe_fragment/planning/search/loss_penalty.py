@@ -47,6 +47,9 @@ MASKING = {0.0: 0.0, 0.5: 0.055, 0.75: 0.055}
 OWNER_ONLY = {0.0: 0.0, 0.5: 0.025, 0.75: 0.043, 1.0: 0.055}
 """Relative loss increase if experts train only on their owner's tokens, by the fraction of experts that are frozen
 replicas. Measured like `MASKING`, except that the last point is assumed to equal masking."""
+PRETRAINED_OWNER_ONLY = {share: increase * 0.0056 / OWNER_ONLY[0.5] for share, increase in OWNER_ONLY.items()}
+"""`OWNER_ONLY` for fine-tuning. On two clusters, `benchmarks.replicas.finetune` measured 0.67 %, of which int8 accounts
+for 0.11 %. The other points are assumed to shrink in proportion."""
 PRETRAINED_MASKING = 3.510 / 3.185 - 1
 """Relative increase in the held-out loss of granite-3.1-1b-a400m after 30 steps with half of its experts masked. It is
 charged for any fraction, because masking a quarter already made the gradients unrelated to the true ones."""
@@ -105,8 +108,11 @@ def _expert_penalties(job: Job, candidate: Candidate) -> Iterator[tuple[float, s
         if increase := REPLICA_QUANTIZATION[job.replica_quantization]:
             yield increase, f"{job.replica_quantization} replicas: measured on a pretrained model"
         if count_trainable(job.model).experts:
-            source = "experts train only on their owner's tokens: measured on a small new model"
-            yield _interpolate(OWNER_ONLY, remote), source
+            table, model = (
+                (PRETRAINED_OWNER_ONLY, "pretrained") if job.is_pretrained else (OWNER_ONLY, "small new")
+            )
+            source = f"experts train only on their owner's tokens: measured on a {model} model"
+            yield _interpolate(table, remote), source
     elif job.link_bytes or job.shared_bytes:
         requested, kept = (counts.sum() for counts in dispatch_counts(job, candidate))
         if kept != requested:

@@ -85,6 +85,7 @@ def test_unpublished_penalty_doubles_the_tokens() -> None:
         ("local", 2, True, 0.102),
         ("replicas", 2, False, 0.025),
         ("replicas", 4, False, 0.043),
+        ("replicas", 2, True, 0.0056),
         ("tokens", 4, True, 0.0),
     ],
 )
