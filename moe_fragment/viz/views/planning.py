@@ -251,10 +251,10 @@ class PlanView(View):
                 self._search.submit((question, self.state["every"]))
 
     def _work(self, request: tuple[SearchRequest, int], check: Callable[[], None]) -> Plan | str:
-        """Search for training plans in the background, and return the result or an error message.
+        """Run the planner and return its ranked plans, or an error message. The worker thread calls this.
 
-        `request` holds the search inputs and a sync interval. After the search, each sync method is simulated at that
-        interval and cached for the charts. `check` is called often and may raise to cancel.
+        `request` holds the search inputs and the sync interval, in steps, that the charts show. The simulations for
+        those charts run here too, so that drawing is quick. `check` is called often and may raise to cancel.
         """
         question, every = request
         answer = self._answer[1]
