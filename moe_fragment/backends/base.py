@@ -23,7 +23,11 @@ class BrokenChainError(FleetError):
 
 @dataclass
 class StageTimes:
-    """Timings of one pipeline rank in one step, in seconds."""
+    """Timings of one pipeline rank in one step, in seconds.
+
+    `busy_s` is the time spent in forward and backward passes. `until_s` is the elapsed time from the start of the step
+    until this rank finishes its last backward pass.
+    """
 
     busy_s: float = 0.0
     """Time spent in forward and backward passes, including their waits for other clusters."""

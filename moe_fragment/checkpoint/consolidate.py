@@ -46,9 +46,9 @@ class ConsolidatedModel:
             fragment["tokens"] for sync in first.manifest.sync["rounds"] for fragment in sync["own"]
         ):
             raise CheckpointError(
-                f"{first.path}: the clusters' trunks diverged too far to be averaged. To average them anyway, "
-                "raise the divergence limit sync.guard.refuse. Then resume the run with a larger train.steps, so "
-                "that another outer step runs."
+                f"{first.path}: the run's final outer step was refused because the clusters' trunks "
+                "diverged too far to be averaged. To average them anyway, raise the limit sync.guard.refuse. "
+                "Then resume with a larger train.steps, because outer steps run only during training."
             )
         served = {
             name: checkpoint

@@ -6,7 +6,7 @@ transfers start sooner and fills later waits: in backward, in the next forward, 
 The queue is first in, first out, so results do not depend on message timing. Only torch's grouped matmul is
 delayed; biases, and GPUs without that kernel, use plain autograd.
 
-Legend: P token-expert pairs, E experts, I input features, O output features.
+Shape symbols in this module: P token-expert pairs, E experts, I input features, O output features.
 """
 
 from __future__ import annotations

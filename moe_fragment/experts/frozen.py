@@ -4,7 +4,8 @@ peft's `target_parameters` computes `W + B @ A` for every expert in each forward
 backward. Here an adapter is applied to the tokens instead, `x @ W.T + (x @ A.T) @ B.T`, so no tensor of the size of `W`
 is allocated. Frozen weights may be stored in a narrower dtype than the tokens.
 
-Legend: P token-expert pairs, E experts, D model width, I input features, O output features, R adapter rank.
+Shape symbols in this module: P token-expert pairs, E experts, D model width, I input features, O output features, R
+adapter rank.
 """
 
 from __future__ import annotations

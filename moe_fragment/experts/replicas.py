@@ -3,7 +3,7 @@
 Gradients flow through a replica to its input and routing weights, but its own weights get none. Replicas are not
 parameters of the model, so the optimizer, DeepSpeed and checkpoints never see them.
 
-Legend: T tokens, K experts per token.
+Shape symbols in this module: T tokens, K experts per token.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ Importance is the fraction of the top-K router score lost by rerouting.
 With other models, the skipped experts are dropped and the remaining routing weights are rescaled. Importance is the
 dropped fraction of the routing weight.
 
-Legend: T tokens, K experts per token, E experts, C clusters, B histogram bins.
+Shape symbols in this module: T tokens, K experts per token, E experts, C clusters, B histogram bins.
 """
 
 from __future__ import annotations

@@ -129,10 +129,13 @@ class CommitVoter(RendezvousClient):
     def _run_vote(self, local_outcome: int, values: list[float]) -> tuple[list[list[float]] | None, bool]:
         """Exchange votes with the other clusters on whether to apply the current step.
 
-        `local_outcome` is this cluster's vote. `values` are extra numbers to send with it, such as metrics.
+        `local_outcome` is this cluster's vote, an integer code for how the step ended here.
+        `values` are extra numbers to send with it, such as metrics.
 
         Returns:
-            `(votes, repeat)`. `votes` has one entry per cluster, or is None if no cluster received all votes.
+            `(votes, repeat)`. `votes` has one list per cluster, or is None if no cluster received all votes.
+            Each list starts with that cluster's outcome code, followed by its `values`. The code's higher bits carry
+            requests, such as to save a checkpoint.
             `repeat` is True if the caller must try again because some clusters were still in the previous vote.
         """
         self._vote_count += 1

@@ -4,11 +4,11 @@ The clusters may have different numbers of ranks. A micro-batch's tokens are the
 split evenly over the rails. Each sending gateway gathers its tokens from the ranks of its cluster. The receiving
 gateway scatters them to its own cluster's ranks. If every rank is a gateway, no gather or scatter is needed.
 
-Why this cannot deadlock: every rank has one thread per peer and direction, which handles the micro-batches in order.
-A rank posts its sends before it waits, and a gateway keeps receiving however far behind its ranks are. After a
-failure, gateways substitute zeros, so every posted intra-cluster operation completes.
+Why this cannot deadlock: every rank has one sending and one receiving thread per adjacent cluster. Each thread handles
+the micro-batches in order. A rank posts its sends before it waits, and a gateway keeps receiving however far behind
+its ranks are. After a failure, gateways substitute zeros, so every posted intra-cluster operation completes.
 
-Legend: M micro-batches, R local ranks.
+Shape symbols in this module: M micro-batches, R local ranks.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ into two matrices, which cannot be split between clusters. Here they become two 
 stacked by expert along the first dimension, so that placement, ZeRO and checkpoints treat them like any other expert
 parameter. `Adapter.to_peft` restores peft's layout.
 
-Legend: E experts, I input features, O output features, R rank.
+Shape symbols in this module: E experts, I input features, O output features, R rank.
 """
 
 from __future__ import annotations

@@ -32,9 +32,10 @@ def check_not_adapted(module: nn.Module, name: str) -> None:
     """Raise `ValueError` if `module`, which holds the routed experts called `name`, is a peft wrapper."""
     if hasattr(module, "base_layer") or hasattr(module, "original_module"):
         raise ValueError(
-            f"peft wraps the routed experts {name}, so they cannot be sharded over clusters. Adapt only other "
+            f"peft wraps the routed experts {name}, so they cannot be sharded over clusters. Restrict peft to other "
             "layers, such as target_modules=['q_proj', 'v_proj']. Note that 'all-linear' and MLP projection names "
-            "can match the experts. To adapt the experts, use model.lora in a recipe."
+            "can match the experts. To adapt the experts, set model.lora in a recipe instead of calling peft "
+            "yourself. That setting gives each expert its own adapter, so sharding still works."
         )
 
 

@@ -3,7 +3,7 @@
 The inputs of each experts module are recorded, so this works for every model family and shows the final routing,
 after biases, group limits and renormalization.
 
-Legend: T tokens, K experts per token, L MoE layers.
+Shape symbols in this module: T tokens, K experts per token, L MoE layers.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The routing decisions for one text, stored as arrays so that they can be displayed without the model.
 
-Legend: L MoE layers, T tokens, K experts per token.
+Shape symbols in this module: L MoE layers, T tokens, K experts per token.
 """
 
 from __future__ import annotations

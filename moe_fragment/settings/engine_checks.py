@@ -39,8 +39,8 @@ def check_engines(recipe: FleetConfig, engines: Engines, topology: Topology) -> 
         if offloads(config) and recipe.local_shares(topology, name) is not None:
             raise FieldError(
                 "experts.expert_parallel",
-                f"expected false with zero_optimization.offload_optimizer (cluster {name}), which already shards the "
-                "experts' optimizer state",
+                f"conflicts with zero_optimization.offload_optimizer on cluster {name}, because offloading already "
+                "shards the experts' optimizer state. Set experts.expert_parallel to false.",
             )
         shares, width = recipe.experts.local_parallel, size // stages
         if isinstance(shares, dict) and name in shares and len(shares[name]) != width:

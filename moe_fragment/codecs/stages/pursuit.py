@@ -18,7 +18,8 @@ A payload contains, in order:
 
 Atoms are stored in rounds: the first atom of every block, then the second, and so on.
 
-Legend: B blocks, G groups per block, W values per group, D maximum atoms per block, S atoms per payload.
+Shape symbols in this module: B blocks, G groups per block, W values per group, D maximum atoms per block, S atoms per
+payload.
 """
 
 from __future__ import annotations

@@ -130,6 +130,7 @@ def parse_tolerance(text: object) -> Tolerance:
         return Cells(int(grid[1]), float(grid[2]), float(grid[3]), int(grid[4]))
     raise ValueError(
         "expected a percentage such as '5%', an absolute difference such as '0.005' or an interval "
-        f"such as '[1,2]', got {text!r}. To allow an error of one point on a search grid, use the form "
-        "'1 cell of logspace(-1,3,50)'. To check only the order of the predictions, use 'ranking'"
+        f"such as '[1,2]', got {text!r}. To check only the order of the predictions, use 'ranking'. "
+        "If the expected value came from a grid search, give that grid: '1 cell of logspace(-1,3,50)' allows "
+        "an error of one cell, the gap between adjacent values of numpy.logspace(-1,3,50)"
     )

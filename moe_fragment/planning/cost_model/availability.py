@@ -168,7 +168,7 @@ def rejoins_at_outer_step(candidate: Candidate) -> bool:
 def outer_step_interval(candidate: Candidate) -> float:
     """Return the number of training steps between consecutive outer steps.
 
-    As in Streaming DiLoCo, each model fragment has its own outer step once per sync interval.
+    This is the sync interval divided by the number of model fragments, because Streaming DiLoCo syncs them in turn.
     """
     return candidate.every / candidate.fragments
 

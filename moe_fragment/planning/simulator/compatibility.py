@@ -56,7 +56,7 @@ def check(job: Job, candidate: Candidate) -> None:
     if strategy == "pipeline" and exchange != "local":
         raise FieldError(
             "exchange",
-            f"strategy {strategy} cannot use other clusters' experts; expected exchange mode 'local', got "
+            f"strategy '{strategy}' cannot use other clusters' experts; expected exchange mode 'local', got "
             f"'{exchange}'",
         )
     if strategy == "pipeline" and candidate.replicated != experts:

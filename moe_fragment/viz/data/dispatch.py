@@ -1,4 +1,7 @@
-"""Dispatch traffic and loss of each run in a sweep, relative to the baseline (the first run)."""
+"""Compares the runs of a sweep by loss and by the traffic from sending tokens to other clusters' experts.
+
+The sweep's first run is the baseline.
+"""
 
 from __future__ import annotations
 

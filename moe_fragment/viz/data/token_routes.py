@@ -1,6 +1,6 @@
 """Maps the routing decisions for a text to the clusters that compute each token, given an expert placement.
 
-Legend: L MoE layers, T tokens, K experts per token, C clusters.
+Shape symbols in this module: L MoE layers, T tokens, K experts per token, C clusters.
 """
 
 from __future__ import annotations

@@ -7,7 +7,8 @@ The transfers reuse the quantization settings for traffic to remote experts. Act
 inputs, and gradients use the format of expert outputs. Padding tokens are not sent, because the padding depends on how
 each cluster divides a micro-batch among its ranks.
 
-Legend: B sequences, S tokens per sequence, D model width, N tokens without padding, M micro-batches, R local ranks.
+Shape symbols in this module: B sequences, S tokens per sequence, D model width, N tokens without padding, M micro-
+batches, R local ranks.
 """
 
 from __future__ import annotations
