@@ -218,11 +218,11 @@ class FragmentMoeForCausalLM(FragmentMoePreTrainedModel, GenerationMixin):
         Returns:
             An output object with these fields:
 
-            * `logits`: [batch, sequence, vocabulary].
-            * `aux_loss`: the weighted load-balancing loss and router z-loss, summed over MoE layers. It is always
-              computed in training. In evaluation, it requires `output_router_logits`.
-            * `loss`: the mean cross-entropy. In training, `aux_loss` is added.
-            * `cache`, `router_logits`, `hidden_states` and `attentions`, if requested.
+                * `logits`: [batch, sequence, vocabulary].
+                * `aux_loss`: the weighted load-balancing loss and router z-loss, summed over MoE layers. It is always
+                  computed in training. In evaluation, it requires `output_router_logits`.
+                * `loss`: the mean cross-entropy. In training, `aux_loss` is added.
+                * `cache`, `router_logits`, `hidden_states` and `attentions`, if requested.
         """
         if output_router_logits is None:
             output_router_logits = self.config.output_router_logits
