@@ -110,7 +110,8 @@ def test_a_topology_starts_from_the_catalogue() -> None:
 
 def test_unknown_region_pair_is_rejected() -> None:
     with pytest.raises(
-        ConfigError, match="lacks the round-trip time or bandwidth from aws:us-east-1 to moon:base"
+        ConfigError,
+        match="does not know the round-trip time or bandwidth from region aws:us-east-1 to moon:base",
     ):
         topology_links({"a": "aws:us-east-1", "b": "moon:base"})
     with pytest.raises(ConfigError, match="measure the link from 'a' to 'b'"):  # a price, but no rate
