@@ -91,8 +91,9 @@ test: $(WHOLE)
 test-all: $(WHOLE)
 	@$(MAKE) --no-print-directory --keep-going --jobs=1 check $(addprefix piece-,$(PIECES))
 
+# Without the equals sign, pytest takes the piece `notebooks` for the directory and does not load tests/conftest.py.
 piece-%: $(WHOLE)
-	$(PYTEST) -n $(WORKERS) --piece $* $(ARGS)
+	$(PYTEST) -n $(WORKERS) --piece=$* $(ARGS)
 
 # Exports are also opened in a real transformers 4.
 piece-unit: export TRANSFORMERS_4 := $(abspath $(VENV))/transformers4
@@ -105,7 +106,7 @@ $(VENV)/.ready-transformers4: $(WHOLE)
 
 # One test at a time: each holds several copies of the reference model in memory.
 piece-reference: $(REFERENCE)
-	$(PYTEST) -n 0 --piece reference $(ARGS)
+	$(PYTEST) -n 0 --piece=reference $(ARGS)
 
 check: $(WHOLE)
 	ruff check .

@@ -1,4 +1,4 @@
-"""Assigns every test to exactly one piece of the suite: `pytest --piece NAME`.
+"""Assigns every test to exactly one piece of the suite: `pytest --piece=NAME`.
 
 `make test` runs the piece `default`. `make test-all` runs every piece that `python -m tests.pieces` prints.
 A test is slow if it has the `slow` marker or `slow.toml` lists it.

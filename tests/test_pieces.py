@@ -64,7 +64,7 @@ def test_piece_of_a_test(module: str, markers: list[str], piece: str) -> None:
 def test_make_test_all_runs_every_piece(tmp_path: Path) -> None:
     command = ["make", "--dry-run", "test-all", f"PYTHON={sys.executable}", f"VENV={tmp_path}"]
     printed = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
-    assert tuple(re.findall(r"--piece (\w+)", printed)) == PIECES
+    assert tuple(re.findall(r"--piece=(\w+)", printed)) == PIECES
 
 
 def test_hub_is_disabled_and_its_cache_is_hidden() -> None:
