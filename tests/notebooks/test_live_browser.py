@@ -31,6 +31,7 @@ def test_a_fleet_is_started_followed_and_stopped_from_the_page(lab: Lab, tmp_pat
         f"CompressionView({str(SWEEP)!r}, sweep_file={str(tmp_path / 'sweep.yaml')!r})",
     )
     notebook.run(timeout_s=180)
+    notebook.drawn("loss")  # running all cells scrolls to the last one
     expect(notebook.panel("loss")).to_contain_text("no step yet", timeout=scale_timeout(30_000))
     waiting = notebook.page.get_by_text("the figures begin with its first step")
     expect(waiting).to_be_visible()
