@@ -222,14 +222,16 @@ def ranked(result: Plan | None, extra: Sequence[PlanRow], objective: PlanObjecti
 
     The plans in the search `result` are grouped by sync method and by how they use remote experts. Only the best plan
     of each group is kept. The `extra` plans are then added, except those with the same group and sync interval as a
-    kept plan.
+    kept plan. If there are too many groups, the best plan of every sync method takes priority.
     """
     kinds: dict[object, PlanRow] = {}
     for row in () if result is None else result.rows:
         kinds.setdefault(_kind(row), row)
     covered = {(kind, row.candidate.every) for kind, row in kinds.items()}
     added = [row for row in extra if (_kind(row), row.candidate.every) not in covered]
-    rows = [*list(kinds.values())[: MAX_PLANS - len(added)], *added]
+    best = {row.method: row for row in reversed(kinds.values())}
+    by_priority = sorted(kinds.values(), key=lambda row: row is not best[row.method])
+    rows = [*by_priority[: MAX_PLANS - len(added)], *added]
     return tuple(sorted(rows, key=lambda row: row.better(objective)))
 
 
