@@ -204,10 +204,8 @@ class FrozenReplicas(Replicated):
 class ReturnedGradients(FrozenReplicas):
     """Clusters average a replica's gradients over an interval and return them in int4.
 
-    The owner adds them, times `scale`, to its own gradient in each step of the next interval.
+    The owner adds them to its own gradient in each step of the next interval.
     """
-
-    scale = 1.0
 
     def __init__(self, model: Any, clusters: int) -> None:
         super().__init__(model, clusters)
@@ -219,7 +217,7 @@ class ReturnedGradients(FrozenReplicas):
         for weights, means in zip(self.weights, self._means, strict=True):
             for stack in self.stacks:
                 means[stack].add_(weights[stack].grad, alpha=1 / INTERVAL)
-                weights[stack].grad.add_(self._received[stack], alpha=self.scale)
+                weights[stack].grad.add_(self._received[stack])
         super().after_backward()
 
     def after_step(self, step: int) -> None:
@@ -236,10 +234,10 @@ class ReturnedGradients(FrozenReplicas):
 class LowRankUpdates(FrozenReplicas):
     """Clusters train LoRA adapters on their replicas, and return and reset them once per interval.
 
-    The owner adds the mean of the adapters, times `scale`, to its weights just before it publishes them.
+    The owner adds the mean of the adapters to its weights just before it publishes them.
     """
 
-    rank, scale = 4, 1.0
+    rank = 4
 
     def __init__(self, model: Any, clusters: int) -> None:
         super().__init__(model, clusters)
@@ -272,7 +270,7 @@ class LowRankUpdates(FrozenReplicas):
                     -1
                 ]  # until the next snapshot arrives
                 b.zero_()
-            self._in_transit[matrix] = self.scale * sum(updates) / len(updates)
+            self._in_transit[matrix] = sum(updates) / len(updates)
         for matrix in self.due(step):
             self.original(matrix).add_(self._in_transit.pop(matrix, 0))
         super().after_step(step)
