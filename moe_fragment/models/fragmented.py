@@ -198,7 +198,7 @@ class Fragmented:
         Args:
             replicas: this cluster's replicas by layer index.
             servers: `servers[layer][expert]` is the index of the cluster whose replica processes that expert's tokens.
-            complete: whether every cluster has replicas of all remote experts, so that all tokens stay local.
+            complete: whether every cluster has replicas of all remote experts, so that no token is dispatched.
         """
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
