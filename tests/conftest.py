@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import tempfile
 from collections.abc import Generator, Iterator
 
@@ -39,6 +40,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "reference: downloads the reference model; needs --piece reference")
+    # `nohup` and `&` ignore these signals, and commands under test would inherit that. A handler is not inherited.
+    for number in (signal.SIGHUP, signal.SIGINT):
+        if signal.getsignal(number) == signal.SIG_IGN:
+            signal.signal(number, lambda *_: None)
     if config.getoption("piece") != REFERENCE:
         # The cache is empty, so that a test that needs the hub also fails on a machine that has the files.
         cache = tempfile.TemporaryDirectory(prefix="hub-")
