@@ -29,6 +29,7 @@ from moe_fragment.commands.launch import demo, launch
 from moe_fragment.commands.notebooks import notebooks
 from moe_fragment.commands.place import place
 from moe_fragment.commands.plan import plan
+from moe_fragment.commands.prepare import prepare
 from moe_fragment.commands.profile import profile
 from moe_fragment.commands.script import ScriptCommand
 from moe_fragment.import_speedup import heavy_imports
@@ -210,7 +211,7 @@ def report(
 
 
 _COMMANDS: tuple[Callable[..., None], ...] = (
-    *(demo, init, doctor, launch, plan, profile, sweep, report, diagnose),
+    *(demo, init, doctor, prepare, launch, plan, profile, sweep, report, diagnose),
     *(place, export, notebooks, coordinator, join, collect),
 )
 for _command in _COMMANDS:

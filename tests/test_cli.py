@@ -48,7 +48,10 @@ def test_help_imports_no_heavy_dependencies() -> None:
         [sys.executable, "-c", HELP], capture_output=True, text=True, timeout=scale_timeout(60)
     )
     assert result.returncode == 0, result.stderr
-    names = "demo init doctor launch plan profile sweep report diagnose place export notebooks coordinator join collect"
+    names = (
+        "demo init doctor prepare launch plan profile sweep report diagnose place export notebooks coordinator "
+        "join collect"
+    )
     assert result.stdout == f"{names.split()} []\n"
 
 

@@ -10,7 +10,7 @@ import hashlib
 import json
 import sys
 import sysconfig
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from datasets import Dataset
+from tqdm import tqdm
 
 from moe_fragment.schema import ConfigError
 
@@ -66,7 +67,7 @@ BUILTIN: dict[str, Callable[[], Dataset]] = {"prose": prose_documents, "code": c
 def corpus_fingerprint(documents: Dataset) -> str:
     """Hash the documents of a dataset, independently of how they are stored."""
     lengths, contents = hashlib.sha256(), hashlib.sha256()
-    for batch in documents.with_format("arrow").iter(batch_size=1000):
+    for batch in _batches(documents):
         column = batch.column(TEXT)
         for chunk in column.chunks if isinstance(column, pa.ChunkedArray) else [column]:
             raw = pc.cast(pc.fill_null(chunk, ""), pa.large_binary())
@@ -76,6 +77,21 @@ def corpus_fingerprint(documents: Dataset) -> str:
                 ends = np.frombuffer(offsets, dtype=np.int64)[raw.offset : raw.offset + len(raw) + 1]
                 contents.update(memoryview(values)[ends[0] : ends[-1]])
     return hashlib.sha256(lengths.digest() + contents.digest()).hexdigest()[:32]
+
+
+def rows_fingerprint(dataset: Dataset) -> str:
+    """Hash the rows of a dataset with any columns."""
+    digest = hashlib.sha256()
+    for batch in _batches(dataset):
+        digest.update(json.dumps(batch.to_pydict(), default=str).encode())
+    return digest.hexdigest()[:32]
+
+
+def _batches(dataset: Dataset) -> Iterator[pa.Table]:
+    with tqdm(desc="Hashing the dataset", total=len(dataset), unit=" rows", delay=2, mininterval=1) as bar:
+        for batch in dataset.with_format("arrow").iter(batch_size=1000):
+            yield batch
+            bar.update(len(batch))
 
 
 def stable_hash(*parts: Any) -> str:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -13,50 +13,64 @@ from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.data.batch import EXAMPLE_START, PADDING
 from moe_fragment.data.corpus import BUILTIN, TEXT, stable_hash
-from moe_fragment.data.examples import Examples, pack
+from moe_fragment.data.examples import Examples, pack, stored_examples
+from moe_fragment.data.pretokenized import MegatronFiles, PreparedShards, find_pretokenized, selection
+from moe_fragment.data.shard_writer import ShardWriter
 from moe_fragment.data.shared_cache import cache_folder
 from moe_fragment.data.text_source import file_documents, hub_documents
-from moe_fragment.data.token_cache import stored_fingerprint, stored_tokens
-from moe_fragment.data.tokenizer import bos_prefix, tokenizer_fingerprint
+from moe_fragment.data.token_cache import stored_tokens
+from moe_fragment.data.token_files import TokenFiles
+from moe_fragment.data.tokenizer import bos_prefix
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DataConfig
 
 Sequences = npt.NDArray[np.int64]
+Source = Dataset | PreparedShards | MegatronFiles
+
+
+class Preparation(NamedTuple):
+    """The options of `moe-fragment prepare` for one dataset."""
+
+    workers: int
+    out: Mapping[str, Path]
+    """The output directory for each path field, such as `files`. Other fields use the token cache."""
 
 
 class TextDomain:
     """Concatenated documents, split into sequences of equal length.
 
-    `tokens` holds an array of training tokens, optionally followed by an array of evaluation tokens. The token id `end`
-    follows each document.
+    `tokens` holds the training tokens, optionally followed by the evaluation tokens. The token id `end` follows each
+    document.
     """
 
     def __init__(
-        self, tokens: list[npt.NDArray[Any]], fingerprint: str, config: DataConfig, end: int
+        self, tokens: Sequence[TokenFiles | npt.NDArray[Any]], fingerprint: str, config: DataConfig, end: int
     ) -> None:
         self._width = width = config.sequence_length + 1
         self._end = end if config.packing else None
         self.fingerprint = fingerprint
-        self.rows, *separate = (part[: len(part) // width * width].reshape(-1, width) for part in tokens)
-        self.train = len(self.rows) - (
-            0 if separate else max(1, round(len(self.rows) * config.eval_fraction))
-        )
-        self._held_out = separate[0] if separate else self.rows[self.train :]
-        if separate and not len(self._held_out) and len(tokens[1]) > 1:
-            self._held_out = _padded([tokens[1]], width)[None]
-            self._held_out[0, 0] |= EXAMPLE_START
-        self.held_out = len(self._held_out)
-        self.shortage = (
-            f"too little text: {len(tokens[0])} tokens make {len(self.rows)} sequences of {width} tokens"
-        )
+        self._tokens, self._evaluated = tokens[0], tokens[-1]
+        total = len(self._tokens) // width
+        if len(tokens) == 1:
+            self.held_out = max(1, round(total * config.eval_fraction))
+            self.train = self._first_held_out = total - self.held_out
+        else:  # evaluation text that is shorter than one sequence is padded
+            self.held_out = len(self._evaluated) // width or int(len(self._evaluated) > 1)
+            self.train, self._first_held_out = total, 0
+        self.shortage = f"too little text: {len(tokens[0])} tokens make {total} sequences of {width} tokens"
 
     def sequence(self, index: int) -> Sequences:
         """Return the training sequence at `index`, of shape [sequence_length + 1]."""
-        return self._encoded(self.rows[index])
+        return self._encoded(self._tokens[index * self._width : (index + 1) * self._width])
 
     def evaluation(self, at_most: int) -> Sequences:
         """Return up to `at_most` evenly spaced held-out sequences, of shape [n, sequence_length + 1]."""
-        return self._encoded(self._held_out[_evenly_spaced(self.held_out, at_most)])
+        width = self._width
+        starts = (self._first_held_out + _evenly_spaced(self.held_out, at_most)) * width
+        sequences = np.stack([_padded([self._evaluated[start : start + width]], width) for start in starts])
+        if len(self._evaluated) < width:
+            sequences[0, 0] |= EXAMPLE_START
+        return self._encoded(sequences)
 
     def _encoded(self, tokens: npt.NDArray[Any]) -> Sequences:
         sequences = np.array(tokens, dtype=np.int64)
@@ -137,47 +151,48 @@ def open_domain(
     tokenizer: PreTrainedTokenizerBase,
     *,
     add_bos: bool = True,
+    preparation: Preparation | None = None,
 ) -> TextDomain | ExampleDomain:
     """Load and tokenize the dataset `name`, using the data paths configured for `cluster`.
 
-    If the tokens are already cached on disk, they are memory-mapped instead.
+    Cached tokens are reused. The paths may also name data that is already tokenized.
 
     Args:
         users: Number of clusters that train on this dataset. Each needs at least one training sequence.
         add_bos: Whether to start each document with the tokenizer's beginning-of-sequence tokens, as at inference.
+        preparation: Given by `moe-fragment prepare`. Data that is already tokenized is then verified in full.
 
     Raises:
         ConfigError: If the data is unreadable, malformed or too small.
     """
     cache, where = cache_folder(config.cache_dir), f"data.domains.{name}"
-    domain: TextDomain | ExampleDomain
+    bos, verify = bos_prefix(tokenizer) if add_bos else [], preparation is not None
+    workers, out = preparation or Preparation(1, {})
+
+    def tokenize(field: str, source: Source) -> TokenFiles | Examples:
+        if isinstance(source, PreparedShards):
+            return source.open(config, tokenizer, bos, verify=verify)
+        if isinstance(source, MegatronFiles):
+            return source.open(config, tokenizer, verify=verify)
+        settings, suffix = config.domains[name], ".eval_files" if field == "eval_files" else ""
+        writer = ShardWriter(cache, name + suffix, workers, out.get(field), selection(settings))
+        if is_plain_text(source):
+            return stored_tokens(source, tokenizer, config.tokenizer, bos, where + suffix, writer)
+        width = config.sequence_length + 1
+        return stored_examples(source, tokenizer, settings.row_format, width, where + suffix, writer)
+
     try:
-        datasets = read_datasets(config, name, cluster, cache)
-        if TEXT in datasets[0].column_names:
-            bos = bos_prefix(tokenizer) if add_bos else []
-            encoding = [tokenizer_fingerprint(tokenizer), *bos]
-            hashes = [stored_fingerprint(dataset, cache) for dataset in datasets]
-            tokens = [
-                stored_tokens(
-                    name,
-                    dataset,
-                    cache / f"{stable_hash(key, *encoding)}.npy",
-                    tokenizer,
-                    config.tokenizer,
-                    bos,
-                )
-                for dataset, key in zip(datasets, hashes, strict=True)
-            ]
-            domain = TextDomain(tokens, "+".join(hashes), config, tokenizer.eos_token_id)
-        else:
-            row_format, width = config.domains[name].row_format, config.sequence_length + 1
-            parts = [
-                Examples(dataset, tokenizer, row_format, width, field, cache)
-                for dataset, field in zip(datasets, (where, f"{where}.eval_files"), strict=False)
-            ]
-            domain = ExampleDomain(parts, config)
+        sources = read_datasets(config, name, cluster, cache)
+        parts = list(map(tokenize, list(config.paths(name, cluster)) or ["builtin"], sources))
     except OSError as error:  # errors of the data files are ConfigErrors already
-        raise ConfigError(f"data.cache_dir: {cache} cannot be used ({error})") from None
+        location = f"--out or data.cache_dir ({cache})" if out else f"data.cache_dir: {cache}"
+        raise ConfigError(f"{location} cannot be used ({error})") from None
+    domain: TextDomain | ExampleDomain
+    if tokens := [part for part in parts if isinstance(part, TokenFiles)]:
+        fingerprint = "+".join(part.fingerprint for part in tokens)
+        domain = TextDomain(tokens, fingerprint, config, tokenizer.eos_token_id)
+    else:
+        domain = ExampleDomain([part for part in parts if isinstance(part, Examples)], config)
     if domain.train < users:
         raise ConfigError(
             f"{where}: {domain.shortage}. Training needs at least {users} sequence(s), one per cluster that reads "
@@ -188,26 +203,35 @@ def open_domain(
     return domain
 
 
-def read_datasets(config: DataConfig, name: str, cluster: str, cache: Path) -> list[Dataset]:
+def read_datasets(config: DataConfig, name: str, cluster: str, cache: Path) -> list[Source]:
     """Load the datasets configured under `data.domains.<name>`.
 
-    Return `[training dataset]` or `[training dataset, evaluation dataset]`. Callers can tell plain text from supervised
-    examples by the `TEXT` column, which only plain text has.
+    Return `[training dataset]` or `[training dataset, evaluation dataset]`.
     """
     domain, where = config.domains[name], f"data.domains.{name}"
     if domain.source == "builtin":
         return [BUILTIN[name]()]
     paths, column, row_format = config.paths(name, cluster), domain.text_column, domain.row_format
     datasets = [
-        hub_documents(path, domain.name, domain.split, column, where, cache, row_format=row_format)
-        if field == "path"
-        else file_documents(path, column, where, cache, row_format=row_format, field=field)
+        find_pretokenized(config, name, field, path)
+        or (
+            hub_documents(path, domain.name, domain.split, column, where, cache, row_format=row_format)
+            if field == "path"
+            else file_documents(path, column, where, cache, row_format=row_format, field=field)
+        )
         for field, path in paths.items()
     ]
-    kinds = ["plain text" if TEXT in dataset.column_names else "supervised examples" for dataset in datasets]
+    kinds = ["plain text" if is_plain_text(dataset) else "supervised examples" for dataset in datasets]
     if kinds[0] != kinds[-1]:
         raise ConfigError(f"{where}.eval_files: expected {kinds[0]} like the training data, got {kinds[-1]}")
     return datasets
+
+
+def is_plain_text(source: Source) -> bool:
+    """Return whether a dataset holds plain text rather than supervised examples."""
+    if isinstance(source, PreparedShards):
+        return source.manifest.kind == "text"
+    return isinstance(source, MegatronFiles) or TEXT in source.column_names
 
 
 def permutation(size: int, *seed: Any) -> npt.NDArray[np.int64]:

@@ -40,26 +40,33 @@ def cache_folder(cache_dir: str | None) -> Path:
     return cache
 
 
-def get_or_create(path: Path, make: Callable[[Path], None], read: Callable[[Path], T]) -> T:
+def get_or_create(
+    path: Path, make: Callable[[Path], None], read: Callable[[Path], T], *, wait: bool = True
+) -> T:
     """Return `read(path)`, first creating the file atomically with `make` while other processes wait.
 
-    A file for which `read` raises `ValueError` or `EOFError` is treated as damaged and rebuilt.
+    A file for which `read` raises `ValueError` or `EOFError` is treated as damaged and rebuilt. With `wait=False`,
+    `filelock.Timeout` is raised if another process is creating the file.
     """
     if path.exists():
         with contextlib.suppress(ValueError, EOFError):
             return read(path)
-    with FileLock(f"{path}.lock"):
+    with FileLock(f"{path}.lock", blocking=wait):
         if path.exists():
             try:
                 return read(path)
             except (ValueError, EOFError) as error:
                 log.warning("%s: damaged cache file, rebuilding it (%s)", path, error)
-        partial = path.with_suffix(".partial")
-        try:
-            make(partial)
-            with partial.open("rb") as file:
-                os.fsync(file.fileno())  # Otherwise a power failure could leave a file of zeros.
-            os.replace(partial, path)
-        finally:
-            partial.unlink(missing_ok=True)
+        write_atomically(path, path.with_suffix(".partial"), make)
     return read(path)
+
+
+def write_atomically(path: Path, temporary: Path, make: Callable[[Path], object]) -> None:
+    """Call `make(temporary)`, flush that file to disk, and rename it to `path`."""
+    try:
+        make(temporary)
+        with temporary.open("rb") as file:
+            os.fsync(file.fileno())  # Otherwise a power failure could leave a file of zeros.
+        os.replace(temporary, path)
+    finally:
+        temporary.unlink(missing_ok=True)

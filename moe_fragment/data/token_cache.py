@@ -1,11 +1,12 @@
-"""Tokenize documents once per host into a cache file that all ranks memory-map.
+"""Tokenize plain text into shards that all ranks of a host share.
 
-Tokens are streamed to the file, so memory use depends on the longest document and not on the corpus size. Very long
+Tokens are streamed to disk, so memory use depends on the longest document and not on the corpus size. Very long
 documents are tokenized in pieces. Each piece begins at the start of a line, so no word is cut in two.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
@@ -14,14 +15,17 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 from datasets import Dataset
-from tqdm import tqdm
-from transformers import PreTrainedTokenizerBase
+from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
-from moe_fragment.data.corpus import TEXT, corpus_fingerprint, stable_hash
+from moe_fragment.data.corpus import TEXT, corpus_fingerprint, rows_fingerprint, stable_hash
+from moe_fragment.data.shard_writer import ShardWriter
+from moe_fragment.data.shards import Manifest, locate_array
 from moe_fragment.data.shared_cache import get_or_create
-from moe_fragment.data.tokenizer import working_copy
+from moe_fragment.data.token_files import TokenFiles
+from moe_fragment.data.tokenizer import tokenizer_fingerprint, vocabulary_size, working_copy
 from moe_fragment.settings.data import BYTES
 
+_BATCH_DOCUMENTS = 64
 _PIECE_CHARACTERS = 4_000_000  # Tokenizers need about 200 bytes of memory per character.
 _NEW_WORD = re.compile(r"(?<=\S\n)(?=\S)")
 
@@ -38,12 +42,13 @@ def stored_fingerprint(documents: Dataset, cache: Path) -> str:
 
     Hashing reads the whole dataset. For a file-backed dataset, the result is therefore saved in the directory `cache`.
     """
+    fingerprint = corpus_fingerprint if TEXT in documents.column_names else rows_fingerprint
     if not documents.cache_files:
-        return corpus_fingerprint(documents)
+        return fingerprint(documents)
     path = cache / f"{storage_key(documents)}.corpus"
 
     def make(partial: Path) -> None:
-        partial.write_text(corpus_fingerprint(documents))
+        partial.write_text(fingerprint(documents))
 
     def read(path: Path) -> str:
         if match := re.fullmatch("[0-9a-f]{32}", path.read_text()):
@@ -53,57 +58,56 @@ def stored_fingerprint(documents: Dataset, cache: Path) -> str:
     return get_or_create(path, make, read)
 
 
+def text_encoding(tokenizer: PreTrainedTokenizerBase, bos: Sequence[int]) -> dict[str, Any]:
+    """Return the settings that determine the tokens of plain text."""
+    return {"tokenizer": tokenizer_fingerprint(tokenizer), "bos": list(bos)}
+
+
 def stored_tokens(
-    name: str,
-    documents: Dataset,
-    path: Path,
-    tokenizer: PreTrainedTokenizerBase,
-    kind: str,
-    bos: Sequence[int] = (),
-) -> npt.NDArray[Any]:
-    """Return a dataset's tokens, memory-mapped from the cache file `path`.
-
-    The documents are tokenized first if they are not cached. Each document starts with the token ids in `bos` and ends
-    with EOS. `kind` is the `data.tokenizer` setting. If `kind` is `bytes`, the UTF-8 bytes of the text are used
-    directly as tokens, which is faster.
-    """
-
-    def make(partial: Path) -> None:
-        with partial.open("wb") as file:
-            _write(file, name, documents, working_copy(tokenizer), kind, bos)
-
-    def read(path: Path) -> npt.NDArray[Any]:
-        tokens = np.load(path, mmap_mode="r")
-        if not isinstance(tokens, np.memmap) or tokens.ndim != 1 or tokens.dtype.kind != "u":
-            raise ValueError("the cache file does not contain a token array")
-        return tokens
-
-    return get_or_create(path, make, read)
-
-
-def _write(
-    file: Any,
-    name: str,
     documents: Dataset,
     tokenizer: PreTrainedTokenizerBase,
     kind: str,
     bos: Sequence[int],
-) -> None:
-    width = np.dtype(np.uint16 if len(tokenizer) <= 1 << 16 else np.uint32)
-    header = {"descr": width.str, "fortran_order": False, "shape": (0,)}
-    np.lib.format.write_array_header_1_0(file, header)
-    start = file.tell()
-    with tqdm(
-        desc=f"Tokenizing {name}", total=len(documents), unit=" documents", delay=2, mininterval=1
-    ) as progress:
-        for batch in documents.with_format("arrow").iter(64):
-            for tokens in token_arrays(batch.column(TEXT).to_pylist(), tokenizer, kind, bos):
-                file.write(tokens.astype(width).tobytes())
-            progress.update(len(batch))
-    header["shape"] = ((file.tell() - start) // width.itemsize,)
-    file.seek(0)
-    np.lib.format.write_array_header_1_0(file, header)  # NumPy pads the header, so the longer shape fits.
-    assert file.tell() == start
+    where: str,
+    writer: ShardWriter,
+) -> TokenFiles:
+    """Return a dataset's tokens, first tokenizing the documents that `writer` has not stored yet.
+
+    Args:
+        kind: the `data.tokenizer` setting. With `bytes`, the UTF-8 bytes of the text are used directly as tokens.
+        bos: the token ids that start each document. Each document also ends with EOS.
+        where: the recipe field to name in errors.
+    """
+    vocabulary = vocabulary_size(tokenizer)
+    manifest = Manifest(
+        kind="text",
+        source=stored_fingerprint(documents, writer.cache),
+        encoding=text_encoding(tokenizer, bos),
+        dtype="<u2" if vocabulary <= 1 << 16 else "<u4",
+    )
+    if writer.out is None:  # Earlier releases cached a dataset as one file.
+        single = writer.cache / f"{stable_hash(manifest.source, manifest.encoding['tokenizer'], *bos)}.npy"
+        with contextlib.suppress(FileNotFoundError, ValueError, EOFError):
+            return TokenFiles([locate_array(single)], vocabulary, where, manifest.source)
+    table, encoder = documents.with_format("arrow"), working_copy(tokenizer)
+
+    def write_shard(path: Path, rows: range) -> Iterator[int]:
+        header = {"descr": manifest.dtype, "fortran_order": False, "shape": (0,)}
+        with path.open("wb") as file:
+            np.lib.format.write_array_header_1_0(file, header)
+            start, length = file.tell(), 0
+            for first in rows[::_BATCH_DOCUMENTS]:
+                stop = min(first + _BATCH_DOCUMENTS, rows.stop)
+                for tokens in token_arrays(table[first:stop].column(TEXT).to_pylist(), encoder, kind, bos):
+                    file.write(tokens.astype(manifest.dtype).tobytes())
+                    length += len(tokens)
+                yield stop - rows.start
+            file.seek(0)
+            np.lib.format.write_array_header_1_0(file, header | {"shape": (length,)})
+            assert file.tell() == start  # NumPy pads the header, so the longer shape fits.
+
+    directory, complete = writer.write(documents, manifest, write_shard)
+    return TokenFiles(complete.arrays(directory), vocabulary, where, manifest.source)
 
 
 def token_arrays(
@@ -122,9 +126,7 @@ def token_arrays(
         return
     is_first = True
     for group in _groups(documents):
-        encoded = tokenizer([piece for piece, _ in group], add_special_tokens=False, verbose=False)[
-            "input_ids"
-        ]
+        encoded = _encode([piece for piece, _ in group], tokenizer)
         for tokens, (_, is_last) in zip(encoded, group, strict=True):
             if is_first and tokens[: len(bos)] != list(bos):
                 yield np.asarray(bos)
@@ -132,6 +134,22 @@ def token_arrays(
             yield np.asarray(tokens, dtype=np.int64)
             if is_last:
                 yield end
+
+
+def _encode(texts: list[str], tokenizer: PreTrainedTokenizerBase) -> Iterable[list[int]]:
+    """Return the token ids of each text, without special tokens."""
+    is_standard = all(
+        getattr(type(tokenizer), method, None) is getattr(PreTrainedTokenizerFast, method)
+        for method in ("__call__", "_encode_plus")
+    )
+    if not is_standard:
+        return list(tokenizer(texts, add_special_tokens=False, verbose=False)["input_ids"])
+    # The transformers wrapper would also compute character offsets and attention masks.
+    backend = tokenizer.backend_tokenizer
+    backend.no_truncation()
+    backend.no_padding()
+    backend.encode_special_tokens = tokenizer.split_special_tokens
+    return (encoding.ids for encoding in backend.encode_batch_fast(texts, add_special_tokens=False))
 
 
 def _groups(texts: Iterable[str]) -> Iterator[list[tuple[str, bool]]]:

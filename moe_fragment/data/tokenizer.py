@@ -112,6 +112,11 @@ def bos_prefix(tokenizer: PreTrainedTokenizerBase) -> list[int]:
     return next((full[:start] for start in range(len(full)) if full[start : start + len(plain)] == plain), [])
 
 
+def vocabulary_size(tokenizer: PreTrainedTokenizerBase) -> int:
+    """Return the largest token id plus one. This exceeds `len(tokenizer)` if some ids are unused."""
+    return int(max(len(tokenizer), max(tokenizer.get_vocab().values()) + 1))
+
+
 def working_copy(tokenizer: PreTrainedTokenizerBase) -> PreTrainedTokenizerBase:
     """Return a tokenizer that can encode text without modifying `tokenizer`.
 

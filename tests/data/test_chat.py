@@ -11,8 +11,9 @@ from transformers import AutoModelForCausalLM, Qwen3MoeConfig
 
 from moe_fragment.data.batch import IGNORED, NO_LOSS, TOKEN_BITS
 from moe_fragment.data.chat import ExampleEncoder
-from moe_fragment.data.examples import Examples
+from moe_fragment.data.examples import stored_examples
 from moe_fragment.data.rows import Example, RowError, parse_row
+from moe_fragment.data.shard_writer import ShardWriter
 from moe_fragment.data.tokenizer import byte_tokenizer
 from tests.data.chats import MARKED_TEMPLATE, PROMPT, TEMPLATE, conversations, make_tokenizer, marked, turns
 
@@ -210,7 +211,8 @@ def test_token_ids_and_masks_match_trl(case: str, tmp_path: Path) -> None:
     )
     expected = [(row["input_ids"], row["labels"]) for row in trainer.train_dataset]
     for template in (TEMPLATE, MARKED_TEMPLATE):
-        examples = Examples(dataset, make_tokenizer(template, bos=True), "auto", width, "data", tmp_path)
+        tokenizer, writer = make_tokenizer(template, bos=True), ShardWriter(tmp_path, "data")
+        examples = stored_examples(dataset, tokenizer, "auto", width, "data", writer)
         encoded = [examples[index].tolist() for index in examples.usable]
         assert expected == [
             (

@@ -183,7 +183,7 @@ def test_documents_start_with_bos_and_packing_separates_them(tmp_path: Path) -> 
 def test_a_damaged_example_cache_is_rebuilt(tmp_path: Path) -> None:
     domain = {"files": write_jsonl(tmp_path / "a.jsonl", conversations(5))}
     expected = open_chat(tmp_path, domain).sequences(0, 4)
-    (cached,) = (tmp_path / "cache").glob("examples-*.arrow")
+    (cached,) = (tmp_path / "cache").glob("tokens-*/*.arrow")
     cached.write_bytes(cached.read_bytes()[:-40])
     assert torch.equal(open_chat(tmp_path, domain).sequences(0, 4), expected)
 

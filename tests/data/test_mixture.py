@@ -54,7 +54,8 @@ def test_packing_keeps_every_token_in_order(corpus: Path) -> None:
     end = data.tokenizer.eos_token_id
     expected = [token for i in range(3) for token in [*(corpus / f"down{i}.txt").read_bytes(), end]]
     whole = len(expected) // (LENGTH + 1)
-    assert packed.rows.reshape(-1).tolist() == expected[: whole * (LENGTH + 1)]
+    stored = [*map(packed.sequence, range(packed.train)), *packed.evaluation(whole)]
+    assert np.concatenate(stored).tolist() == expected[: whole * (LENGTH + 1)]
     assert (packed.train, packed.held_out) == (whole - round(whole * 0.05), round(whole * 0.05))
     sequences = data.sequences(0, 3)
     assert (sequences.shape, sequences.dtype) == ((3, LENGTH + 1), torch.int64)
@@ -152,14 +153,14 @@ def test_the_builtin_corpus(tmp_path: Path) -> None:
     """The default configuration works as it is, and the second start reads what the first one cached."""
     config = DataConfig(cache_dir=str(tmp_path))
     data = ClusterData(config, ["a", "b"], 0)
-    cached = {path: path.stat().st_mtime_ns for path in tmp_path.glob("*.npy")}
-    assert len(cached) == 2
+    cached = {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*.npy")}
+    assert len({path.parent for path in cached}) == 2
     _, counts = np.unique(data.evaluation().numpy(), return_counts=True)
     frequencies = counts / counts.sum()
     assert 2.5 < -(frequencies * np.log(frequencies)).sum() < 4, "the byte entropy of prose and code"
     again = ClusterData(config, ["a", "b"], 1, tokenizer=data.tokenizer)
     assert again.fingerprint == data.fingerprint
-    assert {path: path.stat().st_mtime_ns for path in tmp_path.glob("*.npy")} == cached
+    assert {path: path.stat().st_mtime_ns for path in tmp_path.rglob("*.npy")} == cached
     assert not list(tmp_path.glob("*.arrow"))
 
 
@@ -244,7 +245,7 @@ def test_damaged_caches_are_rebuilt(corpus: Path, tmp_path: Path, how: str) -> N
     config = make_config(corpus, cache_dir=str(tmp_path))
     whole = ClusterData(config, ["only"], 0)
     expected, fingerprint = rows(whole.sequences(0, 20)), whole.fingerprint
-    cached = [next(tmp_path.glob(f"*{suffix}")) for suffix in (".npy", ".corpus", ".arrow")]
+    cached = [next(tmp_path.rglob(f"*{suffix}")) for suffix in (".npy", ".json", ".corpus", ".arrow")]
     for path in cached:
         damage(path, how)
         if how == "directory":

@@ -12,8 +12,8 @@ from rich.text import Text
 from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.data.batch import NO_LOSS, TOKEN_BITS
-from moe_fragment.data.corpus import TEXT
-from moe_fragment.data.domains import ExampleDomain, open_domain, read_datasets
+from moe_fragment.data.domains import ExampleDomain, is_plain_text, open_domain, read_datasets
+from moe_fragment.data.pretokenized import find_pretokenized
 from moe_fragment.data.shared_cache import cache_folder
 from moe_fragment.data.text_source import has_supervised_rows
 from moe_fragment.data.tokenizer import recorded_revisions, run_tokenizer
@@ -140,12 +140,14 @@ def _describe(recipe: Recipe, name: str, cluster: str, tokenizer: PreTrainedToke
 def _reason_to_skip(recipe: Recipe, name: str, cluster: str) -> str | None:
     """Return the reason why the preview skips dataset `name`, or None if the dataset should be tokenized.
 
-    The preview skips plain text, and datasets whose format is unknown until they are downloaded.
+    The preview skips untokenized plain text, and datasets whose format is unknown until they are downloaded.
     """
     config, plain = recipe.data, "plain text, with a loss on every token"
     domain, paths = config.domains[name], config.paths(name, cluster)
     if domain.source == "builtin":
         return plain
+    if find_pretokenized(config, name, *next(iter(paths.items()))):
+        return None
     if domain.source == "files":
         where = f"data.domains.{name}.files"
         return (
@@ -158,4 +160,4 @@ def _reason_to_skip(recipe: Recipe, name: str, cluster: str) -> str | None:
     if not path_exists(paths["path"]):
         return "downloaded when the run starts; set its `format` to download and check it now"
     dataset, *_ = read_datasets(config, name, cluster, cache_folder(config.cache_dir))
-    return plain if TEXT in dataset.column_names else None
+    return plain if is_plain_text(dataset) else None

@@ -38,7 +38,7 @@ def test_run_resumes_despite_corrupt_files(fleets: Fleets, tmp_path: Path) -> No
         attempt = copy_run_until(tmp_path, recipe, 4, f"damaged-{shift}")
         for number, file in enumerate(FILES):
             damage(tmp_path / attempt["name"] / file, kinds[(number + shift) % len(kinds)])
-        for cached in (tmp_path / "cache").glob("*.npy"):
+        for cached in (tmp_path / "cache").rglob("*.npy"):
             damage(cached, kinds[shift])
         assert fleet.run(train, attempt) == [[2, 2], [2]]
         assert_same_bits(state_of(tmp_path, attempt, 4), expected)

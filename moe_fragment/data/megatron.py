@@ -1,0 +1,144 @@
+"""Read the `.bin` and `.idx` file pairs that Megatron-LM's `tools/preprocess_data.py` writes.
+
+The format is defined in `megatron/core/datasets/indexed_dataset.py`. The `.bin` file holds the token ids of all
+sequences back to back. The `.idx` file has a header and three arrays: each sequence's length (int32), each sequence's
+byte offset (int64), and the sequence numbers at which documents start and end (int64).
+
+Opening a pair reads a fixed number of samples, whatever its size. The fingerprint covers the sizes and those samples.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import struct
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+
+from moe_fragment.data.plain_text import HEAD_BYTES, NotText, text_files
+from moe_fragment.data.token_files import StoredArray, TokenFiles, read_tokens
+from moe_fragment.schema import ConfigError
+
+log = logging.getLogger(__name__)
+
+_MAGIC = b"MMIDIDX\0\0"
+_HEADER = struct.Struct("<9sQBQQ")  # magic, version, dtype code, sequences, document boundaries
+_DTYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}  # 6 and 7 are floating-point types
+_SAMPLES, _SAMPLE_TOKENS = 16, 1024  # Changing either changes the fingerprints in checkpoints.
+
+
+def find_indexes(files: Sequence[Path]) -> list[Path]:
+    """Return the `.idx` path of each Megatron dataset that has a file among `files`, in name order.
+
+    Text files that merely end in `.bin` or `.idx` give an empty list.
+    """
+    candidates = [file for file in files if file.suffix in (".bin", ".idx") and not file.is_dir()]
+    indexes = sorted({file.with_suffix(".idx") for file in candidates})
+    return [] if all(map(_is_text, [*filter(Path.exists, indexes), *candidates])) else indexes
+
+
+def open_megatron(
+    indexes: Sequence[Path], vocabulary: int, eos: int, where: str, *, packing: bool
+) -> TokenFiles:
+    """Validate Megatron datasets, given by their `.idx` files, and return their concatenated tokens.
+
+    Args:
+        vocabulary: the number of valid token ids.
+        eos: the token id that should end each document. It is required with `packing`.
+        where: the recipe field to name in a `ConfigError`.
+    """
+    files, unterminated, digest = [], [], hashlib.sha256()
+    for index in indexes:
+        try:
+            file, last_tokens = _read_index(index)
+        except FileNotFoundError as error:
+            raise ConfigError(
+                f"{where}: {error.filename} is missing; Megatron data needs both its .bin and its .idx file"
+            ) from None
+        except ValueError as error:
+            raise ConfigError(f"{where}: {error}") from None
+        files.append(file)
+        digest.update(struct.pack("<Q", file.length))
+        for start in _spaced(max(1, file.length - _SAMPLE_TOKENS + 1)):
+            digest.update(read_tokens(file, start, start + _SAMPLE_TOKENS, vocabulary, where).tobytes())
+        if last_tokens and eos not in last_tokens:
+            unterminated.append(file.path)
+    if unterminated:
+        problem = (
+            f"{where}: the documents in {unterminated[0]} do not end with the tokenizer's EOS (id {eos})"
+        )
+        advice = "check data.tokenizer, or preprocess the data with --append-eod"
+        if packing:
+            raise ConfigError(f"{problem}, so data.packing cannot separate them; {advice}")
+        log.warning("%s; %s", problem, advice)
+    return TokenFiles(files, vocabulary, where, digest.hexdigest()[:32])
+
+
+def _read_index(index: Path) -> tuple[StoredArray, set[int]]:
+    """Check an index against its `.bin` file. Return the tokens' location, and the last token of sampled sequences."""
+    dtype, sequences = _read_header(index)
+    lengths = StoredArray(index, np.dtype("<i4"), _HEADER.size, sequences)
+    offsets = StoredArray(index, np.dtype("<i8"), _HEADER.size + 4 * sequences, sequences)
+    ends_bytes = []
+    for number in _spaced(sequences):
+        start, *following = offsets.read(number, number + 2).tolist()
+        end = start + int(lengths.read(number, number + 1)[0]) * dtype.itemsize
+        if not 0 <= start <= end or following not in ([], [end]) or (number == 0 and start):
+            raise ValueError(
+                f"{index} is damaged: the offset and length of sequence {number:,} disagree; copy or create it again"
+            )
+        ends_bytes.append(end)
+    path, expected_bytes = index.with_suffix(".bin"), max(ends_bytes, default=0)
+    if (size_bytes := path.stat().st_size) != expected_bytes:
+        cause = "is truncated or belongs" if size_bytes < expected_bytes else "belongs"
+        raise ValueError(
+            f"{path} {cause} to another index: it has {size_bytes:,} bytes, but {index.name} describes "
+            f"{expected_bytes:,}; copy both files again"
+        )
+    file = StoredArray(path, dtype, 0, size_bytes // dtype.itemsize)
+    ends = (end // dtype.itemsize for end in ends_bytes)
+    return file, {int(file.read(end - 1, end)[0]) for end in ends if end}
+
+
+def _read_header(index: Path) -> tuple[np.dtype[np.integer], int]:
+    """Return the token type and the number of sequences that an index declares."""
+    with index.open("rb") as file:
+        header, size_bytes = file.read(_HEADER.size), index.stat().st_size
+    if not _MAGIC.startswith(header[: len(_MAGIC)]):
+        raise ValueError(
+            f"{index} is not a Megatron index, which starts with MMIDIDX; create it with a current preprocess_data.py"
+        )
+    if len(header) < _HEADER.size:
+        raise ValueError(f"{index} is truncated: it has only {size_bytes} bytes; copy it again")
+    _, version, code, sequences, boundaries = _HEADER.unpack(header)
+    if version != 1 or code not in _DTYPES:
+        raise ValueError(
+            f"{index} has format version {version} and dtype code {code}; only version 1 with integer tokens is "
+            "supported, as Megatron-LM's preprocess_data.py writes it"
+        )
+    expected_bytes = _HEADER.size + 12 * sequences + 8 * boundaries
+    if sequences and size_bytes == expected_bytes + sequences:  # one mode byte per sequence
+        raise ValueError(f"{index} describes a multimodal dataset; only text is supported")
+    if size_bytes != expected_bytes:
+        problem = "truncated" if size_bytes < expected_bytes else "too long"
+        raise ValueError(
+            f"{index} is {problem}: {size_bytes:,} bytes instead of {expected_bytes:,}; copy it again"
+        )
+    return np.dtype(_DTYPES[code]), sequences
+
+
+def _spaced(size: int) -> list[int]:
+    """Return evenly spaced indices below `size`, including the first and the last."""
+    return sorted({number * (size - 1) // (_SAMPLES - 1) for number in range(_SAMPLES)}) if size else []
+
+
+def _is_text(path: Path) -> bool:
+    try:
+        for file in text_files(path):
+            with file.open_text() as text:
+                text.read(HEAD_BYTES)
+    except NotText:
+        return False
+    return True

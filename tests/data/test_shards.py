@@ -1,0 +1,216 @@
+"""Sharded tokenization: the same tokens however they are produced, and clear errors for unusable shards."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import psutil
+import pytest
+import transformers
+from datasets import Dataset
+from filelock import FileLock
+
+from moe_fragment.data import shard_writer, token_cache
+from moe_fragment.data.corpus import corpus_fingerprint, stable_hash
+from moe_fragment.data.domains import read_datasets
+from moe_fragment.data.shards import MANIFEST, Manifest
+from moe_fragment.data.tokenizer import byte_tokenizer, tokenizer_fingerprint
+from moe_fragment.data.workers import WorkerError, parallel_map
+from moe_fragment.schema import ConfigError
+from moe_fragment.train.data_preparation import prepare_data
+from moe_fragment.train.preflight.data_preview import data_errors, preview
+from tests.data.chats import conversations, make_tokenizer, write_jsonl
+from tests.data.prepared import documents, first_batch_cost, prepare, recipe_with, samples
+
+pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+
+ROWS = {"text": [*documents(60), {"text": ""}, {"text": None}], "chat": conversations(40)}
+UNSHARDED = {
+    ("text", False, False): "c5a7b6767e3f34d21ca0597f1acb75bd",
+    ("text", True, True): "b3b98e1b7afa9ac0b4cd0f0a548cac51",
+    ("chat", False, False): "01f5ea76c04284f39aebcf39559b0b83",
+    ("chat", True, True): "682d2395dcc7886e0fd83a3ef5460c17",
+}
+"""Hashes of the fingerprint and sequences that the single-file token cache gave, by (kind, packing, eval_files)."""
+
+
+@pytest.fixture
+def small_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shard_writer, "_MIN_SHARD_BYTES", 2000)
+
+
+def raw_files(home: Path, kind: str, eval_files: bool = False) -> dict[str, str]:
+    held_out = {"eval_files": write_jsonl(home / "raw" / "test.jsonl", ROWS[kind][:2])} if eval_files else {}
+    return {"files": write_jsonl(home / "raw" / "train.jsonl", ROWS[kind]), **held_out}
+
+
+@pytest.mark.usefixtures("small_shards")
+@pytest.mark.parametrize(("kind", "packing", "eval_files"), UNSHARDED)
+def test_cache_and_copied_shards_give_the_unsharded_sequences(
+    tmp_path: Path, kind: str, packing: bool, eval_files: bool
+) -> None:
+    recipe = recipe_with(tmp_path / "here", raw_files(tmp_path / "here", kind, eval_files), packing=packing)
+    expected = samples(recipe)
+    assert stable_hash(*expected) == UNSHARDED[kind, packing, eval_files]
+    fields = prepare(recipe, tmp_path / "here" / "out", workers=2)
+    assert len(Manifest.read(Path(fields["files"])).shards) > 3
+    copies = {field: str(shutil.copytree(path, tmp_path / field)) for field, path in fields.items()}
+    shutil.rmtree(tmp_path / "here")
+    elsewhere = recipe_with(tmp_path, copies, packing=packing)
+    assert samples(elsewhere) == expected
+    (report,) = prepare_data(elsewhere, workers=1)
+    assert (report["status"], report["sequences"]) == (
+        "verified",
+        preview(elsewhere)["domains"][0]["sequences"],
+    )
+
+
+@pytest.mark.parametrize("kind", ROWS)
+def test_single_file_caches_are_still_read(tmp_path: Path, kind: str) -> None:
+    recipe, cache = recipe_with(tmp_path, raw_files(tmp_path, kind)), tmp_path / "cache"
+    expected, tokenizer = samples(recipe), tokenizer_fingerprint(byte_tokenizer())
+    (dataset,), (shard,) = read_datasets(recipe.data, "web", "ada", cache), cache.glob("tokens-*/tokens-*")
+    if kind == "text":
+        name = stable_hash(corpus_fingerprint(dataset), tokenizer)
+    else:
+        encoding = [transformers.__version__, tokenizer, None]
+        name = "examples-" + stable_hash(2, token_cache.storage_key(dataset), encoding, "auto", 97)
+    single = shard.rename(cache / f"{name}{shard.suffix}")
+    shutil.rmtree(shard.parent)
+    assert (samples(recipe), shard.exists()) == (expected, False)
+    os.truncate(single, 200)
+    assert (samples(recipe), shard.exists()) == (expected, True)
+
+
+@pytest.mark.usefixtures("small_shards")
+def test_prepare_and_training_continue_each_other(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    recipe, tokenize, seen = recipe_with(tmp_path, raw_files(tmp_path, "text")), token_cache.token_arrays, []
+    interruptions = iter([False, False, True])
+
+    def interrupted(texts: list[str], *arguments: Any) -> Any:
+        if next(interruptions, False):
+            raise KeyboardInterrupt
+        seen.extend(texts)
+        return tokenize(texts, *arguments)
+
+    monkeypatch.setattr(token_cache, "token_arrays", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        samples(recipe)
+    prepare(recipe)
+    assert stable_hash(*samples(recipe)) == UNSHARDED["text", False, False]
+    assert seen == [row["text"] for row in ROWS["text"]], "each document is tokenized once"
+
+
+@pytest.mark.usefixtures("small_shards")
+def test_a_locked_shard_is_postponed_and_taken_over_if_abandoned(tmp_path: Path) -> None:
+    manifest, order = Manifest(kind="text", source="", encoding={}), []
+    lock = FileLock(tmp_path / f"{manifest.shard_name(range(1))}.lock")
+
+    def write_shard(path: Path, rows: range) -> Iterator[int]:
+        lock.release()
+        order.append(rows.start)
+        with path.open("wb") as file:
+            np.save(file, np.array(rows, np.uint32))
+        yield len(rows)
+
+    lock.acquire()
+    writer = shard_writer.ShardWriter(tmp_path, "web", out=tmp_path)
+    _, complete = writer.write(Dataset.from_dict({"text": ["x" * 2000] * 3}), manifest, write_shard)
+    assert order == [1, 2, 0]
+    assert [array.read(0, 1)[0] for array in complete.arrays(tmp_path)] == [0, 1, 2]
+
+
+@pytest.mark.usefixtures("small_shards")
+@pytest.mark.parametrize("kind", ROWS)
+@pytest.mark.parametrize(
+    ("pattern", "change", "message"),
+    [
+        ("tokens-*", None, "is missing"),
+        ("tokens-*", lambda data: data[:-2], "is truncated"),
+        ("tokens-*", lambda data: data + b"\0\0", "is too long"),
+        ("tokens-*", lambda data: bytes(len(data)), "has a damaged header"),
+        ("tokens-*", lambda data: data[:1500] + b"~" + data[1501:], "does not match its checksum"),
+        (MANIFEST, None, "is missing, so the shards are incomplete"),
+        (MANIFEST, lambda data: data[:-9], "is damaged"),
+    ],
+)
+def test_damaged_shards_are_refused_and_repaired(
+    tmp_path: Path, kind: str, pattern: str, change: Callable[[bytes], bytes] | None, message: str
+) -> None:
+    recipe = recipe_with(tmp_path, raw_files(tmp_path, kind))
+    fields = prepare(recipe, tmp_path / "out")
+    path = min(Path(fields["files"]).glob(pattern))
+    intact = path.read_bytes()
+    path.unlink()
+    if change:
+        path.write_bytes(change(intact))
+    with pytest.raises(ConfigError, match=f"^data.domains.web.files: {path} {message}"):
+        (prepare if "checksum" in message else samples)(recipe_with(tmp_path, fields))
+    prepare(recipe, tmp_path / "out")
+    assert path.read_bytes() == intact
+
+
+def test_shards_are_refused_under_other_settings(tmp_path: Path) -> None:
+    raw, other = raw_files(tmp_path, "chat"), str(tmp_path / "tokenizer")
+    fields = prepare(recipe_with(tmp_path, raw), tmp_path / "out")
+    make_tokenizer().save_pretrained(other)
+    for data, message in (
+        ({"tokenizer": other}, "another tokenizer"),
+        ({"chat_template": other}, "another chat template"),
+        ({"sequence_length": 200}, "sequence_length 96, but the recipe has 200"),
+    ):
+        (error,) = data_errors(recipe_with(tmp_path, fields, **data), ["ada"])
+        assert f"was prepared with {message}" in error
+        with pytest.raises(ConfigError, match="holds shards of other data or other tokenizer settings"):
+            prepare(recipe_with(tmp_path, raw, **data), tmp_path / "out")
+    with pytest.raises(ConfigError, match=f"name exactly their directory, such as {fields['files']}"):
+        samples(recipe_with(tmp_path, {"files": str(tmp_path / "out")}))
+
+
+def test_shards_replace_the_path_of_a_hub_dataset(tmp_path: Path) -> None:
+    Dataset.from_list(ROWS["text"]).save_to_disk(tmp_path / "saved")
+    domain = {"source": "hub", "path": str(tmp_path / "saved"), "split": "train[10:]"}
+    recipe = recipe_with(tmp_path, domain)
+    prepared = domain | prepare(recipe, tmp_path / "out")
+    assert samples(recipe_with(tmp_path, prepared)) == samples(recipe)
+    with pytest.raises(ConfigError, match=r"split 'train\[10:\]', but the recipe has 'test'"):
+        samples(recipe_with(tmp_path, prepared | {"split": "test"}))
+    with pytest.raises(ConfigError, match="--out: the shards would be written into"):
+        prepare(recipe, tmp_path / "saved" / "tokens")
+
+
+def test_one_cluster_needs_only_its_own_data(tmp_path: Path) -> None:
+    paths = {"web": raw_files(tmp_path, "text")["files"], "private": str(tmp_path / "absent")}
+    domains = {name: {"source": "files", "files": path} for name, path in paths.items()}
+    recipe = recipe_with(tmp_path, {}, domains=domains, mixture={"ada": {"web": 1}})
+    reports = prepare_data(recipe, workers=1, cluster="ada")
+    assert [report["status"] for report in reports] == ["tokenized", "skipped"]
+    for cluster, message in (("bob", "no file matches"), ("eve", "unknown cluster 'eve'")):
+        with pytest.raises(ConfigError, match=message):
+            list(prepare_data(recipe, workers=1, cluster=cluster))
+
+
+@pytest.mark.usefixtures("small_shards")
+def test_worker_failures_are_reported_and_leave_no_process(tmp_path: Path) -> None:
+    children = set(psutil.Process().children())
+    files = write_jsonl(tmp_path / "a.jsonl", [*conversations(20), {"messages": "Q"}] * 3)
+    with pytest.raises(ConfigError, match=r"a\.jsonl line 21: messages: expected a JSON list"):
+        prepare(recipe_with(tmp_path, {"files": files}), workers=2)
+    with pytest.raises(WorkerError, match="fewer --workers"):
+        parallel_map(lambda _: signal.raise_signal(signal.SIGKILL), range(2), 2, lambda: None)
+    assert set(psutil.Process().children()) <= children
+
+
+def test_the_first_batch_costs_the_same_for_ten_times_the_data(tmp_path: Path) -> None:
+    costs = []
+    for count in (100, 1000):
+        files = write_jsonl(tmp_path / f"{count}.jsonl", [{"text": "x" * 10_000}] * count)
+        fields = prepare(recipe_with(tmp_path, {"files": files}), tmp_path / str(count))
+        costs.append(first_batch_cost(tmp_path, fields["files"]))
+    assert costs[1] == pytest.approx(costs[0], rel=0.1)
