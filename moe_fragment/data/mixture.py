@@ -1,7 +1,7 @@
 """The deterministic mixture of datasets (domains) that each cluster trains and evaluates on.
 
-Clusters share no file system and may be killed at any step. Each dataset is therefore split into disjoint parts, one
-for each cluster that trains on it. A cluster's j-th sample depends only on the seed, the cluster and j, so resuming
+Clusters share no file system and may be killed at any step. Each epoch is therefore split into disjoint parts, one
+for each cluster that reads it. A cluster's j-th sample depends only on the seed, the cluster and j, so resuming
 needs only the number of samples already read.
 
 A fixed schedule picks the dataset of each sample. The order within a dataset is shuffled in every epoch.
@@ -24,12 +24,15 @@ from moe_fragment.data.batch import Batch, Layout
 from moe_fragment.data.chat import default_template
 from moe_fragment.data.corpus import stable_hash
 from moe_fragment.data.domains import ExampleDomain, open_domain
+from moe_fragment.data.feistel_order import MIN_SEQUENCES, FeistelOrder
 from moe_fragment.data.sample_order import SampleOrder, Split, unread_sequences
 from moe_fragment.data.tokenizer import bos_prefix, run_tokenizer, tokenizer_fingerprint
 from moe_fragment.settings.data import DataConfig, DomainRecord
 
 BOS_MARK = "bos-"
 """Prefix of the data fingerprint in checkpoints of runs whose documents start with BOS."""
+FEISTEL_MARK = "-feistel"
+"""Suffix of the data fingerprint in checkpoints of runs that shuffle large datasets with `FeistelOrder`."""
 
 
 class HeldOut(NamedTuple):
@@ -100,6 +103,11 @@ class ClusterData:
         common = [name for name in self.domains if len(self.readers[name]) == len(clusters)]
         self.is_site_local = len(common) < len(self.domains)
         """Whether at least one dataset of the mixture is read by only some of the clusters."""
+        self.may_be_large = self.is_site_local or any(
+            domain.train >= MIN_SEQUENCES for domain in self.opened.values()
+        )
+        """Whether any cluster may have a dataset that is large enough for `FeistelOrder`. Equal on all clusters."""
+        self.uses_feistel = self.may_be_large
         self.facts = {
             "data.tokenizer": self._tokenizer_hash,
             "data.chat_template": stable_hash(self.tokenizer.chat_template),
@@ -131,10 +139,21 @@ class ClusterData:
             self.tokenizer.chat_template = default_template(self.tokenizer)
             self.uses_default_template = True
 
+    def shuffle_in_memory(self) -> None:
+        """Shuffle even large datasets in memory, which gives the sample order of earlier releases."""
+        self.uses_feistel = False
+        self._select_cluster(self.cluster)
+
     def _select_cluster(self, cluster: str) -> None:
         self.cluster = cluster
         self._start = self._changes[-1]["positions"][cluster] if self._changes else 0
         sizes = {name: domain.train for name, domain in self.opened.items() if cluster in self._users[name]}
+        self._large = {
+            name: FeistelOrder(self.split, cluster, name, size, self.config.seed, self._changes)
+            for name, size in sizes.items()
+            if self.uses_feistel and size >= MIN_SEQUENCES
+        }
+        sizes = {name: size for name, size in sizes.items() if name not in self._large}
         unread = unread_sequences(self._changes, sizes, self.config.seed)
         self._order = SampleOrder(self.split, cluster, sizes, self.config.seed, unread, len(self._changes))
 
@@ -176,7 +195,8 @@ class ClusterData:
 
     def locate(self, sample: int) -> tuple[str, int]:
         """Return (dataset name, sequence index in that dataset) of this cluster's sample number `sample`."""
-        return self._order.locate(sample - self._start)
+        name, index = self._order.locate(sample - self._start)
+        return name, self._large[name].index(index) if name in self._large else index
 
     def evaluation(self, domain: str | None = None) -> torch.Tensor:
         """Return the held-out sequences of the dataset named `domain`, or by default of all this cluster's datasets.

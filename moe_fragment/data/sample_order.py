@@ -2,6 +2,8 @@
 
 When clusters are added or removed, the rest of the current epoch is divided among the new set of clusters. Whole epochs
 follow. No list of read sequences is stored, because it can be recomputed from each cluster's sample count.
+
+This module holds each shuffled epoch in memory. Large datasets use `feistel_order` instead.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any
 
 import numpy as np
@@ -54,7 +56,7 @@ class SampleOrder:
     Adding or removing clusters is called a topology change. Each such change requires a new `SampleOrder`.
 
     Args:
-        sizes: the number of training sequences in each dataset that is available locally.
+        sizes: the number of training sequences in each dataset that this object shuffles.
         unread: for each dataset, the sequences still unread at the last topology change. They are read first.
         changes: the number of topology changes so far.
     """
@@ -80,17 +82,25 @@ class SampleOrder:
             )
             rest = unread.get(name, np.zeros(0, dtype=np.int64))
             self._first[name] = rest[_array(split.share(cluster, name, len(rest)))]
-        if self.shares:
+        # One cache per dataset, so that none evicts another. A step can span two epochs.
+        self._permutations = {name: lru_cache(maxsize=2)(permutation) for name in self.shares}
+        if any(weights.values()):
             self._schedule, self._drawn = mixture_schedule([*weights.values()])
 
     def locate(self, sample: int) -> tuple[str, int]:
-        """Return the dataset name and the sequence index in that dataset for this cluster's `sample`-th sample."""
+        """Return the dataset name and the sequence index in that dataset for this cluster's `sample`-th sample.
+
+        A dataset that was not listed in `sizes` is not shuffled: its indices are 0, 1, 2 and so on.
+        """
         name = self._domains[self._schedule[sample % len(self._schedule)]]
-        drawn, first, share = self._drawn_before(sample, name), self._first[name], self.shares[name]
+        drawn = self.drawn_before(sample, name)
+        if name not in self.shares:
+            return name, drawn
+        first, share = self._first[name], self.shares[name]
         if drawn < len(first):
             return name, int(first[drawn])
         epoch, position = divmod(drawn - len(first), len(share))
-        return name, int(share[int(_cached_permutation(len(share), *self._seed, name, epoch)[position])])
+        return name, int(share[int(self._permutations[name](len(share), *self._seed, name, epoch)[position])])
 
     def count_reads(self, samples: int, reads: Mapping[str, npt.NDArray[np.int32]]) -> None:
         """Count how often this cluster's first `samples` samples use each sequence.
@@ -98,14 +108,15 @@ class SampleOrder:
         The counts are added in place to `reads[dataset name][sequence index]`.
         """
         for name, first in self._first.items():
-            drawn, share = self._drawn_before(samples, name), _array(self.shares[name])
+            drawn, share = self.drawn_before(samples, name), _array(self.shares[name])
             reads[name][first[:drawn]] += 1
             if drawn > len(first):
                 epoch, position = divmod(drawn - len(first), len(share))
                 reads[name][share] += epoch
                 reads[name][share[permutation(len(share), *self._seed, name, epoch)[:position]]] += 1
 
-    def _drawn_before(self, sample: int, name: str) -> int:
+    def drawn_before(self, sample: int, name: str) -> int:
+        """Return how many of this cluster's first `sample` samples come from the dataset `name`."""
         (cycle, phase), domain = divmod(sample, len(self._schedule)), self._domains.index(name)
         return cycle * int(self._drawn[-1, domain]) + int(self._drawn[phase, domain])
 
@@ -150,7 +161,11 @@ def mixture_schedule(
         For a period of P samples: the index of the dataset at each position, shape [P], and each dataset's sample count
         before each position, shape [P + 1, D].
     """
-    exact = [Fraction(str(weight)) for weight in weights]
+    return _schedule(tuple(Fraction(str(weight)) for weight in weights))
+
+
+@cache  # Datasets and clusters often share their weights, and a long period is slow to build.
+def _schedule(exact: tuple[Fraction, ...]) -> tuple[Indices, Indices]:
     total = sum(exact)
     period = math.lcm(*((weight / total).denominator for weight in exact))
     if period > _MAX_PERIOD:
@@ -160,9 +175,9 @@ def mixture_schedule(
         parts = [int(weight / total * period) for weight in exact]
     active = [domain for domain, part in enumerate(parts) if part]
     schedule = np.zeros(period, dtype=np.int64)
-    drawn = np.zeros((period + 1, len(weights)), dtype=np.int64)
+    drawn = np.zeros((period + 1, len(exact)), dtype=np.int64)
     scale = max(2 * len(active) - 2, 1)
-    counts = [0] * len(weights)
+    counts = [0] * len(exact)
     for n in range(1, period + 1):
         # Each domain's lag, in units of 1 / (period * scale). Only lagging domains are eligible, and the one that
         # would exceed the bound soonest is chosen.
@@ -181,6 +196,3 @@ def mixture_schedule(
 
 def _array(share: range | Indices) -> Indices:
     return np.arange(share.start, share.stop, share.step) if isinstance(share, range) else share
-
-
-_cached_permutation = lru_cache(maxsize=16)(permutation)

@@ -9,7 +9,7 @@ import torch
 
 from moe_fragment import FleetManager, Recipe
 from moe_fragment.data.batch import Batch
-from moe_fragment.data.mixture import ClusterData
+from moe_fragment.data.mixture import FEISTEL_MARK, ClusterData
 
 
 class RecipeBatches:
@@ -19,7 +19,7 @@ class RecipeBatches:
     """
 
     def __init__(self, recipe: Recipe, data: ClusterData, fleet: FleetManager) -> None:
-        self.fingerprint = data.fingerprint
+        self.fingerprint = data.fingerprint + (FEISTEL_MARK if data.uses_feistel else "")
         self.split, self.continue_after = asdict(data.split), data.continue_after
         self._recipe, self._data, self._fleet = recipe, data, fleet
         self._mixtures = [data.of(name) for name in fleet.topology.names] if recipe.chain is not None else []

@@ -12,7 +12,7 @@ from typing import Any
 
 from moe_fragment.data.batch import Layout
 from moe_fragment.data.domains import ExampleDomain
-from moe_fragment.data.mixture import BOS_MARK, ClusterData
+from moe_fragment.data.mixture import BOS_MARK, FEISTEL_MARK, ClusterData
 from moe_fragment.data.tokenizer import bos_prefix, recorded_revisions, run_tokenizer
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.packing import isolates_examples
@@ -40,7 +40,7 @@ def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterD
     if isolates_examples(configuration_of(recipe)):
         # FlashAttention separates examples only in a batch of one row, and skips the masked blocks.
         layout = "flat" if recipe.model.attention.startswith("flash") else "auto"
-    names = recipe.fleet().names
+    names, saved = recipe.fleet().names, _saved_fingerprint(recipe, cluster)
     return ClusterData(
         recipe.data,
         names,
@@ -49,7 +49,7 @@ def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterD
         readers=recipe.data_readers(),
         rates=sampling_rates(recipe) if recipe.train.epochs else None,
         rates_after_change=sampling_rates(recipe),
-        add_bos=add_bos and not _began_without_bos(recipe, cluster),
+        add_bos=add_bos and (saved is None or saved.startswith(BOS_MARK)),
         layout=layout,
     )
 
@@ -60,11 +60,12 @@ def agree_on_data(recipe: Recipe, data: ClusterData, fabric: Fabric) -> tuple[Re
     Raises:
         ConfigError: two copies of a dataset differ, or `train.epochs` needs the size of an absent cluster's data.
     """
-    if data.is_site_local or bos_prefix(data.tokenizer):
+    if data.is_site_local or data.may_be_large or bos_prefix(data.tokenizer):
         earlier = DataRecord.read(recipe.run_directory / data.cluster).domains
         local = {
             "cluster": data.cluster,
             "add_bos": data.add_bos,
+            "saved_fingerprint": _saved_fingerprint(recipe, data.cluster),
             "default_template": data.uses_default_template,
             "domains": {name: record.model_dump() for name, record in data.records.items()},
             "earlier": {name: record.model_dump() for name, record in earlier.items()},
@@ -73,6 +74,9 @@ def agree_on_data(recipe: Recipe, data: ClusterData, fabric: Fabric) -> tuple[Re
         _compare_copies([*reports, local])
         if data.add_bos and not all(report["add_bos"] for report in reports):
             data = open_data(recipe, data.cluster, add_bos=False)  # this cluster has lost its checkpoints
+        saved = [report["saved_fingerprint"] for report in reports if report["saved_fingerprint"]]
+        if not all(fingerprint.endswith(FEISTEL_MARK) for fingerprint in saved):
+            data.shuffle_in_memory()  # a run keeps the order that it began with
         if any(report["default_template"] for report in reports):
             data.use_default_template()
         data.records |= {
@@ -151,11 +155,12 @@ def _compare_copies(reports: Sequence[Mapping[str, Any]]) -> None:
             )
 
 
-def _began_without_bos(recipe: Recipe, cluster: str) -> bool:
+def _saved_fingerprint(recipe: Recipe, cluster: str) -> str | None:
+    """Return the data fingerprint in the cluster's latest checkpoint, or None if there is no checkpoint."""
     replay = recipe.train.replay
     directory = recipe.run_directory.with_name(replay.of if replay else recipe.name) / cluster
     for step in reversed(saved_steps(directory)):
         with contextlib.suppress(CheckpointError):  # resuming skips a damaged checkpoint too
             manifest, _ = read_manifest(checkpoint_path(directory, step))
-            return not str(manifest.get("data")).startswith(BOS_MARK)
-    return False
+            return str(manifest.get("data"))
+    return None
