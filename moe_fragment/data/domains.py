@@ -61,7 +61,7 @@ class TextDomain:
 
     def sequence(self, index: int) -> Sequences:
         """Return the training sequence at `index`, of shape [sequence_length + 1]."""
-        return self._encoded(self._tokens[index * self._width : (index + 1) * self._width])
+        return encode_text(self._tokens[index * self._width : (index + 1) * self._width], self._end)
 
     def evaluation(self, at_most: int) -> Sequences:
         """Return up to `at_most` evenly spaced held-out sequences, of shape [n, sequence_length + 1]."""
@@ -70,16 +70,18 @@ class TextDomain:
         sequences = np.stack([_padded([self._evaluated[start : start + width]], width) for start in starts])
         if len(self._evaluated) < width:
             sequences[0, 0] |= EXAMPLE_START
-        return self._encoded(sequences)
+        return encode_text(sequences, self._end)
 
-    def _encoded(self, tokens: npt.NDArray[Any]) -> Sequences:
-        sequences = np.array(tokens, dtype=np.int64)
-        if self._end is not None:
-            ends = sequences == self._end
-            # A repeated token is the BOS of a tokenizer that uses one id for both BOS and EOS.
-            ends[..., 1:] &= ~ends[..., :-1]
-            sequences[..., 1:][ends[..., :-1]] |= EXAMPLE_START
-        return sequences
+
+def encode_text(tokens: npt.NDArray[Any], end: int | None) -> Sequences:
+    """Copy sequences of token ids to int64. If the end-of-text id `end` is given, mark where documents start."""
+    sequences = np.array(tokens, dtype=np.int64)
+    if end is not None:
+        ends = sequences == end
+        # A repeated token is the BOS of a tokenizer that uses one id for both BOS and EOS.
+        ends[..., 1:] &= ~ends[..., :-1]
+        sequences[..., 1:][ends[..., :-1]] |= EXAMPLE_START
+    return sequences
 
 
 class ExampleDomain:
@@ -212,10 +214,11 @@ def read_datasets(config: DataConfig, name: str, cluster: str, cache: Path) -> l
     if domain.source == "builtin":
         return [BUILTIN[name]()]
     paths, column, row_format = config.paths(name, cluster), domain.text_column, domain.row_format
+    hub = domain.model_dump(include={"data_files", "revision"})
     datasets = [
         find_pretokenized(config, name, field, path)
         or (
-            hub_documents(path, domain.name, domain.split, column, where, cache, row_format=row_format)
+            hub_documents(path, domain.name, domain.split, column, where, cache, row_format=row_format, **hub)
             if field == "path"
             else file_documents(path, column, where, cache, row_format=row_format, field=field)
         )

@@ -71,7 +71,7 @@ class FeistelOrder:
             starts = change["positions"]
 
     def index(self, drawn: int) -> int:
-        """Return the index of the next sequence, if the cluster has read `drawn` since the cluster list last changed."""
+        """Return the index of the next sequence, if the cluster has read `drawn` since the last topology change."""
         position = self._pattern.position(drawn)
         for reads in reversed(self._reads):
             position = _unread_position(position, reads)

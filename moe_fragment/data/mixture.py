@@ -26,6 +26,7 @@ from moe_fragment.data.corpus import stable_hash
 from moe_fragment.data.domains import ExampleDomain, open_domain
 from moe_fragment.data.feistel_order import MIN_SEQUENCES, FeistelOrder
 from moe_fragment.data.sample_order import SampleOrder, Split, unread_sequences
+from moe_fragment.data.streaming.domain import StreamedDomain
 from moe_fragment.data.tokenizer import bos_prefix, run_tokenizer, tokenizer_fingerprint
 from moe_fragment.settings.data import DataConfig, DomainRecord
 
@@ -58,6 +59,7 @@ class ClusterData:
         rates_after_change: replaces `rates` after a cluster has been added to or removed from the run.
         add_bos: whether to start documents with a BOS token. Ignored if the tokenizer does not normally add one.
         layout: how `collate` arranges sequences in a batch.
+        revisions: the hub revision of each streamed dataset, used unless `config` names one.
 
     Raises:
         ConfigError: the data is unreadable or too small, or the dataset settings do not match the fleet's clusters.
@@ -75,6 +77,7 @@ class ClusterData:
         rates_after_change: Mapping[str, Mapping[str, Fraction]] | None = None,
         add_bos: bool = True,
         layout: Layout = "padded",
+        revisions: Mapping[str, str | None] | None = None,
     ) -> None:
         self.config, self.layout = config, layout
         self.tokenizer = tokenizer or run_tokenizer(config)
@@ -93,11 +96,27 @@ class ClusterData:
         self.opened = {
             name: open_domain(config, name, cluster, len(self._users[name]), self.tokenizer, add_bos=add_bos)
             for name in self.domains
+            if cluster in self.readers[name] and name not in config.streamed
+        }
+        self.streams = {
+            name: StreamedDomain(
+                config,
+                name,
+                cluster,
+                self._users[name],
+                self.tokenizer,
+                add_bos=add_bos,
+                revision=(revisions or {}).get(name),
+            )
+            for name in config.streamed
             if cluster in self.readers[name]
         }
         self.records = {
             name: DomainRecord(fingerprint=domain.fingerprint, sequences=domain.train)
             for name, domain in self.opened.items()
+        } | {
+            name: DomainRecord(fingerprint=stream.fingerprint, sequences=0)
+            for name, stream in self.streams.items()
         }
         """Hash and size of each dataset that this cluster opened. The trainer adds other clusters' datasets."""
         common = [name for name in self.domains if len(self.readers[name]) == len(clusters)]
@@ -188,9 +207,15 @@ class ClusterData:
         if start < 0 or count < 0:
             raise ValueError(f"start and count: expected at least 0, got start={start} and count={count}")
         rows = np.empty((count, self.config.sequence_length + 1), dtype=np.int64)
+        streamed: dict[str, dict[int, int]] = {}
         for row, sample in enumerate(range(start, start + count)):
             name, index = self.locate(sample)
-            rows[row] = self.opened[name].sequence(index)
+            if name in self.streams:
+                streamed.setdefault(name, {})[index] = row
+            else:
+                rows[row] = self.opened[name].sequence(index)
+        for name, targets in streamed.items():  # the indices of a stream are consecutive
+            rows[[*targets.values()]] = self.streams[name].sequences(self.cluster, min(targets), len(targets))
         return torch.from_numpy(rows)
 
     def locate(self, sample: int) -> tuple[str, int]:
@@ -203,10 +228,9 @@ class ClusterData:
 
         The result is int64 with shape [sequences, sequence_length + 1].
         """
-        if domain is not None and domain not in self.opened:
-            raise ValueError(
-                f"domain: {domain!r} is not one of this cluster's datasets: {', '.join(self.opened)}"
-            )
+        local = [*self.opened, *self.streams]
+        if domain is not None and domain not in local:
+            raise ValueError(f"domain: {domain!r} is not one of this cluster's datasets: {', '.join(local)}")
         return self._evaluation(self.domains if domain is None else (domain,))
 
     def held_out(self) -> list[HeldOut]:
@@ -222,9 +246,8 @@ class ClusterData:
 
     def _evaluation(self, names: Sequence[str]) -> torch.Tensor:
         empty = np.empty((0, self.config.sequence_length + 1), dtype=np.int64)
-        parts = [
-            self.opened[name].evaluation(self.config.eval_sequences) for name in names if name in self.opened
-        ]
+        local = self.opened | self.streams
+        parts = [local[name].evaluation(self.config.eval_sequences) for name in names if name in local]
         return torch.from_numpy(np.concatenate([empty, *parts]))
 
 

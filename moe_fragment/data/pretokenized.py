@@ -130,7 +130,7 @@ def find_pretokenized(
 
 def selection(domain: DomainConfig, *, exclude_defaults: bool = False) -> dict[str, Any]:
     """Return the fields that select a dataset's rows and columns, such as `split` and `text_column`."""
-    unrelated = {"source", "weight", *PATH_FIELDS}
+    unrelated = {"source", "weight", "streaming", *PATH_FIELDS}
     return domain.model_dump(mode="json", exclude=unrelated, exclude_defaults=exclude_defaults)
 
 

@@ -10,7 +10,9 @@ from __future__ import annotations
 import glob
 import os
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pyarrow as pa
 from datasets import (
@@ -121,24 +123,19 @@ def hub_documents(
     cache: Path,
     *,
     row_format: str = "text",
+    data_files: str | Sequence[str] | None = None,
+    revision: str | None = None,
 ) -> Dataset:
     """Load one split of a Hugging Face dataset.
 
-    `path`, `name` and `split` are as in `datasets.load_dataset`. `path` may also be a `save_to_disk` directory or a
-    directory of data files. Plain text is returned in the `TEXT` column. Fine-tuning examples, such as chats, have no
-    such column.
+    `path`, `name`, `split`, `data_files` and `revision` are as in `datasets.load_dataset`. `path` may also be a
+    `save_to_disk` directory or a directory of data files. Plain text is returned in the `TEXT` column. Fine-tuning
+    examples, such as chats, have no such column.
 
     `where` is the recipe field to name in a `ConfigError`.
     """
     folder = Path(path).expanduser()
-    # Prepared datasets go to our cache if that of `datasets` is read-only. Downloads are cached separately.
-    hf_cache = Path(datasets_config.HF_DATASETS_CACHE)
-    options = {} if _can_write(hf_cache) else {"cache_dir": str(cache / "datasets")}
-    try:
-        if folder.is_file():
-            raise ConfigError(f"{where}.path: {path!r} is a file: use 'source: files' and 'files: {path}'")
-        if path.startswith(("/", ".", "~")) and not folder.exists():
-            raise ConfigError(f"{where}.path: there is no folder {path!r}")
+    with loading_options(path, split, where, cache, data_files, revision) as options:
         if _is_saved(folder):
             if name is not None:
                 raise ConfigError(
@@ -156,24 +153,67 @@ def hub_documents(
 
             return _select_split(list(files), read, split, where)
         dataset = load_dataset(str(folder) if folder.is_dir() else path, name, split=split, **options)
-    except ConfigError:
-        raise
-    except Exception as error:  # hub, network, builder and split errors have no common base
-        cause = error.__cause__ or error  # `datasets` wraps the real error in a generic one.
-        reason = (str(cause).strip() or type(cause).__name__).splitlines()[0]
-        hint = f"; {hf_cache} cannot be written, so set HF_HOME to another directory" if options else ""
-        raise ConfigError(f"{where}: dataset {path!r} cannot be loaded ({reason}){hint}") from error
     return _select_columns(dataset, text_column, f"{where}.text_column: {path!r}", row_format)
 
 
-def _split_files(folder: Path, name: str | None, options: dict[str, str]) -> dict[str, list[Path]]:
+@contextmanager
+def loading_options(
+    path: str,
+    split: str,
+    where: str,
+    cache: Path,
+    data_files: str | Sequence[str] | None,
+    revision: str | None,
+) -> Iterator[dict[str, Any]]:
+    """Validate a dataset's location, and yield the keyword arguments with which `datasets` loads it.
+
+    Any error in the `with` block becomes a `ConfigError` that names the recipe field `where`.
+    """
+    folder, hf_cache = Path(path).expanduser(), Path(datasets_config.HF_DATASETS_CACHE)
+    # Prepared datasets go to our cache if that of `datasets` is read-only. Downloads are cached separately.
+    options: dict[str, Any] = {} if _can_write(hf_cache) else {"cache_dir": str(cache / "datasets")}
+    hint = f"; {hf_cache} cannot be written, so set HF_HOME to another directory" if options else ""
+    try:
+        if folder.is_file():
+            raise ConfigError(f"{where}.path: {path!r} is a file: use 'source: files' and 'files: {path}'")
+        if path.startswith(("/", ".", "~")) and not folder.exists():
+            raise ConfigError(f"{where}.path: there is no folder {path!r}")
+        if revision is not None:
+            if folder.is_dir() or path in _NATIVE_FORMATS:
+                raise ConfigError(f"{where}.revision: {path!r} is not a hub repository; remove `revision`")
+            options["revision"] = revision
+        if data_files is not None:
+            if _is_saved(folder):
+                raise ConfigError(
+                    f"{where}.data_files: {path!r} was written by save_to_disk and is loaded whole; remove `data_files`"
+                )
+            patterns = [data_files] if isinstance(data_files, str) else data_files
+            part = "train" if split == "all" else _split_names(split)[0]
+            options["data_files"] = {part: [*map(os.path.expanduser, patterns)]}
+        yield options
+    except ConfigError:
+        raise
+    except Exception as error:  # hub, network, builder and split errors have no common base
+        raise ConfigError(
+            f"{where}: dataset {path!r} cannot be loaded ({error_reason(error)}){hint}"
+        ) from error
+
+
+def error_reason(error: Exception) -> str:
+    """Return a one-line description of an error of the `datasets` library."""
+    cause = error.__cause__ or error  # `datasets` wraps the real error in a generic one.
+    return (str(cause).strip() or type(cause).__name__).splitlines()[0]
+
+
+def _split_files(folder: Path, name: str | None, options: dict[str, Any]) -> dict[str, list[Path]]:
     """Map each split of a dataset directory, such as `train`, to its files.
 
     The splits are inferred from the file names or from the dataset's README.md. The result is empty if the files have a
     format that only the `datasets` library can read.
     """
     if name is None and not (folder / "README.md").exists():
-        splits = DataFilesDict.from_patterns(get_data_patterns(str(folder)), base_path=str(folder))
+        patterns = options.get("data_files") or get_data_patterns(str(folder))
+        splits = DataFilesDict.from_patterns(patterns, base_path=str(folder))
     else:
         builder = load_dataset_builder(str(folder), name, **options)
         is_native = type(builder).__module__.rpartition(".")[2] in _NATIVE_FORMATS

@@ -19,6 +19,8 @@ BUILTIN = ("prose", "code")
 Weight = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 PATH_FIELDS = ("path", "files", "eval_files")
 """The fields of `DomainConfig` that hold paths, which may differ between clusters."""
+HUB_OPTIONS = ("data_files", "revision", "streaming")
+"""The fields of `DomainConfig` that clusters compare through the dataset's fingerprint instead of by value."""
 
 
 def path_exists(pattern: str) -> bool:
@@ -42,6 +44,13 @@ class DomainConfig(Section):
     """Configuration name of a `hub` dataset that has several."""
     split: str = "train"
     """Split of a `hub` dataset. Slices such as `train[:1%]` are supported."""
+    data_files: str | list[str] | None = None
+    """The files of a `hub` dataset that make up the split, as one or more globs. No others are downloaded. With a
+    format such as `parquet` or `json` as `path`, these are URLs, such as `s3://bucket/*.parquet`."""
+    revision: Annotated[str, Field(min_length=1)] | None = None
+    """Branch, tag or commit of a `hub` dataset. Default: the main branch."""
+    streaming: bool = False
+    """Download and tokenize a plain-text `hub` dataset during training, without storing it."""
     files: str | dict[str, str] | None = None
     """Required with source `files`: a file, folder or glob, or one per cluster as a mapping. Each JSON, CSV, TSV,
     Parquet or Arrow row is a document; any other text file is one document. Files may be compressed."""
@@ -62,10 +71,18 @@ class DomainConfig(Section):
             raise ValueError(f"expected a path, a glob, or a mapping from cluster to path, got {value!r}")
         return value
 
+    @field_validator("data_files", mode="before")
+    @classmethod
+    def _check_data_files(cls, value: Any) -> Any:
+        patterns = value if value and isinstance(value, list) else [value]
+        if value is not None and not all(pattern and isinstance(pattern, str) for pattern in patterns):
+            raise ValueError(f"expected a glob or a list of globs, got {value!r}")
+        return value
+
     @model_validator(mode="after")
     def _reject_unused_fields(self) -> DomainConfig:
         rows = {"text_column", "format", "eval_files"}
-        used = {"hub": {"path", "name", "split", *rows}, "files": {"files", *rows}}
+        used = {"hub": {"path", "name", "split", *HUB_OPTIONS, *rows}, "files": {"files", *rows}}
         allowed = {"source", "weight"} | used.get(self.source, set())
         for field in sorted(self.model_fields_set - allowed):
             sources = " or ".join(f"'{source}'" for source, fields in used.items() if field in fields)
@@ -79,6 +96,20 @@ class DomainConfig(Section):
                 raise FieldError(field, f"required with source '{source}', but not given")
         if "text_column" in self.model_fields_set and self.format not in ("auto", "text"):
             raise FieldError("text_column", f"has no effect with format '{self.format}'")
+        return self
+
+    @model_validator(mode="after")
+    def _check_streaming(self) -> DomainConfig:
+        if self.streaming and self.format not in ("auto", "text"):
+            raise FieldError(
+                "streaming",
+                f"only plain text can be streamed, not format '{self.format}'; remove `streaming`",
+            )
+        if self.streaming and (self.split == "all" or set(self.split) & set("[+")):
+            raise FieldError(
+                "split",
+                f"streaming needs one whole split, got {self.split!r}; select files with `data_files` instead",
+            )
         return self
 
     @property
@@ -129,6 +160,11 @@ class DataConfig(Section):
                     f"domains.{name}",
                     f"the built-in corpus has the datasets {known} only; for other data, set `source` to hub or files",
                 )
+        if "eval_fraction" in self.model_fields_set and len(self.streamed) == len(self.domains):
+            raise FieldError(
+                "eval_fraction",
+                "has no effect on streamed datasets, whose size is unknown; set data.eval_sequences",
+            )
         if not self.mixture and not any(domain.weight for domain in self.domains.values()):
             raise FieldError("domains", "every weight is zero; give at least one dataset a positive weight")
         for cluster, weights in self.mixture.items():
@@ -142,6 +178,11 @@ class DataConfig(Section):
                     f"mixture.{cluster}", "every weight is zero; give at least one dataset a positive weight"
                 )
         return self
+
+    @property
+    def streamed(self) -> list[str]:
+        """The names of the datasets that are streamed."""
+        return [name for name, domain in self.domains.items() if domain.streaming]
 
     def mixtures(self, clusters: Sequence[str]) -> dict[str, dict[str, float]]:
         """Return the sampling weights as `{cluster: {dataset: weight}}`, in configuration order.
@@ -232,3 +273,4 @@ class DomainRecord(BaseModel):
 
     fingerprint: str
     sequences: int
+    """0 for a streamed dataset, whose size is unknown."""

@@ -12,7 +12,7 @@ from moe_fragment.schema import (
     ConfigError,
     FieldError,
 )
-from moe_fragment.settings.data import BYTES, PATH_FIELDS, DataConfig
+from moe_fragment.settings.data import BYTES, HUB_OPTIONS, PATH_FIELDS, DataConfig
 from moe_fragment.settings.deepspeed import (
     DeepSpeedConfig,
     check_deepspeed_config,
@@ -43,7 +43,7 @@ class Recipe(FleetConfig):
         **FleetConfig._site_specific,
         "data": {
             **dict.fromkeys(("cache_dir", "data_dir", "tokenizer", "chat_template"), True),
-            "domains": {"__all__": set(PATH_FIELDS)},
+            "domains": {"__all__": {*PATH_FIELDS, *HUB_OPTIONS}},
         },
     }
 
@@ -112,11 +112,23 @@ class Recipe(FleetConfig):
                     f"cannot rerun the step with micro-batches swapped between clusters: data.domains.{name} is "
                     f"available only on {' and '.join(clusters)}. Replay the step without swapping",
                 )
+        if self.train.epochs and self.data.streamed:
+            raise ConfigError(
+                f"train.epochs: data.domains.{self.data.streamed[0]} is streamed, so its size is unknown; set "
+                "train.steps instead"
+            )
         if self.model.pretrained and self.data.tokenizer == BYTES:
             raise FieldError(
                 "data.tokenizer",
                 "`bytes` cannot be used with model.pretrained; remove this field to use the model's tokenizer",
             )
+
+    @property
+    def fixed_clusters_reason(self) -> str:
+        """Why this run cannot change its list of clusters, or an empty string if it can."""
+        if streamed := self.data.streamed:
+            return f"data.domains.{streamed[0]} is streamed, and dividing it among other clusters would repeat text"
+        return super().fixed_clusters_reason
 
     def stages_of(self, cluster: str) -> int:
         """Return the number of pipeline stages inside a cluster; 1 means no pipeline."""

@@ -7,7 +7,7 @@ from dataclasses import asdict
 
 import torch
 
-from moe_fragment import FleetManager, Recipe
+from moe_fragment import ConfigError, FleetError, FleetManager, Recipe
 from moe_fragment.data.batch import Batch
 from moe_fragment.data.mixture import FEISTEL_MARK, ClusterData
 
@@ -29,6 +29,8 @@ class RecipeBatches:
 
         The whole cluster reads `count` samples, beginning at sample index `start`. Each entry of `ranges` is one
         micro-batch's half-open range of samples, relative to `start`. An empty range gives a placeholder batch.
+
+        If the cluster streams a dataset, all its ranks must call this method.
         """
         fleet, data, replay = self._fleet, self._data, self._recipe.train.replay
         if replay is not None and replay.elsewhere and fleet.progress.step + 1 == replay.step:
@@ -36,17 +38,38 @@ class RecipeBatches:
             peer = (fleet.rank.cluster_index + 1) % len(shares)
             data = data.of(fleet.topology.names[peer])
             start = fleet.progress.position_of(data.cluster, share=shares[peer], own_share=count)
-            ranges = fleet.rank.micro_batch_ranges(shares[peer], len(ranges))
+            count, ranges = shares[peer], fleet.rank.micro_batch_ranges(shares[peer], len(ranges))
         elif self._mixtures:
             return self._read_global_batch(len(ranges))
+        if data.streams:
+            sequences = self._read_cluster_batch(data, start, count)
+            return [data.collate(sequences[first:end]) for first, end in ranges]
         return [data.collate(data.sequences(start + first, end - first)) for first, end in ranges]
+
+    def _read_cluster_batch(self, data: ClusterData, start: int, count: int) -> torch.Tensor:
+        """Return the same sequences on all ranks. Only the first rank downloads and tokenizes streamed data."""
+        if not data.streams:
+            return data.sequences(start, count)
+        result: torch.Tensor | str = ""
+        if self._fleet.rank.is_first:
+            try:
+                with self._fleet.local_work():  # other clusters wait during seeks and retries
+                    result = data.sequences(start, count).int()
+            except ConfigError as error:  # All ranks must raise it, to save a checkpoint together.
+                result = str(error)
+        result = self._fleet.fabric.cluster_broadcast(result)
+        if isinstance(result, str):
+            raise FleetError(result)
+        return result.long()
 
     def _read_global_batch(self, micro_batches: int) -> list[Batch]:
         """Read the whole global batch, because every stage of a cross-cluster pipeline processes all of it."""
         fleet, progress = self._fleet, self._fleet.progress
         sequences = torch.cat(
             [
-                mixture.sequences(progress.consumed_by.get(mixture.cluster, progress.step * share), share)
+                self._read_cluster_batch(
+                    mixture, progress.consumed_by.get(mixture.cluster, progress.step * share), share
+                )
                 for mixture, share in zip(self._mixtures, self._recipe.batches(fleet.topology), strict=True)
             ]
         )

@@ -28,6 +28,7 @@ from moe_fragment.settings.epochs import (
 )
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.model_builder import configuration_of
+from moe_fragment.train.streams import recorded_commits
 
 
 def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterData:
@@ -51,6 +52,7 @@ def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterD
         rates_after_change=sampling_rates(recipe),
         add_bos=add_bos and (saved is None or saved.startswith(BOS_MARK)),
         layout=layout,
+        revisions=recorded_commits(recipe, cluster),
     )
 
 
@@ -122,6 +124,9 @@ def data_notes(recipe: Recipe, data: ClusterData) -> list[tuple[str, str]]:
         for name, domain in data.opened.items()
         if isinstance(domain, ExampleDomain)
     ]
+    for name, stream in data.streams.items():
+        commit = f" of commit {stream.files.commit}" if stream.files.commit else ""
+        notes.append(f"dataset {name}: streamed from {len(stream.files.urls):,} file(s){commit}")
     if data.uses_default_template:
         notes.append(
             "the tokenizer has no chat template, so a plain one is used and exported; see data.chat_template"

@@ -44,6 +44,9 @@ def prepare_data(
         _check_outside_data(recipe, out)
     tokenizer = run_tokenizer(config, recorded_revisions(recipe, recipe.model))
     for name, users in config.users(names).items():
+        if name in config.streamed:
+            yield {"name": name, "status": "skipped", "summary": "streamed during training", "overrides": {}}
+            continue
         if not readers[name]:
             reason = f"not read by cluster {cluster}" if cluster else "not on this host"
             yield {"name": name, "status": "skipped", "summary": reason, "overrides": {}}

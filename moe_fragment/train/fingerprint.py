@@ -28,6 +28,8 @@ def joining_facts(recipe: Recipe, data: Mapping[str, str]) -> dict[str, Any]:
         else " (clusters with different files need separate domains in data.mixture)"
         for name, domain in recipe.data.domains.items()
     }
+    for name in recipe.data.streamed:
+        hints[f"data.domains.{name}"] = " (all clusters must stream the same `revision` and `data_files`)"
     facts = {}
     if recipe.model.pretrained:
         facts["recipe model.pretrained"] = "set"  # paths may differ; `agree_on_base` compares the content

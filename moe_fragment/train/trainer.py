@@ -18,6 +18,7 @@ from moe_fragment.train.pipeline_partition import NoLayersError
 from moe_fragment.train.preflight.profiling import profile
 from moe_fragment.train.replay import link_checkpoints, replay
 from moe_fragment.train.resume_checks import ScheduleCheck
+from moe_fragment.train.streams import StreamState
 
 
 class RecipeTrainer:
@@ -58,7 +59,11 @@ class RecipeTrainer:
             lr_scheduler=partial(learning_rate, recipe.train),
             max_grad_norm=recipe.train.clip_norm,
             tokenizer=self.data.tokenizer,
-            callbacks=[ScheduleCheck(recipe), HeldOutEvaluator(recipe, self.data)],
+            callbacks=[
+                ScheduleCheck(recipe),
+                StreamState(recipe, self.data),
+                HeldOutEvaluator(recipe, self.data),
+            ],
             info=info,
         )
         if fleet.rank.is_first:

@@ -144,6 +144,8 @@ def _reason_to_skip(recipe: Recipe, name: str, cluster: str) -> str | None:
     """
     config, plain = recipe.data, "plain text, with a loss on every token"
     domain, paths = config.domains[name], config.paths(name, cluster)
+    if domain.streaming:
+        return "plain text, streamed during training"
     if domain.source == "builtin":
         return plain
     if find_pretokenized(config, name, *next(iter(paths.items()))):

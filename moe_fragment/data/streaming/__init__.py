@@ -1,0 +1,1 @@
+"""Train on text that is downloaded and tokenized during the run."""

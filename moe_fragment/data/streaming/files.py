@@ -1,0 +1,133 @@
+"""List the files of a streamed dataset, and read their texts from any row, with retries.
+
+`datasets` finds, opens and parses the files. Parquet is parsed here instead, because `datasets` reaches a row only by
+downloading all earlier row groups of its file.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import time
+from collections.abc import Generator, Iterator
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+from datasets import load_dataset_builder
+from datasets.utils.file_utils import xgetsize, xopen
+
+from moe_fragment.data.corpus import stable_hash
+from moe_fragment.data.formats import arrow_kinds, missing_text_message
+from moe_fragment.data.rows import detect_format
+from moe_fragment.data.text_source import error_reason, loading_options
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.data import DomainConfig
+
+log = logging.getLogger(__name__)
+
+_BATCH_ROWS = 128
+_BUFFER_BYTES = 1 << 20
+_FIRST_DELAY_S, _MAX_DELAY_S, _RETRY_S = 1.0, 30.0, 600.0
+# File systems share no base class for transient errors, and the HTTP one reports an outage as FileNotFoundError.
+_PERMANENT_ERRORS = (ValueError, TypeError, LookupError, ImportError, NotImplementedError, PermissionError)
+_HUB_COMMIT = re.compile(r"hf://datasets/[^@]+@([0-9a-f]{40})/")
+
+
+class DatasetFiles:
+    """The data files of one split of the dataset at `path`. `where` is the recipe field that errors name.
+
+    Attributes:
+        urls: the location of each file.
+        commit: the Hugging Face Hub commit that holds the files, or None if they are elsewhere.
+        fingerprint: a hash of the file names, and of the commit or else the file sizes.
+
+    Raises:
+        ConfigError: the files cannot be listed.
+    """
+
+    def __init__(self, config: DomainConfig, path: str, where: str, cache: Path) -> None:
+        self._column, self._where, split = config.text_column, where, config.split
+        with loading_options(path, split, where, cache, config.data_files, config.revision) as options:
+            builder = load_dataset_builder(os.path.expanduser(path), config.name, **options)
+            splits = builder.config.data_files
+            if not splits:  # `datasets` falls back to an earlier download, which lists no files.
+                raise ConnectionError("its files cannot be listed")
+            if split not in splits:
+                raise ConfigError(
+                    f"{where}.split: the dataset has no split {split!r}, only {', '.join(map(str, splits))}"
+                )
+            self.urls: list[str] = [*splits[split]]
+            is_plain_parquet = builder.name == "parquet" and builder.config.filters is None
+            self._dataset = None if is_plain_parquet else builder.as_streaming_dataset(split)
+            if self._dataset is not None and self._dataset.num_shards != len(self.urls):
+                raise ConfigError(
+                    f"{where}.streaming: the format {builder.name!r} cannot be read file by file; remove `streaming`"
+                )
+            names = [
+                url if _HUB_COMMIT.match(url) else (os.path.basename(url), xgetsize(url)) for url in self.urls
+            ]
+        self.commit = match[1] if builder.repo_id and (match := _HUB_COMMIT.match(self.urls[0])) else None
+        self.fingerprint = stable_hash(names, self._column)
+
+    def texts(self, file: int, row: int) -> Generator[str, None, None]:
+        """Yield the text of each row of file number `file`, beginning at `row`. A null gives an empty string.
+
+        After a transient error, the file is reopened at the first row that has not been yielded.
+
+        Raises:
+            ConfigError: the file is malformed, or reading has failed for ten minutes.
+        """
+        failed_row, delay_s, deadline_s = -1, 0.0, 0.0
+        while True:
+            try:
+                for first, texts in self._batches(file, row):
+                    for text in texts[row - first :].to_pylist():
+                        yield text or ""
+                        row += 1
+                return
+            except ConfigError:
+                raise
+            except Exception as error:
+                if row != failed_row:
+                    failed_row, delay_s, deadline_s = row, _FIRST_DELAY_S, time.monotonic() + _RETRY_S
+                problem = f"{self._where}: {self.urls[file]} cannot be read at row {row + 1} ({error_reason(error)})"
+                if isinstance(error, _PERMANENT_ERRORS) or time.monotonic() >= deadline_s:
+                    raise ConfigError(f"{problem}; check the file and this host's access to it") from error
+                log.warning("%s; retrying in %g s", problem, delay_s)
+                time.sleep(delay_s)
+                delay_s = min(2 * delay_s, _MAX_DELAY_S)
+
+    def _batches(self, file: int, row: int) -> Iterator[tuple[int, pa.Array]]:
+        """Yield (number of the first row, texts) for consecutive batches that begin at or before `row`."""
+        first = 0
+        if self._dataset is not None:
+            for table in self._dataset.shard(len(self.urls), file).with_format("arrow").iter(_BATCH_ROWS):
+                self._check_column(file, table.schema)
+                yield first, table.column(self._column)
+                first += len(table)
+            return
+        with xopen(self.urls[file], "rb") as stream:
+            parquet = pq.ParquetFile(stream, buffer_size=_BUFFER_BYTES, pre_buffer=False)
+            self._check_column(file, parquet.schema_arrow)
+            for group in range(parquet.num_row_groups):
+                if (end := first + parquet.metadata.row_group(group).num_rows) <= row:
+                    first = end
+                    continue
+                for batch in parquet.iter_batches(_BATCH_ROWS, [group], [self._column], use_threads=False):
+                    yield first, batch.column(0)
+                    first += len(batch)
+
+    def _check_column(self, file: int, schema: pa.Schema) -> None:
+        kinds = arrow_kinds(schema)
+        if kinds.get(self._column) in ("text", "null"):
+            return
+        if detected := detect_format(kinds):
+            raise ConfigError(
+                f"{self._where}.streaming: only plain text can be streamed, but {self.urls[file]} has the format "
+                f"'{detected}'; remove `streaming`"
+            )
+        raise ConfigError(
+            f"{self._where}.text_column: {self.urls[file]} has {missing_text_message(self._column, kinds)}"
+        )
