@@ -60,6 +60,8 @@ MUON_CHUNK = 2**22
 """Elements that Muon orthogonalizes at a time on one rank, unless a single matrix is larger."""
 MUON_WORKSPACE_BYTES = 56.0
 """Muon's workspace per element: the communication buffer and up to five fp64 products."""
+MAX_WHOLE_LOGITS, LOGIT_CHUNKS = 2**23, 16
+"""Above `MAX_WHOLE_LOGITS` logits per micro-batch, the loss splits the vocabulary into `LOGIT_CHUNKS` chunks."""
 LOADING_BYTES = 8.0
 """Host bytes per element while a parameter is loaded: fp32 copies in the checkpoint's and the model's layout."""
 STACKED_SHARE = 2 / 3
@@ -91,7 +93,7 @@ class Memory:
     activations: float
     """Activations saved for all in-flight micro-batches, plus one recomputed layer if checkpointing is on."""
     logits: float
-    """Logits, their log-probabilities and gradient in fp32; last stage only."""
+    """Working memory of the cross-entropy loss; last stage only."""
     exchange_buffers: float
     """Dispatch and combine buffers of one layer, across and within clusters, or fetched expert weights."""
     workspace: float
@@ -227,6 +229,19 @@ class _Rank:
         return activations.ITEM_BYTES[self.job.dtype]
 
     @property
+    def logits(self) -> float:
+        """Bytes that the loss of one micro-batch needs, excluding the gradient of the head's weight.
+
+        A small batch holds three fp32 tensors of all logits. A large batch holds one chunk of the logits and the
+        gradient of the hidden states, each in fp32 and in the compute dtype.
+        """
+        logits = self.tokens * self.job.model.vocab_size
+        if logits <= MAX_WHOLE_LOGITS:
+            return 12.0 * logits
+        chunk = (4.0 if self.item == 4 else 4.0 + self.item) * logits / LOGIT_CHUNKS
+        return chunk + (4.0 + self.item) * self.tokens * self.job.model.hidden_size
+
+    @property
     def staged(self) -> float:
         """Bytes of host memory for the tokens and expert outputs that one MoE layer exchanges with other clusters.
 
@@ -273,7 +288,6 @@ class _Rank:
         shard = stage.sparse * self.shard_experts * trained.one_expert
         experts = expert_parallel_state(shard, dtype, muon_share=float(self.job.optimizer == "muon"))
         frozen, frozen_shard = self.frozen_bytes(stage, trained)
-        logits = (self.item + 8.0) * self.tokens * self.job.model.vocab_size if stage.is_last else 0.0
         on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 has separate accumulation and step buffers.
         extra_gradients = 4.0 * count_overlappable(self.job.model) if self.candidate.early else 0.0
         if self.candidate.defer and not self.candidate.local_parallel:
@@ -289,7 +303,7 @@ class _Rank:
             expert_optimizer=experts.moments,
             replicas=stage.sparse * self.replicas * stored_bytes(self.job) if self.replicas else 0.0,
             activations=self.saved_activations(stage) + self.wgrad_buffers(stage),
-            logits=logits,
+            logits=self.logits if stage.is_last else 0.0,
             exchange_buffers=self.exchange_buffers(stage),
             workspace=self.workspace(stage, trained),
             step_workspace=self.step_workspace(state, experts, muon_share),

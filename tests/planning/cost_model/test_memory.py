@@ -292,7 +292,7 @@ def test_only_the_last_stage_has_logits() -> None:
     job, candidate = single_cluster(SMALL, stages=2, micro_batches=4)
     job = job.model_copy(update={"activation_checkpointing": False})
     assert memory(job, site(), candidate, experts_held=8, cluster=0).logits == 0  # the first is the fullest
-    assert rank_memory(SMALL).logits == 8 * 1024 * 256 * (2 + 4 + 4)
+    assert rank_memory(SMALL).logits == 8 * 1024 * 256 * 12
 
 
 def test_expert_load_with_pinned_experts() -> None:

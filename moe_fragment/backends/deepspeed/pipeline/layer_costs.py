@@ -21,6 +21,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
 )
 from moe_fragment.data.batch import Batch
 from moe_fragment.models.loss import token_losses
+from moe_fragment.models.loss.chunked import chunked_head
 from moe_fragment.models.materialize import Weights, materialize
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.placement import Placement
@@ -121,9 +122,9 @@ def _profile(model: Any, stage: StageRange, sample: tuple[int, int]) -> tuple[fl
 
         get_accelerator().synchronize()
         started = time.monotonic()
-        with saved_tensors_hooks(keep, lambda tensor: tensor):
+        with saved_tensors_hooks(keep, lambda tensor: tensor), chunked_head(model, batch.labels) as normalize:
             outputs, _ = run(model, stage, inputs)
-            loss = token_losses(outputs, batch) if stage.is_last else outputs
+            loss = token_losses(normalize(outputs), batch) if stage.is_last else outputs
         loss.backward(torch.ones_like(loss))
         get_accelerator().synchronize()
         times.append(time.monotonic() - started)

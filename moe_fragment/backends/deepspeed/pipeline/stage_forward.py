@@ -19,6 +19,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import StageRange, run
 from moe_fragment.data.batch import Batch
 from moe_fragment.experts.interleave import run_interleaved
 from moe_fragment.models.loss import auxiliary_loss, batch_options, router_options, token_losses
+from moe_fragment.models.loss.chunked import chunked_head
 
 
 class _AttachLoss(torch.autograd.Function):
@@ -122,16 +123,17 @@ class StageForward:
         model, work = self._model, self.work
         assert work is not None
         options = router_options(model) if model.training else {}
-        outputs, decoder = run(
-            model,
-            self.stage,
-            inputs if inputs.numel() else placeholder,
-            **batch_options(model, batch, head=self.stage.is_last),
-            **options,
-        )
+        with chunked_head(model, batch.labels) as normalize:
+            outputs, decoder = run(
+                model,
+                self.stage,
+                inputs if inputs.numel() else placeholder,
+                **batch_options(model, batch, head=self.stage.is_last),
+                **options,
+            )
         loss = auxiliary_loss(model, decoder, batch) if model.training else None
         if self.stage.is_last:
-            cross_entropy = token_losses(outputs, batch)
+            cross_entropy = token_losses(normalize(outputs), batch)
             work.cross_entropy += cross_entropy.detach().double()
             return None, cross_entropy if loss is None else cross_entropy + loss.to(cross_entropy.dtype)
         if inputs.numel():

@@ -18,6 +18,7 @@ import torch.nn.functional as F
 from moe_fragment.data.batch import IGNORED as IGNORED
 from moe_fragment.data.batch import Batch as Batch
 from moe_fragment.experts.interleave import run_interleaved
+from moe_fragment.models.loss.chunked import chunked_head, labels_for
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.peft_support import unwrap_peft
 
@@ -58,7 +59,10 @@ def micro_batch_losses(model: Any, batch: Batch, *, auxiliary: bool = True, inte
 
 
 def _outputs(forward: Any, model: Any, batch: Batch, options: Mapping[str, Any]) -> Any:
-    return forward(input_ids=batch.input_ids, **batch_options(model, batch), **options)
+    with chunked_head(model, batch.labels) as normalize:
+        outputs = forward(input_ids=batch.input_ids, **batch_options(model, batch), **options)
+    outputs.logits = normalize(outputs.logits)
+    return outputs
 
 
 def batch_options(model: Any, batch: Batch, *, head: bool = True) -> dict[str, Any]:
@@ -101,10 +105,13 @@ def enable_interleaving(model: Any) -> None:
 def token_losses(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
     """Return the summed cross-entropy of a batch's label tokens in nats, computed in at least fp32.
 
-    The logits are [B, S, V], or [T, V] if they were computed only at the T positions with a loss.
+    The logits are [B, S, V], or [T, V] if they were computed only at the T positions with a loss. A last
+    dimension of size 1 holds the labels' log-probabilities instead, as `chunked_head` returns them.
     """
     exact = logits_BSV.float() if logits_BSV.dtype.itemsize < 4 else logits_BSV
-    labels = batch.labels[batch.labels != IGNORED] if exact.dim() == 2 else batch.labels.flatten()
+    labels = labels_for(exact, batch.labels)
+    if exact.shape[-1] == 1:
+        return -exact.flatten().where(labels != IGNORED, 0).sum()
     return F.cross_entropy(exact.flatten(0, -2), labels, ignore_index=IGNORED, reduction="sum")
 
 

@@ -1,0 +1,217 @@
+"""Computes a causal LM's cross-entropy without ever holding all logits.
+
+A token's loss is `logsumexp(logits) - logits[label]`. The LM head computes both terms over one chunk of the vocabulary
+at a time, and recomputes each chunk in backward. The head is still called once and returns the labels' logits. ZeRO-3
+therefore sees the same module calls on every rank, and each parameter gets one gradient.
+
+torch's `linear_cross_entropy` splits the tokens instead. It cannot soft-cap logits, and sums the weight gradient over
+chunks, which costs either precision or fp32 copies of the head. `benchmarks.train.kernels` compares the two.
+
+Shape suffixes: T tokens, D model width, V vocabulary, C vocabulary entries in one chunk.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+
+from moe_fragment.data.batch import IGNORED
+from moe_fragment.models.peft_support import unwrap_peft
+from moe_fragment.schema import ConfigError
+
+MAX_WHOLE_LOGITS = 2**23
+"""A batch with at most this many logits (32 MB in fp32) is not chunked, which saves the recomputation."""
+CHUNKS = 16
+_ALIGNMENT = 64
+"""Chunk sizes are multiples of this, for tensor cores."""
+
+
+@dataclass(frozen=True)
+class LogitTransform:
+    """What a model does to the output of its LM head.
+
+    It keeps the first `vocabulary` logits and multiplies them by `scale`. It then applies `cap * tanh(x / cap)`. None
+    skips a step.
+    """
+
+    vocabulary: int | None = None
+    scale: float = 1.0
+    cap: float | None = None
+
+    @staticmethod
+    def of(config: Any) -> LogitTransform:
+        """Return the transform of the model with this transformers configuration."""
+        match config.model_type:
+            case "granitemoe" | "granitemoe_swa" | "granitemoehybrid" | "granitemoeshared":
+                return LogitTransform(scale=1 / config.logits_scaling)
+            case "cohere2_moe":
+                return LogitTransform(scale=config.logit_scale)
+            case "beam" | "gemma4_text" | "inkling2_text" | "inkling2_loop_text":
+                return LogitTransform(cap=config.final_logit_softcapping)
+            case "inkling_text":
+                return LogitTransform(vocabulary=config.unpadded_vocab_size)
+        return LogitTransform()
+
+    def apply_(self, logits: torch.Tensor) -> torch.Tensor:
+        """Scale and soft-cap `logits` in place, and return them."""
+        if self.cap is not None:
+            return logits.mul_(self.scale / self.cap).tanh_().mul_(self.cap)
+        return logits if self.scale == 1 else logits.mul_(self.scale)
+
+
+@dataclass
+class _HeadCall:
+    """The labels of one forward pass, and the LM head's results if it ran in chunks."""
+
+    labels_BS: torch.Tensor
+    transform: LogitTransform
+    results: tuple[torch.Tensor, torch.Tensor] | None = None
+
+    def normalize(self, logits: torch.Tensor) -> torch.Tensor:
+        if self.results is None:
+            return logits
+        label_T1, logsumexp_T1 = self.results
+        expected = self.transform.apply_(label_T1.detach().clone()).view_as(logits)
+        if ((logits.detach() - expected).abs() > 1e-4 * (1 + expected.abs())).any():
+            raise ConfigError(
+                "model: the logits change after the LM head in a way that the chunked cross-entropy does not "
+                "reproduce. Remove any hook on the head, or compute the loss in your own training loop"
+            )
+        return logits - logsumexp_T1.view_as(logits)
+
+
+# Not an attribute of the head, because interleaved forward passes are in progress at the same time.
+_call: ContextVar[_HeadCall | None] = ContextVar("head_call", default=None)
+
+
+@contextmanager
+def chunked_head(model: Any, labels_BS: torch.Tensor) -> Iterator[Callable[[torch.Tensor], torch.Tensor]]:
+    """Keep one forward pass of `model` from holding all its logits at once.
+
+    Yields a function to apply to the `logits` that the model returns. If the LM head ran in chunks, the function
+    returns the log-probability of each label, with a last dimension of size 1. Otherwise it returns the logits
+    unchanged. That happens for small batches, custom model classes, and heads other than a plain `nn.Linear`.
+    """
+    model = unwrap_peft(getattr(model, "module", model))
+    head: Any = getattr(model, "lm_head", None)
+    family = type(model)
+    if (
+        type(head) is not nn.Linear
+        or labels_BS.numel() * head.out_features <= MAX_WHOLE_LOGITS
+        or not family.__module__.startswith(("transformers.models.", "moe_fragment."))
+        or not family.__name__.endswith("ForCausalLM")
+    ):
+        yield lambda logits: logits
+        return
+    vars(head).setdefault("forward", partial(_head_forward, head))
+    call = _HeadCall(labels_BS, LogitTransform.of(model.config.get_text_config(decoder=True)))
+    token = _call.set(call)
+    try:
+        yield call.normalize
+    finally:
+        _call.reset(token)
+
+
+def _head_forward(head: nn.Linear, hidden: torch.Tensor) -> torch.Tensor:
+    """Return only the labels' logits for a large batch inside `chunked_head`, and all logits otherwise."""
+    call, positions = _call.get(), hidden.shape[:-1]
+    if call is None or positions.numel() * head.out_features <= MAX_WHOLE_LOGITS:
+        return nn.Linear.forward(head, hidden)
+    if torch.is_autocast_enabled(hidden.device.type):
+        hidden = hidden.to(torch.get_autocast_dtype(hidden.device.type))
+    labels_T = labels_for(hidden, call.labels_BS)
+    label_T1, _ = call.results = ChunkedLogits.apply(
+        hidden.flatten(0, -2), head.weight, head.bias, labels_T.where(labels_T != IGNORED, 0), call.transform
+    )
+    return label_T1.view(*positions, 1)
+
+
+def labels_for(outputs: torch.Tensor, labels_BS: torch.Tensor) -> torch.Tensor:
+    """Return a flat tensor with the label of each position in a model's `outputs`.
+
+    Three-dimensional outputs cover all positions. Two-dimensional outputs cover only the positions with a loss.
+    """
+    return labels_BS[labels_BS != IGNORED] if outputs.dim() == 2 else labels_BS.flatten()
+
+
+class ChunkedLogits(torch.autograd.Function):
+    """A linear layer that returns only the two values per token that cross-entropy needs.
+
+    The first is the label's logit before `transform`, or NaN for a label outside the vocabulary. The second is the
+    logsumexp of all logits after `transform`. Both have shape [tokens, 1] and at least fp32 precision.
+    """
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        hidden_TD: torch.Tensor,
+        weight_VD: torch.Tensor,
+        bias_V: torch.Tensor | None,
+        labels_T: torch.Tensor,
+        transform: LogitTransform,
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Reduce the logits one chunk of the vocabulary at a time."""
+        dtype = torch.promote_types(hidden_TD.dtype, torch.float32)
+        label_T1, partials = hidden_TD.new_full((len(hidden_TD), 1), math.nan, dtype=dtype), []
+        for chunk, column_T1, inside_T1 in _chunks(len(weight_VD[: transform.vocabulary]), labels_T):
+            logits_TC = _linear(hidden_TD, weight_VD, bias_V, chunk).to(dtype)
+            label_T1 = torch.where(inside_T1, logits_TC.gather(1, column_T1), label_T1)
+            max_T1 = transform.apply_(logits_TC).amax(1, keepdim=True)
+            partials.append(logits_TC.sub_(max_T1).exp_().sum(1, keepdim=True).log() + max_T1)
+            del logits_TC  # or two chunks would be alive at once
+        logsumexp_T1 = torch.stack(partials).logsumexp(0)
+        # A view of the weight would keep ZeRO-3 from freeing it until backward.
+        ctx.save_for_backward(hidden_TD, weight_VD, bias_V, labels_T, logsumexp_T1)
+        ctx.transform = transform
+        return label_T1, logsumexp_T1
+
+    @staticmethod
+    def backward(ctx: Any, grad_label_T1: torch.Tensor, grad_logsumexp_T1: torch.Tensor) -> Any:
+        """Recompute each chunk of logits, and return the gradients of the input, weight and bias."""
+        hidden_TD, weight_VD, bias_V, labels_T, logsumexp_T1 = ctx.saved_tensors
+        transform, dtype = ctx.transform, logsumexp_T1.dtype
+        grad_TD = torch.zeros_like(hidden_TD, dtype=dtype) if ctx.needs_input_grad[0] else None
+        grad_VD = torch.zeros_like(weight_VD) if ctx.needs_input_grad[1] else None
+        grad_V = torch.zeros_like(bias_V) if ctx.needs_input_grad[2] else None
+        for chunk, column_T1, inside_T1 in _chunks(len(weight_VD[: transform.vocabulary]), labels_T):
+            grad_TC = transform.apply_(_linear(hidden_TD, weight_VD, bias_V, chunk).to(dtype))
+            factor = grad_logsumexp_T1 * transform.scale
+            if transform.cap is not None:  # tanh' = 1 - tanh^2
+                factor = (grad_TC / transform.cap).square_().sub_(1).mul_(-factor)
+            grad_TC.sub_(logsumexp_T1).exp_().mul_(factor)
+            # Round last: the label's two terms nearly cancel, and fp16 underflows without the loss scale.
+            grad_TC = grad_TC.scatter_add_(1, column_T1, grad_label_T1 * inside_T1).to(hidden_TD.dtype)
+            if grad_TD is not None:
+                grad_TD += grad_TC @ weight_VD[chunk].to(hidden_TD.dtype)
+            if grad_VD is not None:
+                grad_VD[chunk] = grad_TC.T @ hidden_TD
+            if grad_V is not None:
+                grad_V[chunk] = grad_TC.sum(0)
+            del grad_TC, factor
+        return grad_TD, grad_VD, grad_V, None, None
+
+
+def _chunks(vocabulary: int, labels_T: torch.Tensor) -> Iterator[tuple[slice, torch.Tensor, torch.Tensor]]:
+    """Yield each chunk of the vocabulary, the labels' columns in it, and a mask of the labels that it contains."""
+    size = _ALIGNMENT * math.ceil(vocabulary / (CHUNKS * _ALIGNMENT))
+    for start in range(0, vocabulary, size):
+        end = min(start + size, vocabulary)
+        offset_T1 = labels_T.unsqueeze(1) - start
+        column_T1 = offset_T1.clamp(0, end - start - 1)
+        yield slice(start, end), column_T1, column_T1 == offset_T1
+
+
+def _linear(
+    hidden_TD: torch.Tensor, weight_VD: torch.Tensor, bias_V: torch.Tensor | None, chunk: slice
+) -> torch.Tensor:
+    bias_C = None if bias_V is None else bias_V[chunk].to(hidden_TD.dtype)
+    return F.linear(hidden_TD, weight_VD[chunk].to(hidden_TD.dtype), bias_C)
