@@ -18,10 +18,11 @@ from typing import Any
 import torch
 
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
+from moe_fragment.optim.adamw import AdamW
 from moe_fragment.optim.distributed_muon import DistributedMuon, MatrixShard
 from moe_fragment.optim.muon_parameters import MatrixLayout
 from moe_fragment.optim.state_layout import ADAM_LAYOUT, MUON_LAYOUT, StateLayout
-from moe_fragment.sync.sharded_state import Gather, Shard, ShardedState, expert_name
+from moe_fragment.sync.sharded_state import Gather, Shard, ShardedState, expert_name, is_expert
 
 
 class ZeroShards(ShardedState):
@@ -68,6 +69,23 @@ class ZeroShards(ShardedState):
         self._muon = (
             None if engine.matrices is None else self._build_muon(engine.matrices, gather, equal_copies)
         )
+        self._allow_fused_adamw(equal_copies)
+
+    def _allow_fused_adamw(self, equal_copies: bool) -> None:
+        """Enable fused AdamW for the buffers that need not stay bit-identical to a copy on another rank.
+
+        Other clusters hold such copies if `equal_copies` is set. Two pipeline stages may also share a tied embedding.
+        """
+        is_pipeline = self.engine.outline is not None
+        exact = {
+            shard.flat
+            for shard in (*self.shards, *self.mirrors)
+            if (equal_copies and self._is_replicated(shard.name))
+            or (is_pipeline and not is_expert(shard.name))
+        }
+        for flat, master in enumerate(self.masters()):
+            if flat not in exact and isinstance(optimizer := self._optimizer(flat), AdamW):
+                optimizer.allow_fused(master)
 
     def _build_muon(
         self, matrices: Mapping[str, MatrixLayout], gather: Gather, equal_copies: bool
