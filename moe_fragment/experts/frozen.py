@@ -2,7 +2,8 @@
 
 peft's `target_parameters` computes `W + B @ A` for every expert in each forward, and a full weight gradient in each
 backward. Here an adapter is applied to the tokens instead, `x @ W.T + (x @ A.T) @ B.T`, so no tensor of the size of `W`
-is allocated. Frozen weights may be stored in a narrower dtype than the tokens.
+is allocated. Frozen weights may be stored in a narrower dtype than the tokens. Trainable experts also take this path if
+their kernel is not one of transformers.
 
 Shape symbols in this module: P token-expert pairs, E experts, D model width, I input features, O output features, R
 adapter rank.
@@ -18,6 +19,7 @@ import torch
 import torch.nn.functional as F
 
 from moe_fragment.codecs.weight_quantization import dequantize
+from moe_fragment.experts.kernels import GroupedMatmul, kernel_of
 from moe_fragment.settings.replica_formats import BlockFormat
 
 PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")
@@ -38,7 +40,9 @@ class QuantizedWeight:
     shape: torch.Size
     requires_grad = False
 
-    def matmul(self, x_PI: torch.Tensor, ends_E: torch.Tensor, *, transpose: bool) -> torch.Tensor:
+    def matmul(
+        self, x_PI: torch.Tensor, ends_E: torch.Tensor, kernel: GroupedMatmul, *, transpose: bool
+    ) -> torch.Tensor:
         """Multiply each token by its expert's dequantized weight matrix, outside of autograd.
 
         `x_PI` is [tokens, input features], sorted by expert. `ends_E` holds the cumulative token counts of the experts.
@@ -50,7 +54,7 @@ class QuantizedWeight:
             return weight.mT if transpose else weight
 
         if not x_PI.is_cpu:
-            return _grouped_mm(x_PI, decode(self.payloads), ends_E)
+            return kernel(x_PI, decode(self.payloads), ends_E)
         y_PO = x_PI.new_empty(len(x_PI), self.shape[0 if transpose else 1])
         for payload, (start, end) in zip(self.payloads, pairwise([0, *ends_E.tolist()]), strict=True):
             if start < end:
@@ -77,18 +81,19 @@ def frozen_experts_forward(module: Any, hidden_PD: torch.Tensor, slots_P: torch.
     """
     slots_E = torch.arange(module.num_experts, device=slots_P.device)
     ends_E = torch.searchsorted(slots_P, slots_E, right=True, out_int32=True)
+    kernel = kernel_of(module).matmul
 
     def project(x_PI: torch.Tensor, name: str) -> torch.Tensor:
         weight = getattr(module, name)
         if weight.requires_grad:
-            y_PO = _grouped_mm(x_PI, weight if module.is_transposed else weight.mT, ends_E)
+            y_PO = kernel(x_PI, weight if module.is_transposed else weight.mT, ends_E)
         else:
-            y_PO = _FrozenLinear.apply(x_PI, weight, ends_E, module.is_transposed)
+            y_PO = _FrozenLinear.apply(x_PI, weight, ends_E, module.is_transposed, kernel)
         if (scaling := getattr(module, "lora_scaling", {}).get(name)) is not None:
             a_ERI, b_EOR = (getattr(module, factor) for factor in factor_names(name))
             if padding := -a_ERI.shape[1] % _RANK_ALIGNMENT:
                 a_ERI, b_EOR = F.pad(a_ERI, (0, 0, 0, padding)), F.pad(b_EOR, (0, padding))
-            y_PO = y_PO + _grouped_mm(_grouped_mm(x_PI, a_ERI.mT, ends_E) * scaling, b_EOR.mT, ends_E)
+            y_PO = y_PO + kernel(kernel(x_PI, a_ERI.mT, ends_E) * scaling, b_EOR.mT, ends_E)
         return y_PO + getattr(module, f"{name}_bias")[slots_P] if module.has_bias else y_PO
 
     if module.has_gate:
@@ -96,16 +101,13 @@ def frozen_experts_forward(module: Any, hidden_PD: torch.Tensor, slots_P: torch.
     return project(module.act_fn(project(hidden_PD, "up_proj")), "down_proj")
 
 
-def _grouped_mm(x_PI: torch.Tensor, weight_EIO: torch.Tensor, ends_E: torch.Tensor) -> torch.Tensor:
-    from transformers.integrations import moe
-
-    if x_PI.dtype == torch.float64:  # torch's kernel has no fp64
-        return torch.ops.transformers.grouped_mm_fallback(x_PI, weight_EIO, ends_E)
-    return moe._grouped_mm(x_PI, weight_EIO, ends_E)
-
-
 def _frozen_mm(
-    x_PI: torch.Tensor, weight: torch.Tensor | QuantizedWeight, ends_E: torch.Tensor, *, transpose: bool
+    x_PI: torch.Tensor,
+    weight: torch.Tensor | QuantizedWeight,
+    ends_E: torch.Tensor,
+    kernel: GroupedMatmul,
+    *,
+    transpose: bool,
 ) -> torch.Tensor:
     """Multiply each token by its expert's frozen weight matrix, outside of autograd.
 
@@ -113,10 +115,10 @@ def _frozen_mm(
     `transpose` is true, each weight matrix is transposed first. The computation uses the dtype of `x_PI`.
     """
     if isinstance(weight, QuantizedWeight):
-        return weight.matmul(x_PI, ends_E, transpose=transpose)
+        return weight.matmul(x_PI, ends_E, kernel, transpose=transpose)
     weight_EIO = weight.mT if transpose else weight
     if weight_EIO.dtype == x_PI.dtype or not x_PI.is_cpu:
-        return _grouped_mm(x_PI, weight_EIO.to(x_PI.dtype), ends_E)
+        return kernel(x_PI, weight_EIO.to(x_PI.dtype), ends_E)
     # One expert at a time, so that the upcast weight is still in the cache when it is multiplied.
     y_PO = x_PI.new_empty(len(x_PI), weight_EIO.shape[2])
     scratch_IO = torch.empty_like(weight_EIO[0], dtype=x_PI.dtype)
@@ -139,14 +141,16 @@ class _FrozenLinear(torch.autograd.Function):
         weight: torch.Tensor | QuantizedWeight,
         ends_E: torch.Tensor,
         is_transposed: bool,
+        kernel: GroupedMatmul,
     ) -> torch.Tensor:
-        ctx.weight, ctx.ends_E, ctx.is_transposed = weight, ends_E, is_transposed
-        return _frozen_mm(x_PI, weight, ends_E, transpose=not is_transposed)
+        ctx.weight, ctx.ends_E, ctx.is_transposed, ctx.kernel = weight, ends_E, is_transposed, kernel
+        return _frozen_mm(x_PI, weight, ends_E, kernel, transpose=not is_transposed)
 
     @staticmethod
     def backward(ctx: Any, grad_PO: torch.Tensor) -> Any:
         return (
-            _frozen_mm(grad_PO.contiguous(), ctx.weight, ctx.ends_E, transpose=ctx.is_transposed),
+            _frozen_mm(grad_PO.contiguous(), ctx.weight, ctx.ends_E, ctx.kernel, transpose=ctx.is_transposed),
+            None,
             None,
             None,
             None,

@@ -12,7 +12,8 @@ from moe_fragment.experts.dispatcher import ExpertPath
 from moe_fragment.experts.expert_parallel import ParallelPath
 from moe_fragment.experts.frozen import frozen_experts_forward, has_frozen_weights
 from moe_fragment.experts.interleave import yield_control
-from moe_fragment.experts.permutation import true_at
+from moe_fragment.experts.kernels import kernel_of
+from moe_fragment.experts.permutation import sum_by_token, true_at
 from moe_fragment.experts.shared_overlap import run_overlapped_work
 
 IMPLEMENTATION = "cross_cluster"
@@ -126,7 +127,7 @@ def experts(
     weights_TK: torch.Tensor,
     pairs: int | None = None,
 ) -> torch.Tensor:
-    """Run this rank's experts with a grouped matmul. Return each token's weighted sum of their outputs.
+    """Run this rank's experts with the module's kernel. Return each token's weighted sum of their outputs.
 
     `slots_TK` holds each token's top-k choices, as indices into this rank's experts. The value `module.num_experts`
     marks an expert on another rank. Such choices are filtered out first, because transformers would spend work on them
@@ -140,19 +141,21 @@ def experts(
     # A cluster or rank without experts still takes part in every exchange, backward included.
     if not module.num_experts:
         return hidden_TD * (0.0 * weights_TK.sum(dim=-1, keepdim=True)).to(hidden_TD.dtype)
-    name = FP64_IMPLEMENTATION if hidden_TD.dtype == torch.float64 else LOCAL_IMPLEMENTATION
     held_TK = slots_TK < module.num_experts
     token_P, choice_P = true_at(held_TK, int(held_TK.sum()) if pairs is None else pairs).unbind(1)
     slots_P = slots_TK[token_P, choice_P]
-    if has_frozen_weights(module):
+    name = FP64_IMPLEMENTATION if hidden_TD.dtype == torch.float64 else kernel_of(module).implementation
+    if name == "sonicmoe" and not len(slots_P):  # it is not known to accept empty inputs
+        name = LOCAL_IMPLEMENTATION
+    by_token_P = torch.arange(len(slots_P), device=slots_P.device)
+    if name is None or has_frozen_weights(module):
         slots_P, order_P = slots_P.sort(stable=True)
         token_P, choice_P = token_P[order_P], choice_P[order_P]
+        by_token_P = by_token_P.scatter(0, order_P, by_token_P)
         outputs_PD = frozen_experts_forward(module, hidden_TD[token_P], slots_P)
         outputs_PD = (outputs_PD * weights_TK[token_P, choice_P].unsqueeze(1)).to(hidden_TD.dtype)
     else:
         outputs_PD = ALL_EXPERTS_FUNCTIONS[name](
             module, hidden_TD[token_P], slots_P.unsqueeze(1), weights_TK[token_P, choice_P].unsqueeze(1)
         )
-    outputs_TKD = hidden_TD.new_zeros(*slots_TK.shape, hidden_TD.shape[1])
-    pair_P = token_P * slots_TK.shape[1] + choice_P
-    return outputs_TKD.flatten(0, 1).index_copy(0, pair_P, outputs_PD).view_as(outputs_TKD).sum(dim=1)
+    return sum_by_token(outputs_PD, token_P, held_TK.sum(dim=1), by_token_P)

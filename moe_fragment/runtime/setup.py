@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader
 
 from moe_fragment.backends import wrap
 from moe_fragment.backends.base import Backend
+from moe_fragment.backends.expert_kernel import select_kernel
 from moe_fragment.callbacks.base import Callback
 from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
 from moe_fragment.fabric import Fabric, FleetError
@@ -133,6 +134,8 @@ def build_executor(
         fleet.log_event("outer", f"the outer optimizer is fitted to this run: {values}")
     if warning := split_group_warning(backend.module, backend.fragmented.placement):
         fleet.log_event("groups", warning)
+    modules = [layer.module for layer in backend.fragmented.layers]
+    select_kernel(config.experts, modules, backend.device, lambda message: fleet.log_event("kernel", message))
     executor = StepExecutor(
         backend,
         fleet.fabric,

@@ -107,11 +107,15 @@ def _reject_unused_fields(recipe: FleetConfig) -> None:
     Such a pipeline keeps each layer on one cluster. It neither replicates the trunk nor sends tokens to experts on
     other clusters.
     """
-    for name, allowed in (("placement", "adopted"), ("experts", "local_parallel"), ("sync", "")):
+    for name, allowed in (
+        ("placement", ("adopted",)),
+        ("experts", ("local_parallel", "kernel")),
+        ("sync", ()),
+    ):
         section = getattr(recipe, name)
         defaults = type(section)().model_dump()
         for field, value in section.model_dump().items():
-            if value != defaults[field] and field != allowed:
+            if value != defaults[field] and field not in allowed:
                 advice = (
                     "use cross_cluster_pipeline.activation_quantization" if field == "rows" else "remove it"
                 )

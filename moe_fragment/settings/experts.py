@@ -86,6 +86,17 @@ class ExpertsConfig(RecipeSection):
     local_parallel: bool | dict[str, list[Annotated[float, Field(gt=0, allow_inf_nan=False)]]] = False
     """Shard a cluster's experts over its ranks (in a pipeline, over the ranks of a stage) instead of keeping all of
     them on every rank. A mapping lists each rank's relative share, by cluster. Has no effect on a single rank."""
+    kernel: Literal["auto", "grouped_mm", "triton", "sonicmoe", "batched_mm"] = "auto"
+    """Kernel for the experts' matmuls. `auto` uses DeepSpeed's `triton` for 16-bit weights on NVIDIA GPUs before
+    Hopper, unless `delay_wgrad` is set, and torch's `grouped_mm` otherwise. `sonicmoe` needs Hopper or later.
+    `batched_mm` copies weights for every token and is for debugging."""
+
+    @field_validator("kernel", mode="before")
+    @classmethod
+    def _reject_deepgemm(cls, value: Any) -> Any:
+        if value == "deepgemm":
+            raise ValueError("`deepgemm` has no backward pass in transformers; use `sonicmoe` or `auto`")
+        return value
 
     @field_validator("exchange", mode="before")
     @classmethod
@@ -102,6 +113,11 @@ class ExpertsConfig(RecipeSection):
         for name in ("interleave", "ahead", "defer", "rows", "link_bytes", "link_share", "home_bias"):
             if self.exchange != "tokens" and getattr(self, name) != ExpertsConfig.model_fields[name].default:
                 raise FieldError(self.documented_name(name), unused)
+        if self.defer and not self.can_delay_wgrad:
+            raise FieldError(
+                "delay_wgrad",
+                f"the {self.kernel} kernel cannot delay weight gradients; remove this field or experts.kernel",
+            )
         if self.link_bytes is not None and self.link_share is not None:
             raise FieldError("traffic_budget_fraction", "cannot be combined with traffic_budget; remove one")
         return self
@@ -139,6 +155,11 @@ class ExpertsConfig(RecipeSection):
         This is true if tokens are sent to those experts, or if the experts' weights are fetched.
         """
         return self.exchange in ("tokens", "weights")
+
+    @property
+    def can_delay_wgrad(self) -> bool:
+        """Whether the selected kernel can compute weight gradients later than input gradients."""
+        return self.kernel in ("auto", "grouped_mm")
 
     @property
     def is_limited(self) -> bool:

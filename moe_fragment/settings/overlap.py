@@ -39,7 +39,7 @@ def resolve_overlap(recipe: Config, engines: Engines, topology: Topology) -> Con
     for name, field, value, is_useful in (
         ("experts", "interleave", min(sequences, _MAX_INTERLEAVE), dispatches and sequences > 1),
         ("experts", "ahead", True, dispatches and micro_batches > 1),
-        ("experts", "defer", _DELAYED_LAYERS, dispatches),
+        ("experts", "defer", _DELAYED_LAYERS, dispatches and recipe.experts.can_delay_wgrad),
         ("sync", "early", True, recipe.sync.is_gradient),
     ):
         section = getattr(recipe, name)
