@@ -18,6 +18,7 @@ from moe_fragment.planning.cost_model.throughput import bubble_fraction
 from moe_fragment.sync import SyncReport
 
 if TYPE_CHECKING:
+    from moe_fragment.callbacks.utilization import UtilizationMeter
     from moe_fragment.runtime.optimizer_step import StepReport
 
 
@@ -58,6 +59,7 @@ def measure(
     micro_batches: int = 1,
     exchange_every: int = 1,
     observations: torch.Tensor | None = None,
+    utilization: UtilizationMeter | None = None,
 ) -> Measurements:
     """Aggregate the metrics of one training step over this cluster's ranks.
 
@@ -68,6 +70,7 @@ def measure(
         names: the names of all clusters.
         codec_loss: squared norms that measure this rank's gradient compression error (`SyncStrategy.codec_loss`).
         observations: an extra tensor to sum in the same all-reduce.
+        utilization: adds throughput, MFU and peak memory to the metrics.
     """
     waits = [report.step_s, report.wan_wait_s, report.wan_hidden_s, report.local_wait_s, report.sync_s]
     pairs = [
@@ -89,9 +92,12 @@ def measure(
     times_R = _stage_times(fabric, report)
     parts = [local, wan, statistics.traffic_LC, statistics.load_LE, statistics.chosen_LSK, times_R]
     observations = torch.zeros(0) if observations is None else observations
-    parts += [torch.tensor(receiving_C), observations]
+    own_usage = torch.tensor([] if utilization is None else utilization.observe(), dtype=torch.float64)
+    usage_R = own_usage.new_zeros(fabric.local_ranks, len(own_usage))
+    usage_R[fabric.local_rank] = own_usage
+    parts += [torch.tensor(receiving_C), observations, usage_R]
     total = fabric.cluster_sum(torch.cat([part.double().reshape(-1) for part in parts]))
-    sums, wan_sum, traffic, load, chosen, times, receiving, observed = total.split(
+    sums, wan_sum, traffic, load, chosen, times, receiving, observed, usage = total.split(
         [part.numel() for part in parts]
     )
     ranks, step_s, wan_wait_s, hidden_s, local_s, sync_s, *pair_sums, rows, framing_sum = sums[:11].tolist()
@@ -119,6 +125,8 @@ def measure(
             [sync for sync in syncs if sync.outcome in ("merged", "refused") and not sync.experts]
         ),
     }
+    if utilization is not None:
+        scalars |= utilization.scalars(usage.view_as(usage_R), scalars)
     counted = wan_sum.view(wan.shape).long().tolist()
     wan_bytes: WanBytes = {
         peer: {

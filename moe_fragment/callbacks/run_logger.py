@@ -14,6 +14,7 @@ from moe_fragment.callbacks.integrity import IntegrityMonitor
 from moe_fragment.callbacks.log_writer import LogWriter
 from moe_fragment.callbacks.metrics import measure
 from moe_fragment.callbacks.trackers import TrackerContext, Trackers
+from moe_fragment.callbacks.utilization import UtilizationMeter
 from moe_fragment.observe.layout import COORDINATOR_OUTAGE, WEIGHTS_CHANGED
 from moe_fragment.sync import SyncReport
 from moe_fragment.units import format_duration
@@ -32,6 +33,11 @@ class RunLogger(Callback):
         self.fleet, self._executor, self._replicas = fleet, executor, replicas
         self._step = 0
         self.integrity = IntegrityMonitor(executor, fleet.fabric)
+        self._utilization = UtilizationMeter(
+            executor.engine,
+            fleet.topology.clusters[fleet.rank.cluster_index],
+            sequence_length=executor.expected_tokens // fleet.config.train.batch,
+        )
         self._writer = LogWriter(fleet.directory, fleet.rank.cluster, fleet.topology.names)
         self._placement = placement = executor.engine.fragmented.placement
         self._shape = {"layers": len(placement.layers), "experts": placement.num_experts}
@@ -71,6 +77,7 @@ class RunLogger(Callback):
             micro_batches=fleet.config.train.accumulation,
             exchange_every=fleet.config.experts.exchange_every,
             observations=self.integrity.observe(),
+            utilization=self._utilization,
         )
         metrics.scalars.update(self.integrity.scalars(metrics.observations, step.learning_rate))
         metrics.scalars.update(self._replicas.scalars(number))

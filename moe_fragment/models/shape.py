@@ -23,7 +23,7 @@ from moe_fragment.planning.shape import ModelShape, Trainable, from_transformers
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import ModelConfig
 
-_LIMITED_CONTEXT = re.compile("sliding|chunked|linear|mamba|conv|recurrent")
+LIMITED_CONTEXT = re.compile("sliding|chunked|linear|mamba|conv|recurrent")
 """Matches layer types that use a window or a recurrent state instead of attending to the full context."""
 
 
@@ -100,7 +100,7 @@ def shape_of(configuration: Any, settings: ModelConfig | None = None) -> ModelSh
         # This estimate includes the attention parameters, which are comparatively few.
         fields["intermediate_size"] = max(1, _mean(dense) // (3 * hidden))
     if kinds := getattr(text, "layer_types", None):
-        fields["context_layers"] = sum(not _LIMITED_CONTEXT.search(kind) for kind in kinds)
+        fields["context_layers"] = sum(not LIMITED_CONTEXT.search(kind) for kind in kinds)
     return from_transformers({**text.to_dict(), "head_dim": _head_dim(text)}, fields)
 
 

@@ -104,7 +104,7 @@ class Cluster(UnitSection):
     recovery_s: Annotated[float | None, duration_as("recovery")] = None
     """Planner only: time from an interruption until the cluster trains again; None for the planner's default."""
     measured: MeasuredCompute | None = None
-    """Planner only: the measured compute speed of one rank, as written by ``moe-fragment profile``."""
+    """The measured compute speed of one rank, as written by ``moe-fragment profile``. Used for plans and MFU."""
 
     @model_validator(mode="after")
     def _check(self) -> Cluster:

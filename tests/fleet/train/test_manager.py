@@ -9,6 +9,7 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader
 from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
+from transformers.integrations import moe
 
 from moe_fragment import Callback, Evaluator, FleetConfig, FleetManager, RunLog
 from moe_fragment.fabric import FAILED
@@ -116,6 +117,23 @@ def assert_matches(home, reference):
     )
     assert (steps.total / steps.tokens).tolist() == pytest.approx(reference[0], abs=1e-5)
     assert log.summary()["eval_loss"] == pytest.approx(reference[1], abs=1e-5)
+    ranks = log.steps.cluster.map(dict(zip(("ada", "bob"), SIZES, strict=True))).astype(int)
+    assert (log.steps.tokens_per_s_per_device * log.steps.step_s * ranks).sum() == pytest.approx(
+        TOKENS.numel()
+    )
+    assert (log.steps.peak_memory_bytes > 0).all()
+
+
+def used_batched_mm(rank, home):
+    with mock.patch.object(moe, "_batched_linear", wraps=moe._batched_linear) as kernel:
+        train(rank, home, {"experts": {"kernel": "batched_mm"}})
+    return kernel.called
+
+
+@pytest.mark.slow
+def test_selected_expert_kernel_trains_the_same_model(fleets, tmp_path, reference):
+    assert all(chain(*fleets(*SIZES).run(used_batched_mm, tmp_path)))
+    assert_matches(tmp_path, reference)
 
 
 def test_failed_step_is_yielded_again_on_every_rank(fleets, tmp_path, reference):
