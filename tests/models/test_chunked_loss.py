@@ -12,7 +12,7 @@ import torch
 import torch.nn.functional as F
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM
 
-from benchmarks.experts.families import PIPELINE_FIELDS, families, small
+from benchmarks.experts.families import families, small
 from benchmarks.train.kernels import LOSSES, loss_inputs, peak_tensor_bytes
 from moe_fragment.models.loss import IGNORED, Batch, chunked, micro_batch_losses
 from moe_fragment.models.moe_layers import placeable_layers
@@ -71,7 +71,12 @@ def test_matches_whole_logits(kind, head, lengths):
 def with_transforms(family):
     """Return a small configuration with every transform of the logits that the family has."""
     known = inspect.signature(CONFIG_MAPPING[family]).parameters
-    options = {**PIPELINE_FIELDS, "unpadded_vocab_size": 40}
+    options = {
+        "logits_scaling": 2.0,
+        "logit_scale": 0.5,
+        "final_logit_softcapping": 1.0,
+        "unpadded_vocab_size": 40,
+    }
     return small(family, **{name: value for name, value in options.items() if name in known})
 
 

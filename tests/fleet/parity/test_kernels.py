@@ -14,8 +14,8 @@ from moe_fragment.models.loss import chunked
 from moe_fragment.models.shape import shape_of
 from moe_fragment.planning.cost_model.parameters import training_flops_per_token
 from moe_fragment.sync.sharded_state import is_expert
-from tests.fleet.parity.test_parity import LOSS_TOLERANCE, check_agreement
-from tests.fleet.single_process import reference
+from tests.fleet.parity.test_parity import LOSS_TOLERANCE, check_agreement, merged
+from tests.fleet.single_process import by_expert, gradients_at, reference
 from tests.fleet.training import Scenario, start, train
 
 pytestmark = pytest.mark.slow
@@ -42,7 +42,7 @@ def train_with_fast_paths(rank, scenario):
         mock.patch("moe_fragment.optim.adamw.MIN_FUSED_CPU", 0),
         mock.patch.object(torch, "_fused_adamw_", wraps=torch._fused_adamw_) as fused,
     ):
-        history = train(rank, scenario)
+        history = train(rank, scenario, (scenario.steps - 1,))
     assert fused.call_count == scenario.steps, "only the buffer of pinned experts is fused"
     return history, chunks.called
 
@@ -52,10 +52,14 @@ def test_matches_single_process(fleets, name):
     scenario = SCENARIOS[name]
     results = fleets(*scenario.sizes, stages=scenario.stages).run(train_with_fast_paths, scenario)
     assert any(was_chunked for _, was_chunked in results[0])
-    fleet = check_agreement([[history for history, _ in ranks] for ranks in results], scenario.steps)
-    baseline = reference(scenario)
-    assert fleet.losses == pytest.approx(baseline.losses, abs=LOSS_TOLERANCE)
-    assert fleet.norms == pytest.approx(baseline.norms, rel=1e-5)
+    histories, last = [[history for history, _ in ranks] for ranks in results], scenario.steps - 1
+    fleet = check_agreement(histories, scenario.steps)
+    assert fleet.losses == pytest.approx(reference(scenario).losses, abs=LOSS_TOLERANCE)
+    actual, weights = merged(histories, last, "gradients"), merged(histories, last, "weights")
+    exact = by_expert(gradients_at(scenario, weights, fleet.biases[last], last, torch.float64), actual)
+    for key, gradient in actual.items():
+        assert (gradient - exact[key]).norm() <= 1e-5 * exact[key].norm(), key
+    assert fleet.norms[last] == pytest.approx(float(torch.cat([*exact.values()]).norm()), rel=1e-5)
 
 
 def fused_kinds(rank, scenario):
