@@ -1,0 +1,139 @@
+"""Compare `moe-fragment prepare` with bare `tokenizers` batch encoding, at two corpus sizes ten times apart.
+
+The corpus is the built-in one, cut into documents of 4,000 characters and repeated. `prepare` reads a JSONL file,
+hashes it, tokenizes it and writes shards with checksums. The baselines encode texts that are already in memory and
+discard the result. Each competitor runs in a forked process on all available cores. Times include loading the
+tokenizer, and exclude imports.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import multiprocessing
+import os
+import resource
+import statistics
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from tokenizers import Tokenizer
+
+from benchmarks import fleet
+from moe_fragment.import_speedup import heavy_imports
+
+with heavy_imports():
+    from moe_fragment.data.corpus import BUILTIN, TEXT
+    from moe_fragment.data.shards import Manifest
+    from moe_fragment.data.tokenizer import load_tokenizer
+    from moe_fragment.settings.recipe import Recipe
+    from moe_fragment.train.data_preparation import prepare_data
+
+DOCUMENT_CHARACTERS = 4000
+BATCH_DOCUMENTS = 1000
+
+
+def run_bare(home: Path, method: str, texts: list[str]) -> int:
+    """Encode `texts` with a batch method of `Tokenizer`. Return the token count, with one EOS per text."""
+    encode = getattr(Tokenizer.from_file(str(home / "tokenizer.json")), method)
+    batches = (texts[first : first + BATCH_DOCUMENTS] for first in range(0, len(texts), BATCH_DOCUMENTS))
+    return sum(len(encoding) + 1 for batch in batches for encoding in encode(batch))
+
+
+def run_prepare(home: Path) -> int:
+    """Prepare `corpus.jsonl` with an empty cache, and return the token count."""
+    with tempfile.TemporaryDirectory(dir=home) as scratch:
+        domains = {"web": {"source": "files", "files": str(home / "corpus.jsonl")}}
+        data = {"domains": domains, "tokenizer": str(home), "cache_dir": scratch}
+        recipe = Recipe.load("demo", [f"data={json.dumps(data)}"])
+        list(prepare_data(recipe, workers=len(os.sched_getaffinity(0)), out=Path(scratch)))
+        return sum(shard.length for shard in Manifest.read(Path(scratch, "web", "train")).shards)
+
+
+def measure(run: Callable[[], int]) -> dict[str, float]:
+    """Call `run`, and return its token count and the resources used by this process and its children."""
+    inherited_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    wall_s, cpu_s = time.perf_counter(), sum(os.times()[:4])
+    tokens = run()
+    peak_kib = max(
+        resource.getrusage(who).ru_maxrss for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)
+    )
+    return {
+        "tokens": tokens,
+        "wall_s": time.perf_counter() - wall_s,
+        "cpu_s": sum(os.times()[:4]) - cpu_s,
+        "peak_mib": (peak_kib - inherited_kib) / 1024,
+    }
+
+
+def compare(home: Path, texts: list[str], turns: int) -> list[dict[str, Any]]:
+    """Run the competitors alternately on `texts`, and return one table row for each."""
+    with (home / "corpus.jsonl").open("w") as file:
+        file.writelines(json.dumps({TEXT: text}) + "\n" for text in texts)
+    runs = {name: partial(run_bare, home, name, texts) for name in ("encode_batch", "encode_batch_fast")}
+    runs["prepare"] = partial(run_prepare, home)
+    results: dict[str, dict[str, list[float]]] = {name: {} for name in runs}
+    for turn, name in itertools.product(range(turns), runs):
+        fleet.say(f"{name}, {len(texts):,} documents, repetition {turn + 1} of {turns}")
+        with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
+            for key, value in pool.submit(measure, runs[name]).result().items():
+                results[name].setdefault(key, []).append(value)
+    ours = results["prepare"]
+    assert all(result["tokens"] == ours["tokens"] for result in results.values())
+    return [
+        {
+            "method": name,
+            **{key: statistics.median(values) for key, values in result.items()},
+            "cpu_ratio": fleet.median_ratio(result["cpu_s"], ours["cpu_s"]),
+            "wall_ratio": fleet.median_ratio(result["wall_s"], ours["wall_s"]),
+        }
+        for name, result in results.items()
+    ]
+
+
+def main() -> None:
+    parser = fleet.command_line(
+        "prepare",
+        __doc__,
+        """  peak, MiB      growth of the largest process's resident memory, including memory-mapped text
+  CPU ratio      speed of prepare relative to this method, by CPU time
+  wall ratio     the same by wall-clock time; needs an idle machine""",
+    )
+    parser.add_argument("--tokens", type=float, default=1e8, help="size of the larger corpus (default: 1e8)")
+    parser.add_argument("--turns", type=int, default=3, help="repetitions of each method (default: 3)")
+    parser.add_argument(
+        "--tokenizer",
+        default="ibm-granite/granite-3.1-1b-a400m-instruct",
+        help="directory or hub name (default: %(default)s)",
+    )
+    options = parser.parse_args()
+    tokenizer = load_tokenizer(options.tokenizer)
+    corpus = "".join(text for load in BUILTIN.values() for text in load()[TEXT])
+    documents = [corpus[at : at + DOCUMENT_CHARACTERS] for at in range(0, len(corpus), DOCUMENT_CHARACTERS)]
+    # Batch encoding here would start the tokenizer's thread pool, which forked processes could then not use.
+    mean_tokens = statistics.mean(len(tokenizer.backend_tokenizer.encode(text)) for text in documents[::10])
+    rows = []
+    with tempfile.TemporaryDirectory() as home:
+        tokenizer.save_pretrained(home)
+        for tokens in (options.tokens / 10, options.tokens):
+            texts = list(itertools.islice(itertools.cycle(documents), round(tokens / mean_tokens)))
+            rows += compare(Path(home), texts, options.turns)
+    columns = {
+        "tokens": "{tokens:,.0f}",
+        "method": "`{method}`",
+        "CPU, s": "{cpu_s:.1f}",
+        "wall, s": "{wall_s:.1f}",
+        "peak, MiB": "{peak_mib:.0f}",
+        "**CPU ratio**": "**{cpu_ratio:.2f}**",
+        "wall ratio": "{wall_ratio:.2f}",
+    }
+    fleet.answer("prepare", {"prepare": rows}, fleet.table(columns, rows), as_json=options.json)
+
+
+if __name__ == "__main__":
+    main()
