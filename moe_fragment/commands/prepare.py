@@ -81,4 +81,4 @@ def prepare(
         print("To train on the shards, set these fields in the recipe, or pass them to `launch` or `join`:")
         print("\n".join(f"  {shlex.quote(field)}" for field in fields))
     elif any(report["status"] == "tokenized" for report in reports):
-        print(f"Training will read the tokens from the cache in {cache}.")
+        print(f"Training will read the tokens from the cache in {cache.absolute()}.")

@@ -12,6 +12,7 @@ from typing import Any
 from tqdm import tqdm
 from transformers import PreTrainedTokenizerBase
 
+from moe_fragment.data.corpus import stable_hash
 from moe_fragment.data.examples import Examples, example_encoding
 from moe_fragment.data.megatron import find_indexes, open_megatron
 from moe_fragment.data.shards import MANIFEST, SHARD_NAME, Manifest, checksum
@@ -25,6 +26,7 @@ _VERIFY_TOKENS = 1 << 22
 _MISMATCHES = {
     "tokenizer": "another tokenizer than data.tokenizer",
     "chat_template": "another chat template",
+    "data_files": "other data_files",
     "bos": "BOS tokens {stored}, but this run uses {wanted}",
 }
 
@@ -131,7 +133,10 @@ def find_pretokenized(
 def selection(domain: DomainConfig, *, exclude_defaults: bool = False) -> dict[str, Any]:
     """Return the fields that select a dataset's rows and columns, such as `split` and `text_column`."""
     unrelated = {"source", "weight", "streaming", *PATH_FIELDS}
-    return domain.model_dump(mode="json", exclude=unrelated, exclude_defaults=exclude_defaults)
+    fields = domain.model_dump(mode="json", exclude=unrelated, exclude_defaults=exclude_defaults)
+    if fields.get("data_files"):  # URLs can contain credentials, and manifests are copied to other sites.
+        fields["data_files"] = stable_hash(fields["data_files"])
+    return fields
 
 
 def _matches(path: Path) -> list[Path]:

@@ -53,7 +53,8 @@ class DomainConfig(Section):
     """Download and tokenize a plain-text `hub` dataset during training, without storing it."""
     files: str | dict[str, str] | None = None
     """Required with source `files`: a file, folder or glob, or one per cluster as a mapping. Each JSON, CSV, TSV,
-    Parquet or Arrow row is a document; any other text file is one document. Files may be compressed."""
+    Parquet or Arrow row is a document; any other text file is one document. Files may be compressed. Also accepts
+    shards from `moe-fragment prepare --out`, and Megatron `.bin`/`.idx` files."""
     eval_files: str | dict[str, str] | None = None
     """Held-out data, given like `files`. Default: `data.eval_fraction` of the domain is held out."""
     format: Literal["auto", "text", "messages", "sharegpt", "alpaca", "prompt_completion", "input_ids"] = (
@@ -251,10 +252,17 @@ class DataConfig(Section):
         """
         given = {field: getattr(self.domains[domain], field) for field in PATH_FIELDS}
         return {
-            field: self.resolve(path[cluster] if isinstance(path, dict) else path, is_name=field == "path")
+            field: self._resolve_dataset(path[cluster] if isinstance(path, dict) else path, field)
             for field, path in given.items()
             if path
         }
+
+    def _resolve_dataset(self, path: str, field: str) -> str:
+        resolved = self.resolve(path, is_name=field == "path")
+        if field == "path" or path_exists(resolved):
+            return resolved
+        megatron = self.resolve(f"{path}.bin")  # Megatron names a dataset by the prefix of its files.
+        return megatron if path_exists(megatron) else resolved
 
     def resolve(self, path: str, *, is_name: bool = False) -> str:
         """Return `path` if it exists, otherwise `data_dir/path` if that exists, otherwise `path`.

@@ -48,7 +48,7 @@ def test_sequences_equal_those_of_the_raw_text(tmp_path: Path, dtype: str) -> No
     for number, part in enumerate((TOKENS[:7], [[]], TOKENS[7:])):
         write_megatron(tmp_path / "parts" / str(number), part, dtype)
     (tmp_path / "parts" / "README.md").write_text("not data")
-    for path in ("web.v1.bin", "web.v1.idx", "parts", "parts/*.bin"):
+    for path in ("web.v1", "web.v1.bin", "web.v1.idx", "parts", "parts/*.bin"):
         assert samples(recipe_with(tmp_path, {"files": str(tmp_path / path)}, packing=True))[1] == expected
 
 

@@ -214,3 +214,13 @@ def test_the_first_batch_costs_the_same_for_ten_times_the_data(tmp_path: Path) -
         fields = prepare(recipe_with(tmp_path, {"files": files}), tmp_path / str(count))
         costs.append(first_batch_cost(tmp_path, fields["files"]))
     assert costs[1] == pytest.approx(costs[0], rel=0.1)
+
+
+def test_data_files_are_compared_without_being_stored(tmp_path: Path) -> None:
+    write_jsonl(tmp_path / "raw" / "secret.jsonl", ROWS["text"])
+    domain = {"source": "hub", "path": str(tmp_path / "raw"), "data_files": "secret.jsonl"}
+    domain |= prepare(recipe_with(tmp_path, domain), tmp_path / "out")
+    assert "secret" not in Path(domain["path"], MANIFEST).read_text()
+    assert stable_hash(*samples(recipe_with(tmp_path, domain))) == UNSHARDED["text", False, False]
+    with pytest.raises(ConfigError, match="was prepared with other data_files"):
+        samples(recipe_with(tmp_path, domain | {"data_files": "other.jsonl"}))
