@@ -46,10 +46,12 @@ def pack(codes: torch.Tensor, bits: int, out: torch.Tensor) -> None:
         pack_groups(codes[:aligned], bits, out[:aligned_bytes])
     elif aligned:
         # Code j starts at bit 8 * j. The product moves it to bit `bits * j` of the highest byte, without carries.
-        codes[:aligned].view(_WIDE[bits]).mul_(
-            sum(1 << (8 * (group - 1) - (8 - bits) * j) for j in range(group))
+        wide = (
+            codes[:aligned]
+            .view(_WIDE[bits])
+            .mul_(sum(1 << (8 * (group - 1) - (8 - bits) * j) for j in range(group)))
         )
-        out[:aligned_bytes].copy_(codes[:aligned].view(aligned_bytes, group)[:, -1])
+        out[:aligned_bytes].copy_(wide.bitwise_right_shift_(8 * (group - 1)))
 
 
 def unpack(packed: torch.Tensor, bits: int, out: torch.Tensor, scratch: Scratch) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import torch
 
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.settings.codec_stages import SCALE_BYTES
+from moe_fragment.settings.codec_stages import SCALE_BYTES, block_count
 
 _LARGEST = torch.finfo(torch.float32).max
 
@@ -41,6 +41,23 @@ def by_block(
 def absmax(rows: torch.Tensor) -> torch.Tensor:
     """Return the largest absolute value of each row: [b, w] to [b, 1]."""
     return torch.maximum(rows.amax(1, keepdim=True), rows.amin(1, keepdim=True).neg_())
+
+
+def block_absmax(values: torch.Tensor, block: int | None) -> torch.Tensor:
+    """Return the largest absolute value in each `block` elements of a vector: [n] to [blocks, 1]."""
+    largest = values.new_empty(block_count(len(values), block), 1)
+    for largest_B1, values_BW in by_block(block, largest, values):
+        largest_B1.copy_(absmax(values_BW))
+    return largest
+
+
+def scale_blocks(values: torch.Tensor, block: int | None, scales: torch.Tensor, out: torch.Tensor) -> None:
+    """Multiply each `block` elements of `values` [n] by one of `scales` [blocks, 1]. `out` may be `values`."""
+    if len(scales) == 1:
+        torch.mul(values, scales[0], out=out)
+        return
+    for scale_B1, values_BW, out_BW in by_block(block, scales, values, out):
+        torch.mul(values_BW, scale_B1, out=out_BW)
 
 
 def inverse(scale: torch.Tensor) -> torch.Tensor:

@@ -3,16 +3,21 @@
 A codec is an optional sparsifier followed by a value format. A payload holds the encoded values and then their
 sparse indices. It is uint8 because gloo cannot send fp8 or int16. A payload records neither its codec nor the
 vector's size: both ends know them from the configuration.
+
+On a CPU, vectors are processed in chunks. The payload does not depend on the chunk size.
 """
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 import torch
 
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.codecs.blocks import check_finite
+from moe_fragment.codecs.chunks import chunks
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.codecs.stage import Sparsifier, ValueFormat
+from moe_fragment.codecs.stage import Decoder, Sparsifier, ValueFormat
 from moe_fragment.codecs.staging import HostCopy, to_device
 from moe_fragment.settings.codecs import CodecConfig
 
@@ -91,13 +96,36 @@ class Codec(CodecConfig):
         Raises:
             ValueError: the payload is corrupt.
         """
-        payload = _bytes(payload)
         if self.sparsifier is None:
-            out = torch.empty(size, dtype=torch.float32, device=payload.device)
-            self._decode_values(payload, out)
-            return out
-        coordinates, values = self._decode_sparse(payload, size)
+            return self._decode_values(payload, size)
+        coordinates, values = self.decode_sparse(payload, size)
         return values.new_zeros(size).index_copy_(0, coordinates, values)
+
+    def decode_chunks(self, payload: torch.Tensor, size: int) -> Iterator[tuple[slice, torch.Tensor]]:
+        """Decompress a dense codec's payload of `size` elements, yielding (span of the vector, fp32 values).
+
+        Each chunk is valid until this thread requests another chunk from this codec, of any payload.
+
+        Raises:
+            ValueError: the payload is corrupt. Earlier chunks may have been yielded already.
+        """
+        assert not self.sparse
+        decode, step = self._decoder(payload, size), self.values.chunk_size(size, payload.device)
+        for start in range(0, size, step):
+            span = slice(start, min(start + step, size))
+            chunk = self.scratch.get("decoded", span.stop - start, torch.float32, payload.device)
+            decode(span, chunk)
+            yield span, chunk
+
+    def decode_sparse(self, payload: torch.Tensor, size: int) -> tuple[torch.Tensor, torch.Tensor]:
+        """Decompress a sparse codec's payload for a vector of `size` elements into (ascending indices, fp32 values).
+
+        Raises:
+            ValueError: the payload is corrupt.
+        """
+        assert self.sparsifier is not None
+        coordinates, index_bytes = self.sparsifier.locate(_bytes(payload), size, self.scratch)
+        return coordinates, self._decode_values(payload[: len(payload) - index_bytes], len(coordinates))
 
     @torch.no_grad()
     def add(
@@ -127,13 +155,11 @@ class Codec(CodecConfig):
                 )
         payload = _bytes(payload).to(total.device)
         if self.sparsifier is None:
-            decoded = self.scratch.get("decoded", len(total), torch.float32, total.device)
-            self._decode_values(payload, decoded)
-            total.add_(decoded, alpha=weight)
+            total.add_(self._decode_values(payload, len(total)), alpha=weight)
             if counts is not None:
                 counts.add_(weight)
             return
-        coordinates, values = self._decode_sparse(payload, len(total))
+        coordinates, values = self.decode_sparse(payload, len(total))
         total.index_add_(0, coordinates, values, alpha=weight)
         if counts is not None:
             counts.index_add_(0, coordinates, torch.full_like(values, weight))
@@ -156,20 +182,19 @@ class Codec(CodecConfig):
         flat.view(vector.shape).copy_(vector)
         return flat
 
-    def _decode_values(self, payload: torch.Tensor, out: torch.Tensor) -> None:
-        expected = self.values.payload_bytes(len(out))
+    def _decoder(self, payload: torch.Tensor, size: int) -> Decoder:
+        payload, expected = _bytes(payload), self.values.payload_bytes(size)
         if len(payload) != expected:
             raise ValueError(
-                f"corrupt payload: expected {expected} bytes for {len(out)} values, got {len(payload)}"
+                f"corrupt payload: expected {expected} bytes for {size} values, got {len(payload)}"
             )
-        self.values.decode(payload, out, self.scratch)
+        return self.values.decoder(payload, size, self.scratch)
 
-    def _decode_sparse(self, payload: torch.Tensor, size: int) -> tuple[torch.Tensor, torch.Tensor]:
-        assert self.sparsifier is not None
-        coordinates, index_bytes = self.sparsifier.locate(payload, size, self.scratch)
-        values = torch.empty(len(coordinates), dtype=torch.float32, device=payload.device)
-        self._decode_values(payload[: len(payload) - index_bytes], values)
-        return coordinates, values
+    def _decode_values(self, payload: torch.Tensor, size: int) -> torch.Tensor:
+        decode, out = self._decoder(payload, size), payload.new_empty(size, dtype=torch.float32)
+        for span, chunk in chunks(out, self.values.chunk_size(size, out.device)):
+            decode(span, chunk)
+        return out
 
     lender = Alias("accelerator")
 

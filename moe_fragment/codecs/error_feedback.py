@@ -12,6 +12,7 @@ from __future__ import annotations
 import torch
 
 from moe_fragment.codecs.blocks import check_finite
+from moe_fragment.codecs.chunks import chunks
 from moe_fragment.codecs.codec import Codec
 
 
@@ -84,16 +85,31 @@ class ErrorFeedback:
             NonFiniteError: the sum contains NaN or infinity. There is then nothing to commit.
             ValueError: `delta` has the wrong number of elements.
         """
+        payload = self.begin_encode(codec, delta, seed, gradient=gradient)
+        if codec.sparse:
+            codec.add(payload, self._next, weight=-1.0)
+        else:
+            for span, sent in codec.decode_chunks(payload, len(self._next)):
+                self._next[span].sub_(sent)
+        return payload
+
+    @torch.no_grad()
+    def begin_encode(
+        self, codec: Codec, delta: torch.Tensor, seed: int = 0, *, gradient: torch.Tensor | None = None
+    ) -> torch.Tensor:
+        """Encode like `encode`, but leave decoding the payload to the caller.
+
+        `pending` then holds the codec's input. Subtract the decoded payload from it in place before `commit`.
+        """
         self.discard()
         if delta.numel() != len(self._residual):
             raise ValueError(
                 f"error-feedback delta: expected {len(self._residual)} values, got {delta.numel()}; "
                 "the update to encode must have the same size as the residual"
             )
-        torch.mul(self._residual, self.decay, out=self._next)
-        self._next.view(delta.shape).add_(delta)
+        for span, chunk in chunks(delta.reshape(-1)):
+            torch.mul(self._residual[span], self.decay, out=self._next[span]).add_(chunk)
         payload = codec.encode(self._next, seed=seed, gradient=gradient)
-        codec.add(payload, self._next, weight=-1.0)
         self._pending = True
         return payload
 

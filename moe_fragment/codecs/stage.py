@@ -15,8 +15,12 @@ from typing import ClassVar, TypeVar
 
 import torch
 
+from moe_fragment.codecs.chunks import chunk_size
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.settings.codec_stages import SparsifierOptions, ValueFormatOptions
+
+Decoder = Callable[[slice, torch.Tensor], None]
+"""Decodes one span of a vector into an fp32 tensor of that span's length. Raises ValueError for corrupt data."""
 
 
 class ValueFormat(ValueFormatOptions):
@@ -45,8 +49,18 @@ class ValueFormat(ValueFormatOptions):
         self.encode(values, out, scratch, seed)
 
     @abstractmethod
-    def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        """Decode a uint8 payload, which need not be aligned, into `out` [n]. Raise ValueError if it is corrupt."""
+    def decoder(self, payload: torch.Tensor, size: int, scratch: Scratch) -> Decoder:
+        """Return a function that decodes a uint8 payload of `size` values, one chunk per call.
+
+        Call the function for consecutive spans of `chunk_size` values. The payload need not be aligned.
+
+        Raises:
+            ValueError: the payload is corrupt.
+        """
+
+    def chunk_size(self, size: int, device: torch.device) -> int:
+        """Return how many of a vector's `size` values this format decodes at a time on `device`."""
+        return chunk_size(size, device)
 
 
 class Sparsifier(SparsifierOptions):

@@ -7,8 +7,9 @@ from typing import ClassVar
 import torch
 
 from moe_fragment.codecs.blocks import check_finite
+from moe_fragment.codecs.chunks import chunks
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.codecs.stage import ValueFormat, stage
+from moe_fragment.codecs.stage import Decoder, ValueFormat, stage
 from moe_fragment.settings.codec_stages import Bf16Options, FloatOptions, Fp16Options, Fp32Options
 
 
@@ -17,17 +18,23 @@ class _Float(ValueFormat, FloatOptions):
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
         """Cast the values to the narrower dtype, saturating at its largest finite number."""
-        size, device = len(values), values.device
         limit = torch.finfo(self.dtype).max
-        clamped = scratch.get("floats", size, torch.float32, device)
-        torch.clamp(values, -limit, limit, out=clamped)
-        out.copy_(scratch.get("halves", size, self.dtype, device).copy_(clamped).view(torch.uint8))
+        for span, chunk in chunks(values):
+            clamped = scratch.get("floats", len(chunk), torch.float32, chunk.device)
+            torch.clamp(chunk, -limit, limit, out=clamped)
+            narrow = scratch.get("halves", len(chunk), self.dtype, chunk.device).copy_(clamped)
+            out[self._bytes(span)] = narrow.view(torch.uint8)
 
-    def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        narrow = scratch.get("halves", len(out), self.dtype, out.device)
-        narrow.view(torch.uint8).copy_(payload)
-        out.copy_(narrow)
-        check_finite(out, "corrupt payload: its values are not all finite")
+    def decoder(self, payload: torch.Tensor, size: int, scratch: Scratch) -> Decoder:
+        def decode(span: slice, out: torch.Tensor) -> None:
+            aligned = out if self.lossless else scratch.get("halves", len(out), self.dtype, out.device)
+            aligned.view(torch.uint8).copy_(payload[self._bytes(span)])
+            check_finite(out.copy_(aligned), "corrupt payload: its values are not all finite")
+
+        return decode
+
+    def _bytes(self, span: slice) -> slice:
+        return slice(self.payload_bytes(span.start), self.payload_bytes(span.stop))
 
 
 @stage("fp32")
@@ -38,10 +45,6 @@ class Fp32(_Float, Fp32Options):
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
         out.copy_(values.view(torch.uint8))
-
-    def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        out.view(torch.uint8).copy_(payload)
-        check_finite(out, "corrupt payload: its values are not all finite")
 
 
 @stage("bf16")

@@ -7,62 +7,65 @@ from __future__ import annotations
 
 import torch
 
-from moe_fragment.codecs.bits import pack, unpack
-from moe_fragment.codecs.blocks import absmax, by_block, inverse, look_up, read_floats, write_floats
+from moe_fragment.codecs.block_format import BlockFormat
+from moe_fragment.codecs.blocks import (
+    block_absmax,
+    inverse,
+    scale_blocks,
+)
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.codecs.stage import ValueFormat, stage
-from moe_fragment.settings.codec_stages import SCALE_BYTES, Fp4Options, block_count
+from moe_fragment.codecs.stage import stage
+from moe_fragment.settings.codec_stages import Fp4Options
 
-_EXPONENT_SHIFT, _EXPONENT_BIAS = 23, 127
-_HALF_MANTISSA = 1 << _EXPONENT_SHIFT - 1
-_MAGNITUDES = [0.0, *(2.0**-power for power in range(6, -1, -1))]
+_LAST_ZERO = 2 * (127 - 7) - 1
+"""Bits 22 to 29 of the largest fp32 number that rounds to zero, which is just below 2**-7."""
+_SIGN_AND_EXPONENT = -0x8000 | 0x1C00
+"""An int16 mask for the sign and the three lowest exponent bits of an fp16 number."""
 
 
 @stage("fp4")
-class Fp4(ValueFormat, Fp4Options):
+class Fp4(BlockFormat, Fp4Options):
     """A codec stage that quantizes each value to a 4-bit float.
 
     Each block of values shares a scale. A magnitude is rounded to zero, or to the scale times one of 7 powers of two.
     The relative error on Gaussian data is 0.195, regardless of the block size.
     """
 
-    def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
+    def table(self, values: torch.Tensor) -> torch.Tensor:
+        return block_absmax(values, self.block)
+
+    def quantize(
+        self,
+        values: torch.Tensor,
+        table: torch.Tensor,
+        codes: torch.Tensor,
+        scratch: Scratch,
+        rng: torch.Generator,
+    ) -> None:
         """Encode each value in four bits: the sign in the highest bit, and an exponent code e in the other three.
 
         The magnitude is zero if e is 0, and `block scale * 2**(e - 7)` otherwise.
         """
         size, device = len(values), values.device
         scaled = scratch.get("scaled", size, torch.float32, device)
-        scales = values.new_empty(block_count(size, self.block), 1)
-        for scale_B1, values_BW, scaled_BW in by_block(self.block, scales, values, scaled):
-            scale_B1.copy_(absmax(values_BW))
-            torch.mul(values_BW, inverse(scale_B1), out=scaled_BW)
-        pattern = scaled.view(torch.int32)
-        sign = torch.bitwise_right_shift(pattern, 28, out=scratch.get("sign", size, torch.int32, device))
-        sign.bitwise_and_(8)
-        pattern.bitwise_and_(0x7FFFFFFF)
-        # Exponents round up from a mantissa of 1.5. Values of at least half the smallest level round up to that
-        # level.
-        smallest = _EXPONENT_BIAS - 6
-        floor = torch.bitwise_right_shift(
-            pattern, _EXPONENT_SHIFT, out=scratch.get("floor", size, torch.int32, device)
-        )
-        floor.sub_(smallest - 2).clamp_(0, 1)
-        code = (
-            pattern.add_(_HALF_MANTISSA).bitwise_right_shift_(_EXPONENT_SHIFT).sub_(smallest - 1).clamp_(0, 7)
-        )
-        torch.maximum(code, floor, out=code)
-        codes = scratch.get("codes", size, torch.uint8, device).copy_(code.bitwise_or_(sign))
-        split = scales.numel() * SCALE_BYTES
-        write_floats(scales.view(-1), out[:split])
-        pack(codes, 4, out[split:])
+        scale_blocks(values, self.block, inverse(table), scaled)
+        # Below 2, bits 22 to 29 hold the whole exponent and the first mantissa bit, so the rest works on bytes.
+        top = scratch.get("top", size, torch.int16, device)
+        top.copy_(scaled.view(torch.int32).bitwise_right_shift_(22))
+        codes.copy_(top).clamp_(min=_LAST_ZERO).sub_(_LAST_ZERO)
+        # Exponents round up from a mantissa of 1.5, but the smallest level takes all values from half its size.
+        work = torch.clamp(codes, max=1, out=scratch.get("work", size, torch.uint8, device))
+        torch.maximum(codes.bitwise_right_shift_(1), work, out=codes)
+        sign = work.copy_(top.bitwise_right_shift_(6)).bitwise_and_(8)
+        codes.bitwise_or_(sign)
 
-    def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        split = block_count(len(out), self.block) * SCALE_BYTES
-        scales = read_floats(payload[:split], "scales").view(-1, 1)
-        codes = scratch.get("codes", len(out), torch.uint8, out.device)
-        unpack(payload[split:], 4, codes, scratch)
-        numbers = torch.tensor([*_MAGNITUDES, *(-number for number in _MAGNITUDES)], device=out.device)
-        look_up(numbers, codes, out, scratch)
-        for scale_B1, out_BW in by_block(self.block, scales, out):
-            out_BW.mul_(scale_B1)
+    def dequantize(
+        self, packed: torch.Tensor, table: torch.Tensor, out: torch.Tensor, scratch: Scratch
+    ) -> None:
+        # The product moves a byte's two codes to the top of two int16s. Shifted and masked, each is the fp16 number
+        # 2**(e - 15) with its sign, or zero if e is 0. Unlike a table lookup, this is vectorized on a CPU.
+        pairs = (
+            scratch.get("pairs", len(packed), torch.int32, out.device).copy_(packed).mul_(1 << 24 | 1 << 12)
+        )
+        halves = pairs.view(torch.int16).bitwise_right_shift_(2).bitwise_and_(_SIGN_AND_EXPONENT)
+        scale_blocks(out.copy_(halves.view(torch.float16)[: len(out)]).mul_(256), self.block, table, out)

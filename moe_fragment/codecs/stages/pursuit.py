@@ -24,12 +24,15 @@ payload.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import torch
 
 from moe_fragment.codecs.bits import pack, unpack
 from moe_fragment.codecs.blocks import inverse, read_floats, write_floats
+from moe_fragment.codecs.chunks import chunks
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.codecs.stage import ValueFormat, stage
+from moe_fragment.codecs.stage import Decoder, ValueFormat, stage
 from moe_fragment.settings.codec_stages import SCALE_BYTES, PursuitOptions, block_count, packed_bytes
 
 _TOP = 2**PursuitOptions.level_bits - 1
@@ -69,33 +72,45 @@ class Pursuit(ValueFormat, PursuitOptions):
         size = len(values)
         if not size:
             return
-        weight_B = 1.0 if gradient is None else self._weights(gradient, scratch)
-        residual_BGW, largest = self._blocks(values, scratch)
-        atoms = [_extract_atom(residual_BGW, scratch) for _ in range(self.depth)]
-        gain_DB, level_DB, code_DBG = (torch.stack(parts) for parts in zip(*atoms, strict=True))
-        # An atom depends on the earlier atoms of its block, so it must not rank above them.
-        best_S = (
-            (gain_DB.cummin(0).values * weight_B).flatten().topk(self.atom_count(size), sorted=False).indices
+        blocks, largest = block_count(size, self.block), _largest(values)
+        gain_DB = values.new_empty(self.depth, blocks)
+        level_DB = out.new_empty(self.depth, blocks)
+        code_DBG = out.new_empty(self.depth, blocks, self.block // self.group)
+        for rows, scaled_BGW in self._blocks(values, largest, scratch):
+            # With W outermost, the search within each group is vectorized over the groups.
+            residual_WBG = scratch.get("residual", scaled_BGW.numel(), torch.float32, values.device)
+            residual_WBG = residual_WBG.view(self.group, len(scaled_BGW), -1).copy_(
+                scaled_BGW.permute(2, 0, 1)
+            )
+            for depth in range(self.depth):
+                gain_B, level_DB[depth, rows], code_DBG[depth, rows] = _extract_atom(residual_WBG, scratch)
+                # An atom depends on the earlier atoms of its block, so it must not rank above them.
+                gain_DB[depth, rows] = gain_B.minimum(gain_DB[depth - 1, rows]) if depth else gain_B
+        if gradient is not None:
+            gain_DB *= self._weights(gradient, scratch)
+        best_S = gain_DB.flatten().topk(self.atom_count(size), sorted=False).indices
+        count_B = torch.bincount(best_S % blocks, minlength=blocks)
+        kept_S = (
+            (torch.arange(self.depth, device=values.device)[:, None] < count_B).flatten().nonzero().flatten()
         )
-        count_B = torch.bincount(best_S % len(residual_BGW), minlength=len(residual_BGW))
-        kept_DB = torch.arange(self.depth, device=values.device)[:, None] < count_B
+        level_S, code_SG = level_DB.flatten()[kept_S], code_DBG.flatten(0, 1).index_select(0, kept_S)
         tally = torch.ones(len(count_B) + len(best_S), dtype=torch.uint8, device=values.device)
         tally[(count_B + 1).cumsum(0) - 1] = 0
         write_floats(largest.view(1), out[:SCALE_BYTES])
         for codes, (_, bits, packed) in zip(
-            (tally, level_DB[kept_DB], code_DBG[kept_DB].flatten()), self._parts(out, size), strict=True
+            (tally, level_S, code_SG.flatten()), self._parts(out, size), strict=True
         ):
             pack(codes, bits, packed)
 
-    def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        """Decode `payload` into `out`.
+    def decoder(self, payload: torch.Tensor, size: int, scratch: Scratch) -> Decoder:
+        """Return a function that decodes consecutive chunks of `payload`.
 
         The output is a sum of sparse vectors. They are added in a fixed order, so that all receivers get bit-identical
         results.
         """
-        size, blocks = len(out), block_count(len(out), self.block)
         if not size:
-            return
+            return lambda _span, _out: None
+        blocks, device = block_count(size, self.block), payload.device
         largest = read_floats(payload[:SCALE_BYTES], "scales")
         sections = []
         for count, bits, packed in self._parts(payload, size):
@@ -110,29 +125,41 @@ class Pursuit(ValueFormat, PursuitOptions):
                 f"expected {blocks} blocks, {len(level_S)} vectors in total and at most {self.depth} vectors per "
                 "block"
             )
-        value_SG = out.new_tensor(_LEVELS)[level_S.long(), None] * (2.0 * (code_SG & 1) - 1)
-        index_SG = (code_SG >> 1) + torch.arange(0, self.block, self.group, device=out.device)
-        total = scratch.get("left", blocks * self.block, torch.float32, out.device).zero_()
-        first = 0
-        for depth in range(int(count_B.max())):
-            starts = (count_B > depth).nonzero() * self.block
-            span = slice(first, first + len(starts))
-            total.index_add_(0, (starts + index_SG[span]).flatten(), value_SG[span].flatten())
-            first = span.stop
-        torch.mul(total[:size], largest, out=out).clamp_(-_LARGEST, _LARGEST)
+        levels = largest.new_tensor(_LEVELS)
+        group_start_G = torch.arange(0, self.block, self.group, device=device)
+        atoms_D = blocks - torch.bincount(count_B).cumsum(0)[:-1]
+        next_atom = (atoms_D.cumsum(0) - atoms_D).tolist()
 
-    def _blocks(self, vector: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor]:
-        """Scale `vector` to [-1, 1] and split it into zero-padded blocks.
+        def decode(span: slice, out: torch.Tensor) -> None:
+            counts = count_B[self._rows(span)]
+            total = scratch.get("left", len(counts) * self.block, torch.float32, device).zero_()
+            for depth in range(int(counts.max())):
+                starts = (counts > depth).nonzero() * self.block
+                atoms = slice(next_atom[depth], next_atom[depth] + len(starts))
+                next_atom[depth], codes = atoms.stop, code_SG[atoms]
+                values = levels[level_S[atoms].long(), None] * (2.0 * (codes & 1) - 1)
+                total.index_add_(0, (starts + group_start_G + (codes >> 1)).flatten(), values.flatten())
+            torch.mul(total[: len(out)], largest, out=out).clamp_(-_LARGEST, _LARGEST)
 
-        Return the blocks and the divisor, which is the largest absolute value in `vector`. Each block is subdivided
-        into equal groups, so the shape is [blocks, groups per block, values per group].
+        return decode
+
+    def _rows(self, span: slice) -> slice:
+        return slice(span.start // self.block, block_count(span.stop, self.block))
+
+    def _blocks(
+        self, vector: torch.Tensor, divisor: torch.Tensor, scratch: Scratch
+    ) -> Iterator[tuple[slice, torch.Tensor]]:
+        """Divide `vector` by `divisor` and split it into zero-padded blocks, one chunk at a time.
+
+        Yield the range of block numbers, and the blocks with shape [blocks, groups per block, values per group].
         """
-        blocks = block_count(len(vector), self.block)
-        padded = scratch.get("left", blocks * self.block, torch.float32, vector.device)
-        largest = torch.stack(vector.aminmax()).abs().max()
-        torch.mul(vector, inverse(largest), out=padded[: len(vector)])
-        padded[len(vector) :] = 0
-        return padded.view(blocks, -1, self.group), largest
+        factor = inverse(divisor)
+        for span, chunk in chunks(vector):
+            blocks = block_count(len(chunk), self.block)
+            padded = scratch.get("left", blocks * self.block, torch.float32, vector.device)
+            torch.mul(chunk, factor, out=padded[: len(chunk)])
+            padded[len(chunk) :] = 0
+            yield self._rows(span), padded.view(blocks, -1, self.group)
 
     def _weights(self, gradient: torch.Tensor, scratch: Scratch) -> torch.Tensor:
         """Return how much each block's quantization error counts when bits are allocated.
@@ -140,7 +167,8 @@ class Pursuit(ValueFormat, PursuitOptions):
         A block's weight is its gradient norm divided by the mean norm of all blocks. A small constant keeps every
         weight positive.
         """
-        norm_B = self._blocks(gradient, scratch)[0].flatten(1).norm(dim=1).nan_to_num_(0.0, 0.0)
+        parts = self._blocks(gradient, _largest(gradient), scratch)
+        norm_B = torch.cat([part_BGW.flatten(1).norm(dim=1) for _, part_BGW in parts]).nan_to_num_(0.0, 0.0)
         return norm_B * inverse(norm_B.mean()) + _MIN_WEIGHT
 
     def _parts(self, payload: torch.Tensor, size: int) -> list[tuple[int, int, torch.Tensor]]:
@@ -157,12 +185,16 @@ class Pursuit(ValueFormat, PursuitOptions):
         return [(*section, part) for section, part in zip(sections, parts, strict=True)]
 
 
+def _largest(vector: torch.Tensor) -> torch.Tensor:
+    return torch.stack(vector.aminmax()).abs().max()
+
+
 def _extract_atom(
-    residual_BGW: torch.Tensor, scratch: Scratch
+    residual_WBG: torch.Tensor, scratch: Scratch
 ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     """Approximate each block of the residual by one sparse vector, and subtract that vector in place.
 
-    `residual_BGW` has shape [blocks, groups, values per group]. The vector has one nonzero entry per group, at the
+    `residual_WBG` has shape [values per group, blocks, groups]. The vector has one nonzero entry per group, at the
     group's largest absolute value. All its nonzero entries have the same magnitude.
 
     Returns:
@@ -170,15 +202,15 @@ def _extract_atom(
         The quantized magnitude of each vector: [blocks].
         The position and sign of each nonzero entry, packed into a byte: [blocks, groups].
     """
-    work_BGW = scratch.get("magnitude", residual_BGW.numel(), torch.float32, residual_BGW.device).view_as(
-        residual_BGW
-    )
-    peak_BG1, index_BG1 = torch.abs(residual_BGW, out=work_BGW).max(2, keepdim=True)
-    mean_B, levels = peak_BG1.mean((1, 2)), residual_BGW.new_tensor(_LEVELS)
+    width, device = len(residual_WBG), residual_WBG.device
+    work_WBG = scratch.get("magnitude", residual_WBG.numel(), torch.float32, device).view_as(residual_WBG)
+    peak_BG = torch.abs(residual_WBG, out=work_WBG).amax(0)
+    # This finds the first peak of each group, like `argmax`, which is not vectorized on a CPU.
+    countdown_W11 = torch.arange(width, 0, -1, dtype=torch.float32, device=device).view(-1, 1, 1)
+    index_1BG = width - work_WBG.eq_(peak_BG).mul_(countdown_W11).amax(0, keepdim=True)
+    mean_B, levels = peak_BG.mean(1), residual_WBG.new_tensor(_LEVELS)
     level_B = torch.bucketize(mean_B, (levels[1:] + levels[:-1]) / 2)
-    size_B = levels[level_B]
-    plus_BG1 = residual_BGW.gather(2, index_BG1) >= 0
-    residual_BGW.scatter_add_(
-        2, index_BG1, torch.where(plus_BG1, -size_B[:, None, None], size_B[:, None, None])
-    )
-    return size_B * (2 * mean_B - size_B), level_B.byte(), (2 * index_BG1 + plus_BG1).byte().squeeze(2)
+    size_B, position_1BG = levels[level_B], index_1BG.long()
+    plus_1BG = residual_WBG.gather(0, position_1BG).ge_(0)
+    residual_WBG.scatter_add_(0, position_1BG, torch.rsub(plus_1BG, 1, alpha=2).mul_(size_B[:, None]))
+    return size_B * (2 * mean_B - size_B), level_B.byte(), plus_1BG.add_(index_1BG, alpha=2)[0].byte()

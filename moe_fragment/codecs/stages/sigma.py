@@ -10,50 +10,63 @@ Gaussian data at 2 bits, only two of the four bins are then used. The kept value
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 import torch
 
-from moe_fragment.codecs.bits import pack, unpack
-from moe_fragment.codecs.blocks import absmax, by_block, inverse, read_floats, write_floats
+from moe_fragment.codecs.block_format import BlockFormat
+from moe_fragment.codecs.blocks import (
+    absmax,
+    by_block,
+    inverse,
+)
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.codecs.stage import ValueFormat, stage
+from moe_fragment.codecs.stage import stage
 from moe_fragment.settings.codec_stages import SigmaOptions, block_count
 
 
 @stage("sigma")
-class Sigma(ValueFormat, SigmaOptions):
+class Sigma(BlockFormat, SigmaOptions):
     """Quantizes each block of values into equal-width bins around the block's mean.
 
     Together, the bins span `range` standard deviations, so each has the width `step = range * std / bins`. A value x
     gets the bin index `clamp(round((x - mean) / step + bins / 2), 0, bins - 1)`.
     """
 
-    def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
-        """Quantize `values` block by block, and write the payload to `out`.
+    table_name: ClassVar[str] = "codebooks"
+    needs_whole_blocks: ClassVar[bool] = True
 
-        The payload starts with one codebook per block, which holds the mean of the values in each quantization bin. An
-        empty bin gets zero. The bit-packed bin index of every value follows.
+    def table(self, values: torch.Tensor) -> torch.Tensor:
+        return values.new_empty(block_count(len(values), self.block), self.bins)
+
+    def quantize(
+        self,
+        values: torch.Tensor,
+        table: torch.Tensor,
+        codes: torch.Tensor,
+        scratch: Scratch,
+        rng: torch.Generator,
+    ) -> None:
+        """Write each value's quantization bin to `codes`, and each block's codebook to `table`.
+
+        A codebook holds the mean of the values in each bin. An empty bin gets zero.
         """
         size, device = len(values), values.device
         scaled = scratch.get("scaled", size, torch.float32, device)
         work = scratch.get("members", size, torch.float32, device)
-        books = values.new_zeros(block_count(size, self.block), self.bins)
-        for book_BL, values_BW, scaled_BW, work_BW in by_block(self.block, books, values, scaled, work):
+        for book_BL, values_BW, scaled_BW, work_BW in by_block(self.block, table, values, scaled, work):
             self._codes(values_BW, scaled_BW, work_BW)
             for level in range(self.bins):
                 torch.eq(scaled_BW, level, out=work_BW)
                 # Divide before summing to avoid overflow.
                 work_BW.div_(work_BW.sum(1, keepdim=True).clamp_(min=1)).mul_(values_BW)
                 torch.sum(work_BW, 1, out=book_BL[:, level])
-        codes = scratch.get("codes", size, torch.uint8, device).copy_(scaled)
-        split = self.codebook_bytes(size)
-        write_floats(books.view(-1), out[:split])
-        pack(codes, self.width, out[split:])
+        codes.copy_(scaled)
 
-    def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
-        split = self.codebook_bytes(len(out))
-        books = read_floats(payload[:split], "codebooks")
-        codes = scratch.get("codes", len(out), torch.uint8, out.device)
-        unpack(payload[split:], self.width, codes, scratch)
+    def dequantize(
+        self, packed: torch.Tensor, table: torch.Tensor, out: torch.Tensor, scratch: Scratch
+    ) -> None:
+        books, codes = table.view(-1), self._unpack(packed, len(out), scratch)
         index = scratch.get("look_up", len(out), torch.int32, out.device).copy_(codes)
         first = torch.arange(0, len(books), self.bins, dtype=torch.int32, device=out.device).view(-1, 1)
         for first_B1, index_BW in by_block(self.block, first, index):

@@ -10,6 +10,7 @@ import torch
 
 from moe_fragment.codecs.bits import code_dtype, pack, unpack
 from moe_fragment.codecs.blocks import absmax, by_block, inverse
+from moe_fragment.codecs.chunks import chunk_size
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.sparse_indices import global_indices
 from moe_fragment.codecs.stage import Sparsifier, stage
@@ -28,18 +29,11 @@ class Threshold(Sparsifier, ThresholdOptions):
     """
 
     def select(self, vector: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor]:
-        size, device = len(vector), vector.device
-        magnitude = scratch.get("magnitude", size, torch.float32, device)
-        work = scratch.get("square", size, torch.float32, device)
-        chosen = scratch.get("chosen", size, torch.bool, device)
-        counts = torch.zeros(block_count(size, self.block), 1, dtype=torch.int32, device=device)
-        for count_B1, vector_BW, magnitude_BW, work_BW, chosen_BW in by_block(
-            self.block, counts, vector, magnitude, work, chosen
-        ):
-            torch.abs(vector_BW, out=magnitude_BW)
-            torch.ge(magnitude_BW, self._bound(magnitude_BW, work_BW), out=chosen_BW)
-            torch.sum(chosen_BW, 1, keepdim=True, dtype=torch.int32, out=count_B1)
-        coordinates = chosen.nonzero().view(-1)
+        device, step = vector.device, chunk_size(len(vector), vector.device, self.block)
+        parts = [
+            self._select_chunk(chunk, index * step, scratch) for index, chunk in enumerate(vector.split(step))
+        ]
+        coordinates, counts = (torch.cat(column) for column in zip(*parts, strict=True))
         indices_bytes = packed_bytes(len(coordinates), self.index_width)
         packed = torch.empty(
             indices_bytes + packed_bytes(len(counts), self.count_width), dtype=torch.uint8, device=device
@@ -69,6 +63,23 @@ class Threshold(Sparsifier, ThresholdOptions):
         offsets = torch.empty(len(block_of), dtype=code_dtype(self.index_width), device=device)
         unpack(payload[len(payload) - used : len(payload) - counts_bytes], self.index_width, offsets, scratch)
         return global_indices(offsets, block_of, self.block, size), used
+
+    def _select_chunk(
+        self, vector: torch.Tensor, start: int, scratch: Scratch
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Return the indices of the values to send, counted from `start`, and their number in each block."""
+        size, device = len(vector), vector.device
+        magnitude = scratch.get("magnitude", size, torch.float32, device)
+        work = scratch.get("square", size, torch.float32, device)
+        chosen = scratch.get("chosen", size, torch.bool, device)
+        counts = torch.zeros(block_count(size, self.block), 1, dtype=torch.int32, device=device)
+        for count_B1, vector_BW, magnitude_BW, work_BW, chosen_BW in by_block(
+            self.block, counts, vector, magnitude, work, chosen
+        ):
+            torch.abs(vector_BW, out=magnitude_BW)
+            torch.ge(magnitude_BW, self._bound(magnitude_BW, work_BW), out=chosen_BW)
+            torch.sum(chosen_BW, 1, keepdim=True, dtype=torch.int32, out=count_B1)
+        return chosen.nonzero().view(-1).add_(start), counts
 
     def _bound(self, magnitude_BW: torch.Tensor, work_BW: torch.Tensor) -> torch.Tensor | float:
         if self.rms is None:

@@ -6,6 +6,7 @@ import torch
 
 from moe_fragment.codecs.bits import code_dtype, pack, unpack
 from moe_fragment.codecs.blocks import by_block
+from moe_fragment.codecs.chunks import chunk_size, chunks
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.sparse_indices import global_indices
 from moe_fragment.codecs.stage import Sparsifier, stage
@@ -18,15 +19,18 @@ class TopK(Sparsifier, TopKOptions):
 
     def select(self, vector: torch.Tensor, scratch: Scratch) -> tuple[torch.Tensor, torch.Tensor]:
         size, device = len(vector), vector.device
-        magnitude = scratch.get("magnitude", size, torch.float32, device)
-        torch.abs(vector, out=magnitude)
-        starts = torch.arange(0, size, self.block, device=device).view(-1, 1)
-        coordinates = [
-            magnitude_BW.topk(self.kept_of(magnitude_BW.shape[1]), sorted=False).indices.sort(1).values
-            + starts_B1
-            for starts_B1, magnitude_BW in by_block(self.block, starts, magnitude)
-        ]
-        chosen = torch.cat([part.view(-1) for part in coordinates]) if coordinates else starts.view(-1)
+        chosen = torch.empty(self.kept(size), dtype=torch.int64, device=device)
+        for span, chunk in chunks(vector, chunk_size(size, device, self.block)):
+            magnitude = torch.abs(chunk, out=scratch.get("magnitude", len(chunk), torch.float32, device))
+            starts = torch.arange(span.start, span.stop, self.block, device=device).view(-1, 1)
+            coordinates = [
+                magnitude_BW.topk(self.kept_of(magnitude_BW.shape[1]), sorted=False).indices.sort(1).values
+                + starts_B1
+                for starts_B1, magnitude_BW in by_block(self.block, starts, magnitude)
+            ]
+            chosen[self.kept(span.start) : self.kept(span.stop)] = torch.cat(
+                [part.view(-1) for part in coordinates]
+            )
         packed = torch.empty(self.index_bytes(size), dtype=torch.uint8, device=device)
         pack((chosen % self.block).to(code_dtype(self.index_width)), self.index_width, packed)
         return chosen, packed
