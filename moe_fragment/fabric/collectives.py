@@ -24,6 +24,7 @@ from itertools import pairwise
 
 import torch
 
+from moe_fragment.codecs.chunks import chunks
 from moe_fragment.fabric.rails import Rail
 
 Among = Sequence[int]
@@ -61,11 +62,12 @@ def all_reduce(
         to=among,
         source=among,
     )
-    received[cluster] = as_bytes(shard).clone()
-    total = torch.zeros_like(shard, dtype=vector.dtype)
-    for peer in among:
-        total += from_bytes(received[peer], wire)
-    shard.copy_(total)
+    _sum_into(
+        shard,
+        [shard if peer == cluster else from_bytes(received[peer], wire) for peer in among],
+        vector.dtype,
+    )
+    received.clear()  # frees the memory before the next messages arrive
     received = rail.exchange(
         "trunk",
         [as_bytes(shard)] * clusters,
@@ -79,6 +81,15 @@ def all_reduce(
             piece.copy_(from_bytes(received[peer], wire))
     if rounded is not vector:
         vector.copy_(rounded)
+
+
+def _sum_into(out: torch.Tensor, terms: Sequence[torch.Tensor], dtype: torch.dtype) -> None:
+    """Add up the vectors `terms` in order and in `dtype`. Write the sum to `out`, which may be one of them."""
+    for span, chunk in chunks(out):
+        total = torch.zeros_like(chunk, dtype=dtype)
+        for term in terms:
+            total += term[span]
+        chunk.copy_(total)
 
 
 def all_gather(

@@ -20,11 +20,12 @@ from typing import Any
 import torch
 
 from moe_fragment.codecs import Codec, ErrorFeedback, NonFiniteError
+from moe_fragment.codecs.chunks import chunks
 from moe_fragment.fabric import Transfer
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
-from moe_fragment.sync.error_feedback import compression_norms, settle_residual
+from moe_fragment.sync.error_feedback import EncodedUpdate, settle_residual
 from moe_fragment.sync.merge import DivideBy, decoded_mean
-from moe_fragment.sync.norms import square_norm
+from moe_fragment.sync.norms import SquareNorms, square_norm
 from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.state import FEEDBACK, Reader, StoredPiece, read_interval, split_interval
 
@@ -96,7 +97,8 @@ class GradientSync:
     def send(self, interval: torch.Tensor, *, seed: int = 0, early: bool = False) -> None:
         """Start summing gradients across clusters, without waiting for the result.
 
-        `interval` is this gateway's slice of the flattened gradient. Do not modify the slice until `receive` returns.
+        `interval` is this gateway's slice of the flattened gradient. It is overwritten, and is in use until `receive`
+        returns.
 
         Pass `early=True` while the backward pass is still running. The transfer then runs alongside other cross-cluster
         transfers instead of queuing with them.
@@ -129,8 +131,10 @@ class GradientSync:
             transfer = start(butterfly, interval, "trunk", among)
         else:
             if self._wire_dtype is not None:
-                error = interval - interval.to(self._wire_dtype)
-                self.codec_loss = square_norm(error), square_norm(interval), 0.0, 0.0
+                error = SquareNorms(1, interval.device)
+                for _, chunk in chunks(interval):
+                    error.add(0, chunk - chunk.to(self._wire_dtype))
+                self.codec_loss = error.totals()[0], square_norm(interval), 0.0, 0.0
             transfer = start(all_reduce, interval, "trunk", among, self._wire_dtype)
 
         def wait() -> torch.Tensor:
@@ -145,19 +149,21 @@ class GradientSync:
         codec, fabric = self._codec, self._fabric
         assert codec is not None
         seed = seed * fabric.clusters + fabric.cluster
-        payload = None
-        with contextlib.suppress(
-            NonFiniteError
-        ):  # an empty payload tells the peers that the gradient is not finite
-            if self._feedback is not None:
-                payload = self._feedback.encode(codec, interval, seed=seed)
-            else:
-                payload = codec.encode(interval, seed=seed)
-        sent = torch.empty(0, dtype=torch.uint8) if payload is None else payload
         among = fabric.filter_present(self.among)
+        # A cluster that takes no part in the sum keeps its gradient.
+        work = interval.to(torch.float32, copy=fabric.cluster not in among)
+        own = None
+        # An empty payload tells the peers that the gradient is not finite.
+        with contextlib.suppress(NonFiniteError):
+            own = EncodedUpdate(codec, work, self._feedback, seed)
+        sent = torch.empty(0, dtype=torch.uint8) if own is None else own.payload
         transfer = start(all_gather, sent, "trunk", among)
-        if payload is not None:
-            self.codec_loss = self._measure_error(codec, payload, interval)  # overlaps with the transfer
+        if own is not None:  # overlaps with the transfer
+            decay, square = (
+                (0.0, 0.0) if self._feedback is None else (self._feedback.decay, square_norm(interval))
+            )
+            error, codec_input, _ = own.decode()
+            self.codec_loss = error, codec_input, decay**2 * error, square
 
         def wait() -> torch.Tensor:
             ok, payloads = transfer.wait()
@@ -165,19 +171,13 @@ class GradientSync:
                 return interval
             contributions = {cluster: payloads[cluster] for cluster in among}
             if any(not payload.numel() for payload in contributions.values()):
-                return torch.full_like(interval, torch.nan)
+                return interval.fill_(torch.nan)
+            contributions[fabric.cluster] = own
             weights = dict.fromkeys(among, 1.0)
-            return decoded_mean(codec, contributions, weights, interval.numel(), self._divide_by) * len(among)
+            decoded_mean(codec, contributions, weights, len(work), self._divide_by, out=work)
+            return work.mul_(len(among))
 
         return wait
-
-    def _measure_error(
-        self, codec: Codec, payload: torch.Tensor, interval: torch.Tensor
-    ) -> tuple[float, float, float, float]:
-        error, codec_input, _ = compression_norms(codec, payload, interval, self._feedback)
-        if self._feedback is None:
-            return error, codec_input, 0.0, 0.0
-        return error, codec_input, self._feedback.decay**2 * error, square_norm(interval)
 
     def finish_step(self, committed: bool) -> None:
         """Keep or undo this step's change to the error-feedback residual.

@@ -15,6 +15,9 @@ step changes no weights, momentum or error-feedback residual. It is retried afte
 
 The transfer can overlap with training, in which case it uses a separate rail. The sync schedule depends only on the
 fleet's step number. Only one fragment is transferred at a time, and other fragments that are due wait in a queue.
+
+One work buffer holds the pseudo-gradient, then its decoded payload, then the mean, and finally the mixed local weights.
+The global weights and momentum are updated in place, and only after the vote.
 """
 
 from __future__ import annotations
@@ -33,14 +36,17 @@ from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
 from moe_fragment.sync.divergence_guard import Divergence, Guard
-from moe_fragment.sync.error_feedback import compression_norms, relative_residual_norm, settle_residual
+from moe_fragment.sync.error_feedback import EncodedUpdate, relative_residual_norm, settle_residual
 from moe_fragment.sync.merge import decoded_mean
 from moe_fragment.sync.norms import square_norm
+from moe_fragment.sync.outer_optimizer import OuterSGD
 from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.state import Reader, StoredPiece, checksum
 
 log = logging.getLogger(__name__)
+
+_AVERAGE = OuterSGD(learning_rate=1.0, momentum=0.0)
 
 
 class ParameterSync:
@@ -93,6 +99,7 @@ class ParameterSync:
         self._shortened_at = 0
         decay = error_feedback if self._codec is not None else None
         self.fragments = [DiLoCoFragment(vector, masters(), decay) for vector in vectors]
+        self._work = torch.empty(max(vector.size for vector in vectors), dtype=vectors[0].dtype)
         self.before_meeting: Callable[[], None] = lambda: None
         """Hook that runs before an outer step can change the global weights."""
         self._pending: InFlight | None = None
@@ -158,8 +165,8 @@ class ParameterSync:
         fragment, fabric = self.fragments[index], self._fabric
         self.before_meeting()
         with fabric.commit_scope(step) as scope:
-            delta = fragment.outer - fragment.vector.collect(self._masters())
-            sums = torch.tensor([square_norm(delta), square_norm(fragment.outer)], dtype=torch.float64)
+            delta = self._work[: fragment.vector.size]
+            sums = torch.tensor(fragment.pseudo_gradient(self._masters(), delta), dtype=torch.float64)
             square, outer_square = fabric.cluster_sum(sums).tolist()
             healthy = math.isfinite(square)
             verdict = scope.vote(
@@ -212,30 +219,20 @@ class ParameterSync:
         weight = pending.weights.get(fabric.cluster, 0.0)
         if self._codec is None:
             share = weight / sum(pending.weights.values())
-            pending.mean = delta * share if weight else torch.zeros_like(delta)
+            pending.mean = delta.mul_(share) if weight else delta.zero_()
             collective = butterfly if self._rounds.butterfly else all_reduce
             arguments: tuple[Any, ...] = (collective, pending.mean, "trunk", tuple(pending.weights))
             return fabric.collective(*arguments, side_step=side_step), [0.0, 0.0, 0.0]
-        payload = None
         if weight:
+            seed = (
+                pending.captured * len(self.fragments) + pending.fragment
+            ) * fabric.clusters + fabric.cluster
             # If the residual overflows, the empty payload fails to decode and the outer step fails.
             with contextlib.suppress(NonFiniteError):
-                payload = self._encode(fragment, delta, gradient, pending)
-        sent = torch.empty(0, dtype=torch.uint8) if payload is None else payload
+                pending.own = EncodedUpdate(self._codec, delta, fragment.feedback, seed, gradient)
+        sent = torch.empty(0, dtype=torch.uint8) if pending.own is None else pending.own.payload
         transfer = fabric.collective(all_gather, sent, "trunk", tuple(pending.weights), side_step=side_step)
-        if payload is None:
-            return transfer, [0.0, 0.0, 0.0]
-        return transfer, list(compression_norms(self._codec, payload, delta, fragment.feedback))
-
-    def _encode(
-        self, fragment: DiLoCoFragment, delta: torch.Tensor, gradient: torch.Tensor | None, pending: InFlight
-    ) -> torch.Tensor:
-        codec, clusters = self._codec, self._fabric.clusters
-        assert codec is not None
-        seed = (pending.captured * len(self.fragments) + pending.fragment) * clusters + self._fabric.cluster
-        if fragment.feedback is None:
-            return codec.encode(delta, seed=seed, gradient=gradient)
-        return fragment.feedback.encode(codec, delta, seed=seed, gradient=gradient)
+        return transfer, [0.0, 0.0, 0.0] if pending.own is None else pending.own.decode()
 
     def _finish(self, step: int) -> SyncReport:
         """Wait for the background transfer of pseudo-gradients and complete its outer step."""
@@ -256,14 +253,12 @@ class ParameterSync:
         assert pending is not None
         fragment = self.fragments[pending.fragment]
         self._pending = None
-        mean = pending.mean if arrived and pending.mean is not None else torch.zeros_like(fragment.outer)
-        outer, velocity = fragment.outer - mean, fragment.velocity
-        if not pending.partial:
-            outer, velocity = self._rounds.outer.step(fragment.outer, fragment.velocity, mean)
+        mean = self._work[: fragment.vector.size].zero_() if pending.mean is None else pending.mean
         check_every = self._rounds.check_every
-        checked = bool(check_every) and (fragment.merges + 1) % check_every == 0
-        digest = torch.tensor([checksum(outer, fragment.vector.low) if checked else 0])
-        square = torch.tensor([square_norm(mean)], dtype=torch.float64)
+        checked = arrived and bool(check_every) and (fragment.merges + 1) % check_every == 0
+        optimizer = _AVERAGE if pending.partial else self._rounds.outer
+        digest = torch.tensor([fragment.checksum_after(optimizer, mean) if checked else 0])
+        square = torch.tensor([pending.mean_square if arrived else 0.0], dtype=torch.float64)
         total = int(fabric.cluster_sum(digest))
         numbers = [*fabric.cluster_sum(square).tolist(), *pending.lost, total >> 32, total & 0xFFFFFFFF]
         verdict = scope.vote(OK if arrived else FAILED, [float(number) for number in numbers])
@@ -276,7 +271,7 @@ class ParameterSync:
         self._check_equal(
             {cluster: rows[cluster][4:] for cluster in self.among if cluster in verdict.present}, step
         )
-        return self._apply(fragment, pending, rows, step, outer, velocity)
+        return self._apply(fragment, pending, rows, step, mean)
 
     def _apply(
         self,
@@ -284,16 +279,14 @@ class ParameterSync:
         pending: InFlight,
         rows: list[list[float]],
         step: int,
-        outer: torch.Tensor,
-        velocity: torch.Tensor | None,
+        mean: torch.Tensor,
     ) -> SyncReport:
         """Apply an outer step to `fragment`, unless the clusters' weights have diverged too far.
 
         Args:
             pending: the state recorded when this outer step started.
             rows: one list of statistics per cluster, used to compute the divergence and the compression error.
-            outer: the new global weights.
-            velocity: the new momentum of the outer optimizer.
+            mean: the mean pseudo-gradient. It is overwritten.
         """
         fragment.ended = pending.last
         squares = pending.squares if self._codec is None else [row[3] for row in rows]
@@ -324,12 +317,16 @@ class ParameterSync:
                 fragment.tokens += pending.tokens
                 settle_residual(fragment.feedback, False)
                 return report
-        fragment.outer, fragment.velocity = outer, velocity
+        if pending.partial:
+            _AVERAGE.step_in_place(fragment.outer, None, mean)
+        else:
+            fragment.velocity = self._rounds.outer.step_in_place(fragment.outer, fragment.velocity, mean)
         fragment.merges += 1
         settle_residual(fragment.feedback, True)
         if self._fabric.cluster in self.among:
             keep_local = self._fabric.cluster not in pending.poisoned and not pending.last
-            self._update_local_weights(fragment, self._rounds.mix if keep_local else 0.0)
+            fragment.update_local_weights(self._masters(), self._rounds.mix if keep_local else 0.0, mean)
+            self._masters_changed = True
         return report
 
     def _wait_for_mean(self, fragment: DiLoCoFragment, pending: InFlight) -> bool:
@@ -340,12 +337,15 @@ class ParameterSync:
         """
         if pending.transfer is not None:
             arrived, payloads = pending.transfer.wait()
-            pending.transfer = None
+            own, work = pending.own, self._work[: fragment.vector.size]
+            pending.transfer = pending.own = None
             if arrived and self._codec is not None and self._fabric.cluster in self.among:
                 sent = {cluster: payloads[cluster] for cluster, weight in pending.weights.items() if weight}
+                if own is not None:
+                    sent[self._fabric.cluster] = own
                 try:
                     pending.mean = decoded_mean(
-                        self._codec, sent, pending.weights, fragment.vector.size, self._rounds.divide_by
+                        self._codec, sent, pending.weights, len(work), self._rounds.divide_by, out=work
                     )
                 except ValueError as error:
                     log.warning(
@@ -353,16 +353,10 @@ class ParameterSync:
                     )
                     arrived = False
             if not arrived:
-                pending.mean = torch.full_like(fragment.outer, torch.nan)
-        return pending.mean is None or bool(pending.mean.isfinite().all())
-
-    def _update_local_weights(self, fragment: DiLoCoFragment, mix: float) -> None:
-        masters = self._masters()
-        merged = fragment.outer
-        if mix:
-            merged = torch.lerp(fragment.outer, fragment.vector.collect(masters), mix)
-        fragment.vector.distribute(merged, masters)
-        self._masters_changed = True
+                pending.mean = work.fill_(torch.nan)
+        if pending.mean_square is None:
+            pending.mean_square = 0.0 if pending.mean is None else square_norm(pending.mean)
+        return math.isfinite(pending.mean_square)  # squares of finite fp32 values cannot overflow fp64
 
     def _failed(self, index: int, step: int) -> SyncReport:
         fragment = self.fragments[index]
@@ -392,7 +386,8 @@ class ParameterSync:
     def state(self) -> Iterator[StoredPiece]:
         """Yield this gateway's DiLoCo tensors for a checkpoint, such as global weights and outer momentum.
 
-        If pseudo-gradients are still being transferred, wait for them so that their mean is saved too.
+        If pseudo-gradients are still being transferred, wait for them so that their mean is saved too. The tensors are
+        views that later outer steps overwrite.
         """
         for index, fragment in enumerate(self.fragments):
             pending = self._pending if self._pending is not None and self._pending.fragment == index else None
@@ -416,11 +411,6 @@ class ParameterSync:
         The state includes the sync schedule, token counts and any unfinished outer step. It is JSON-serializable and
         equal on all ranks of a cluster.
         """
-        pending = None
-        if self._pending is not None:
-            pending = {
-                key: value for key, value in vars(self._pending).items() if key not in ("transfer", "mean")
-            }
         return {
             **self.schedule(),
             "configured": self._rounds.every,
@@ -428,7 +418,7 @@ class ParameterSync:
                 {"tokens": fragment.tokens, "moved": fragment.velocity is not None}
                 for fragment in self.fragments
             ],
-            "in_flight": pending,
+            "in_flight": None if self._pending is None else self._pending.metadata(),
         }
 
     def adopt_schedule(self, numbers: Mapping[str, Any]) -> None:

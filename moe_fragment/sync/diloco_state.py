@@ -9,8 +9,11 @@ from typing import Any
 import torch
 
 from moe_fragment.codecs import ErrorFeedback
+from moe_fragment.codecs.chunks import chunks
 from moe_fragment.fabric import Transfer
+from moe_fragment.sync.error_feedback import EncodedUpdate
 from moe_fragment.sync.merge import DivideBy
+from moe_fragment.sync.norms import SquareNorms
 from moe_fragment.sync.outer_optimizer import OuterSGD
 from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.state import (
@@ -21,6 +24,7 @@ from moe_fragment.sync.state import (
     VELOCITY,
     Reader,
     StoredPiece,
+    checksum,
     read_interval,
     split_interval,
 )
@@ -77,6 +81,38 @@ class DiLoCoFragment:
         self.merges = 0
         self.ended = False
         """Whether the fragment has completed the final outer step of the run."""
+
+    def pseudo_gradient(self, masters: Sequence[torch.Tensor], out: torch.Tensor) -> list[float]:
+        """Write the global weights minus the local weights, `masters`, to `out`. Collective over the cluster.
+
+        Returns the squared L2 norms of this gateway's slices: [difference, global weights].
+        """
+        norms = SquareNorms(2, out.device)
+        for span, local in chunks(self.vector.collect(masters, out=out)):
+            outer = self.outer[span]
+            norms.add(0, torch.sub(outer, local, out=local))
+            norms.add(1, outer)
+        return norms.totals()
+
+    def checksum_after(self, optimizer: OuterSGD, mean: torch.Tensor) -> int:
+        """Return the checksum that the global weights would have after an outer step on `mean`. Changes no state."""
+        total = torch.zeros((), dtype=torch.int64)  # overflow wraps around, as in `checksum`
+        for span, chunk in chunks(mean):
+            velocity = None if self.velocity is None else self.velocity[span]
+            total += checksum(
+                optimizer.step(self.outer[span], velocity, chunk)[0], self.vector.low + span.start
+            )
+        return int(total)
+
+    def update_local_weights(self, masters: Sequence[torch.Tensor], mix: float, work: torch.Tensor) -> None:
+        """Set `masters` to `mix` x local + (1 - `mix`) x global weights. Collective over the cluster.
+
+        `work` is scratch memory of the same size as `outer`.
+        """
+        merged = self.outer
+        if mix:
+            merged = torch.lerp(self.outer, self.vector.collect(masters, out=work), mix, out=work)
+        self.vector.distribute(merged, masters)
 
     def state(self, pending: InFlight | None) -> Iterator[StoredPiece]:
         """Yield the tensors that this gateway saves in a checkpoint for this Streaming DiLoCo fragment.
@@ -146,7 +182,7 @@ class DiLoCoFragment:
 class InFlight:
     """The state of a DiLoCo outer step that has started but is not yet applied.
 
-    All fields except `transfer` and `mean` are saved under their names. Renaming them would break existing checkpoints.
+    The fields before `transfer` are saved under their names. Renaming them would break existing checkpoints.
     """
 
     fragment: int
@@ -166,3 +202,12 @@ class InFlight:
     """This cluster's squared norms of the compression error, the codec's input and its decoded output."""
     transfer: Transfer[Any] | None = None
     mean: torch.Tensor | None = None
+    mean_square: float | None = None
+    """The squared L2 norm of `mean`, once it has been computed."""
+    own: EncodedUpdate | None = None
+    """This gateway's compressed pseudo-gradient, until it has been added to `mean`."""
+
+    def metadata(self) -> dict[str, Any]:
+        """Return the fields that a checkpoint stores as JSON."""
+        unsaved = ("transfer", "mean", "mean_square", "own")
+        return {name: value for name, value in vars(self).items() if name not in unsaved}

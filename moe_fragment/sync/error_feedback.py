@@ -1,26 +1,79 @@
-"""Measures compression error and commits or discards error-feedback residuals."""
+"""Compresses an update, measures the error, and commits or discards error-feedback residuals."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
 
 import torch
 
 from moe_fragment.codecs import Codec, ErrorFeedback
-from moe_fragment.sync.norms import square_norm
+from moe_fragment.codecs.chunks import chunk_buffer, chunks
+from moe_fragment.sync.norms import SquareNorms
 
 
-def compression_norms(
-    codec: Codec, payload: torch.Tensor, delta: torch.Tensor, feedback: ErrorFeedback | None
-) -> tuple[float, float, float]:
-    """Measure the error of compressing `delta` into `payload`.
+class EncodedUpdate:
+    """This cluster's compressed gradient or pseudo-gradient.
 
-    Returns three squared L2 norms: (compression error, codec input, decoded payload). The codec input is `delta` plus
-    the error-feedback residual, if any.
+    Send `payload`, and call `decode` while it is in transfer. That single decoding serves the error-feedback residual,
+    the error statistics and the mean over clusters.
+
+    Args:
+        update: the fp32 vector to compress. `decode` overwrites it.
+        seed, gradient: passed to `Codec.encode`.
+
+    Raises:
+        NonFiniteError: the update plus the residual contains NaN or infinity.
     """
-    sent = codec.decode(payload, delta.numel())
-    error = delta - sent if feedback is None or feedback.pending is None else feedback.pending
-    return square_norm(error), square_norm(error + sent), square_norm(sent)
+
+    def __init__(
+        self,
+        codec: Codec,
+        update: torch.Tensor,
+        feedback: ErrorFeedback | None,
+        seed: int,
+        gradient: torch.Tensor | None = None,
+    ) -> None:
+        self._codec = codec
+        self.values = update
+        """After `decode`, the values that the payload contains."""
+        self.indices: torch.Tensor | None = None
+        """After `decode`, the positions of `values` in the update if the codec is sparse."""
+        if feedback is None:
+            self.payload, self._input = codec.encode(update, seed=seed, gradient=gradient), update
+        else:
+            self.payload = feedback.begin_encode(codec, update, seed, gradient=gradient)
+            assert feedback.pending is not None
+            self._input = feedback.pending
+
+    def decode(self) -> list[float]:
+        """Decode the payload into `values`, and complete the pending error-feedback residual. Call this once.
+
+        Returns three squared L2 norms: [compression error, codec input, decoded payload]. The codec input is the update
+        plus the residual, if any.
+        """
+        update, norms = self.values, SquareNorms(3, self.values.device)
+        if self._codec.sparse:
+            self.indices, self.values = self._codec.decode_sparse(self.payload, len(update))
+            decoded = _dense_chunks(self.indices, self.values, update)
+        else:
+            decoded = self._codec.decode_chunks(self.payload, len(update))
+        for span, sent in decoded:
+            error, out = self._input[span].sub_(sent), update[span]
+            norms.add(0, error)
+            norms.add(1, torch.add(error, sent, out=out))
+            norms.add(2, out.copy_(sent))
+        return norms.totals()
+
+
+def _dense_chunks(
+    indices: torch.Tensor, values: torch.Tensor, like: torch.Tensor
+) -> Iterator[tuple[slice, torch.Tensor]]:
+    """Yield (span, chunk) of a vector as long as `like`, with `values` at ascending `indices` and zeros elsewhere."""
+    buffer, kept = chunk_buffer(like), slice(0, 0)
+    for span, chunk in chunks(like):
+        kept = slice(kept.stop, int(torch.searchsorted(indices, span.stop)))
+        yield span, buffer[: len(chunk)].zero_().index_copy_(0, indices[kept] - span.start, values[kept])
 
 
 def relative_residual_norm(

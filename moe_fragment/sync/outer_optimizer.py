@@ -10,6 +10,8 @@ from dataclasses import dataclass
 
 import torch
 
+from moe_fragment.codecs.chunks import chunk_buffer, chunks
+
 
 @dataclass(frozen=True)
 class OuterSGD:
@@ -26,8 +28,29 @@ class OuterSGD:
 
         The velocity is None before the first step and without momentum.
         """
+        weights = weights.clone()
+        return weights, self.step_in_place(weights, None if velocity is None else velocity.clone(), gradient)
+
+    def step_in_place(
+        self, weights: torch.Tensor, velocity: torch.Tensor | None, gradient: torch.Tensor
+    ) -> torch.Tensor | None:
+        """Update `weights` and `velocity` in place, and return the velocity. All tensors are fp32 [n].
+
+        The velocity is None before the first step, which allocates it, and without momentum.
+        """
+        first, buffer = velocity is None, chunk_buffer(weights)
         if not self.momentum:
-            return weights - self.learning_rate * gradient, None
-        velocity = gradient.clone() if velocity is None else self.momentum * velocity + gradient
-        direction = gradient + self.momentum * velocity if self.nesterov else velocity
-        return weights - self.learning_rate * direction, velocity
+            velocity = None
+        elif first:
+            velocity = gradient.clone()
+        # Products and sums are separate operators, because fused ones round differently on different CPUs.
+        for span, gradient_chunk in chunks(gradient):
+            direction, work = gradient_chunk, buffer[: len(gradient_chunk)]
+            if velocity is not None:
+                direction = velocity[span]
+                if not first:
+                    direction.mul_(self.momentum).add_(gradient_chunk)
+                if self.nesterov:
+                    direction = torch.mul(direction, self.momentum, out=work).add_(gradient_chunk)
+            weights[span].sub_(torch.mul(direction, self.learning_rate, out=work))
+        return velocity

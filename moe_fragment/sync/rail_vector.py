@@ -4,14 +4,16 @@ The parameters are treated as one concatenated vector. Each gateway exchanges on
 other clusters, however the ranks shard it. Scattering also updates duplicates, such as a tied embedding on the last
 pipeline stage. The code calls a slice an "interval" and a duplicate a "mirror".
 
-The transfers cannot deadlock. Ranks send in rail order, and gateways receive in rank order. All receives are posted
-before any send is awaited.
+Data moves in rounds of bounded size, and both ends of a transfer derive the same rounds from the layout. The transfers
+cannot deadlock. In each round, a rank posts all its receives and sends before it waits. The peers of the rank in the
+earliest round have therefore posted, or will post, everything that it waits for.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 
 import torch
 import torch.distributed as dist
@@ -19,6 +21,9 @@ import torch.distributed as dist
 from moe_fragment.codecs import HostCopy, host_empty
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync.canonical import CanonicalVector, FlatRun, interval, merge
+
+ROUND_ELEMENTS = 1 << 22
+"""The most elements that one rank sends to another at a time. This bounds the staging buffers on host and device."""
 
 
 @dataclass(frozen=True)
@@ -37,10 +42,18 @@ class _Slice:
     offset: int
     size: int
 
+    def on_rank(self, flats: Sequence[torch.Tensor]) -> torch.Tensor:
+        """Return this range as a view of a rank's buffers."""
+        return flats[self.flat][self.position : self.position + self.size]
+
+    def on_gateway(self, buffer: torch.Tensor) -> torch.Tensor:
+        """Return this range as a view of a gateway's buffer."""
+        return buffer[self.offset : self.offset + self.size]
+
 
 @dataclass(frozen=True)
 class _ExchangePlan:
-    """The parameter ranges that this rank exchanges with the ranks of its cluster.
+    """The parameter ranges that this rank exchanges with the ranks of its cluster in one round.
 
     Both lists are indexed by the peer's local rank.
     """
@@ -58,6 +71,22 @@ def _slices(runs: Sequence[FlatRun], low: int, high: int) -> list[_Slice]:
         if start < end:
             slices.append(_Slice(run.flat, run.position + start - run.start, start - low, end - start))
     return slices
+
+
+def _rounds(slices: list[_Slice]) -> list[list[_Slice]]:
+    """Cut `slices` into consecutive groups of at most `ROUND_ELEMENTS` elements."""
+    rounds: list[list[_Slice]] = []
+    room = 0
+    for piece in slices:
+        done = 0
+        while done < piece.size:
+            if not room:
+                rounds.append([])
+                room = ROUND_ELEMENTS
+            size = min(room, piece.size - done)
+            rounds[-1].append(_Slice(piece.flat, piece.position + done, piece.offset + done, size))
+            done, room = done + size, room - size
+    return rounds
 
 
 class RailVector:
@@ -97,8 +126,8 @@ class RailVector:
         self._owned = self._plan([owned for owned, _ in layouts])
         self._held = self._plan([[*owned, *copied] for owned, copied in layouts])
 
-    def _plan(self, layouts: Sequence[Sequence[FlatRun]]) -> _ExchangePlan:
-        """Compute which parameter ranges this rank exchanges with each rank of its cluster.
+    def _plan(self, layouts: Sequence[Sequence[FlatRun]]) -> list[_ExchangePlan]:
+        """Compute which parameter ranges this rank exchanges with each rank of its cluster, round by round.
 
         The plan is used to gather sharded parameters onto the gateways and to scatter them back. `layouts[i]` lists the
         ranges of the flattened parameters that local rank i holds.
@@ -109,7 +138,9 @@ class RailVector:
             _slices(local_runs, *interval(self.vector.size, rails[rank], len(rails))) if rank in rails else []
             for rank in range(len(layouts))
         ]
-        return _ExchangePlan(local, [_slices(layout, self.low, self.high) for layout in layouts])
+        remote = [_slices(layout, self.low, self.high) for layout in layouts]
+        rounds = ([slices or [] for slices in row] for row in zip_longest(*map(_rounds, local + remote)))
+        return [_ExchangePlan(row[: len(local)], row[len(local) :]) for row in rounds]
 
     @property
     def size(self) -> int:
@@ -127,23 +158,23 @@ class RailVector:
                 yield name, first - start, last - first, first - self.low
 
     @torch.no_grad()
-    def collect(self, flats: Sequence[torch.Tensor]) -> torch.Tensor:
+    def collect(self, flats: Sequence[torch.Tensor], *, out: torch.Tensor | None = None) -> torch.Tensor:
         """Gather the sharded parameters or gradients onto the cluster's gateways.
 
         The tensors are treated as one concatenated vector, which is divided among the gateways. Each gateway returns
-        its slice as a new CPU tensor. Other ranks return an empty tensor.
+        its slice as a CPU tensor, which is new unless `out` is given. Other ranks return an empty tensor.
 
         `flats` are 1-D buffers with this rank's part of the parameters or gradients. They may be on any device.
         """
-        buffer = torch.empty(self.size, dtype=self.dtype)
-        sent = [HostCopy.of(_cat(flats, slices, self.dtype)) for slices in self._owned.local]
-        expected = [torch.empty(_length(slices), dtype=self.dtype) for slices in self._owned.remote]
-        arrived = self._exchange([copy.wait() for copy in sent], expected)
-        for slices, data in zip(self._owned.remote, arrived, strict=True):
-            start = 0
-            for piece in slices:
-                buffer[piece.offset : piece.offset + piece.size] = data[start : start + piece.size]
-                start += piece.size
+        buffer = torch.empty(self.size, dtype=self.dtype) if out is None else out
+        for direct, plan in self._split_direct(self._owned, flats):
+            for piece in direct:
+                piece.on_gateway(buffer).copy_(piece.on_rank(flats))
+            sent = [HostCopy.of(_cat(flats, slices, self.dtype)) for slices in plan.local]
+            expected = [torch.empty(_length(slices), dtype=self.dtype) for slices in plan.remote]
+            arrived = self._exchange([copy.wait() for copy in sent], expected)
+            for piece, data in _message_parts(plan.remote, arrived):
+                piece.on_gateway(buffer).copy_(data)
         return buffer
 
     @torch.no_grad()
@@ -157,19 +188,30 @@ class RailVector:
         def empty(slices: list[_Slice]) -> torch.Tensor:
             return host_empty((_length(slices),), self.dtype, device)
 
-        sent = [empty(slices) for slices in self._held.remote]
-        for slices, data in zip(self._held.remote, sent, strict=True):
-            start = 0
-            for piece in slices:
-                data[start : start + piece.size] = interval[piece.offset : piece.offset + piece.size]
-                start += piece.size
-        arrived = self._exchange(sent, [empty(slices) for slices in self._held.local])
-        for slices, data in zip(self._held.local, arrived, strict=True):
-            start = 0
-            for piece in slices:
-                local = flats[piece.flat][piece.position : piece.position + piece.size]
-                local.copy_(data[start : start + piece.size], non_blocking=True)
-                start += piece.size
+        for direct, plan in self._split_direct(self._held, flats):
+            for piece in direct:
+                piece.on_rank(flats).copy_(piece.on_gateway(interval).to(self.dtype))
+            sent = [empty(slices) for slices in plan.remote]
+            for piece, data in _message_parts(plan.remote, sent):
+                data.copy_(piece.on_gateway(interval))
+            arrived = self._exchange(sent, [empty(slices) for slices in plan.local])
+            for piece, data in _message_parts(plan.local, arrived):
+                piece.on_rank(flats).copy_(data, non_blocking=True)
+
+    def _split_direct(
+        self, plans: list[_ExchangePlan], flats: Sequence[torch.Tensor]
+    ) -> Iterator[tuple[list[_Slice], _ExchangePlan]]:
+        """Yield each round as (ranges that need no staging buffer, plan of the remaining ranges).
+
+        A gateway copies its own ranges directly if its buffers, `flats`, are in host memory.
+        """
+        rank, on_host = self.fabric.local_rank, all(flat.device.type == "cpu" for flat in flats)
+        for plan in plans:
+            direct: list[_Slice] = []
+            local, remote = list(plan.local), list(plan.remote)
+            if on_host:
+                direct, local[rank], remote[rank] = local[rank], [], []
+            yield direct, _ExchangePlan(local, remote)
 
     def _exchange(self, send: list[torch.Tensor], arrived: list[torch.Tensor]) -> list[torch.Tensor]:
         """Run an all-to-all among the ranks of this cluster, and return `arrived`.
@@ -196,7 +238,16 @@ class RailVector:
 def _cat(flats: Sequence[torch.Tensor], slices: list[_Slice], dtype: torch.dtype) -> torch.Tensor:
     if not slices:
         return torch.empty(0, dtype=dtype)
-    return torch.cat([flats[piece.flat][piece.position : piece.position + piece.size] for piece in slices])
+    return torch.cat([piece.on_rank(flats) for piece in slices])
+
+
+def _message_parts(
+    ranges: list[list[_Slice]], messages: list[torch.Tensor]
+) -> Iterator[tuple[_Slice, torch.Tensor]]:
+    """Pair each range with a view of its data. `messages[i]` is the concatenation of `ranges[i]`."""
+    for slices, message in zip(ranges, messages, strict=True):
+        if slices:
+            yield from zip(slices, message.split([piece.size for piece in slices]), strict=True)
 
 
 def _length(slices: list[_Slice]) -> int:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 
 import torch
 
+from moe_fragment.codecs.chunks import chunk_size, chunks
 from moe_fragment.sync.rail_vector import RailVector
 
 OUTER, VELOCITY = "outer_weight", "outer_velocity"
@@ -21,6 +22,9 @@ PUSHED = "pushed_weight"
 """Checkpoint tensor kind for the local weights as of a push that the parameter server has not answered yet."""
 IN_FLIGHT = "in_flight"
 """Checkpoint tensor kind for a mean pseudo-gradient that will be applied at a later step."""
+
+_MAX_CHECKSUM_CHUNK = 1 << 22
+"""Limits the temporary memory of `checksum` on an accelerator to 64 MiB."""
 
 StoredPiece = tuple[str, str, int, torch.Tensor]
 """A slice of a checkpoint tensor: (kind, parameter name, offset in the parameter, values)."""
@@ -58,5 +62,10 @@ def checksum(values: torch.Tensor, first: int) -> int:
     multiplied by its position in that vector. The products are summed modulo 2**64. Adding the checksums of all slices
     therefore gives the checksum of the whole vector.
     """
-    positions = torch.arange(first + 1, first + 1 + values.numel(), device=values.device)
-    return int((values.detach().view(torch.int32).long() * positions).sum())
+    step = min(chunk_size(len(values), values.device), _MAX_CHECKSUM_CHUNK)
+    positions = torch.arange(first + 1, first + 1 + step, device=values.device)
+    products, total = torch.empty_like(positions), positions.new_zeros(())
+    for _, chunk in chunks(values.detach().view(torch.int32), step):
+        total += products[: len(chunk)].copy_(chunk).mul_(positions[: len(chunk)]).sum()
+        positions += step
+    return int(total)
