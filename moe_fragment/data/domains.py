@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
@@ -25,7 +25,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DataConfig
 
 Sequences = npt.NDArray[np.int64]
-Source = Dataset | PreparedShards | MegatronFiles
+Source: TypeAlias = Dataset | PreparedShards | MegatronFiles
 
 
 class Preparation(NamedTuple):
