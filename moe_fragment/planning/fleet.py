@@ -23,7 +23,7 @@ class Site:
     accelerator: str
     """The accelerator's name in the catalogue, or `cpu`."""
     flops: float
-    """Matmul FLOP/s that one rank sustains during training, in the job's dtype."""
+    """Matmul FLOP/s that one rank sustains in well-tuned training, in the job's dtype."""
     flops_source: str
     """Origin of `flops`, such as `measured 2026-11-30`."""
     fp8_flops: float | None = None
@@ -56,7 +56,11 @@ class Site:
     interruptions_per_hour: float = 0.0
     """How often the whole cluster fails or is preempted."""
     recovery_s: float = 300.0
-    """Time from an interruption until the cluster trains again."""
+    """Time from an interruption until the cluster's processes run again."""
+    blocks_on_checkpoints: bool = False
+    """Whether saving and loading checkpoints take time, at the rates in `cost_model.checkpoints`."""
+    slowdown: float = 1.0
+    """Factor on the estimated forward and backward times. It does not apply to a measured step time."""
     step_s_per_token: float | None = None
     """Measured compute time per token on one rank. Overrides `flops` if set."""
     step_recomputed: bool | None = None

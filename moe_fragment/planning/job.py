@@ -52,8 +52,10 @@ class Job(Section):
     """Whether plans overlap the gradient all-reduce with backward where possible (`sync.overlap_grad_reduce`)."""
     groups: tuple[Count, Count] = (1, 1)
     """The model's (`n_group`, `topk_group`) for group-limited routing."""
-    checkpoint_every: Count = 100
+    checkpoint_every: Count | None = None
     """Checkpoint interval in steps. A restart repeats half of it on average."""
+    checkpoint_interval_s: float | None = Field(default=None, ge=0, allow_inf_nan=False)
+    """Training time between checkpoints. Without this and `checkpoint_every`, plans follow the default of recipes."""
     is_pretrained: bool = False
     """Whether training starts from pretrained weights, which masking harms far more than new ones."""
     replica_quantization: ReplicaQuantization = "int8"

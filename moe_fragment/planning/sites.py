@@ -17,6 +17,7 @@ from moe_fragment.planning.catalogue import Accelerator, accelerators, find_acce
 from moe_fragment.planning.catalogue.links import RegionLink, find_path
 from moe_fragment.planning.cost_model.network import lossy_rate, stream_rate
 from moe_fragment.planning.cost_model.network_efficiency import SITE_SHARES, across_rate, node_rate, site_rate
+from moe_fragment.planning.cost_model.stack import SLOWDOWN
 from moe_fragment.planning.cost_model.tcp_streams import streams_between
 from moe_fragment.planning.fleet import Fleet, Path, Site
 from moe_fragment.schema import ConfigError
@@ -38,7 +39,7 @@ LIMITED_BELOW = 0.95
 """A link below this fraction of its nominal bandwidth is reported as limited by latency or packet loss."""
 
 HOST_SPEED = 4.0
-"""Assumed host speed per accelerator rank (eight or more cores), relative to a single thread."""
+"""Assumed host speed per rank in well-tuned frameworks, relative to the single thread that `launch` gives a rank."""
 
 PROPORTIONS_ONLY_FLOPS = 1e12
 """Placeholder FLOP/s for a rank with a measured step time but no matmul rate. Component times are scaled to the
@@ -56,6 +57,7 @@ def fleet_of(
     mfu: float | None = None,
     own_accelerators: str | File | None = None,
     own_links: str | File | None = None,
+    tuned: bool = False,
 ) -> tuple[Fleet, tuple[str, ...]]:
     """Build a `Fleet` from a topology, and return it with notes on the origin of each figure.
 
@@ -69,6 +71,7 @@ def fleet_of(
         mfu: fixed MFU for unmeasured clusters. By default, `cost_model.compute` estimates their speed.
         own_accelerators: YAML file that extends or overrides the built-in table of accelerator specifications.
         own_links: YAML file that extends or overrides the built-in table of links between regions.
+        tuned: predict a well-tuned framework such as Megatron instead of this package, and ignore checkpoint times.
 
     Raises:
         ConfigError: an accelerator is unknown or has no known speed in `dtype`, or an argument or file is invalid.
@@ -84,7 +87,7 @@ def fleet_of(
     notes: list[str] = []
     rows = accelerators(own_accelerators)
     sites = tuple(
-        _site(cluster, f"clusters[{index}]", rows, dtype, model, mfu, notes)
+        _site(cluster, f"clusters[{index}]", rows, dtype, model, mfu, notes, tuned=tuned)
         for index, cluster in enumerate(topology.clusters)
     )
     region_rows, free = links(own_links), list[str]()
@@ -138,6 +141,8 @@ def _site(
     model: str | None,
     mfu: float | None,
     notes: list[str],
+    *,
+    tuned: bool,
 ) -> Site:
     measured = _usable_measurement(cluster, dtype, notes)
     name, row = _accelerator(cluster, field, rows, measured, notes)
@@ -153,6 +158,10 @@ def _site(
         notes.append(f"{cluster.name}: {step_s:.3g} s per token and rank (measured {measured.as_of})")
     else:
         notes.append(f"{cluster.name}: {flops / 1e12:.3g} TFLOP/s per rank in {dtype} ({source})")
+    uses_mfu = mfu is not None and (measured is None or measured.matmul_tflops is None)
+    slowdown = 1.0 if tuned or uses_mfu or step_s is not None or name == "cpu" else SLOWDOWN
+    if slowdown > 1:
+        notes.append(f"{cluster.name}: compute is assumed {slowdown:g} times slower than in tuned frameworks")
     memory = cluster.memory_bytes or (row.memory if row else math.inf)
     if memory == math.inf:
         notes.append(f"{cluster.name}: memory is assumed to be unlimited, because its size is not known")
@@ -177,7 +186,9 @@ def _site(
         host_memory_bytes=cluster.host_memory_bytes,
         lacks=row.lacks if row else (),
         is_launched=row is None or row.is_launched,
-        host_speed=1.0 if name == "cpu" else HOST_SPEED,
+        host_speed=HOST_SPEED if tuned and name != "cpu" else 1.0,
+        slowdown=slowdown,
+        blocks_on_checkpoints=not tuned,
         ranks_per_node=per_node,
         node_bytes_per_s=_node_rate(cluster, row, local),
         local_bytes_per_s=local,

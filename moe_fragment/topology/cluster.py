@@ -102,7 +102,7 @@ class Cluster(UnitSection):
     interruptions_per_hour: NonNegative | None = None
     """Planner only: how often the cluster is preempted or fails; None for never."""
     recovery_s: Annotated[float | None, duration_as("recovery")] = None
-    """Planner only: time from an interruption until the cluster trains again; None for the planner's default."""
+    """Planner only: time from an interruption until the cluster starts to load its checkpoint. Default: 5 min."""
     measured: MeasuredCompute | None = None
     """The measured compute speed of one rank, as written by ``moe-fragment profile``. Used for plans and MFU."""
 

@@ -137,12 +137,12 @@ def test_json_has_the_documented_keys(run_plan: Any) -> None:
 def test_a_dense_model_on_one_cluster_within_limits(run_plan: Any, home: Path) -> None:
     (home / "fleet.yaml").write_text(yaml.safe_dump({"clusters": FLEET["clusters"][:1]}))
     args = [*ARGS[2:], "--model", "olmo-2-7b", "--topology", "fleet.yaml", "--tokens", "1e10"]
-    code, out, err = run_plan(*args, "--deadline", "3 days", "--budget", "2000", "--recompute", "--json")
+    code, out, err = run_plan(*args, "--deadline", "6 days", "--budget", "4000", "--recompute", "--json")
     assert code == 0, err
     result = json.loads(out)
     assert result["launch"] == result["best"]
     assert (result["best"]["inside"]["recompute"], result["best"]["rates"]) == (True, {"oregon": "peer"})
-    assert result["advice"][0].startswith("Within 3 d and 2,000 USD: 1e+10 useful tokens take ")
+    assert result["advice"][0].startswith("Within 6 d and 4,000 USD: 1e+10 useful tokens take ")
     out = run_plan(*args, "--deadline", "1 h", "--dtype", "fp8")[1]
     assert "No plan stays within 1 h" in out
     assert out.startswith("Closest to the limits: one cluster")

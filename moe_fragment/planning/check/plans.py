@@ -30,6 +30,8 @@ class _JobInputs(Inputs):
     batch: Count
     dtype: CaseInsensitive[Literal["bf16", "fp16", "fp8"]] = "bf16"
     tokens: Positive | None = None
+    tuned: bool = False
+    """Whether to predict a well-tuned framework such as Megatron instead of this package."""
 
     def _plan(self, form: dict[str, Any], field: str, only: tuple[str, ...] = ()) -> Plan:
         """Run the planner for this training job.
@@ -56,7 +58,9 @@ class _JobInputs(Inputs):
         )
         try:
             topology = Topology.from_dict(form, where="")
-            fleet, _ = fleet_of(topology.only(only or topology.names), dtype=job.dtype, streams=None)
+            fleet, _ = fleet_of(
+                topology.only(only or topology.names), dtype=job.dtype, streams=None, tuned=self.tuned
+            )
         except ConfigError as error:
             raise FieldError(field, str(error)) from None
         return plan(job, fleet)
@@ -68,6 +72,7 @@ class Rate(_JobInputs):
     `plan --check` finds the best plan for this job and hardware, and compares its speed with expected values.
     """
 
+    tuned: bool = True
     gpu: str
     gpus: Count
     gpus_per_node: Count = 8
@@ -112,6 +117,8 @@ class WholePlan(_JobInputs):
             Padding rounds each cluster's batch size up so that all micro-batches are full.
             """
             best = result().best
+            if best.candidate.strategy == "pipeline":  # Plans never suggest padding its batch.
+                return 1.0
             full = replace(best.candidate, batches=padded_batches(best.fleet, best.candidate))
             job = best.job.model_copy(update={"batch": full.sequences})
             return predict(job, best.fleet, full).step_s / best.prediction.step_s

@@ -1,4 +1,4 @@
-"""Estimates goodput: the fraction of training throughput that remains when clusters fail or are preempted.
+"""Estimates goodput: the fraction of training throughput that remains after checkpoints, failures and preemptions.
 
 A failed cluster loses its downtime and its progress since the last outer step. Detecting the failure, repeating the
 interrupted step and catching up afterwards also take time. If the other clusters wait, or train without the missing
@@ -6,7 +6,8 @@ experts, the downtime counts for the whole fleet. The simulator uses the same co
 
 Failures are independent Poisson events that do not occur during downtime. Recovery time is constant. The model ignores:
 
-* Writing checkpoints, and loading copies of experts from disk.
+* Loading frozen weights and copies of experts from disk.
+* Lost disks. `checkpoints.peer_restore_s` estimates the cost of one.
 * Token traffic that slows the transfer of weights to a rejoining cluster.
 * The `train.keep_global_batch_size` setting.
 * Hung clusters, which are detected only after `fabric.heartbeat_timeout`.
@@ -19,6 +20,7 @@ import math
 from collections.abc import Sequence
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.checkpoints import interval_steps, resume_s, save_s
 from moe_fragment.planning.cost_model.cluster_loss import cluster_loss
 from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
 from moe_fragment.planning.cost_model.memory import Memory
@@ -44,16 +46,32 @@ weights and outer momentum for strategies with outer steps, and weights only for
 def availability(
     job: Job, fleet: Fleet, candidate: Candidate, step_s: float, memory: Sequence[Memory] = ()
 ) -> float:
-    """Estimate the fraction of training throughput that remains despite cluster failures.
+    """Estimate the fraction of training throughput that remains despite checkpoints and cluster failures.
 
     After a failure, either the surviving clusters continue or the whole fleet restarts from a checkpoint. The estimate
     assumes whichever policy the planner recommends.
     """
-    restart = restart_goodput(fleet, step_s, job.checkpoint_every, full_transfer_s(job, fleet, candidate))
-    if needs_all_clusters(candidate) or len(fleet.sites) == 1:
-        return restart
-    elastic = elastic_goodput(fleet, candidate, step_s, job, memory)
-    return restart if should_stop_all(restart, elastic) else elastic
+    restart, elastic = policy_goodputs(job, fleet, candidate, step_s, memory)
+    return restart if needs_all_clusters(candidate) or should_stop_all(restart, elastic) else elastic
+
+
+def policy_goodputs(
+    job: Job, fleet: Fleet, candidate: Candidate, step_s: float, memory: Sequence[Memory] = ()
+) -> tuple[float, float]:
+    """Return the goodput if a failure restarts the whole fleet, and the goodput if the survivors continue.
+
+    Both include the pauses for saving checkpoints.
+    """
+    pause_s = save_s(job, fleet, candidate)
+    every = interval_steps(job, fleet, candidate, step_s, pause_s)
+    mean_s = step_s + pause_s / every
+    training = step_s / mean_s
+    if not fleet.interruptions_per_hour:
+        return training, training
+    loading_s = max(resume_s(job, fleet, candidate, index) for index in range(len(fleet.sites)))
+    restart = restart_goodput(fleet, mean_s, every, loading_s + full_transfer_s(job, fleet, candidate))
+    elastic = restart if len(fleet.sites) == 1 else elastic_goodput(fleet, candidate, mean_s, job, memory)
+    return training * restart, training * elastic
 
 
 def should_stop_all(restart: float, elastic: float) -> bool:
@@ -69,7 +87,7 @@ def restart_goodput(fleet: Fleet, step_s: float, checkpoint_every: int = 1, tran
     """Estimate the goodput (0 to 1) if every failure restarts the whole fleet from the last checkpoint.
 
     A failure costs the cluster's recovery time, half a checkpoint interval of repeated steps, and `transfer_s`.
-    `transfer_s` is the time to resend the read-only copies that clusters keep of each other's experts. The result is
+    `transfer_s` is the time to load the checkpoint and to resend any frozen replicas of experts. The result is
     `1 / (1 + sum(failure_rate * cost))`, with the sum over clusters.
     """
     repeated_s = transfer_s + step_s * checkpoint_every / 2
@@ -98,7 +116,7 @@ def elastic_goodput(
     Batch shares and the step time `step_s` are assumed constant. Use `simulate` to model changes in step time.
 
     Args:
-        job: the training job. If None, weight transfers take no time.
+        job: the training job. If None, checkpoint loads and weight transfers take no time.
         memory: each cluster's peak memory use. It decides whether survivors have room for copies of the lost experts.
     """
     if len(fleet.sites) == 1:
@@ -114,13 +132,14 @@ def elastic_goodput(
         immediate = job is None or catches_up_immediately(job, fleet, candidate, index)
         absent_s = site.recovery_s
         if job is not None:
+            absent_s += resume_s(job, fleet, candidate, index)
             transfer_s = catch_up_s(job, fleet, candidate, index)
             wait_s = rejoin_stall_s(job, fleet, candidate, index)
             if (
                 not needs_all_clusters(candidate)
                 and cluster_loss(job, fleet, candidate, index, memory).halts_progress
             ):
-                absent_s, wait_s = 0.0, wait_s + site.recovery_s
+                absent_s, wait_s = 0.0, wait_s + absent_s
         if rejoins_at_outer_step(candidate) and not immediate:  # Training resumes at a later outer step.
             transfer_s = max(1, math.ceil(transfer_s / round_s)) * round_s
         waited = (

@@ -174,8 +174,8 @@ def layer_times(
         )
 
     if site.step_s_per_token is None:
-        fp8_s = 1 / site.fp8_flops if job.fp8 and site.fp8_flops else None
-        return times(tokens, 1 / site.flops, 1 / site.vector_bytes_per_s, fp8_s)
+        fp8_s = site.slowdown / site.fp8_flops if job.fp8 and site.fp8_flops else None
+        return times(tokens, site.slowdown / site.flops, site.slowdown / site.vector_bytes_per_s, fp8_s)
     if not 0 < site.step_s_per_token < math.inf:
         raise FieldError(
             "step_s_per_token", f"expected more than 0 for cluster {site.name}, got {site.step_s_per_token}"

@@ -29,6 +29,17 @@ class OuterState:
     """Bytes of temporary buffers at the peak of a sync."""
 
 
+def outer_copies(candidate: Candidate, cluster: int) -> int:
+    """Return how many fp32 values a cluster keeps between syncs for each synced parameter."""
+    if candidate.strategy == "pipeline" or len(candidate.batches) == 1:
+        return 0
+    strategy = STRATEGIES[candidate.strategy]
+    optimizer = 1 + strategy.momentum  # The global weights and their momentum.
+    if strategy.asynchronous:  # Only the server runs the outer optimizer.
+        return 1 + (optimizer if cluster == 0 else 0)
+    return optimizer if strategy.has_local_steps else 0
+
+
 def outer_state(candidate: Candidate, parameters: float, *, cluster: int, rails: int) -> OuterState:
     """Estimate the host memory that one gateway needs to sync parameters across clusters.
 
@@ -51,18 +62,15 @@ def outer_state(candidate: Candidate, parameters: float, *, cluster: int, rails:
     interval = parameters / rails
     vector, fragment = FP32_BYTES * interval, FP32_BYTES * interval / candidate.fragments
     strategy = STRATEGIES[candidate.strategy]
-    # The global weights, plus momentum if the gateway runs the outer optimizer.
-    copies = 0 if not strategy.has_local_steps else 1 if strategy.asynchronous else 1 + strategy.momentum
     # The local contribution and every cluster's encoded one. An exact sum is reduced in place.
     payload = wire_bytes(interval / candidate.fragments, candidate.codec)
     buffers = fragment + (clusters * payload if bits < 32 else payload)
-    # Updated state that awaits the commit vote, or the base weights of an in-flight push.
-    buffers += fragment * copies
+    if strategy.asynchronous:  # Synchronous outer steps update their state in place.
+        buffers += fragment  # The base weights of an in-flight push.
     if cluster == 0 and strategy.asynchronous:
-        copies += 1 + strategy.momentum  # The server's weights and momentum.
         buffers += clusters * fragment  # Decoded pushes.
     return OuterState(
-        copies=copies * vector,
+        copies=outer_copies(candidate, cluster) * vector,
         error_feedback=2 * vector if bits < FEEDBACK_BELOW_BITS else 0.0,
         buffers=buffers,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from moe_fragment.planning.cost_model.availability import needs_all_clusters
+from moe_fragment.planning.cost_model.checkpoints import interval_steps, peer_restore_s
 from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
@@ -20,6 +21,10 @@ _WAITS = {
 }
 _RATES = {
     "measured": "measured with this package",
+    "range": (
+        "a range, fitted on published runs of transformers with ZeRO-3 (slow end) and with tuned kernels (fast end). "
+        "The ranking, times and costs use the slow end; measure it with `moe-fragment profile`"
+    ),
     "peer": (
         "estimated from well-tuned frameworks (Megatron, OLMo-core); this package is likely slower, so measure "
         "it with `moe-fragment profile`"
@@ -107,6 +112,7 @@ def advice(job: Job, fleet: Fleet, rows: Sequence[PlanRow], objective: str) -> t
         *_left_out(fleet, best, rows, objective),
         *_speedup(best, rows),
         *_failures(best),
+        *_checkpoints(best),
         *_target(job, best, rows, objective),
         *_batch(best),
         *_recomputation(best),
@@ -158,7 +164,9 @@ def _recomputation(best: PlanRow) -> Iterator[str]:
 def _rates(best: PlanRow) -> Iterator[str]:
     """State whether each cluster's compute speed was measured or estimated."""
     for rate, words in _RATES.items():
-        names = [site.name for site in best.fleet.sites if site.rate == rate]
+        names = [
+            site.name for site in best.fleet.sites if ("range" if site.slowdown > 1 else site.rate) == rate
+        ]
         if names:
             yield f"Speed{'' if len(names) == len(best.clusters) else ' of ' + ', '.join(names)}: {words}"
     if best.job.fp8 and (names := [s.name for s in best.fleet.sites if s.rate != "peer" or not s.fp8_flops]):
@@ -282,10 +290,29 @@ def _failures(best: PlanRow) -> Iterator[str]:
             )
 
 
+def _checkpoints(best: PlanRow) -> Iterator[str]:
+    if best.save_s < 1:
+        return
+    steps = interval_steps(best.job, best.fleet, best.candidate, best.prediction.step_s, best.save_s)
+    interval = format_duration(steps * best.prediction.step_s)
+    yield f"The throughput includes a checkpoint pause of {format_duration(best.save_s)} every {interval}"
+    if seconds := max(
+        peer_restore_s(best.job, best.fleet, best.candidate, i) for i in range(len(best.clusters))
+    ):
+        yield (
+            "Keep checkpoints on storage that survives a failure: restoring a cluster from its peers pauses all "
+            f"clusters for at least {format_duration(seconds)}, which the throughput does not include"
+        )
+
+
 def _target(job: Job, best: PlanRow, rows: Sequence[PlanRow], objective: str) -> Iterator[str]:
     if job.tokens is not None and not (job.budget_usd or job.deadline_s):
         seconds, price = job.tokens / best.tokens_per_s, best.usd_per_hour
         cost = "" if price is None else f" and {format_usd(seconds / 3600 * price)} USD"
+        if best.best_case is not best:
+            cost += (
+                f" ({format_duration(job.tokens / best.best_case.tokens_per_s)} at the fast end of the range)"
+            )
         yield f"{job.tokens:,.0f} tokens take {format_duration(seconds)}{cost}"
     priced = [row for row in rows if row.usd_per_hour is not None and not row.too_full]
     if objective == "fastest" and priced:

@@ -78,14 +78,22 @@ def cells(row: PlanRow) -> dict[str, str]:
         "clusters": str(len(row.clusters)),
         "on": ", ".join(row.clusters),
         "step": format_duration(prediction.step_s),
-        "tokens/s": f"{row.tokens_per_s:,.0f}",
-        "useful/s": f"{row.useful_tokens_per_s:,.0f}",
+        "tokens/s": _format_range(row.tokens_per_s, row.best_case.tokens_per_s),
+        "useful/s": _format_range(row.useful_tokens_per_s, row.best_case.useful_tokens_per_s),
         "busy": f"{prediction.compute_utilisation:.0%}",
         "WAN": format_size(sum(prediction.wan_bytes.values())),
         "memory": format_size(max(used.total for used in prediction.memory)),
         "loss": (">=" if row.penalty.unknown else "") + loss,
         "USD": "" if price is None else format_usd(price),
     }
+
+
+def _format_range(low: float, high: float) -> str:
+    """Format a range of rates compactly, such as `151-270k`. If both ends round alike, give only `low`."""
+    scale, suffix = (1e6, "M") if high >= 1e6 else (1e3, "k") if high >= 1e3 else (1.0, "")
+    decimals = (high < 100 * scale) + (high < 10 * scale)
+    ends = dict.fromkeys(f"{rate / scale:.{decimals}f}" for rate in (low, high))
+    return "-".join(ends) + suffix if len(ends) == 2 else f"{low:,.0f}"
 
 
 def _layout(row: PlanRow) -> str:

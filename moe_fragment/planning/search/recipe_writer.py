@@ -14,6 +14,7 @@ from moe_fragment.planning.cost_model.layout import cluster_partition
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.advice import summarize
 from moe_fragment.planning.search.result import PlanRow
+from moe_fragment.planning.search.timeouts import raised_timeouts
 from moe_fragment.planning.search.variants import CODECS
 from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
 from moe_fragment.settings.data import PATH_FIELDS, DataConfig
@@ -22,6 +23,7 @@ from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.spelling import to_internal, to_standard
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 from moe_fragment.topology import Topology
+from moe_fragment.units import exact_duration
 
 _DEEPSPEED = {"bf16": {"enabled": True}, "data_types": {"grad_accum_dtype": "fp32"}}
 """Base DeepSpeed configuration of a new recipe. The plan adds its ZeRO and pipeline settings."""
@@ -55,7 +57,7 @@ def write_recipe(
 
     The plan sets the clusters, expert placement, sync strategy, batch split and parallelism inside clusters. All other
     settings come from `recipe`, whose name gets the suffix `-planned`. Unused clusters are removed from the topology
-    and the data mixture. Periodic checkpoints are always enabled.
+    and the data mixture. The recipe gets the plan's checkpoint interval. Timeouts that are too short are raised.
 
     Args:
         topology: the full topology, including unused clusters.
@@ -72,6 +74,8 @@ def write_recipe(
         data = _updated_recipe(row, topology, recipe)
     written = Recipe.from_dict(copy.deepcopy(data), where=str(path))
     _check_placement(written, row)
+    if timeouts := raised_timeouts(row, written.fabric):
+        data["fabric"] = {**data.get("fabric", {}), **timeouts}
     try:
         with path.open("x", encoding="utf-8") as file:
             file.write(_heading(row) + dump_yaml(to_standard(data)))
@@ -89,8 +93,8 @@ def _updated_recipe(row: PlanRow, topology: Topology, recipe: Recipe) -> dict[st
     decided = _sections(row, topology, recipe.deepspeed_config(written_for, row.job.model.hidden_size))
     for section in ("placement", "sync", "chain"):
         data.pop(section, None)
-    if data["train"].get("checkpoint_every") == 0:
-        del data["train"]["checkpoint_every"]  # the default saves by elapsed time
+    for field in ("checkpoint_every", "checkpoint_interval"):
+        data["train"].pop(field, None)
     data |= decided | {"train": data["train"] | decided["train"]}
     data.setdefault("model", {})["activation_checkpointing"] = row.candidate.recomputes(row.job)
     if recipe.experts.home_bias and data["experts"].get("exchange") == "tokens":
@@ -201,9 +205,13 @@ def _sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, Any]) ->
         layers = {name: cluster_partition(row.job.model, c, index)[1] for index, name in enumerate(names)}
         pipeline = {"layers": layers, "rows": row.job.rows, "cover": c.cover}
         across = {"chain": pipeline, "experts": {"local_parallel": c.local_parallel}}
-        saves = {"checkpoint_every": row.job.checkpoint_every}
     else:
-        across, saves = {"placement": _placement(row), "experts": _experts(row), "sync": _sync(row)}, {}
+        across = {"placement": _placement(row), "experts": _experts(row), "sync": _sync(row)}
+    saves: dict[str, int | str] = {}
+    if row.job.checkpoint_every:
+        saves["checkpoint_every"] = row.job.checkpoint_every
+    if (interval_s := row.checkpoint_interval_s) is not None:
+        saves["checkpoint_interval"] = exact_duration(interval_s)
     return {
         "topology": _topology(topology, row),
         **across,

@@ -96,6 +96,8 @@ def row_json(row: PlanRow) -> dict[str, Any]:
         "step_s": prediction.step_s,
         "tokens_per_s": row.tokens_per_s,
         "useful_tokens_per_s": row.useful_tokens_per_s,
+        "tokens_per_s_range": [row.tokens_per_s, row.best_case.tokens_per_s],
+        "useful_tokens_per_s_range": [row.useful_tokens_per_s, row.best_case.useful_tokens_per_s],
         "compute_utilisation": prediction.compute_utilisation,
         "mfu": prediction.mfu,
         "waits_s": dict(prediction.terms),

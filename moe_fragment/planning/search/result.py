@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.availability import (
-    elastic_goodput,
-    needs_all_clusters,
-    restart_goodput,
-    should_stop_all,
-)
+from moe_fragment.planning.cost_model.availability import needs_all_clusters, policy_goodputs, should_stop_all
+from moe_fragment.planning.cost_model.checkpoints import interval_s, save_s
 from moe_fragment.planning.cost_model.cluster_loss import ClusterLoss, cluster_loss
 from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
-from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s, refresh_falls_behind
+from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behind
 from moe_fragment.planning.cost_model.layout import cluster_partition, has_frozen_stage
+from moe_fragment.planning.cost_model.stack import best_case_fleet
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.layouts import padded_batches
 from moe_fragment.planning.search.loss_penalty import Penalty, penalty
 from moe_fragment.planning.search.variants import unsupported_dtypes
-from moe_fragment.planning.simulator import Prediction
+from moe_fragment.planning.simulator import Prediction, predict
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 
 SYNCHRONOUS = "synchronous"
@@ -44,7 +42,7 @@ class PlanRow:
     prediction: Prediction
     penalty: Penalty
     goodput: float
-    """Fraction of the throughput that remains after failures, with the recommended `min_clusters`."""
+    """Fraction of the throughput that remains after checkpoints and failures, with the recommended `min_clusters`."""
     goodput_apart: float
     """Goodput if the surviving clusters continue after a failure. Hypothetical for a cross-cluster pipeline."""
     goodput_stopped: float
@@ -54,6 +52,32 @@ class PlanRow:
     def clusters(self) -> tuple[str, ...]:
         """Names of the clusters that are used."""
         return tuple(site.name for site in self.fleet.sites)
+
+    @cached_property
+    def best_case(self) -> PlanRow:
+        """This plan at the fast end of its predicted speed range. All other attributes describe the slow end.
+
+        If the speed of every cluster is measured or given, the result is this object itself.
+        """
+        fleet = best_case_fleet(self.fleet)
+        if fleet.sites == self.fleet.sites:
+            return self
+        faster = make_row(self.job, fleet, self.candidate, predict(self.job, fleet, self.candidate))
+        # Shorter steps can hurt, for example if replica updates no longer keep up.
+        is_better = (
+            faster.tokens_per_s > self.tokens_per_s and faster.useful_tokens_per_s > self.useful_tokens_per_s
+        )
+        return faster if is_better else self
+
+    @property
+    def save_s(self) -> float:
+        """The seconds for which one checkpoint pauses training."""
+        return save_s(self.job, self.fleet, self.candidate)
+
+    @property
+    def checkpoint_interval_s(self) -> float | None:
+        """The assumed training time between checkpoints, or None if the job saves only by step count."""
+        return interval_s(self.job, self.fleet, self.prediction.step_s, self.save_s)
 
     @property
     def min_clusters(self) -> int:
@@ -163,7 +187,7 @@ class PlanRow:
 
     @property
     def tokens_per_s(self) -> float:
-        """The mean throughput, including downtime from interruptions."""
+        """The mean throughput, including checkpoint pauses and downtime from interruptions."""
         return self.goodput * self.tokens_per_step / self.prediction.step_s
 
     @property
@@ -262,14 +286,8 @@ def make_row(job: Job, fleet: Fleet, candidate: Candidate, prediction: Predictio
     `prediction` supplies the simulated speed and memory use. This function adds two estimates: the loss increase over
     synchronous training, and the fraction of throughput that remains after failures.
     """
-    restart = restart_goodput(
-        fleet, prediction.step_s, job.checkpoint_every, full_transfer_s(job, fleet, candidate)
-    )
+    restart, elastic = policy_goodputs(job, fleet, candidate, prediction.step_s, prediction.memory)
     stale = refresh_falls_behind(job, fleet, candidate, prediction.step_s)
-    alone = len(fleet.sites) == 1
-    elastic = (
-        restart if alone else elastic_goodput(fleet, candidate, prediction.step_s, job, prediction.memory)
-    )
     return PlanRow(
         job=job,
         fleet=fleet,

@@ -21,6 +21,7 @@ from moe_fragment.planning.cost_model.availability import (
     steps_in_lockstep,
     takes_local_steps,
 )
+from moe_fragment.planning.cost_model.checkpoints import interval_steps, resume_s, save_s
 from moe_fragment.planning.cost_model.cluster_loss import cluster_loss
 from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
 from moe_fragment.planning.fleet import Fleet
@@ -80,7 +81,8 @@ def simulate(
     def next_absence(site: int, now_s: float) -> Iterable[Absence]:
         if rates[site]:
             from_s = now_s + float(random.exponential(1 / rates[site]))
-            yield Absence(site=site, from_s=from_s, until_s=from_s + fleet.sites[site].recovery_s)
+            down_s = fleet.sites[site].recovery_s + resume_s(job, fleet, candidate, site)
+            yield Absence(site=site, from_s=from_s, until_s=from_s + down_s)
 
     history = _Timeline(job, fleet, candidate, min_clusters, next_absence)
     history.run(rounds * candidate.every, math.inf)
@@ -128,7 +130,11 @@ class _Timeline:
         self._min_clusters = clusters if needs_all_clusters(candidate) else max(1, min_clusters)
         self._next_absence = next_absence
         self._cache: dict[object, tuple[float, float]] = {}
-        memory = traffic_of(job, fleet, candidate).memory
+        memory, pause_s = traffic_of(job, fleet, candidate).memory, save_s(job, fleet, candidate)
+        step_s, _ = self._predict_step(tuple(range(clusters)), range(clusters))
+        self._checkpoint_every = interval_steps(job, fleet, candidate, step_s, pause_s)
+        self._saving_s = pause_s / self._checkpoint_every
+        """Mean time per step that is spent saving checkpoints."""
         self._halts = [
             cluster_loss(job, fleet, candidate, site, memory).halts_progress for site in range(clusters)
         ]
@@ -289,7 +295,7 @@ class _Timeline:
 
         `tokens` is the number of tokens per training step.
         """
-        repeated = self._steps % self._job.checkpoint_every
+        repeated = self._steps % self._checkpoint_every
         self._steps -= repeated
         self._tokens -= repeated * tokens
 
@@ -307,12 +313,19 @@ class _Timeline:
         """
         # A cluster that is catching up consumes no data but serves its experts.
         serving = self._catching_up if self._candidate.uses_remote_experts else ()
-        members = tuple(sorted({*training, *serving}))
+        step_s, tokens = self._predict_step(tuple(sorted({*training, *serving})), training)
+        return step_s + self._saving_s, tokens
+
+    def _predict_step(self, members: tuple[int, ...], training: Collection[int]) -> tuple[float, float]:
+        """Return the seconds and tokens of a step on the clusters `members`, without checkpoint pauses."""
         fleet, left = self._fleet.only(members), _on_survivors(self._candidate, members, training)
         key = tuple(replace(site, name="") for site in fleet.sites), tuple(fleet.paths.values()), left
         if key not in self._cache:
             prediction: Prediction = predict(self._job, fleet, left)
-            self._cache[key] = prediction.step_s, float(left.sequences * self._job.sequence_length)
+            self._cache[key] = (
+                prediction.step_s,
+                float(left.sequences * self._job.sequence_length),
+            )
         return self._cache[key]
 
     def result(self) -> SimulatedRounds:

@@ -15,11 +15,12 @@ from moe_fragment.settings.strategies import STRATEGIES
 PUSH_BYTES, ANSWER_BYTES = 40, 8
 """Header bytes per rail of an asynchronous push and of the server's reply."""
 
-SUM_S, ROUND_S = 6e-9, 19e-9
-"""Single-thread gateway seconds per parameter for a gradient all-reduce and for an outer step. Fitted on 8.4
-million parameters in two local processes, and checked by `benchmarks.planning.predicted`."""
+SUM_S, ROUND_S = 6e-9, 29e-9
+"""Single-thread gateway seconds per parameter for a gradient all-reduce and for an outer step. Both were
+measured on two local processes: the first on 8.4 million parameters, the second by `benchmarks.sync.host_cost`."""
 ENCODE_S, DECODE_S = 7e-9, 3e-9
-"""Extra gateway seconds per parameter to encode and to decode one cluster's update. Fitted like `SUM_S`."""
+"""Extra gateway seconds per parameter to encode and to decode one cluster's update. Fitted like `SUM_S`. An
+outer step of two clusters then takes 42 ns, where `benchmarks.sync.host_cost` measures 31 (int8) to 45 (fp4)."""
 
 
 def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:

@@ -77,6 +77,10 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
             "the links are too slow to keep the frozen replicas up to date, so some updates are dropped; "
             "raise experts.replica_refresh_every"
         )
+    if prediction is not None and not guessed and any(site.slowdown > 1 for site in fleet.sites):
+        notes.append(
+            "the step time is the slow end of an estimated range; `moe-fragment profile` measures it"
+        )
     if not recipe.data.packing and any("example" in domain for domain in data["domains"]):
         notes.append(
             f"the estimates assume {job.sequence_length:,} tokens per example; shorter ones cost less"

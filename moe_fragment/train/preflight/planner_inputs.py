@@ -43,13 +43,13 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
     ).config
     train, length = recipe.train, recipe.data.sequence_length
     steps = train.steps or preview(recipe, ())["steps"]  # None if epochs depend on data at other sites
-    saves = {"checkpoint_every": train.checkpoint_every} if train.checkpoint_every else {}
     fleet, fraction = topology or recipe.fleet(), recipe.fabric.copy_share
     has_backups = recipe.fabric.through is None if fraction is None else fraction > 0
     requires_all = recipe.fabric.min_clusters == len(recipe.fleet().names)
     try:
         return Job(
-            **saves,
+            checkpoint_every=train.checkpoint_every or None,
+            checkpoint_interval_s=train.checkpoint_interval_s,
             model=shape_of(configuration, recipe.model),
             sequence_length=length,
             batch=train.batch,

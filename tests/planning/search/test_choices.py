@@ -144,6 +144,7 @@ def test_micro_batches_need_not_be_a_power_of_two() -> None:
     [
         ({"vector_bytes_per_s": 3e12}, "Speed: estimated from well-tuned frameworks"),
         ({"vector_bytes_per_s": 3e12, "step_s_per_token": 1e-5}, "Speed: measured with this package"),
+        ({"vector_bytes_per_s": 3e12, "slowdown": 2.0}, "Speed: a range"),
         ({}, "Speed: estimated from a fixed MFU"),
     ],
 )

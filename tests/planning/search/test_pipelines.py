@@ -157,8 +157,8 @@ def test_recipe_converts_to_and_from_a_pipeline(tmp_path: Path) -> None:
         assert written.chain is not None
         assert written.given_layers == dict(zip("ab", row.candidate.layers, strict=True))
         assert (written.chain.rows, written.chain.cover) == ("half", row.candidate.cover)
-        assert (written.fabric.min_clusters, written.train.checkpoint_every) == (
+        assert (written.fabric.min_clusters, written.train.checkpoint_interval_s) == (
             None,
-            requested.checkpoint_every,
+            row.checkpoint_interval_s,
         )
     assert Recipe.load(write_recipe(other, topology, tmp_path / "back.yaml", written)).chain is None

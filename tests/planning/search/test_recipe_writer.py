@@ -103,3 +103,24 @@ def test_replica_options_are_kept_where_they_apply(
     experts = Recipe.load(write_recipe(row, topology, tmp_path / "planned.yaml", recipe)).experts
     assert experts.exchange == exchange
     assert (getattr(experts, field) == value) == (exchange in kept_by)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "expected"),
+    [
+        (["train.checkpoint_every=0"], (None, 15)),
+        (["train.checkpoint_every=7"], (7, None)),
+        (["train.checkpoint_every=0", "train.checkpoint_interval=3 min"], (None, 180)),
+        (["train.checkpoint_every=7", "train.checkpoint_interval=3 min"], (7, 180)),
+    ],
+)
+def test_plan_and_recipe_save_equally_often(tmp_path: Path, overrides: list[str], expected: object) -> None:
+    recipe = Recipe.load("demo", ["train.steps=20", *overrides])
+    topology, job = recipe.fleet(), job_from_recipe(recipe)
+    sites = fleet(*(site(name, ranks=1) for name in topology.names))
+    config = Candidate(strategy="allreduce", batches=recipe.batches(topology), pinned=(4, 4))
+    row = make_row(job, sites, config, predict(job, sites, config))
+    written = Recipe.load(write_recipe(row, topology, tmp_path / "planned.yaml", recipe))
+    assert (job.checkpoint_every, row.checkpoint_interval_s) == expected
+    assert (written.train.checkpoint_every, written.train.checkpoint_interval_s) == expected
+    assert written.fabric == recipe.fabric

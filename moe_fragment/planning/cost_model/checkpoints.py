@@ -1,0 +1,113 @@
+"""How often a run saves checkpoints, and how long saving and loading them takes.
+
+The rates are those of one CPU core. Storage is assumed to keep up with all ranks.
+"""
+
+from __future__ import annotations
+
+import math
+
+from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.layout import cluster_partition
+from moe_fragment.planning.cost_model.model_state import MASTER_BYTES, moments_bytes
+from moe_fragment.planning.cost_model.outer_state import FP32_BYTES, outer_copies
+from moe_fragment.planning.cost_model.parameters import count_synced
+from moe_fragment.planning.fleet import Fleet
+from moe_fragment.planning.job import Job
+from moe_fragment.settings.strategies import STRATEGIES
+
+SAVE_S = 1 / 0.35e9
+"""Seconds per byte for which a rank blocks to write, flush and hash its files. Measured: 0.3 to 0.4 GB/s."""
+VERIFY_S = 1e-9
+"""Approximate seconds per byte to read and hash a checkpoint."""
+INITIALIZE_S = 9.5e-9
+"""Measured seconds per parameter of random initialization, which also precedes a resume."""
+MIN_INTERVAL_S, MAX_INTERVAL_S, MAX_OVERHEAD = 15.0, 600.0, 0.05
+"""Limits of the default `train.checkpoint_interval`. The limit on time spent saving takes precedence."""
+SHORT_RUN_SAVES = 8
+"""Checkpoints per run, or between two failures, if that time is too short for the longest default interval."""
+
+
+def save_s(job: Job, fleet: Fleet, candidate: Candidate) -> float:
+    """Return the seconds for which one checkpoint pauses training. The slowest rank of the fleet decides."""
+    return SAVE_S * max(_checkpoint_bytes(job, fleet, candidate, i)[1] for i in range(len(fleet.sites)))
+
+
+def resume_s(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -> float:
+    """Return the seconds that a restarted cluster needs to load its own checkpoint.
+
+    Under ZeRO-3, each rank initializes all of the cluster's parameters and verifies all of its files.
+    """
+    total, per_rank = _checkpoint_bytes(job, fleet, candidate, cluster)
+    if candidate.zero < 3 or not total:
+        return VERIFY_S * per_rank
+    initialized = 0.0 if job.is_pretrained else _parameters(job, candidate, cluster)
+    return VERIFY_S * total + INITIALIZE_S * initialized
+
+
+def peer_restore_s(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -> float:
+    """Return the seconds for which all clusters pause if `cluster` rejoins without a checkpoint of its own.
+
+    A peer saves a checkpoint. One of its ranks verifies it and sends it over one rail. The cluster then resumes from
+    it. The result is a lower bound, because it omits writing the received files.
+    """
+    if len(fleet.sites) == 1:
+        return 0.0
+    path = fleet.paths[(cluster + 1) % len(fleet.sites), cluster]
+    byte_s = VERIFY_S + 1 / min(path.bytes_per_s, path.rail_bytes_per_s)
+    total, _ = _checkpoint_bytes(job, fleet, candidate, cluster)
+    return save_s(job, fleet, candidate) + total * byte_s + resume_s(job, fleet, candidate, cluster)
+
+
+def interval_s(job: Job, fleet: Fleet, step_s: float, pause_s: float) -> float | None:
+    """Return the `train.checkpoint_interval` that a plan assumes, or None if the job saves only by step count.
+
+    `pause_s` is the duration of one save.
+    """
+    if job.checkpoint_every or job.checkpoint_interval_s is not None:
+        return job.checkpoint_interval_s
+    run_s = (job.tokens or math.inf) / job.tokens_per_step * step_s
+    if rate := fleet.interruptions_per_hour:
+        run_s = min(run_s, 3600 / rate)
+    return math.ceil(
+        max(MIN_INTERVAL_S, min(run_s / SHORT_RUN_SAVES, MAX_INTERVAL_S), pause_s / MAX_OVERHEAD)
+    )
+
+
+def interval_steps(job: Job, fleet: Fleet, candidate: Candidate, step_s: float, pause_s: float) -> int:
+    """Return the number of steps between two checkpoints. `pause_s` is the duration of one save."""
+    seconds = interval_s(job, fleet, step_s, pause_s)
+    if seconds is None:
+        assert job.checkpoint_every is not None
+        return job.checkpoint_every
+    stride = steps_between_votes(candidate)
+    steps = math.ceil(max(1, math.ceil(seconds / step_s / stride)) * stride)
+    return min(steps, job.checkpoint_every or steps)
+
+
+def steps_between_votes(candidate: Candidate) -> float:
+    """Return the steps between two occasions on which the clusters can agree to save.
+
+    The result is 1 unless the clusters communicate only at synchronous outer steps.
+    """
+    if candidate.strategy == "pipeline" or candidate.uses_remote_experts:
+        return 1.0
+    return candidate.every / candidate.fragments if STRATEGIES[candidate.strategy].acts == "rounds" else 1.0
+
+
+def _parameters(job: Job, candidate: Candidate, cluster: int) -> float:
+    """Count a cluster's trainable parameters. Checkpoints omit frozen ones."""
+    held = count_synced(job.model, candidate.replicated + candidate.pinned[cluster])
+    if candidate.strategy != "pipeline":
+        return held
+    return held * cluster_partition(job.model, candidate, cluster)[1] / job.model.num_layers
+
+
+def _checkpoint_bytes(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -> tuple[float, float]:
+    """Return the size of a cluster's checkpoint, and the largest part that one rank writes."""
+    site = fleet.sites[cluster]
+    if not site.blocks_on_checkpoints:
+        return 0.0, 0.0
+    inner = _parameters(job, candidate, cluster) * (MASTER_BYTES + moments_bytes(job.optimizer == "muon"))
+    outer = count_synced(job.model, candidate.replicated) * FP32_BYTES * outer_copies(candidate, cluster)
+    return inner + outer, inner / site.ranks + outer / fleet.rails
