@@ -78,7 +78,7 @@ def test_single_cluster_plans_compare_layouts() -> None:
 
 
 def test_checkpointing_is_chosen_when_memory_requires_it() -> None:
-    long, tight = job(sequence_length=32768), fleet(site("a", ranks=1, memory_bytes=30e9))
+    long, tight = job(sequence_length=32768), fleet(site("a", ranks=1, memory_bytes=20e9))
     result = plan(long, tight)
     assert "activation checkpointing" in result.best.inside
     assert any(message.startswith("Set model.activation_checkpointing") for message in result.advice)
