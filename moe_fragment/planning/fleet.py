@@ -59,6 +59,8 @@ class Site:
     """Time from an interruption until the cluster's processes run again."""
     blocks_on_checkpoints: bool = False
     """Whether saving and loading checkpoints take time, at the rates in `cost_model.checkpoints`."""
+    chunks_logits: bool = True
+    """Whether the loss is computed in vocabulary chunks. The tuned frameworks were fitted with whole logits."""
     slowdown: float = 1.0
     """Factor on the estimated forward and backward times. It does not apply to a measured step time."""
     step_s_per_token: float | None = None

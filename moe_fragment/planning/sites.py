@@ -188,6 +188,7 @@ def _site(
         is_launched=row is None or row.is_launched,
         host_speed=HOST_SPEED if tuned and name != "cpu" else 1.0,
         slowdown=slowdown,
+        chunks_logits=not tuned,
         blocks_on_checkpoints=not tuned,
         ranks_per_node=per_node,
         node_bytes_per_s=_node_rate(cluster, row, local),

@@ -236,6 +236,8 @@ class _Rank:
         gradient of the hidden states, each in fp32 and in the compute dtype.
         """
         logits = self.tokens * self.job.model.vocab_size
+        if not self.site.chunks_logits:
+            return (self.item + 8.0) * logits
         if logits <= MAX_WHOLE_LOGITS:
             return 12.0 * logits
         chunk = (4.0 if self.item == 4 else 4.0 + self.item) * logits / LOGIT_CHUNKS
