@@ -17,7 +17,7 @@ from moe_fragment._attribute_alias import Alias
 from moe_fragment.codecs.blocks import check_finite
 from moe_fragment.codecs.chunks import chunks
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.codecs.stage import Decoder, Sparsifier, ValueFormat
+from moe_fragment.codecs.stage import Sparsifier, ValueFormat
 from moe_fragment.codecs.staging import HostCopy, to_device
 from moe_fragment.settings.codecs import CodecConfig
 
@@ -110,7 +110,11 @@ class Codec(CodecConfig):
             ValueError: the payload is corrupt. Earlier chunks may have been yielded already.
         """
         assert not self.sparse
-        decode, step = self._decoder(payload, size), self.values.chunk_size(size, payload.device)
+        step = self.values.chunk_size(size, payload.device)
+        if type(self.values).decode is not ValueFormat.decode:  # this format decodes only whole vectors
+            yield from chunks(self._decode_values(payload, size), step)
+            return
+        decode = self.values.decoder(self._checked(payload, size), size, self.scratch)
         for start in range(0, size, step):
             span = slice(start, min(start + step, size))
             chunk = self.scratch.get("decoded", span.stop - start, torch.float32, payload.device)
@@ -182,18 +186,17 @@ class Codec(CodecConfig):
         flat.view(vector.shape).copy_(vector)
         return flat
 
-    def _decoder(self, payload: torch.Tensor, size: int) -> Decoder:
+    def _checked(self, payload: torch.Tensor, size: int) -> torch.Tensor:
         payload, expected = _bytes(payload), self.values.payload_bytes(size)
         if len(payload) != expected:
             raise ValueError(
                 f"corrupt payload: expected {expected} bytes for {size} values, got {len(payload)}"
             )
-        return self.values.decoder(payload, size, self.scratch)
+        return payload
 
     def _decode_values(self, payload: torch.Tensor, size: int) -> torch.Tensor:
-        decode, out = self._decoder(payload, size), payload.new_empty(size, dtype=torch.float32)
-        for span, chunk in chunks(out, self.values.chunk_size(size, out.device)):
-            decode(span, chunk)
+        payload, out = self._checked(payload, size), payload.new_empty(size, dtype=torch.float32)
+        self.values.decode(payload, out, self.scratch)
         return out
 
     lender = Alias("accelerator")

@@ -15,7 +15,7 @@ from typing import ClassVar, TypeVar
 
 import torch
 
-from moe_fragment.codecs.chunks import chunk_size
+from moe_fragment.codecs.chunks import chunk_size, chunks
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.settings.codec_stages import SparsifierOptions, ValueFormatOptions
 
@@ -48,7 +48,15 @@ class ValueFormat(ValueFormatOptions):
         """
         self.encode(values, out, scratch, seed)
 
-    @abstractmethod
+    def decode(self, payload: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:
+        """Decode a whole uint8 payload into `out` [n]. Raise ValueError if it is corrupt.
+
+        A subclass implements either this method or `decoder`, which needs less memory.
+        """
+        decode = self.decoder(payload, len(out), scratch)
+        for span, chunk in chunks(out, self.chunk_size(len(out), out.device)):
+            decode(span, chunk)
+
     def decoder(self, payload: torch.Tensor, size: int, scratch: Scratch) -> Decoder:
         """Return a function that decodes a uint8 payload of `size` values, one chunk per call.
 
@@ -57,6 +65,7 @@ class ValueFormat(ValueFormatOptions):
         Raises:
             ValueError: the payload is corrupt.
         """
+        raise NotImplementedError(f"{type(self).__name__} must implement `decoder` or `decode`")
 
     def chunk_size(self, size: int, device: torch.device) -> int:
         """Return how many of a vector's `size` values this format decodes at a time on `device`."""

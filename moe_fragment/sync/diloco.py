@@ -383,17 +383,18 @@ class ParameterSync:
                     f"restart all clusters from their last common checkpoint"
                 )
 
-    def state(self) -> Iterator[StoredPiece]:
+    def state(self, *, copy: bool = True) -> Iterator[StoredPiece]:
         """Yield this gateway's DiLoCo tensors for a checkpoint, such as global weights and outer momentum.
 
-        If pseudo-gradients are still being transferred, wait for them so that their mean is saved too. The tensors are
-        views that later outer steps overwrite.
+        If pseudo-gradients are still being transferred, wait for them so that their mean is saved too. With
+        `copy=False`, the tensors are views that later outer steps overwrite.
         """
         for index, fragment in enumerate(self.fragments):
             pending = self._pending if self._pending is not None and self._pending.fragment == index else None
             if pending is not None:
                 self._wait_for_mean(fragment, pending)
-            yield from fragment.state(pending)
+            for kind, name, offset, values in fragment.state(pending):
+                yield kind, name, offset, values.clone() if copy else values
 
     def schedule(self) -> dict[str, Any]:
         """Return the state that determines when outer steps happen. It must be equal on all clusters."""

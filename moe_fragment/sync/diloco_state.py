@@ -95,7 +95,12 @@ class DiLoCoFragment:
         return norms.totals()
 
     def checksum_after(self, optimizer: OuterSGD, mean: torch.Tensor) -> int:
-        """Return the checksum that the global weights would have after an outer step on `mean`. Changes no state."""
+        """Return the checksum that the global weights would have after an outer step on `mean`. Changes no state.
+
+        A custom optimizer may have state of its own and is not called. The current weights' checksum is returned.
+        """
+        if optimizer.overrides_step:
+            return checksum(self.outer, self.vector.low)
         total = torch.zeros((), dtype=torch.int64)  # overflow wraps around, as in `checksum`
         for span, chunk in chunks(mean):
             velocity = None if self.velocity is None else self.velocity[span]

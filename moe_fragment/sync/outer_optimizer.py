@@ -29,7 +29,7 @@ class OuterSGD:
         The velocity is None before the first step and without momentum.
         """
         weights = weights.clone()
-        return weights, self.step_in_place(weights, None if velocity is None else velocity.clone(), gradient)
+        return weights, self._update(weights, None if velocity is None else velocity.clone(), gradient)
 
     def step_in_place(
         self, weights: torch.Tensor, velocity: torch.Tensor | None, gradient: torch.Tensor
@@ -38,6 +38,21 @@ class OuterSGD:
 
         The velocity is None before the first step, which allocates it, and without momentum.
         """
+        if not self.overrides_step:
+            return self._update(weights, velocity, gradient)
+        # The subclass may keep its inputs, for example the first gradient as the velocity.
+        updated, velocity = self.step(weights.clone(), velocity, gradient.clone())
+        weights.copy_(updated)
+        return velocity
+
+    @property
+    def overrides_step(self) -> bool:
+        """Whether a subclass defines its own `step`, which is then called once per outer step with whole vectors."""
+        return type(self).step is not OuterSGD.step
+
+    def _update(
+        self, weights: torch.Tensor, velocity: torch.Tensor | None, gradient: torch.Tensor
+    ) -> torch.Tensor | None:
         first, buffer = velocity is None, chunk_buffer(weights)
         if not self.momentum:
             velocity = None

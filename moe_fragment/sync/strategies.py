@@ -157,7 +157,7 @@ class DiLoCoStrategy(SyncStrategy):
         return super().state_dict() | {"rounds": [sync.metadata() for sync in self.syncs]}
 
     def state_tensors(self) -> Iterator[StoredPiece]:
-        return (piece for sync in self.syncs for piece in sync.state())
+        return (piece for sync in self.syncs for piece in sync.state(copy=False))
 
     def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:
         _check_kind(state, rounds=len(self.syncs))

@@ -88,7 +88,7 @@ def stored(sync: ParameterSync) -> dict[str, torch.Tensor]:
     """Return the sync's checkpoint tensors, concatenated by kind."""
     observed: dict[str, list[torch.Tensor]] = {}
     for kind, _, _, values in sync.state():
-        observed.setdefault(kind, []).append(values.clone())
+        observed.setdefault(kind, []).append(values)
     return {kind: torch.cat(pieces) for kind, pieces in observed.items()}
 
 

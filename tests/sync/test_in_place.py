@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from moe_fragment.codecs import Codec, chunks, parse_codec
+from moe_fragment.codecs.stages.floats import Bf16
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.wire import Frame, kind_name
 from moe_fragment.sync import Guard, OuterSGD, Rounds, checksum, norms, rail_vector
@@ -133,3 +134,50 @@ def test_unapplied_outer_step_changes_no_state(outcome: str) -> None:
         torch.testing.assert_close({"local": copy.flat, **stored(sync)}, before, rtol=0, atol=0)
 
     together(fabrics(2), run)
+
+
+def test_custom_outer_optimizer_gets_whole_vectors_once_per_step() -> None:
+    sizes = []
+
+    class SignSGD(OuterSGD):
+        def step(self, weights, velocity, gradient):
+            sizes.append(len(weights))
+            return super().step(weights, velocity, gradient.sign())
+
+    def run(fabric: Fabric) -> torch.Tensor:
+        copy = Copy({"w": SIZE})
+        sync = synced(fabric, copy, Rounds(every=1, outer=SignSGD(0.25, 0.0), check_every=1))
+        copy.flat += 7
+        sync.after_step(1, 1)
+        return copy.flat
+
+    assert [weights.unique().tolist() for weights in together(fabrics(2), run)] == [[1.25]] * 2
+    assert sizes == [SIZE] * 2
+
+
+def test_state_is_not_overwritten_by_later_outer_steps() -> None:
+    def run(fabric: Fabric) -> None:
+        copy = Copy({"w": SIZE})
+        sync = synced(fabric, copy, ROUNDS)
+        [(*_, before)] = sync.state()
+        copy.flat += 7
+        sync.after_step(1, 1)
+        assert (before == 1).all()
+        assert (stored(sync)["outer_weight"] > 1).all()
+
+    together(fabrics(2), run)
+
+
+def test_custom_format_may_decode_only_whole_vectors() -> None:
+    class Reversed(Bf16):
+        def encode(self, values, out, scratch, seed):
+            super().encode(values.flip(0), out, scratch, seed)
+
+        def decode(self, payload, out, scratch):
+            super().decode(payload, out, scratch)
+            out.copy_(out.flip(0))
+
+    codec, values = Codec(Reversed()), gaussian(SIZE).bfloat16().float()
+    payload = codec.encode(values)
+    assert torch.equal(codec.decode(payload, SIZE), values)
+    assert torch.equal(torch.cat([chunk.clone() for _, chunk in codec.decode_chunks(payload, SIZE)]), values)
