@@ -100,7 +100,8 @@ def test_checksum_before_the_vote_is_that_of_the_updated_weights() -> None:
 
 @pytest.mark.parametrize("spec", ["fp4", SPARSE], ids=str)
 def test_each_cluster_decodes_each_payload_once(spec: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    calls, decoder = [], Codec._decoder
+    stage = type(parse_codec(spec).values)
+    calls, decoder = [], stage.decoder
 
     def counted(*arguments: Any) -> Any:
         calls.append(arguments)
@@ -109,7 +110,7 @@ def test_each_cluster_decodes_each_payload_once(spec: Any, monkeypatch: pytest.M
     def run(fabric: Fabric) -> None:
         synced(fabric, Copy({"w": SIZE}), ROUNDS, codec=spec, error_feedback=0.9).after_step(1, 10)
 
-    monkeypatch.setattr(Codec, "_decoder", counted)
+    monkeypatch.setattr(stage, "decoder", counted)
     together(fabrics(3), run)
     assert len(calls) == 3 * 3
 
