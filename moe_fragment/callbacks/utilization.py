@@ -18,6 +18,7 @@ import torch
 from torch import nn
 
 from moe_fragment.backends.base import Backend
+from moe_fragment.backends.deepspeed.zero import full_shape
 from moe_fragment.models.peft_support import unwrap_peft
 from moe_fragment.models.shape import LIMITED_CONTEXT
 from moe_fragment.planning.catalogue import accelerators, find_accelerator
@@ -98,7 +99,7 @@ def flops_per_token(model: Any, top_k: int, sequence_length: int) -> float:
             layers.add(int(number[1]))
         if module not in experts and not isinstance(module, nn.Embedding):
             for weight in module.parameters(recurse=False):
-                flops += _matmul_flops(weight, getattr(weight, "ds_shape", weight.shape))  # set by ZeRO-3
+                flops += _matmul_flops(weight, full_shape(weight))
     config = model.config.get_text_config(decoder=True)
     kinds = getattr(config, "layer_types", None) or ()
     layers -= {index for index, kind in enumerate(kinds) if LIMITED_CONTEXT.search(kind)}
