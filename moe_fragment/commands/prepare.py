@@ -81,4 +81,6 @@ def prepare(
         print("To train on the shards, set these fields in the recipe, or pass them to `launch` or `join`:")
         print("\n".join(f"  {shlex.quote(field)}" for field in fields))
     elif any(report["status"] == "tokenized" for report in reports):
-        print(f"Training will read the tokens from the cache in {cache.absolute()}.")
+        print(f"Training on this host will read the tokens from {cache.absolute()}.")
+        if not all(member.is_local for member in loaded.fleet().clusters):
+            print("For other hosts, run this command there, or use --out and copy the shards.")

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
+import re
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -30,6 +31,8 @@ from moe_fragment.schema import ConfigError
 _TARGET_SHARDS = 256  # enough to keep the cores of a large host busy
 _MIN_SHARD_BYTES = 1 << 20
 _MAX_SHARD_BYTES = 1 << 28  # of text: a few minutes of work for one core
+_OWN_FILE = re.compile(rf"tokens-[0-9a-f]{{16}}-.*|[0-9a-f]{{32}}\.partial|{re.escape(MANIFEST)}|\..*")
+"""Shards with their locks and temporary files, the manifest, and hidden files that file systems leave behind."""
 
 WriteShard = Callable[[Path, range], Iterator[int]]
 """Writes the tokens of a range of dataset rows to a file. Regularly yields the number of rows written so far."""
@@ -51,7 +54,7 @@ class ShardWriter:
         """Write the shards that are missing or damaged. Return their directory, and `manifest` with the shards listed.
 
         Raises:
-            ConfigError: `out` holds shards of other data.
+            ConfigError: `out` holds shards of other data, or files that are not shards.
         """
         directory = self.out or self.cache / f"tokens-{manifest.key}"
         checksums: dict[str, int | None] = {}
@@ -64,7 +67,13 @@ class ShardWriter:
                     stored.table(directory)
                 return directory, stored
         directory.mkdir(parents=True, exist_ok=True)
-        if any(match and match[1] != manifest.key for match in map(SHARD_NAME.match, os.listdir(directory))):
+        names = sorted(os.listdir(directory))
+        if self.out and (foreign := [name for name in names if not _OWN_FILE.fullmatch(name)]):
+            raise ConfigError(
+                f"--out: shards need a directory of their own, but {directory} contains {foreign[0]!r}; choose "
+                "another --out"
+            )
+        if any(match and match[1] != manifest.key for match in map(SHARD_NAME.match, names)):
             raise ConfigError(
                 f"{directory} holds shards of other data or other tokenizer settings; delete it, or choose "
                 "another --out"

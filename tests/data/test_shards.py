@@ -185,6 +185,16 @@ def test_shards_replace_the_path_of_a_hub_dataset(tmp_path: Path) -> None:
         prepare(recipe, tmp_path / "saved" / "tokens")
 
 
+@pytest.mark.parametrize("pattern", ["", "*.jsonl"])
+def test_shards_are_not_written_among_the_raw_files(tmp_path: Path, pattern: str) -> None:
+    corpus = tmp_path / "web" / "train"
+    corpus.mkdir(parents=True)
+    write_jsonl(corpus / "a.jsonl", ROWS["text"])
+    with pytest.raises(ConfigError, match=r"directory of their own.*a\.jsonl"):
+        prepare(recipe_with(tmp_path, {"files": str(corpus / pattern)}), tmp_path)
+    assert [path.name for path in corpus.iterdir()] == ["a.jsonl"]
+
+
 def test_one_cluster_needs_only_its_own_data(tmp_path: Path) -> None:
     paths = {"web": raw_files(tmp_path, "text")["files"], "private": str(tmp_path / "absent")}
     domains = {name: {"source": "files", "files": path} for name, path in paths.items()}
