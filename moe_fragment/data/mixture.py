@@ -59,7 +59,7 @@ class ClusterData:
         rates_after_change: replaces `rates` after a cluster has been added to or removed from the run.
         add_bos: whether to start documents with a BOS token. Ignored if the tokenizer does not normally add one.
         layout: how `collate` arranges sequences in a batch.
-        revisions: the hub revision of each streamed dataset, used unless `config` names one.
+        revisions: the hub commit to read for each streamed dataset, instead of the revision in `config`.
 
     Raises:
         ConfigError: the data is unreadable or too small, or the dataset settings do not match the fleet's clusters.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import glob
 import os
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -202,7 +203,13 @@ def loading_options(
 def error_reason(error: Exception) -> str:
     """Return a one-line description of an error of the `datasets` library."""
     cause = error.__cause__ or error  # `datasets` wraps the real error in a generic one.
-    return (str(cause).strip() or type(cause).__name__).splitlines()[0]
+    return without_credentials((str(cause).strip() or type(cause).__name__).splitlines()[0])
+
+
+def without_credentials(text: str) -> str:
+    """Remove the user, password and signed query from every URL in `text`."""
+    text = re.sub(r"(?<=://)[^/\s]*@", "", text)
+    return re.sub(r"(://[^\s?]*)\?[\w.-]+=[^\s'\"]*", r"\1", text)
 
 
 def _split_files(folder: Path, name: str | None, options: dict[str, Any]) -> dict[str, list[Path]]:

@@ -46,7 +46,7 @@ class DomainConfig(Section):
     """Split of a `hub` dataset. Slices such as `train[:1%]` are supported."""
     data_files: str | list[str] | None = None
     """The files of a `hub` dataset that make up the split, as one or more globs. No others are downloaded. With a
-    format such as `parquet` or `json` as `path`, these are URLs, such as `s3://bucket/*.parquet`."""
+    format such as `parquet` or `json` as `path`, these are absolute paths or URLs, such as `s3://bucket/*.parquet`."""
     revision: Annotated[str, Field(min_length=1)] | None = None
     """Branch, tag or commit of a `hub` dataset. Default: the main branch."""
     streaming: bool = False

@@ -20,6 +20,7 @@ _FOLDER, _RECORDS = "streams", "settings.json"
 
 class _Record(BaseModel):
     path: str
+    revision: str | None
     commit: str | None
     settings: dict[str, Any]
 
@@ -38,20 +39,24 @@ class StreamState(Callback):
             mixtures = [[*map(list, row.items())] for row in data.split.mixtures.values() if row[name]]
             self._records[name] = _Record(
                 path=recipe.data.paths(name, data.cluster)["path"],
+                revision=recipe.data.domains[name].revision,
                 commit=stream.files.commit,
                 settings=stream.settings | {"the mixture of datasets": mixtures},
             )
 
     def check_start(self, resumed_step: int | None) -> None:
         saved = _read_records(self._saved) if resumed_step else {}
-        for name, record in self._records.items():
-            for setting, value in record.settings.items():
-                if name in saved and saved[name].settings.get(setting) != value:
-                    raise ConfigError(
-                        f"data.domains.{name}: {setting} changed, so resuming this stream after step {resumed_step} "
-                        "would repeat or skip text. Undo the change, or choose another name for a new run. To resume "
-                        f"anyway, delete {_FOLDER}/{_RECORDS} from each cluster's run directory"
-                    )
+        for name, record in saved.items():
+            changed = ["the dataset's name, weight or `streaming` field"]
+            if name in self._records:
+                settings = self._records[name].settings
+                changed = [key for key, value in settings.items() if record.settings.get(key) != value]
+            if changed:
+                raise ConfigError(
+                    f"data.domains.{name}: {changed[0]} changed, so resuming this stream after step {resumed_step} "
+                    "would repeat or skip text. Undo the change, or choose another name for a new run. To resume "
+                    f"anyway, delete {_FOLDER}/{_RECORDS} from each cluster's run directory"
+                )
 
     def post_start(self, resumed_step: int | None) -> None:
         if not self._streams or not self.fleet.rank.is_first or self._recipe.train.only_measure:
@@ -81,6 +86,7 @@ def recorded_commits(recipe: Recipe, cluster: str) -> dict[str, str | None]:
         for name, record in _read_records(_saved_folder(recipe, cluster)).items()
         if cluster in recipe.data_readers().get(name, ())
         and recipe.data.paths(name, cluster).get("path") == record.path
+        and recipe.data.domains[name].revision == record.revision
     }
 
 

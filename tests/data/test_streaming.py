@@ -251,20 +251,39 @@ def test_bad_input(open_web, tmp_path, options, message):
         open_web(**options).sequences(0, 1)
 
 
+def test_credentials_reach_neither_messages_nor_fingerprints(open_web, tmp_path, monkeypatch):
+    write_documents(tmp_path / OLD, 1, 20)
+    stream, url = (
+        open_web().streams["web"].files,
+        "https://me:secret@localhost/a.parquet?X-Signature=secret/1",
+    )
+    stream.urls[0] = url
+    monkeypatch.setattr(files, "xopen", mock.Mock(side_effect=PermissionError(f"403 for '{url}'")))
+    with pytest.raises(ConfigError, match=r"https://localhost/a\.parquet cannot be read.*403") as raised:
+        next(stream.texts(0, 0))
+    assert "secret" not in str(raised.value)
+    monkeypatch.setattr(files, "xgetsize", lambda _: 7)
+    assert files._identity(url) == ("a.parquet", 7)
+
+
 def test_prepared_shards_are_not_streamed(open_web, tmp_path):
     (report,) = prepare_data(load(recipe_for(tmp_path)), workers=1, out=tmp_path / "shards")
     with pytest.raises(ConfigError, match="already tokenized"):
         open_web(path=report["overrides"]["data.domains.text.files"])
 
 
-def test_recipes_that_stream(tmp_path):
+def test_recipes_that_stream(tmp_path, hub):
+    write_documents(tmp_path / OLD, 2, 100)
     recipe = recipe_for(tmp_path)
     recorded = load(recipe).facts()["recipe data.domains"]["text"]
     assert not recorded.keys() & {"streaming", "revision", "data_files"}, (
         "data.json of stored runs must still match"
     )
     recipe["data"]["domains"] = {"web": {"source": "hub", "path": "acme/web", "streaming": True}}
-    assert "streamed" in preview(load(recipe))["domains"][0]["summary"]
+    assert "streamed from 2 file" in preview(load(recipe))["domains"][0]["summary"]
+    web = recipe["data"]["domains"]["web"]
+    with mock.patch.dict(web, text_column="body"), pytest.raises(ConfigError, match="no text under 'body'"):
+        preview(load(recipe))
     assert [report["status"] for report in prepare_data(load(recipe), workers=1)] == ["skipped"]
     with pytest.raises(ConfigError, match=r"adds bob.*web is streamed"):
         check_change(load(recipe), ["ada"])

@@ -47,7 +47,7 @@ class StreamedDomain:
     Args:
         users: the clusters that divide the training data.
         add_bos: whether documents start with the tokenizer's beginning-of-sequence tokens.
-        revision: the Hugging Face Hub revision to read if `config` names none.
+        revision: the Hugging Face Hub commit to read instead of the revision in `config`.
 
     Attributes:
         settings: everything that determines the training sequences, keyed by a description for error messages.
@@ -81,7 +81,7 @@ class StreamedDomain:
                 raise ConfigError(
                     f"{self._where}.{field}: {path} is already tokenized, but streaming needs text; remove `streaming`"
                 )
-        domain = domain.model_copy(update={"revision": domain.revision or revision})
+        domain = domain.model_copy(update={"revision": revision or domain.revision})
         self.files = DatasetFiles(domain, paths["path"], self._where, cache)
         if "eval_files" in paths:
             documents = file_documents(

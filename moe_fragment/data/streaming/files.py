@@ -11,6 +11,7 @@ import os
 import re
 import time
 from collections.abc import Generator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pyarrow as pa
@@ -21,18 +22,24 @@ from datasets.utils.file_utils import xgetsize, xopen
 from moe_fragment.data.corpus import stable_hash
 from moe_fragment.data.formats import arrow_kinds, missing_text_message
 from moe_fragment.data.rows import detect_format
-from moe_fragment.data.text_source import error_reason, loading_options
+from moe_fragment.data.text_source import error_reason, loading_options, without_credentials
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DomainConfig
 
 log = logging.getLogger(__name__)
 
 _BATCH_ROWS = 128
+_LISTING_THREADS = 16  # A bucket takes one round trip per file size.
 _BUFFER_BYTES = 1 << 20
 _FIRST_DELAY_S, _MAX_DELAY_S, _RETRY_S = 1.0, 30.0, 600.0
 # File systems share no base class for transient errors, and the HTTP one reports an outage as FileNotFoundError.
 _PERMANENT_ERRORS = (ValueError, TypeError, LookupError, ImportError, NotImplementedError, PermissionError)
 _HUB_COMMIT = re.compile(r"hf://datasets/[^@]+@([0-9a-f]{40})/")
+
+
+def _identity(url: str) -> object:
+    """Identify a file's contents without reading it: by its hub commit and path, or else by its name and size."""
+    return url if _HUB_COMMIT.match(url) else (os.path.basename(without_credentials(url)), xgetsize(url))
 
 
 class DatasetFiles:
@@ -65,9 +72,8 @@ class DatasetFiles:
                 raise ConfigError(
                     f"{where}.streaming: the format {builder.name!r} cannot be read file by file; remove `streaming`"
                 )
-            names = [
-                url if _HUB_COMMIT.match(url) else (os.path.basename(url), xgetsize(url)) for url in self.urls
-            ]
+            with ThreadPoolExecutor(_LISTING_THREADS) as pool:
+                names = [*pool.map(_identity, self.urls)]
         self.commit = match[1] if builder.repo_id and (match := _HUB_COMMIT.match(self.urls[0])) else None
         self.fingerprint = stable_hash(names, self._column)
 
@@ -92,12 +98,15 @@ class DatasetFiles:
             except Exception as error:
                 if row != failed_row:
                     failed_row, delay_s, deadline_s = row, _FIRST_DELAY_S, time.monotonic() + _RETRY_S
-                problem = f"{self._where}: {self.urls[file]} cannot be read at row {row + 1} ({error_reason(error)})"
+                problem = f"{self._where}: {self._label(file)} cannot be read at row {row + 1} ({error_reason(error)})"
                 if isinstance(error, _PERMANENT_ERRORS) or time.monotonic() >= deadline_s:
                     raise ConfigError(f"{problem}; check the file and this host's access to it") from error
                 log.warning("%s; retrying in %g s", problem, delay_s)
                 time.sleep(delay_s)
                 delay_s = min(2 * delay_s, _MAX_DELAY_S)
+
+    def _label(self, file: int) -> str:
+        return without_credentials(self.urls[file])
 
     def _batches(self, file: int, row: int) -> Iterator[tuple[int, pa.Array]]:
         """Yield (number of the first row, texts) for consecutive batches that begin at or before `row`."""
@@ -125,9 +134,9 @@ class DatasetFiles:
             return
         if detected := detect_format(kinds):
             raise ConfigError(
-                f"{self._where}.streaming: only plain text can be streamed, but {self.urls[file]} has the format "
+                f"{self._where}.streaming: only plain text can be streamed, but {self._label(file)} has the format "
                 f"'{detected}'; remove `streaming`"
             )
         raise ConfigError(
-            f"{self._where}.text_column: {self.urls[file]} has {missing_text_message(self._column, kinds)}"
+            f"{self._where}.text_column: {self._label(file)} has {missing_text_message(self._column, kinds)}"
         )

@@ -15,12 +15,14 @@ from moe_fragment.data.batch import NO_LOSS, TOKEN_BITS
 from moe_fragment.data.domains import ExampleDomain, is_plain_text, open_domain, read_datasets
 from moe_fragment.data.pretokenized import find_pretokenized
 from moe_fragment.data.shared_cache import cache_folder
+from moe_fragment.data.streaming.domain import StreamedDomain
 from moe_fragment.data.text_source import has_supervised_rows
 from moe_fragment.data.tokenizer import recorded_revisions, run_tokenizer
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import path_exists
 from moe_fragment.settings.epochs import steps_for_epochs, total_steps
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.train.streams import recorded_commits
 
 _SHOWN_CHARACTERS = 1000
 
@@ -122,9 +124,13 @@ def _is_accessible(pattern: str) -> bool:
 
 def _describe(recipe: Recipe, name: str, cluster: str, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
     config = recipe.data
+    users = config.users(recipe.fleet().names)[name]
+    if name in config.streamed:  # Opening a stream lists its files and reads the held-out documents.
+        commit = recorded_commits(recipe, cluster).get(name)
+        stream = StreamedDomain(config, name, cluster, users, tokenizer, revision=commit)
+        return {"summary": f"plain text, streamed from {len(stream.files.urls):,} file(s) during training"}
     if not recipe.train.epochs and (reason := _reason_to_skip(recipe, name, cluster)):
         return {"summary": reason}
-    users = config.users(recipe.fleet().names)[name]
     domain = open_domain(config, name, cluster, len(users), tokenizer)
     if not isinstance(domain, ExampleDomain):
         return {"summary": f"plain text in {domain.train:,} training sequences", "sequences": domain.train}

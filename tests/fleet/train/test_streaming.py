@@ -106,6 +106,20 @@ def test_a_kill_repeats_and_loses_no_sequence(fleets, tmp_path, hub):
         assert "web: the dataset's files or text column changed" in error
 
 
+def test_a_branch_stays_pinned_and_a_renamed_stream_is_refused(fleets, tmp_path, hub):
+    fleet, recipe = fleets(2, 1), streaming_recipe(tmp_path)
+    domains = recipe["data"]["domains"]
+    domains["web"]["revision"] = "main"
+    fleet.run(streaming, hub.server_port, train_to, recipe, 4)
+    write_documents(tmp_path / NEW, 3, 20)
+    hub.main = NEW
+    fleet.run(streaming, hub.server_port, train, recipe)
+    assert documents(tmp_path) == [*range(4, 52)]
+    domains["other"] = domains.pop("web")
+    for (error, _), *_ in fleet.run(streaming, hub.server_port, refused, recipe):
+        assert "web: the dataset's name, weight or `streaming` field changed" in error
+
+
 def test_a_cluster_that_lost_its_disk_continues_exactly(fleets, tmp_path, hub):
     fleet, recipe = fleets(2, 1), streaming_recipe(tmp_path, sections=EVERYWHERE)
     fleet.run(streaming, hub.server_port, train_to, recipe, 4)
