@@ -60,7 +60,7 @@ def test_overlapped_reduce_is_kept_if_supported(tmp_path: Path, strategy: str, k
 
 @pytest.mark.parametrize(("defer", "kept"), [(2, 2), (48, 0)])
 def test_delayed_wgrad_is_kept_only_if_it_fits(defer: int, kept: int) -> None:
-    job = Job(model="Qwen3-30B-A3B", sequence_length=4096, batch=256, defer=defer)
+    job = Job(model="Qwen3-30B-A3B", sequence_length=4096, batch=128, defer=defer)
     sites = fleet(site("a", ranks=16), site("b", ranks=16))
     rows = plan(job, sites, strategies=["allreduce"], exchange=["tokens"], together=True).rows
     assert {row.candidate.defer for row in rows if row.candidate.zero < 3 and row.candidate.stages == 1} == {
