@@ -63,9 +63,9 @@ def test_delayed_wgrad_is_kept_only_if_it_fits(defer: int, kept: int) -> None:
     job = Job(model="Qwen3-30B-A3B", sequence_length=4096, batch=128, defer=defer)
     sites = fleet(site("a", ranks=16), site("b", ranks=16))
     rows = plan(job, sites, strategies=["allreduce"], exchange=["tokens"], together=True).rows
-    assert {row.candidate.defer for row in rows if row.candidate.zero < 3 and row.candidate.stages == 1} == {
-        kept
-    }
+    eligible = [row.candidate for row in rows if row.candidate.zero < 3 and row.candidate.stages == 1]
+    # Without expert parallelism, each rank would need 58 GB for the fp32 gradients of its cluster's experts.
+    assert {(one.local_parallel, one.defer) for one in eligible} == {(True, kept), (False, 0)}
 
 
 @pytest.mark.parametrize("clusters", [1, 3])
