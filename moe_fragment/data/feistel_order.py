@@ -1,7 +1,7 @@
 """The sample order of a large dataset, computed one sample at a time in constant memory.
 
 All epochs form one endless list, and each epoch is shuffled by a Feistel network. The clusters take entries of this
-list in a repeating pattern. After clusters are added or removed, the entries that nobody has read form the new list.
+list in a repeating pattern. After clusters are added or removed, the unread entries form the new list.
 """
 
 from __future__ import annotations
@@ -83,9 +83,8 @@ def permute(index: int, size: int, key: str) -> int:
     """Return element `index` of the pseudorandom permutation of `range(size)` that `key` selects."""
     bits = (size.bit_length() + 1) // 2
     mask = (1 << bits) - 1
-    while (
-        True
-    ):  # Cycle walking: the network permutes a range of at most 4 * size, so repeat until the result fits.
+    # Cycle walking: the network permutes a range of at most 4 * size, so repeat until the result fits.
+    while True:
         left, right = index >> bits, index & mask
         for number in range(_ROUNDS):
             digest = hashlib.blake2b(f"{key} {number} {right}".encode(), digest_size=8).digest()
