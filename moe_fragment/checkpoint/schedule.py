@@ -15,12 +15,10 @@ from collections.abc import Callable
 
 from moe_fragment.fabric import Fabric
 from moe_fragment.settings.sections import TrainConfig
+from moe_fragment.settings.train import MAX_INTERVAL_S, MAX_OVERHEAD, MIN_INTERVAL_S
 
-_MIN_INTERVAL_S, _MAX_INTERVAL_S = 15.0, 600.0
 _FRACTION_AT_RISK = 0.25
 """The default checkpoint interval as a fraction of the training time so far, so that short runs also save."""
-_MAX_OVERHEAD = 0.05
-"""The default checkpoint interval is stretched until saving takes at most this fraction of the training time."""
 
 
 class CheckpointSchedule:
@@ -63,5 +61,5 @@ class CheckpointSchedule:
     def _interval_s(self, save_s: float) -> float:
         if self._train.checkpoint_interval_s is not None:
             return self._train.checkpoint_interval_s
-        ramp_s = min(_FRACTION_AT_RISK * (self._clock() - self._started_s), _MAX_INTERVAL_S)
-        return max(_MIN_INTERVAL_S, ramp_s, save_s / _MAX_OVERHEAD)
+        ramp_s = min(_FRACTION_AT_RISK * (self._clock() - self._started_s), MAX_INTERVAL_S)
+        return max(MIN_INTERVAL_S, ramp_s, save_s / MAX_OVERHEAD)

@@ -14,6 +14,16 @@ from moe_fragment.settings.spelling import RecipeSection
 OptimizerName = Literal["adamw", "muon"]
 MUON_MOMENTUM = 0.95
 
+# Training and the planner both use these values.
+MIN_INTERVAL_S, MAX_INTERVAL_S = 15.0, 600.0
+"""Limits of the default checkpoint interval."""
+MAX_OVERHEAD = 0.05
+"""The default checkpoint interval is stretched until saving takes at most this fraction of the training time."""
+MAX_WHOLE_LOGITS = 2**23
+"""The loss of a micro-batch with at most this many logits (32 MB in fp32) is not chunked, which saves recomputation."""
+LOGIT_CHUNKS = 16
+"""The number of vocabulary chunks in which the loss of a larger micro-batch is computed."""
+
 
 class TrackersConfig(Section):
     """The `train.trackers` section: external services that receive each cluster's metrics."""

@@ -27,10 +27,8 @@ from torch import nn
 from moe_fragment.data.batch import IGNORED
 from moe_fragment.models.peft_support import unwrap_peft
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_WHOLE_LOGITS
 
-MAX_WHOLE_LOGITS = 2**23
-"""A batch with at most this many logits (32 MB in fp32) is not chunked, which saves the recomputation."""
-CHUNKS = 16
 _ALIGNMENT = 64
 """Chunk sizes are multiples of this, for tensor cores."""
 
@@ -202,7 +200,7 @@ class ChunkedLogits(torch.autograd.Function):
 
 def _chunks(vocabulary: int, labels_T: torch.Tensor) -> Iterator[tuple[slice, torch.Tensor, torch.Tensor]]:
     """Yield each chunk of the vocabulary, the labels' columns in it, and a mask of the labels that it contains."""
-    size = _ALIGNMENT * math.ceil(vocabulary / (CHUNKS * _ALIGNMENT))
+    size = _ALIGNMENT * math.ceil(vocabulary / (LOGIT_CHUNKS * _ALIGNMENT))
     for start in range(0, vocabulary, size):
         end = min(start + size, vocabulary)
         offset_T1 = labels_T.unsqueeze(1) - start

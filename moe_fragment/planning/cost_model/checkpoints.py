@@ -15,6 +15,7 @@ from moe_fragment.planning.cost_model.parameters import count_synced
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.settings.strategies import STRATEGIES
+from moe_fragment.settings.train import MAX_INTERVAL_S, MAX_OVERHEAD, MIN_INTERVAL_S
 
 SAVE_S = 1 / 0.35e9
 """Seconds per byte for which a rank blocks to write, flush and hash its files. Measured: 0.3 to 0.4 GB/s."""
@@ -22,8 +23,6 @@ VERIFY_S = 1e-9
 """Approximate seconds per byte to read and hash a checkpoint."""
 INITIALIZE_S = 9.5e-9
 """Measured seconds per parameter of random initialization, which also precedes a resume."""
-MIN_INTERVAL_S, MAX_INTERVAL_S, MAX_OVERHEAD = 15.0, 600.0, 0.05
-"""Limits of the default `train.checkpoint_interval`. The limit on time spent saving takes precedence."""
 SHORT_RUN_SAVES = 8
 """Checkpoints per run, or between two failures, if that time is too short for the longest default interval."""
 

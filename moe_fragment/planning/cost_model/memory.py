@@ -48,6 +48,7 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
+from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_WHOLE_LOGITS
 
 BUCKET = 500_000_000
 """DeepSpeed's default `reduce_bucket_size`, in elements. DeepSpeed allocates the whole bucket even for a smaller model,
@@ -60,8 +61,6 @@ MUON_CHUNK = 2**22
 """Elements that Muon orthogonalizes at a time on one rank, unless a single matrix is larger."""
 MUON_WORKSPACE_BYTES = 56.0
 """Muon's workspace per element: the communication buffer and up to five fp64 products."""
-MAX_WHOLE_LOGITS, LOGIT_CHUNKS = 2**23, 16
-"""Above `MAX_WHOLE_LOGITS` logits per micro-batch, the loss splits the vocabulary into `LOGIT_CHUNKS` chunks."""
 LOADING_BYTES = 8.0
 """Host bytes per element while a parameter is loaded: fp32 copies in the checkpoint's and the model's layout."""
 STACKED_SHARE = 2 / 3
