@@ -10,6 +10,7 @@ import psutil
 
 from moe_fragment.train.data_agreement import open_data
 from moe_fragment.train.data_preparation import prepare_data
+from tests.isolated import in_child
 from tests.train.runs import load, recipe_for
 
 
@@ -39,6 +40,10 @@ def samples(recipe: Any) -> tuple[str, list[list[int]]]:
 
 def first_batch_cost(home: Path, files: str) -> dict[str, int]:
     """Measure the memory allocated and the bytes read to open a dataset and fetch its first batches."""
+    return in_child(lambda: _first_batch_cost(home, files))
+
+
+def _first_batch_cost(home: Path, files: str) -> dict[str, int]:
     recipe, process = recipe_with(home, {"files": files}, sequence_length=4096), psutil.Process()
     open_data(recipe_with(home, {"files": files}), "ada")  # triggers the lazy imports
     before = process.io_counters().read_chars

@@ -17,6 +17,7 @@ from moe_fragment.data.domains import permutation
 from moe_fragment.data.feistel_order import FeistelOrder, permute
 from moe_fragment.data.loader import SeekableLoader
 from moe_fragment.data.sample_order import SampleOrder, Split, unread_sequences
+from tests.isolated import in_child
 
 
 def record(
@@ -82,12 +83,13 @@ def test_a_trillion_sequences_need_no_table_even_after_a_change() -> None:
     split = Split({name: {"x": 1.0} for name in "ab"}, {"x": ["3", "2"]}, {"x": ["1", "2"]})
     changes: list[dict[str, Any]] = []
     record(changes, {"a": 10**11, "b": 10**9}, asdict(split), [])
-    tracemalloc.start()
-    try:
+
+    def peak_bytes() -> int:
+        tracemalloc.start()
         assert len({*map(FeistelOrder(split, "b", "x", 10**12, 0, changes).index, range(50))}) == 50
-        assert tracemalloc.get_traced_memory()[1] < 1_000_000
-    finally:
-        tracemalloc.stop()
+        return tracemalloc.get_traced_memory()[1]
+
+    assert in_child(peak_bytes) < 1_000_000
 
 
 def test_a_data_loader_continues_behind_the_samples_that_were_read() -> None:
