@@ -56,8 +56,14 @@ class BlockFormat(ValueFormat):
         return chunk_size(size, device, self.block)
 
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:
+        self.encode_with_table(values, self.table(values), out, scratch, seed)
+
+    def encode_with_table(
+        self, values: torch.Tensor, table: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int
+    ) -> None:
+        """Encode like `encode`, with the scales in `table`. This lets several parts of a vector share one scale."""
         size, device = len(values), values.device
-        table, rng = self.table(values), torch.Generator(device).manual_seed(seed)
+        rng = torch.Generator(device).manual_seed(seed)
         packed = out[table.nbytes :]
         step = size if self.needs_whole_blocks and self.block is None else self.chunk_size(size, device)
         for span, chunk in chunks(values, step):

@@ -85,22 +85,6 @@ class ErrorFeedback:
             NonFiniteError: the sum contains NaN or infinity. There is then nothing to commit.
             ValueError: `delta` has the wrong number of elements.
         """
-        payload = self.begin_encode(codec, delta, seed, gradient=gradient)
-        if codec.sparse:
-            codec.add(payload, self._next, weight=-1.0)
-        else:
-            for span, sent in codec.decode_chunks(payload, len(self._next)):
-                self._next[span].sub_(sent)
-        return payload
-
-    @torch.no_grad()
-    def begin_encode(
-        self, codec: Codec, delta: torch.Tensor, seed: int = 0, *, gradient: torch.Tensor | None = None
-    ) -> torch.Tensor:
-        """Encode like `encode`, but leave decoding the payload to the caller.
-
-        `pending` then holds the codec's input. Subtract the decoded payload from it in place before `commit`.
-        """
         self.discard()
         if delta.numel() != len(self._residual):
             raise ValueError(
@@ -110,8 +94,18 @@ class ErrorFeedback:
         for span, chunk in chunks(delta.reshape(-1)):
             torch.mul(self._residual[span], self.decay, out=self._next[span]).add_(chunk)
         payload = codec.encode(self._next, seed=seed, gradient=gradient)
+        if codec.sparse:
+            codec.add(payload, self._next, weight=-1.0)
+        else:
+            for span, sent in codec.decode_chunks(payload, len(self._next)):
+                self._next[span].sub_(sent)
         self._pending = True
         return payload
+
+    def begin(self) -> torch.Tensor:
+        """Return the uninitialized `pending` buffer, for a caller that computes the compression error itself."""
+        self._pending = True
+        return self._next
 
     def commit(self) -> None:
         """Make the compression error of the last `encode` the new residual, after a successful sync round."""

@@ -79,13 +79,17 @@ def connect(
         for lane in lanes
     ]
     lane = Lane(layout, rank, *(groups[layout.rail] if len(layout.members) > 1 else [None]))
-    control = dist.new_group(list(range(size)), timeout=timeout, backend="gloo") if size > 1 else None
+    control, background = (
+        dist.new_group(list(range(size)), timeout=timeout, backend="gloo") if size > 1 and needed else None
+        for needed in (True, side)
+    )
 
     fabric = Fabric(
         cluster=index,
         names=topology.names,
         lane=lane,
         control=control,
+        background=background,
         meter=ByteMeter(),
         join_timeout_s=config.join_timeout_s,
         quorum_timeout_s=config.quorum_timeout_s,

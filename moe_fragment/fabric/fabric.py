@@ -16,7 +16,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Any, TypeVar
 
 import torch
@@ -29,6 +29,7 @@ from moe_fragment.fabric.byte_meter import ByteMeter
 from moe_fragment.fabric.collectives import all_reduce
 from moe_fragment.fabric.commit_vote import CommitVoter
 from moe_fragment.fabric.emulation import LinkEmulator
+from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.fabric.lanes import Lane
 from moe_fragment.fabric.membership import Membership
 from moe_fragment.fabric.rails import ExchangeError, Rail
@@ -38,6 +39,10 @@ from moe_fragment.fabric.transfer import Transfer
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+RunCollective = Callable[..., tuple[bool, Any]]
+"""A function with the arguments and result of `Fabric.run_collective`."""
+
+_POLL_S = 1.0
 
 
 class Fabric(CommitVoter):
@@ -55,6 +60,7 @@ class Fabric(CommitVoter):
         gateways: the local rank of each rail's gateway.
         stage: this rank's pipeline stage, or None without pipeline parallelism.
         min_clusters: the number of clusters needed to continue training. None requires all.
+        background: a second group like `control`, for syncs that overlap with training steps.
     """
 
     def __init__(
@@ -72,6 +78,7 @@ class Fabric(CommitVoter):
         stage: int | None = None,
         quorum_timeout_s: float = 120.0,
         min_clusters: int | None = None,
+        background: dist.ProcessGroup | None = None,
     ) -> None:
         super().__init__(
             cluster=cluster,
@@ -85,6 +92,8 @@ class Fabric(CommitVoter):
         )
         self.near = near or tuple(range(len(names)))
         self.gateways = gateways
+        self.background = ClusterGroup(background)
+        """Collectives within this cluster, for one background thread at a time."""
         self.stage = stage
         self.emulated = emulated
         self._keep: tuple[Any, ...] = ()
@@ -222,6 +231,44 @@ class Fabric(CommitVoter):
         self._side_is_idle = transfer.done
         return transfer
 
+    def run_collective(self, act: Callable[..., T], *arguments: Any) -> tuple[bool, T | None]:
+        """Run `collective` on this cluster's gateways and wait for it. All ranks of the cluster must call this.
+
+        Returns (whether it succeeded on all gateways, this gateway's result or None).
+        """
+        succeeded, result = self.collective(act, *arguments).wait() if self.is_gateway else (True, None)
+        return bool(self.cluster_min(int(succeeded))), result
+
+    def in_background(self, job: Callable[[ClusterGroup, RunCollective], T], step: int) -> Transfer[T]:
+        """Start `job(group, run)` in a background thread. All ranks of the cluster must call this.
+
+        The job may span several training steps. It communicates within the cluster through `group`, and with other
+        clusters through `run`, which works like `run_collective`. A failed transfer discards no training step. `step`
+        tags the job's messages. This method requires `connect(side=True)` and an earlier call to `begin_step`.
+        """
+        group, connected = self.background, self._pending_quorum is None  # see `collective`
+        assert group.local_ranks == self.local_ranks, "background syncs need connect(side=True)"
+
+        def run(act: Callable[..., Any], *arguments: Any) -> tuple[bool, Any]:
+            with ThreadPoolExecutor(max_workers=1, thread_name_prefix="side") as thread:
+                sends = connected and self.is_gateway
+                futures = [thread.submit(self._on_side_rail, act, arguments, step)] if sends else []
+                # The ranks poll together, because a slow transfer may outlast the timeout of their process group.
+                while not group.cluster_min(int(not wait(futures, _POLL_S).not_done)):
+                    pass
+            succeeded, result = futures[0].result() if futures else (connected, None)
+            return bool(group.cluster_min(int(succeeded))), result
+
+        def start() -> T:
+            if connected and self._side is not None:
+                self._side.begin_step(step)
+            return job(group, run)
+
+        transfer = self._submit(start, thread=self._side_thread)
+        if connected:
+            self._side_is_idle = transfer.done
+        return transfer
+
     def overlapped_collective(
         self, act: Callable[..., T], *arguments: Any
     ) -> Transfer[tuple[bool, T | None]]:
@@ -282,9 +329,15 @@ class Fabric(CommitVoter):
 
         These links carry the syncs that overlap with training steps. A single thread makes all calls to this method.
         """
+        if self._side is not None:
+            self._side.begin_step(step)
+        return self._on_side_rail(act, arguments, step)
+
+    def _on_side_rail(
+        self, act: Callable[..., T], arguments: tuple[Any, ...], step: int
+    ) -> tuple[bool, T | None]:
         assert self._side is not None, "this transfer needs a second set of links; use connect(side=True)"
         try:
-            self._side.begin_step(step)
             return True, act(self._side, self.cluster, self.clusters, *arguments)
         except ExchangeError as error:
             log.warning("a background cross-cluster transfer for step %s failed: %s", step, error)

@@ -4,6 +4,8 @@ The global weights and outer momentum change only at outer steps. Between outer 
 sends them in chunks from a background thread. The rejoining cluster applies each outer update to the chunks that it
 already has, so they stay bitwise equal to the donor's. It starts training on its own data once all chunks have arrived.
 
+Each gateway transfers one slice, which a `StateRelay` reads from or writes to the ranks that keep it.
+
 The fleet pauses briefly when the transfer begins. A small model arrives within that pause, which saves the rejoining
 cluster from waiting for the next outer step.
 
@@ -13,6 +15,7 @@ tokens between clusters, the rejoining cluster only follows the donor's step cou
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Sequence
@@ -25,7 +28,10 @@ from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fault_tolerance.catch_up import NO_DONOR, TRANSFER_FAILED, CatchUp
 from moe_fragment.sync.diloco_state import DiLoCoFragment
+from moe_fragment.sync.sharded.relay import StateRelay
 from moe_fragment.sync.strategies import DiLoCoStrategy
+
+log = logging.getLogger(__name__)
 
 _FIRST_ELEMENTS, _MAX_ELEMENTS = 2**18, 2**24
 """The initial and maximum number of elements in a chunk."""
@@ -44,12 +50,14 @@ class DiLoCoCatchUp(CatchUp):
     is_live = True
     _pending: dict[int, int]
     """Maps each rejoining cluster's index to the first replica group that it has not fully received."""
+    _relay: StateRelay
 
     def __init__(self, sync: DiLoCoStrategy) -> None:
         super().__init__(sync)
         self._sync = sync
         self._end = len(sync.syncs)
         """One past the last replica group index. It marks a cluster that has received all groups."""
+        self._fragments = [fragment for group_sync in sync.syncs for fragment in group_sync.fragments]
         self._threads: list[threading.Thread] = []
         self._changed = threading.Condition()
         self._step = 0
@@ -129,15 +137,34 @@ class DiLoCoCatchUp(CatchUp):
                 raise FleetError(NO_DONOR)
             donors[cluster] = donor
         self._ended = not self._fabric.is_gateway or this not in donors
-        if not self._fabric.is_gateway or this not in {*donors, *donors.values()}:
+        if this not in {*donors, *donors.values()}:
             return
-        self._idle = False
-        mailbox = self._fabric.mailbox("heal", outlasts=True)
-        if this in donors:
-            self._start_thread(self._receive_chunks, mailbox, donors[this])
-        for cluster, donor in donors.items():
-            if this == donor:
-                self._start_thread(self._send_chunks, mailbox, cluster)
+        states = [(fragment.vector, _parts(fragment)) for fragment in self._fragments]
+        self._relay = StateRelay(self._fabric.background, states, write=this in donors)
+        if self._fabric.is_gateway:
+            self._idle = False
+            mailbox = self._fabric.mailbox("heal", outlasts=True)
+            if this in donors:
+                self._start_thread(self._receive_chunks, mailbox, donors[this])
+            for cluster, donor in donors.items():
+                if this == donor:
+                    self._start_thread(self._send_chunks, mailbox, cluster)
+        # This is no daemon, because the process must not exit during a collective. It ends when the main thread does.
+        relay = threading.Thread(
+            target=self._serve, args=([*self._threads],), name="catch-up-relay", daemon=False
+        )
+        self._threads.append(relay)
+        relay.start()
+
+    def _serve(self, clients: list[threading.Thread]) -> None:
+        try:
+            self._relay.serve(clients)
+        except ExchangeError as error:
+            log.warning("the transfer of weights to a rejoining cluster stopped: %s", error)
+
+    def _transfer(self, fragment: DiLoCoFragment, offset: int, values: torch.Tensor) -> None:
+        """Read (on the sender) or write (on the receiver) a fragment's state at `offset` in this gateway's slice."""
+        self._relay.transfer(self._fragments.index(fragment), fragment.vector.rails.low + offset, values)
 
     def _start_thread(self, target: Any, mailbox: Mailbox, peer: int) -> None:
         def run() -> None:
@@ -157,7 +184,7 @@ class DiLoCoCatchUp(CatchUp):
         """Stop this rank's background threads that transfer weights to rejoining clusters.
 
         By default, the threads finish only the current chunk of weights. With `drain`, they transfer all remaining
-        chunks first. This call is not a collective.
+        chunks first. All ranks of the cluster must call this.
         """
         with self._changed:
             self._stopping, self._draining = True, drain
@@ -207,9 +234,8 @@ class DiLoCoCatchUp(CatchUp):
         self._publish_pending()
         if fabric.cluster in verified:
             masters = self._shards.masters()
-            for group_sync in self._sync.syncs:
-                for fragment in group_sync.fragments:
-                    fragment.vector.distribute(fragment.outer, masters)
+            for fragment in self._fragments:
+                fragment.vector.distribute(fragment.outer, masters)
             self._shards.publish_masters()
         elif fabric.cluster in complete:
             raise FleetError(
@@ -241,7 +267,9 @@ class DiLoCoCatchUp(CatchUp):
             answer = [torch.tensor([stopping, reported_step]).view(torch.float32)]
             if size and not stopping:
                 fragment = self._sync.syncs[group].fragments[index]
-                answer += [part[offset : offset + size] for part in _parts(fragment)]
+                values = fragment.outer.new_empty(len(_parts(fragment)), size)
+                self._transfer(fragment, offset, values)
+                answer.append(values.view(-1))
             mailbox.send(cluster, torch.cat(answer).view(torch.uint8))
             if stopping:
                 return
@@ -260,7 +288,7 @@ class DiLoCoCatchUp(CatchUp):
             size = 0
             if group in groups:
                 fragment = self._sync.syncs[group].fragments[index]
-                size = min(wanted, fragment.outer.numel() - offset)
+                size = min(wanted, fragment.vector.rails.size - offset)
             else:
                 with self._changed:
                     self._mark_idle()
@@ -273,8 +301,7 @@ class DiLoCoCatchUp(CatchUp):
                 return
             if group not in groups:
                 continue
-            for part, values in zip(_parts(fragment), answer[4:].view(-1, size), strict=True):
-                part[offset : offset + size] = values
+            self._transfer(fragment, offset, answer[4:].view(len(_parts(fragment)), size))
             wanted = _next_chunk_size(wanted, time.monotonic() - began_s)
             self._next = self._normalize_cursor(group, index, offset + size)
 
@@ -296,7 +323,7 @@ class DiLoCoCatchUp(CatchUp):
             fragments = self._sync.syncs[group].fragments
             if index == len(fragments):
                 group, index, offset = group + 1, 0, 0
-            elif offset == fragments[index].outer.numel():
+            elif offset == fragments[index].vector.rails.size:
                 index, offset = index + 1, 0
             else:
                 break

@@ -27,6 +27,14 @@ _MOMENTUM_WINDOWS = 10
 averaging window, which is 1 / (1 - m) outer steps."""
 
 
+def all_reduce_windows(size: float) -> int:
+    """Return in how many parts a gateway all-reduces `size` values of an uncompressed outer step.
+
+    More parts need less memory, but each costs a round trip.
+    """
+    return max(1, min(8, int(size) >> 25))
+
+
 class OuterConfig(RecipeSection):
     """The outer optimizer of DiLoCo and the asynchronous strategies: SGD on pseudo-gradients."""
 

@@ -1,35 +1,40 @@
 """Gradient all-reduce across clusters, in every step.
 
-The backend first reduces gradients inside each cluster. Each gateway then sums its slice of the flat gradient over its
-rail and scatters the result to the cluster's ranks. Replicas stay bitwise identical.
+The backend first reduces gradients inside each cluster. Each rail then carries one slice of the flat gradient. Replicas
+stay bitwise identical.
 
-Without a codec the sum is exact. With C clusters, each cluster sends 2 (C - 1) / C times the gradient's size.
+Without a codec, the gateways sum exactly. Each of C clusters sends 2 (C - 1) / C times the gradient's size.
 A butterfly all-reduce sends log2(C) times the gradient's size instead.
 
-With a codec, the encoded slices are all-gathered. Every cluster decodes and adds them in the same order.
+With a codec, each rank encodes its own shard, and the gateways all-gather the payloads. Each rank then decodes its
+part of every cluster's payload, and adds these parts in the same order.
 The exception is the bf16 codec without error feedback: with three or more clusters, it uses an all-reduce to save
 traffic.
 """
 
 from __future__ import annotations
 
-import contextlib
+import math
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 
-from moe_fragment.codecs import Codec, ErrorFeedback, NonFiniteError
+from moe_fragment.codecs import Codec, HostCopy, NonFiniteError
 from moe_fragment.codecs.chunks import chunks
 from moe_fragment.fabric import Transfer
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
-from moe_fragment.sync.error_feedback import EncodedUpdate, settle_residual
-from moe_fragment.sync.merge import DivideBy, decoded_mean
+from moe_fragment.sync.error_feedback import settle_residual
+from moe_fragment.sync.merge import DivideBy
 from moe_fragment.sync.norms import SquareNorms, square_norm
 from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.sharded.compressed_mean import ChunkReader, CompressedMean
+from moe_fragment.sync.sharded.vector import Chunk
 from moe_fragment.sync.state import FEEDBACK, Reader, StoredPiece, read_interval, split_interval
 
 _StartCollective = Callable[..., Transfer[Any]]
+_Receive = Callable[[Sequence[torch.Tensor]], float]
 
 
 class GradientSync:
@@ -56,8 +61,8 @@ class GradientSync:
         among: tuple[int, ...] | None = None,
     ) -> None:
         self.vector = vector
-        self._wait: Callable[[], torch.Tensor] | None = None
-        """Waits for the reduction in flight and returns this gateway's slice of the sum."""
+        self._receive: _Receive | None = None
+        """Completes the reduction in flight."""
         self._fabric = vector.fabric
         self.among = among if among is not None else self._fabric.all_clusters
         self._butterfly = butterfly
@@ -66,11 +71,12 @@ class GradientSync:
         if self._codec is not None and error_feedback is None and len(self.among) > 2:
             self._wire_dtype = self._codec.cast
         self._divide_by: DivideBy = divide_by
-        self._feedback: ErrorFeedback | None = None
-        if self._codec is not None and error_feedback is not None and self._fabric.is_gateway:
-            self._feedback = ErrorFeedback(vector.size, error_feedback, torch.device("cpu"))
+        self._compressed: CompressedMean | None = None
+        if self._codec is not None and self._wire_dtype is None:
+            self._compressed = CompressedMean(vector, self._codec.accelerator, self._codec, error_feedback)
+        self._feedback = None if self._compressed is None else self._compressed.feedback
         self.codec_loss = (0.0, 0.0, 0.0, 0.0)
-        """Squared L2 norms of (compression error, codec input, residual, raw gradient) in this gateway's last step.
+        """Squared L2 norms of (compression error, codec input, residual, raw gradient) in this rank's last step.
 
         The last two apply only with error feedback, which carries the residual to the next step.
         """
@@ -87,29 +93,48 @@ class GradientSync:
 
         Returns:
             On a gateway, the squared L2 norm of its slice of the summed gradient. Other ranks return 0.
-            The norm is computed in fp64 and is equal on all clusters. It is NaN if any cluster's gradient was not
-            finite, and undefined if the transfer failed.
+            The norm is computed in fp64 and is equal on all clusters up to rounding. It is NaN if any cluster's
+            gradient was not finite, and undefined if the transfer failed.
         """
-        self.send(self.vector.collect(flats), seed=seed)
+        if self._compressed is None:
+            self.send(self.vector.collect(flats), seed=seed)
+        else:
+            owned = self._compressed.vector
+            self._start_all_gather(partial(owned.read, owned.open(flats)), seed, self._fabric.collective)
         meanwhile()
         return self.receive(flats)
 
     def send(self, interval: torch.Tensor, *, seed: int = 0, early: bool = False) -> None:
         """Start summing gradients across clusters, without waiting for the result.
 
-        `interval` is this gateway's slice of the flattened gradient. It is overwritten, and is in use until `receive`
-        returns.
+        `interval` is this gateway's slice of the flattened gradient. It may be overwritten, and is in use until
+        `receive` returns.
 
         Pass `early=True` while the backward pass is still running. The transfer then runs alongside other cross-cluster
         transfers instead of queuing with them.
         """
         start: _StartCollective = self._fabric.overlapped_collective if early else self._fabric.collective
-        if not self._fabric.is_gateway:
-            self._wait = lambda: interval
-        elif self._codec is None or self._wire_dtype is not None:
-            self._wait = self._start_all_reduce(interval, start)
+        if self._compressed is None:
+            transfer = self._start_all_reduce(interval, start) if self._fabric.is_gateway else None
+            self._receive = partial(self._finish_all_reduce, transfer, interval)
+            return
+        owned = self._compressed.vector
+        gradient = torch.empty(owned.size, dtype=owned.dtype)
+        owned.scattering(self.vector.on_gateways(self.vector.intervals)).copy(
+            self._fabric, [interval], [gradient]
+        )
+        self._start_all_gather(lambda chunk: gradient[chunk.span], seed, start)
+
+    def send_bucket(self, gradient: torch.Tensor, *, seed: int = 0) -> None:
+        """Like `send` with `early=True`, for a flattened `gradient` that every rank holds in full, on any device."""
+
+        def read(chunk: Chunk) -> torch.Tensor:
+            return torch.cat([gradient[run.start : run.start + run.size] for run in chunk.runs])
+
+        if self._compressed is None:
+            self.send(HostCopy.of(gradient[self.vector.low : self.vector.high]).wait(), early=True)
         else:
-            self._wait = self._start_all_gather(interval, seed, start)
+            self._start_all_gather(read, seed, self._fabric.overlapped_collective)
 
     def receive(self, flats: Sequence[torch.Tensor]) -> float:
         """Wait for the gradient all-reduce that `send` started.
@@ -117,67 +142,71 @@ class GradientSync:
         The summed gradients are written to `flats`, this rank's flat gradient buffers. A gateway returns the squared L2
         norm of its slice of the sum. Other ranks return 0.
         """
-        assert self._wait is not None, "nothing has been sent"
-        interval, self._wait = self._wait(), None
+        assert self._receive is not None, "nothing has been sent"
+        receive, self._receive = self._receive, None
+        return receive(flats)
+
+    def _start_all_reduce(self, interval: torch.Tensor, start: _StartCollective) -> Transfer[Any]:
+        among = self._fabric.filter_present(self.among)
+        if self._butterfly:
+            return start(butterfly, interval, "trunk", among)
+        if self._wire_dtype is not None:
+            error = SquareNorms(1, interval.device)
+            for _, chunk in chunks(interval):
+                error.add(0, chunk - chunk.to(self._wire_dtype))
+            self.codec_loss = error.totals()[0], square_norm(interval), 0.0, 0.0
+        return start(all_reduce, interval, "trunk", among, self._wire_dtype)
+
+    def _finish_all_reduce(
+        self, transfer: Transfer[Any] | None, interval: torch.Tensor, flats: Sequence[torch.Tensor]
+    ) -> float:
+        if transfer is not None:
+            transfer.wait()
         squared = square_norm(interval) if self._fabric.is_gateway else 0.0
         self.vector.distribute(interval, flats)
         return squared
 
-    def _start_all_reduce(
-        self, interval: torch.Tensor, start: _StartCollective
-    ) -> Callable[[], torch.Tensor]:
-        among = self._fabric.filter_present(self.among)
-        if self._butterfly:
-            transfer = start(butterfly, interval, "trunk", among)
-        else:
-            if self._wire_dtype is not None:
-                error = SquareNorms(1, interval.device)
-                for _, chunk in chunks(interval):
-                    error.add(0, chunk - chunk.to(self._wire_dtype))
-                self.codec_loss = error.totals()[0], square_norm(interval), 0.0, 0.0
-            transfer = start(all_reduce, interval, "trunk", among, self._wire_dtype)
+    def _start_all_gather(self, gradient: ChunkReader, seed: int, start: _StartCollective) -> None:
+        assert self._compressed is not None
+        fabric, among = self._fabric, self._fabric.filter_present(self.among)
+        sent = torch.empty(0, dtype=torch.uint8)
+        if fabric.cluster in among:
+            sent = self._compressed.encode(fabric, gradient, seed * fabric.clusters + fabric.cluster)
+        transfer = start(all_gather, sent, "trunk", among) if fabric.is_gateway else None
+        self._receive = partial(self._finish_all_gather, transfer, gradient, among)
 
-        def wait() -> torch.Tensor:
-            transfer.wait()
-            return interval
-
-        return wait
-
-    def _start_all_gather(
-        self, interval: torch.Tensor, seed: int, start: _StartCollective
-    ) -> Callable[[], torch.Tensor]:
-        codec, fabric = self._codec, self._fabric
-        assert codec is not None
-        seed = seed * fabric.clusters + fabric.cluster
-        among = fabric.filter_present(self.among)
-        # A cluster that takes no part in the sum keeps its gradient.
-        work = interval.to(torch.float32, copy=fabric.cluster not in among)
-        own = None
-        # An empty payload tells the peers that the gradient is not finite.
-        with contextlib.suppress(NonFiniteError):
-            own = EncodedUpdate(codec, work, self._feedback, seed)
-        sent = torch.empty(0, dtype=torch.uint8) if own is None else own.payload
-        transfer = start(all_gather, sent, "trunk", among)
-        if own is not None:  # overlaps with the transfer
-            decay, square = (
-                (0.0, 0.0) if self._feedback is None else (self._feedback.decay, square_norm(interval))
-            )
-            error, codec_input, _ = own.decode()
-            self.codec_loss = error, codec_input, decay**2 * error, square
-
-        def wait() -> torch.Tensor:
-            ok, payloads = transfer.wait()
-            if not ok or not interval.numel() or fabric.cluster not in among:
-                return interval
-            contributions = {cluster: payloads[cluster] for cluster in among}
-            if any(not payload.numel() for payload in contributions.values()):
-                return interval.fill_(torch.nan)
-            contributions[fabric.cluster] = own
-            weights = dict.fromkeys(among, 1.0)
-            decoded_mean(codec, contributions, weights, len(work), self._divide_by, out=work)
-            return work.mul_(len(among))
-
-        return wait
+    def _finish_all_gather(
+        self,
+        transfer: Transfer[Any] | None,
+        gradient: ChunkReader,
+        among: Sequence[int],
+        flats: Sequence[torch.Tensor],
+    ) -> float:
+        compressed, fabric = self._compressed, self._fabric
+        assert compressed is not None
+        owned, decay, raw_square = compressed.vector, 0.0, 0.0
+        if self._feedback is not None:  # overlaps with the transfer
+            decay = self._feedback.decay
+            raw_square = math.fsum(square_norm(gradient(chunk)) for chunk in owned.chunks)
+        arrived, payloads = (True, None) if transfer is None else transfer.wait()
+        if fabric.cluster_min(int(arrived)) and fabric.cluster in among:
+            means = compressed.decode(fabric, payloads, dict.fromkeys(among, 1.0), gradient, self._divide_by)
+            sums = ((chunk, mean.mul_(len(among))) for chunk, mean in means)
+        else:  # a cluster that takes no part in the sum keeps its gradient
+            sums = ((chunk, gradient(chunk).to(owned.device)) for chunk in owned.chunks)
+        buffers, norms = owned.open(flats, read=False), SquareNorms(len(fabric.gateways), owned.device)
+        try:
+            for chunk, total in sums:
+                norms.add(chunk.rail, total)
+                owned.write(buffers, chunk, total)
+        except NonFiniteError:
+            owned.distribute(torch.tensor(torch.nan).expand(owned.size), flats)
+            return math.nan if fabric.is_gateway else 0.0
+        owned.flush(buffers)
+        error, codec_input, _ = compressed.squares
+        self.codec_loss = error, codec_input, decay**2 * error, raw_square
+        squares = fabric.cluster_sum(torch.tensor(norms.totals(), dtype=torch.float64))
+        return float(squares[fabric.lane.layout.rail]) if fabric.is_gateway else 0.0
 
     def finish_step(self, committed: bool) -> None:
         """Keep or undo this step's change to the error-feedback residual.
@@ -190,14 +219,14 @@ class GradientSync:
     settle = finish_step
 
     def state(self) -> Iterator[StoredPiece]:
-        """Yield this gateway's error-feedback residual for a checkpoint.
+        """Yield this rank's error-feedback residual for a checkpoint.
 
         Each item is the part of the residual that belongs to one parameter. Nothing is yielded without error feedback.
         """
-        if self._feedback is not None:
-            yield from split_interval(self.vector, FEEDBACK, self._feedback.state)
+        if self._compressed is not None and self._feedback is not None:
+            yield from split_interval(self._compressed.vector, FEEDBACK, self._feedback.state)
 
     def restore(self, read: Reader) -> None:
         """Load the error-feedback residual from a checkpoint written with any rank layout."""
-        if self._feedback is not None:
-            self._feedback.load(read_interval(self.vector, FEEDBACK, read))
+        if self._compressed is not None and self._feedback is not None:
+            self._feedback.load(read_interval(self._compressed.vector, FEEDBACK, read))

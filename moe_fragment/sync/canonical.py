@@ -26,6 +26,10 @@ class FlatRun:
     position: int
     """Offset of the range in that flat buffer."""
 
+    def part(self, start: int, end: int) -> FlatRun:
+        """Return the part of this range that covers [start, end) of the full parameter vector."""
+        return FlatRun(start, end - start, self.flat, self.position + start - self.start)
+
 
 class CanonicalVector:
     """The offset of each parameter when the parameters in `sizes` are concatenated in name order."""

@@ -3,8 +3,8 @@
 Clusters take H local steps, and then an outer step combines their weights. The three methods differ only in their
 outer-step settings and in the number of fragments that the model is split into.
 
-Each gateway stores a slice of the global weights. A pseudo-gradient is the global minus the local fp32 weights. In an
-outer step, the clusters average their compressed pseudo-gradients for one fragment. The outer optimizer then updates
+Each rank stores the global weights of its own shard. A pseudo-gradient is the global minus the local fp32 weights. In
+an outer step, the clusters average their compressed pseudo-gradients for one fragment. The outer optimizer then updates
 the global weights. Finally, the local weights are interpolated towards the global weights (arXiv 2501.18512, algorithm
 2).
 
@@ -13,40 +13,36 @@ present. Each reports its token count, its pseudo-gradient's norm and whether th
 they confirm that the data arrived everywhere, so that either all clusters apply the update or none does. A failed outer
 step changes no weights, momentum or error-feedback residual. It is retried after the next training step.
 
-The transfer can overlap with training, in which case it uses a separate rail. The sync schedule depends only on the
-fleet's step number. Only one fragment is transferred at a time, and other fragments that are due wait in a queue.
+Encoding, transfer, decoding and the checksum can overlap with training, in a background thread and on a separate rail.
+The sync schedule depends only on the fleet's step number. Only one fragment is transferred at a time, and other
+fragments that are due wait in a queue.
 
-One work buffer holds the pseudo-gradient, then its decoded payload, then the mean, and finally the mixed local weights.
-The global weights and momentum are updated in place, and only after the vote.
+One work buffer holds the pseudo-gradient and then the mean. The global weights and momentum are updated in place, and
+only after the vote.
 """
 
 from __future__ import annotations
 
-import contextlib
-import logging
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 
-from moe_fragment.codecs import Codec, NonFiniteError
-from moe_fragment.fabric import FAILED, OK, CommitScope, Fabric, FleetError, Transfer
-from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
+from moe_fragment.codecs import Codec
+from moe_fragment.fabric import FAILED, OK, CommitScope, Fabric, FleetError
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
 from moe_fragment.sync.divergence_guard import Divergence, Guard
-from moe_fragment.sync.error_feedback import EncodedUpdate, relative_residual_norm, settle_residual
-from moe_fragment.sync.merge import decoded_mean
-from moe_fragment.sync.norms import square_norm
-from moe_fragment.sync.outer_optimizer import OuterSGD
+from moe_fragment.sync.error_feedback import relative_residual_norm, settle_residual
 from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.report import SyncReport
-from moe_fragment.sync.state import Reader, StoredPiece, checksum
-
-log = logging.getLogger(__name__)
-
-_AVERAGE = OuterSGD(learning_rate=1.0, momentum=0.0)
+from moe_fragment.sync.sharded.compressed_mean import CompressedMean
+from moe_fragment.sync.sharded.exact_sum import ExactSum
+from moe_fragment.sync.sharded.outer_average import AVERAGE, OuterAverage
+from moe_fragment.sync.sharded.vector import ShardedVector
+from moe_fragment.sync.state import Reader, StoredPiece
 
 
 class ParameterSync:
@@ -97,9 +93,24 @@ class ParameterSync:
         self.every = rounds.every
         """The current sync interval H in steps, which the divergence guard may have shortened."""
         self._shortened_at = 0
-        decay = error_feedback if self._codec is not None else None
-        self.fragments = [DiLoCoFragment(vector, masters(), decay) for vector in vectors]
-        self._work = torch.empty(max(vector.size for vector in vectors), dtype=vectors[0].dtype)
+        device = next((master.device for master in masters()), torch.device("cpu"))
+        if device.type == "cpu" and self._codec is not None:  # the master weights may be offloaded
+            device = self._codec.accelerator
+        # A custom optimizer need not be elementwise, so it must get the same vectors on all clusters.
+        options: dict[str, Any] = {"on_gateways": rounds.outer.overrides_step, "loads": Counter()}
+        everywhere = self.among == self._fabric.all_clusters
+        self.fragments = [
+            DiLoCoFragment(
+                ExactSum(ShardedVector(vector, device, **options), everywhere=everywhere)
+                if self._codec is None
+                else CompressedMean(vector, device, self._codec, error_feedback, **options),
+                masters(),
+            )
+            for vector in vectors
+        ]
+        self._work = max(
+            (fragment.vector for fragment in self.fragments), key=lambda vector: vector.size
+        ).empty()
         self.before_meeting: Callable[[], None] = lambda: None
         """Hook that runs before an outer step can change the global weights."""
         self._pending: InFlight | None = None
@@ -199,47 +210,21 @@ class ParameterSync:
                 poisoned=poisoned,
                 last=last,
                 partial=partial,
+                mean=delta,
             )
             fragment.tokens, fragment.owed_since = 0.0, 0
-            lost = [0.0, 0.0, 0.0]
-            gradient = None if self._gradients is None else fragment.vector.collect(self._gradients())
-            if fabric.is_gateway:
-                pending.transfer, lost = self._send(fragment, delta, gradient, pending)
-            pending.lost = tuple(fabric.cluster_sum(torch.tensor(lost, dtype=torch.float64)).tolist())
+            seed = (step * len(self.fragments) + index) * fabric.clusters + fabric.cluster
+            gradients = None if self._gradients is None else self._gradients()
+            OuterAverage(fragment, pending, self._rounds).start(seed, gradients)
             self._pending = pending
             if pending.due <= step:
-                return [self._vote_and_apply(step, scope, arrived=self._wait_for_mean(fragment, pending))]
+                return [self._vote_and_apply(step, scope, arrived=self._wait_for_mean())]
         return []
-
-    def _send(
-        self, fragment: DiLoCoFragment, delta: torch.Tensor, gradient: torch.Tensor | None, pending: InFlight
-    ) -> tuple[Transfer[Any], list[float]]:
-        fabric = self._fabric
-        side_step = pending.captured if pending.due > pending.captured else None
-        weight = pending.weights.get(fabric.cluster, 0.0)
-        if self._codec is None:
-            share = weight / sum(pending.weights.values())
-            pending.mean = delta.mul_(share) if weight else delta.zero_()
-            collective = butterfly if self._rounds.butterfly else all_reduce
-            arguments: tuple[Any, ...] = (collective, pending.mean, "trunk", tuple(pending.weights))
-            return fabric.collective(*arguments, side_step=side_step), [0.0, 0.0, 0.0]
-        if weight:
-            seed = (
-                pending.captured * len(self.fragments) + pending.fragment
-            ) * fabric.clusters + fabric.cluster
-            # If the residual overflows, the empty payload fails to decode and the outer step fails.
-            with contextlib.suppress(NonFiniteError):
-                pending.own = EncodedUpdate(self._codec, delta, fragment.feedback, seed, gradient)
-        sent = torch.empty(0, dtype=torch.uint8) if pending.own is None else pending.own.payload
-        transfer = fabric.collective(all_gather, sent, "trunk", tuple(pending.weights), side_step=side_step)
-        return transfer, [0.0, 0.0, 0.0] if pending.own is None else pending.own.decode()
 
     def _finish(self, step: int) -> SyncReport:
         """Wait for the background transfer of pseudo-gradients and complete its outer step."""
-        pending = self._pending
-        assert pending is not None
         self.before_meeting()
-        arrived = self._wait_for_mean(self.fragments[pending.fragment], pending)
+        arrived = self._wait_for_mean()
         with self._fabric.commit_scope(step) as scope:
             return self._vote_and_apply(step, scope, arrived=arrived)
 
@@ -253,13 +238,8 @@ class ParameterSync:
         assert pending is not None
         fragment = self.fragments[pending.fragment]
         self._pending = None
-        mean = self._work[: fragment.vector.size].zero_() if pending.mean is None else pending.mean
-        check_every = self._rounds.check_every
-        checked = arrived and bool(check_every) and (fragment.merges + 1) % check_every == 0
-        optimizer = _AVERAGE if pending.partial else self._rounds.outer
-        digest = torch.tensor([fragment.checksum_after(optimizer, mean) if checked else 0])
         square = torch.tensor([pending.mean_square if arrived else 0.0], dtype=torch.float64)
-        total = int(fabric.cluster_sum(digest))
+        total = int(fabric.cluster_sum(torch.tensor([pending.checksum])))
         numbers = [*fabric.cluster_sum(square).tolist(), *pending.lost, total >> 32, total & 0xFFFFFFFF]
         verdict = scope.vote(OK if arrived else FAILED, [float(number) for number in numbers])
         if verdict.outcome == FAILED:
@@ -271,22 +251,16 @@ class ParameterSync:
         self._check_equal(
             {cluster: rows[cluster][4:] for cluster in self.among if cluster in verdict.present}, step
         )
-        return self._apply(fragment, pending, rows, step, mean)
+        return self._apply(fragment, pending, rows, step)
 
     def _apply(
-        self,
-        fragment: DiLoCoFragment,
-        pending: InFlight,
-        rows: list[list[float]],
-        step: int,
-        mean: torch.Tensor,
+        self, fragment: DiLoCoFragment, pending: InFlight, rows: list[list[float]], step: int
     ) -> SyncReport:
         """Apply an outer step to `fragment`, unless the clusters' weights have diverged too far.
 
         Args:
             pending: the state recorded when this outer step started.
             rows: one list of statistics per cluster, used to compute the divergence and the compression error.
-            mean: the mean pseudo-gradient. It is overwritten.
         """
         fragment.ended = pending.last
         squares = pending.squares if self._codec is None else [row[3] for row in rows]
@@ -318,45 +292,24 @@ class ParameterSync:
                 settle_residual(fragment.feedback, False)
                 return report
         if pending.partial:
-            _AVERAGE.step_in_place(fragment.outer, None, mean)
+            fragment.step(AVERAGE, None, pending.mean)
         else:
-            fragment.velocity = self._rounds.outer.step_in_place(fragment.outer, fragment.velocity, mean)
+            fragment.velocity = fragment.step(self._rounds.outer, fragment.velocity, pending.mean)
         fragment.merges += 1
         settle_residual(fragment.feedback, True)
         if self._fabric.cluster in self.among:
             keep_local = self._fabric.cluster not in pending.poisoned and not pending.last
-            fragment.update_local_weights(self._masters(), self._rounds.mix if keep_local else 0.0, mean)
+            fragment.update_local_weights(self._masters(), self._rounds.mix if keep_local else 0.0)
             self._masters_changed = True
         return report
 
-    def _wait_for_mean(self, fragment: DiLoCoFragment, pending: InFlight) -> bool:
-        """Wait for the clusters' pseudo-gradients and store their mean in `pending.mean`.
-
-        Return False if receiving or decoding failed. The mean is then set to NaN, so that a checkpoint also records the
-        failure. Ranks that have nothing to receive return True.
-        """
-        if pending.transfer is not None:
-            arrived, payloads = pending.transfer.wait()
-            own, work = pending.own, self._work[: fragment.vector.size]
-            pending.transfer = pending.own = None
-            if arrived and self._codec is not None and self._fabric.cluster in self.among:
-                sent = {cluster: payloads[cluster] for cluster, weight in pending.weights.items() if weight}
-                if own is not None:
-                    sent[self._fabric.cluster] = own
-                try:
-                    pending.mean = decoded_mean(
-                        self._codec, sent, pending.weights, len(work), self._rounds.divide_by, out=work
-                    )
-                except ValueError as error:
-                    log.warning(
-                        "could not decode a pseudo-gradient from step %s: %s", pending.captured, error
-                    )
-                    arrived = False
-            if not arrived:
-                pending.mean = work.fill_(torch.nan)
-        if pending.mean_square is None:
-            pending.mean_square = 0.0 if pending.mean is None else square_norm(pending.mean)
-        return math.isfinite(pending.mean_square)  # squares of finite fp32 values cannot overflow fp64
+    def _wait_for_mean(self) -> bool:
+        """Wait for the mean pseudo-gradient of the outer step in flight. Return whether this rank has a valid one."""
+        pending = self._pending
+        return (
+            pending is not None
+            and OuterAverage(self.fragments[pending.fragment], pending, self._rounds).wait()
+        )
 
     def _failed(self, index: int, step: int) -> SyncReport:
         fragment = self.fragments[index]
@@ -384,7 +337,7 @@ class ParameterSync:
                 )
 
     def state(self, *, copy: bool = True) -> Iterator[StoredPiece]:
-        """Yield this gateway's DiLoCo tensors for a checkpoint, such as global weights and outer momentum.
+        """Yield this rank's DiLoCo tensors for a checkpoint, such as global weights and outer momentum.
 
         If pseudo-gradients are still being transferred, wait for them so that their mean is saved too. With
         `copy=False`, the tensors are views that later outer steps overwrite.
@@ -392,7 +345,7 @@ class ParameterSync:
         for index, fragment in enumerate(self.fragments):
             pending = self._pending if self._pending is not None and self._pending.fragment == index else None
             if pending is not None:
-                self._wait_for_mean(fragment, pending)
+                self._wait_for_mean()
             for kind, name, offset, values in fragment.state(pending):
                 yield kind, name, offset, values.clone() if copy else values
 
@@ -410,8 +363,9 @@ class ParameterSync:
         """Return the non-tensor DiLoCo state for a checkpoint.
 
         The state includes the sync schedule, token counts and any unfinished outer step. It is JSON-serializable and
-        equal on all ranks of a cluster.
+        equal on all ranks of a cluster. Like `state`, this method waits for a transfer in progress.
         """
+        self._wait_for_mean()
         return {
             **self.schedule(),
             "configured": self._rounds.every,
@@ -427,6 +381,7 @@ class ParameterSync:
 
         `numbers` is the result of `metadata` on the other cluster. The weights are transferred later.
         """
+        self._wait_for_mean()  # a background job may still be using the buffers
         self._restore_interval(numbers)
         self._pending = None
         for fragment, schedule, local in zip(
@@ -452,11 +407,15 @@ class ParameterSync:
                 f"sync.fragments: the checkpoint has {len(numbers['fragments'])} fragments, but this run has "
                 f"{len(self.fragments)}; restore the previous value to resume"
             )
+        self._wait_for_mean()  # a background job may still be using the buffers
         self._restore_interval(numbers)
         stored = numbers["in_flight"]
         if stored is not None:
             weights = {int(cluster): weight for cluster, weight in stored["weights"].items()}
-            self._pending = InFlight(**{**stored, "weights": weights, "lost": tuple(stored["lost"])})
+            mean = self._work[: self.fragments[stored["fragment"]].vector.size]
+            self._pending = InFlight(
+                **{**stored, "weights": weights, "lost": tuple(stored["lost"]), "mean": mean}
+            )
         for index, fragment in enumerate(self.fragments):
             pending = self._pending if self._pending is not None and self._pending.fragment == index else None
             contributed = pending is not None and bool(pending.weights.get(self._fabric.cluster))
@@ -468,7 +427,7 @@ class ParameterSync:
         """Return a checksum of this cluster's global weights, for comparison with other clusters."""
         total = torch.zeros(1, dtype=torch.int64)  # overflow wraps around, as in `checksum`
         for index, fragment in enumerate(self.fragments):
-            total += torch.tensor(checksum(fragment.outer, fragment.vector.low)) * (index + 1)
+            total += torch.tensor(fragment.checksum()) * (index + 1)
         return int(self._fabric.cluster_sum(total))
 
     is_under_way, numbers, follow = in_flight, metadata, adopt_schedule

@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 
-from moe_fragment.codecs import ErrorFeedback
-from moe_fragment.codecs.chunks import chunks
+from moe_fragment.codecs.chunks import chunk_size, chunks
 from moe_fragment.fabric import Transfer
-from moe_fragment.sync.error_feedback import EncodedUpdate
 from moe_fragment.sync.merge import DivideBy
 from moe_fragment.sync.norms import SquareNorms
 from moe_fragment.sync.outer_optimizer import OuterSGD
-from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.sharded.compressed_mean import CompressedMean
+from moe_fragment.sync.sharded.device import staged
+from moe_fragment.sync.sharded.exact_sum import ExactSum
+from moe_fragment.sync.sharded.vector import Chunk
 from moe_fragment.sync.state import (
     FEEDBACK,
     IN_FLIGHT,
@@ -64,15 +65,15 @@ class Rounds:
 class DiLoCoFragment:
     """The global weights, outer momentum and sync schedule of one Streaming DiLoCo fragment.
 
-    A fragment is a subset of the parameters that is synced together. Each gateway stores one slice of the fragment's
-    tensors. On other ranks the tensors are empty.
+    A fragment is a subset of the parameters that is synced together. Each rank stores the state of its own shard in
+    host memory, and updates it in chunks on its device. `reducer` combines the clusters' pseudo-gradients.
     """
 
-    def __init__(self, vector: RailVector, masters: Sequence[torch.Tensor], decay: float | None) -> None:
-        self.vector = vector
-        self.outer = vector.collect(masters)
+    def __init__(self, reducer: CompressedMean | ExactSum, masters: Sequence[torch.Tensor]) -> None:
+        self.reducer, self.vector, self._device = reducer, reducer.vector, reducer.vector.device
+        self.outer = self.vector.collect(masters)
         self.velocity: torch.Tensor | None = None
-        self.feedback = ErrorFeedback(vector.size, decay, torch.device("cpu")) if decay is not None else None
+        self.feedback = reducer.feedback if isinstance(reducer, CompressedMean) else None
         self.tokens = 0.0
         self.owed_since = 0
         """The step since which this fragment has been waiting to start an outer step; 0 if it is not waiting."""
@@ -85,42 +86,86 @@ class DiLoCoFragment:
     def pseudo_gradient(self, masters: Sequence[torch.Tensor], out: torch.Tensor) -> list[float]:
         """Write the global weights minus the local weights, `masters`, to `out`. Collective over the cluster.
 
-        Returns the squared L2 norms of this gateway's slices: [difference, global weights].
+        Returns the squared L2 norms of this rank's parts: [difference, global weights].
         """
-        norms = SquareNorms(2, out.device)
-        for span, local in chunks(self.vector.collect(masters, out=out)):
-            outer = self.outer[span]
-            norms.add(0, torch.sub(outer, local, out=local))
-            norms.add(1, outer)
+        norms, buffers = SquareNorms(2, self._device), self.vector.open(masters)
+        for chunk in self.vector.chunks:
+            outer = self._load(self.outer, chunk)
+            with staged(out[chunk.span], self._device, read=False) as delta:
+                for span, local in chunks(self.vector.read(buffers, chunk)):
+                    norms.add(0, torch.sub(outer[span], local, out=delta[span]))
+                    norms.add(1, outer[span])
         return norms.totals()
+
+    def _load(self, state: torch.Tensor, chunk: Chunk) -> torch.Tensor:
+        return state[chunk.span].to(self._device)
+
+    def square_norm(self, state: torch.Tensor) -> float:
+        """Return the squared L2 norm of a host tensor with the same layout as `outer`."""
+        norms = SquareNorms(1, self._device)
+        for chunk in self.vector.chunks:
+            norms.add(0, self._load(state, chunk))
+        return norms.totals()[0]
+
+    def checksum(self) -> int:
+        """Return this rank's part of the global weights' checksum. The sum over ranks is equal in any layout."""
+        return self._checksum(lambda span: self.outer[span].to(self._device))
+
+    def _checksum(self, weights: Callable[[slice], torch.Tensor]) -> int:
+        total = torch.zeros((), dtype=torch.int64)  # overflow wraps around, as in `checksum`
+        for chunk in self.vector.chunks:
+            for run in chunk.runs:
+                step = chunk_size(run.size, self._device)
+                for offset in range(0, run.size, step):
+                    span = slice(run.position + offset, run.position + min(offset + step, run.size))
+                    total += checksum(weights(span), run.start + offset)
+        return int(total)
 
     def checksum_after(self, optimizer: OuterSGD, mean: torch.Tensor) -> int:
         """Return the checksum that the global weights would have after an outer step on `mean`. Changes no state.
 
         A custom optimizer may have state of its own and is not called. The current weights' checksum is returned.
         """
-        if optimizer.overrides_step:
-            return checksum(self.outer, self.vector.low)
-        total = torch.zeros((), dtype=torch.int64)  # overflow wraps around, as in `checksum`
-        for span, chunk in chunks(mean):
-            velocity = None if self.velocity is None else self.velocity[span]
-            total += checksum(
-                optimizer.step(self.outer[span], velocity, chunk)[0], self.vector.low + span.start
-            )
-        return int(total)
 
-    def update_local_weights(self, masters: Sequence[torch.Tensor], mix: float, work: torch.Tensor) -> None:
-        """Set `masters` to `mix` x local + (1 - `mix`) x global weights. Collective over the cluster.
+        def updated(span: slice) -> torch.Tensor:
+            velocity = None if self.velocity is None else self.velocity[span].to(self._device)
+            return optimizer.step(self.outer[span].to(self._device), velocity, mean[span].to(self._device))[0]
 
-        `work` is scratch memory of the same size as `outer`.
+        return self.checksum() if optimizer.overrides_step else self._checksum(updated)
+
+    def step(
+        self, optimizer: OuterSGD, velocity: torch.Tensor | None, mean: torch.Tensor
+    ) -> torch.Tensor | None:
+        """Apply the mean pseudo-gradient to the global weights and `velocity` in place, and return the velocity.
+
+        The velocity is None before the first step, which allocates it, and without momentum.
         """
-        merged = self.outer
-        if mix:
-            merged = torch.lerp(self.outer, self.vector.collect(masters, out=work), mix, out=work)
-        self.vector.distribute(merged, masters)
+        if optimizer.overrides_step:
+            return optimizer.step_in_place(self.outer, velocity, mean)
+        result = None if not optimizer.momentum else self.vector.empty() if velocity is None else velocity
+        for chunk in self.vector.chunks:
+            with staged(self.outer[chunk.span], self._device) as outer:
+                before = None if velocity is None else self._load(velocity, chunk)
+                after = optimizer.step_in_place(outer, before, self._load(mean, chunk))
+            if result is not None and after is not None:
+                result[chunk.span].copy_(after)
+        return result
+
+    def update_local_weights(self, masters: Sequence[torch.Tensor], mix: float) -> None:
+        """Set `masters` to `mix` x local + (1 - `mix`) x global weights. Collective over the cluster."""
+        if not mix:
+            self.vector.distribute(self.outer, masters)
+            return
+        buffers = self.vector.open(masters)
+        for chunk in self.vector.chunks:
+            outer = self._load(self.outer, chunk)
+            for span, part in self.vector.parts(buffers, chunk):
+                with staged(part, self._device) as local:
+                    torch.lerp(outer[span].to(local.dtype), local, mix, out=local)
+        self.vector.flush(buffers)
 
     def state(self, pending: InFlight | None) -> Iterator[StoredPiece]:
-        """Yield the tensors that this gateway saves in a checkpoint for this Streaming DiLoCo fragment.
+        """Yield the tensors that this rank saves in a checkpoint for this Streaming DiLoCo fragment.
 
         `pending` is an outer step that has started but is not yet applied. If given, its tensors are included.
         """
@@ -129,7 +174,7 @@ class DiLoCoFragment:
             yield from split_interval(self.vector, VELOCITY, self.velocity)
         if self.feedback is not None:
             yield from split_interval(self.vector, FEEDBACK, self.feedback.state)
-        if pending is not None and pending.mean is not None:
+        if pending is not None:
             yield from split_interval(self.vector, IN_FLIGHT, pending.mean)
         if pending is not None and self.feedback is not None and self.feedback.pending is not None:
             yield from split_interval(self.vector, LOST, self.feedback.pending)
@@ -148,7 +193,7 @@ class DiLoCoFragment:
         for name, value in schedule.items():
             setattr(self, name, value)
         self.tokens = 0.0
-        self.velocity = torch.zeros_like(self.outer) if moved else None
+        self.velocity = self.vector.empty().zero_() if moved else None
 
     def restore(
         self,
@@ -173,10 +218,12 @@ class DiLoCoFragment:
         for name, value in schedule.items():
             setattr(self, name, value)
         self.tokens = local["tokens"]
-        self.outer = read_interval(self.vector, OUTER, read)
-        self.velocity = read_interval(self.vector, VELOCITY, read) if local["moved"] else None
+        read_interval(self.vector, OUTER, read, out=self.outer)
+        self.velocity = None
+        if local["moved"]:
+            self.velocity = read_interval(self.vector, VELOCITY, read, out=self.vector.empty())
         if pending is not None:
-            pending.mean = read_interval(self.vector, IN_FLIGHT, read)
+            read_interval(self.vector, IN_FLIGHT, read, out=pending.mean)
         if self.feedback is not None:
             self.feedback.load(read_interval(self.vector, FEEDBACK, read))
             if contributed:
@@ -205,14 +252,16 @@ class InFlight:
     """Whether the run ended between scheduled syncs, so that weights are averaged without the outer optimizer."""
     lost: tuple[float, ...] = (0.0, 0.0, 0.0)
     """This cluster's squared norms of the compression error, the codec's input and its decoded output."""
-    transfer: Transfer[Any] | None = None
-    mean: torch.Tensor | None = None
+    transfer: Transfer[None] | None = None
+    """The background job that computes `lost` and the fields below. Wait for it before reading them."""
+    mean: torch.Tensor = field(kw_only=True)
+    """This rank's part of the pseudo-gradient, which is replaced with the mean over clusters."""
     mean_square: float | None = None
     """The squared L2 norm of `mean`, once it has been computed."""
-    own: EncodedUpdate | None = None
-    """This gateway's compressed pseudo-gradient, until it has been added to `mean`."""
+    checksum: int = 0
+    """This rank's part of the updated global weights' checksum, or 0 if this outer step is not checked."""
 
     def metadata(self) -> dict[str, Any]:
         """Return the fields that a checkpoint stores as JSON."""
-        unsaved = ("transfer", "mean", "mean_square", "own")
+        unsaved = ("transfer", "mean", "mean_square", "checksum")
         return {name: value for name, value in vars(self).items() if name not in unsaved}

@@ -1,4 +1,4 @@
-"""Compresses an update, measures the error, and commits or discards error-feedback residuals."""
+"""Measures the compression error of an update, and commits or discards error-feedback residuals."""
 
 from __future__ import annotations
 
@@ -15,36 +15,23 @@ from moe_fragment.sync.norms import SquareNorms
 class EncodedUpdate:
     """This cluster's compressed gradient or pseudo-gradient.
 
-    Send `payload`, and call `decode` while it is in transfer. That single decoding serves the error-feedback residual,
-    the error statistics and the mean over clusters.
+    A single decoding serves the error-feedback residual, the error statistics and the mean over clusters.
 
     Args:
-        update: the fp32 vector to compress. `decode` overwrites it.
-        seed, gradient: passed to `Codec.encode`.
-
-    Raises:
-        NonFiniteError: the update plus the residual contains NaN or infinity.
+        update: the uncompressed fp32 vector. `decode` overwrites it.
+        codec_input: the vector that `payload` encodes, either `update` itself or its sum with the residual. `decode`
+            replaces that sum with the compression error.
     """
 
     def __init__(
-        self,
-        codec: Codec,
-        update: torch.Tensor,
-        feedback: ErrorFeedback | None,
-        seed: int,
-        gradient: torch.Tensor | None = None,
+        self, codec: Codec, payload: torch.Tensor, update: torch.Tensor, codec_input: torch.Tensor
     ) -> None:
         self._codec = codec
         self.values = update
         """After `decode`, the values that the payload contains."""
         self.indices: torch.Tensor | None = None
         """After `decode`, the positions of `values` in the update if the codec is sparse."""
-        if feedback is None:
-            self.payload, self._input = codec.encode(update, seed=seed, gradient=gradient), update
-        else:
-            self.payload = feedback.begin_encode(codec, update, seed, gradient=gradient)
-            assert feedback.pending is not None
-            self._input = feedback.pending
+        self.payload, self._input = payload, codec_input
 
     def decode(self) -> list[float]:
         """Decode the payload into `values`, and complete the pending error-feedback residual. Call this once.

@@ -1,6 +1,7 @@
 """Averages the updates of several clusters: weighted means and radial-directional averaging (RDA).
 
-Sums run in fp32 in ascending cluster order, so that all clusters compute bitwise identical results.
+Sums run in ascending cluster order, with operators that round alike on all devices. All clusters therefore compute
+bitwise identical results.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Literal
 
+import numpy as np
 import torch
 
 from moe_fragment.codecs import Codec
@@ -63,13 +65,20 @@ def _sum_dense(codec: Codec, terms: _Terms, out: torch.Tensor) -> None:
         chunks(term.values, step) if isinstance(term, EncodedUpdate) else codec.decode_chunks(term, len(out))
         for term, _ in terms
     ]
-    zero, partial = out.new_zeros(()), out.new_empty(step)
+    partial = codec.scratch.get("partial sum", step, torch.float32, out.device)
+    wide = codec.scratch.get("wide terms", 2 * step, torch.float64, out.device).view(2, step)
     for _, chunk in chunks(out, step):
-        total = zero
+        total, (wide_total, wide_term) = None, wide[:, : len(chunk)]
         for source, (_, share) in zip(sources, terms, strict=True):
             # Only the last addition may write to `out`, which can hold one of the terms.
-            target = chunk if source is sources[-1] else partial[: len(chunk)]
-            total = torch.add(total, next(source)[1], alpha=share, out=target)
+            target, term = chunk if source is sources[-1] else partial[: len(chunk)], next(source)[1]
+            if total is None:
+                total = torch.mul(term, share, out=target).add_(0.0)  # turns -0 into 0
+            else:
+                # Only some devices fuse the multiplication and addition. In fp64 this makes no difference, because
+                # the product of two fp32 numbers is exact.
+                alpha = float(np.float32(share))
+                total = target.copy_(wide_total.copy_(total).add_(wide_term.copy_(term), alpha=alpha))
 
 
 def _sum_sparse(codec: Codec, terms: _Terms, out: torch.Tensor, divide_by: DivideBy) -> None:
@@ -81,7 +90,8 @@ def _sum_sparse(codec: Codec, terms: _Terms, out: torch.Tensor, divide_by: Divid
             indices, values = term.indices, term.values
         else:
             indices, values = codec.decode_sparse(term, len(out))
-        out.index_add_(0, indices, values, alpha=share)
+        # On a GPU, `index_add_` would flush subnormal numbers to zero.
+        out.index_copy_(0, indices, out.index_select(0, indices).add_(values * share))
         if counts is not None:
             counts.index_add_(0, indices, torch.full_like(values, share))
     if counts is not None:

@@ -60,11 +60,11 @@ class SyncStrategy(Protocol):
         """
         return True
 
-    def send_bucket(self, index: int, interval: torch.Tensor, step: int) -> None:
-        """Start summing gradient bucket `index` across clusters, without blocking.
+    def send_bucket(self, index: int, gradient: torch.Tensor, step: int) -> None:
+        """Start summing gradient bucket `index` across clusters, without waiting for them.
 
-        `interval` is the slice of the bucket that this gateway sends. A later call to `reduce` waits for the result.
-        Not collective.
+        `gradient` is the whole bucket, summed over this cluster's ranks. It is in use until a later call to `reduce`,
+        which waits for the result. Collective over the cluster.
         """
         return
 

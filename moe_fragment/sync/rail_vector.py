@@ -3,90 +3,18 @@
 The parameters are treated as one concatenated vector. Each gateway exchanges one contiguous slice of the vector with
 other clusters, however the ranks shard it. Scattering also updates duplicates, such as a tied embedding on the last
 pipeline stage. The code calls a slice an "interval" and a duplicate a "mirror".
-
-Data moves in rounds of bounded size, and both ends of a transfer derive the same rounds from the layout. The transfers
-cannot deadlock. In each round, a rank posts all its receives and sends before it waits. The peers of the rank in the
-earliest round have therefore posted, or will post, everything that it waits for.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from itertools import zip_longest
+from functools import cached_property
 
 import torch
-import torch.distributed as dist
 
-from moe_fragment.codecs import HostCopy, host_empty
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync.canonical import CanonicalVector, FlatRun, interval, merge
-
-ROUND_ELEMENTS = 1 << 22
-"""The most elements that one rank sends to another at a time. This bounds the staging buffers on host and device."""
-
-
-@dataclass(frozen=True)
-class _Slice:
-    """A contiguous range of parameter elements that is copied between a rank and a gateway.
-
-    Attributes:
-        flat: the index of the rank's buffer that holds the range.
-        position: where the range starts in the rank's buffer.
-        offset: where the range starts in the gateway's buffer.
-        size: the number of elements.
-    """
-
-    flat: int
-    position: int
-    offset: int
-    size: int
-
-    def on_rank(self, flats: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Return this range as a view of a rank's buffers."""
-        return flats[self.flat][self.position : self.position + self.size]
-
-    def on_gateway(self, buffer: torch.Tensor) -> torch.Tensor:
-        """Return this range as a view of a gateway's buffer."""
-        return buffer[self.offset : self.offset + self.size]
-
-
-@dataclass(frozen=True)
-class _ExchangePlan:
-    """The parameter ranges that this rank exchanges with the ranks of its cluster in one round.
-
-    Both lists are indexed by the peer's local rank.
-    """
-
-    local: list[list[_Slice]]
-    """Ranges of this rank's buffers that belong to each gateway's slice of the vector."""
-    remote: list[list[_Slice]]
-    """Ranges of each rank's buffers that belong to this gateway's slice of the vector."""
-
-
-def _slices(runs: Sequence[FlatRun], low: int, high: int) -> list[_Slice]:
-    slices = []
-    for run in runs:
-        start, end = max(run.start, low), min(run.start + run.size, high)
-        if start < end:
-            slices.append(_Slice(run.flat, run.position + start - run.start, start - low, end - start))
-    return slices
-
-
-def _rounds(slices: list[_Slice]) -> list[list[_Slice]]:
-    """Cut `slices` into consecutive groups of at most `ROUND_ELEMENTS` elements."""
-    rounds: list[list[_Slice]] = []
-    room = 0
-    for piece in slices:
-        done = 0
-        while done < piece.size:
-            if not room:
-                rounds.append([])
-                room = ROUND_ELEMENTS
-            size = min(room, piece.size - done)
-            rounds[-1].append(_Slice(piece.flat, piece.position + done, piece.offset + done, size))
-            done, room = done + size, room - size
-    return rounds
+from moe_fragment.sync.sharded.redistribution import Layouts, Redistribution
 
 
 class RailVector:
@@ -119,28 +47,31 @@ class RailVector:
             (merge(runs), merge(mirrors))
         )
         _check_cover([run for owned, _ in layouts for run in owned], vector.size)
-        self.low = self.high = 0
+        self.shards: Layouts = [owned for owned, _ in layouts]
+        self.mirrors: Layouts = [copied for _, copied in layouts]
+        rails = len(fabric.gateways)
+        self.intervals = [interval(vector.size, rail, rails) for rail in range(rails)]
+        """Bounds of each rail's slice of the vector."""
+        self.low, self.high = self.intervals[fabric.lane.layout.rail] if fabric.is_gateway else (0, 0)
         """Bounds of this gateway's slice of the vector; empty on other ranks."""
-        if fabric.is_gateway:
-            self.low, self.high = interval(vector.size, fabric.lane.layout.rail, len(fabric.gateways))
-        self._owned = self._plan([owned for owned, _ in layouts])
-        self._held = self._plan([[*owned, *copied] for owned, copied in layouts])
 
-    def _plan(self, layouts: Sequence[Sequence[FlatRun]]) -> list[_ExchangePlan]:
-        """Compute which parameter ranges this rank exchanges with each rank of its cluster, round by round.
+    def on_gateways(self, bounds: Sequence[tuple[int, int]]) -> Layouts:
+        """Return the layout in which the gateway of rail r holds the range `bounds[r]` in a single buffer."""
+        layouts: list[list[FlatRun]] = [[] for _ in self.shards]
+        for gateway, (low, high) in zip(self.fabric.gateways, bounds, strict=True):
+            layouts[gateway].append(FlatRun(low, high - low, 0, 0))
+        return layouts
 
-        The plan is used to gather sharded parameters onto the gateways and to scatter them back. `layouts[i]` lists the
-        ranges of the flattened parameters that local rank i holds.
-        """
-        rails = {gateway: rail for rail, gateway in enumerate(self.fabric.gateways)}
-        local_runs = layouts[self.fabric.local_rank]
-        local = [
-            _slices(local_runs, *interval(self.vector.size, rails[rank], len(rails))) if rank in rails else []
-            for rank in range(len(layouts))
-        ]
-        remote = [_slices(layout, self.low, self.high) for layout in layouts]
-        rounds = ([slices or [] for slices in row] for row in zip_longest(*map(_rounds, local + remote)))
-        return [_ExchangePlan(row[: len(local)], row[len(local) :]) for row in rounds]
+    @cached_property
+    def _gather(self) -> Redistribution:
+        return Redistribution(
+            self.shards, self.on_gateways(self.intervals), self.fabric.local_rank, self.dtype
+        )
+
+    @cached_property
+    def _scatter(self) -> Redistribution:
+        held = [[*owned, *copied] for owned, copied in zip(self.shards, self.mirrors, strict=True)]
+        return Redistribution(self.on_gateways(self.intervals), held, self.fabric.local_rank, self.dtype)
 
     @property
     def size(self) -> int:
@@ -157,7 +88,6 @@ class RailVector:
             if first < last:
                 yield name, first - start, last - first, first - self.low
 
-    @torch.no_grad()
     def collect(self, flats: Sequence[torch.Tensor], *, out: torch.Tensor | None = None) -> torch.Tensor:
         """Gather the sharded parameters or gradients onto the cluster's gateways.
 
@@ -167,91 +97,15 @@ class RailVector:
         `flats` are 1-D buffers with this rank's part of the parameters or gradients. They may be on any device.
         """
         buffer = torch.empty(self.size, dtype=self.dtype) if out is None else out
-        for direct, plan in self._split_direct(self._owned, flats):
-            for piece in direct:
-                piece.on_gateway(buffer).copy_(piece.on_rank(flats))
-            sent = [HostCopy.of(_cat(flats, slices, self.dtype)) for slices in plan.local]
-            expected = [torch.empty(_length(slices), dtype=self.dtype) for slices in plan.remote]
-            arrived = self._exchange([copy.wait() for copy in sent], expected)
-            for piece, data in _message_parts(plan.remote, arrived):
-                piece.on_gateway(buffer).copy_(data)
+        self._gather.copy(self.fabric, flats, [buffer])
         return buffer
 
-    @torch.no_grad()
     def distribute(self, interval: torch.Tensor, flats: Sequence[torch.Tensor]) -> None:
         """Scatter `interval`, each gateway's slice of the flattened parameters, into the ranks' buffers, `flats`.
 
         Ranks that hold a duplicate of a parameter, such as a tied embedding, receive it too.
         """
-        device = next((flat.device for flat in flats), interval.device)
-
-        def empty(slices: list[_Slice]) -> torch.Tensor:
-            return host_empty((_length(slices),), self.dtype, device)
-
-        for direct, plan in self._split_direct(self._held, flats):
-            for piece in direct:
-                piece.on_rank(flats).copy_(piece.on_gateway(interval).to(self.dtype))
-            sent = [empty(slices) for slices in plan.remote]
-            for piece, data in _message_parts(plan.remote, sent):
-                data.copy_(piece.on_gateway(interval))
-            arrived = self._exchange(sent, [empty(slices) for slices in plan.local])
-            for piece, data in _message_parts(plan.local, arrived):
-                piece.on_rank(flats).copy_(data, non_blocking=True)
-
-    def _split_direct(
-        self, plans: list[_ExchangePlan], flats: Sequence[torch.Tensor]
-    ) -> Iterator[tuple[list[_Slice], _ExchangePlan]]:
-        """Yield each round as (ranges that need no staging buffer, plan of the remaining ranges).
-
-        A gateway copies its own ranges directly if its buffers, `flats`, are in host memory.
-        """
-        rank, on_host = self.fabric.local_rank, all(flat.device.type == "cpu" for flat in flats)
-        for plan in plans:
-            direct: list[_Slice] = []
-            local, remote = list(plan.local), list(plan.remote)
-            if on_host:
-                direct, local[rank], remote[rank] = local[rank], [], []
-            yield direct, _ExchangePlan(local, remote)
-
-    def _exchange(self, send: list[torch.Tensor], arrived: list[torch.Tensor]) -> list[torch.Tensor]:
-        """Run an all-to-all among the ranks of this cluster, and return `arrived`.
-
-        `send[i]` goes to local rank i, and `arrived[i]` receives the data from that rank. The tensor that this rank
-        sends to itself is placed in `arrived` without a copy.
-        """
-        works = []
-        for peer, data in enumerate(arrived):
-            if peer == self.fabric.local_rank:
-                arrived[peer] = send[peer]
-            elif data.numel():
-                works.append(dist.irecv(data, src=peer, group=self.fabric.control))
-        for peer, data in enumerate(send):
-            if peer != self.fabric.local_rank and data.numel():
-                works.append(dist.isend(data, dst=peer, group=self.fabric.control))
-        with self.fabric.clock.waiting(local=True):
-            for work in works:
-                assert work is not None
-                work.wait()
-        return arrived
-
-
-def _cat(flats: Sequence[torch.Tensor], slices: list[_Slice], dtype: torch.dtype) -> torch.Tensor:
-    if not slices:
-        return torch.empty(0, dtype=dtype)
-    return torch.cat([piece.on_rank(flats) for piece in slices])
-
-
-def _message_parts(
-    ranges: list[list[_Slice]], messages: list[torch.Tensor]
-) -> Iterator[tuple[_Slice, torch.Tensor]]:
-    """Pair each range with a view of its data. `messages[i]` is the concatenation of `ranges[i]`."""
-    for slices, message in zip(ranges, messages, strict=True):
-        if slices:
-            yield from zip(slices, message.split([piece.size for piece in slices]), strict=True)
-
-
-def _length(slices: list[_Slice]) -> int:
-    return sum(piece.size for piece in slices)
+        self._scatter.copy(self.fabric, [interval], flats)
 
 
 def _check_cover(runs: list[FlatRun], total: int) -> None:

@@ -11,6 +11,7 @@ import torch
 
 from moe_fragment.codecs.chunks import chunk_size, chunks
 from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.sharded.vector import ShardedVector
 
 OUTER, VELOCITY = "outer_weight", "outer_velocity"
 """Checkpoint tensor kinds for the global weights and the outer momentum."""
@@ -33,8 +34,10 @@ Reader = Callable[[str, str, int, int], torch.Tensor]
 """Reads a slice of a checkpoint tensor: (kind, parameter name, offset, size) -> fp32 [size]."""
 
 
-def split_interval(vector: RailVector, kind: str, interval: torch.Tensor) -> Iterator[StoredPiece]:
-    """Split this gateway's shard of the sync state into one tensor per parameter, for a checkpoint.
+def split_interval(
+    vector: RailVector | ShardedVector, kind: str, interval: torch.Tensor
+) -> Iterator[StoredPiece]:
+    """Split this rank's shard of the sync state into one tensor per parameter, for a checkpoint.
 
     `interval` is the shard as a 1-D tensor, and `vector` describes its layout. `kind` names the state, such as global
     weights or outer momentum.
@@ -43,13 +46,15 @@ def split_interval(vector: RailVector, kind: str, interval: torch.Tensor) -> Ite
         yield kind, name, offset, interval[start : start + size]
 
 
-def read_interval(vector: RailVector, kind: str, read: Reader) -> torch.Tensor:
-    """Read this gateway's shard of the sync state from a checkpoint, as one 1-D fp32 tensor.
+def read_interval(
+    vector: RailVector | ShardedVector, kind: str, read: Reader, *, out: torch.Tensor | None = None
+) -> torch.Tensor:
+    """Read this rank's shard of the sync state from a checkpoint, as one 1-D fp32 tensor.
 
     The checkpoint stores the state per parameter. `vector` says which parts of which parameters are in the shard.
-    `kind` selects the state to read, such as global weights or outer momentum.
+    `kind` selects the state to read, such as global weights or outer momentum. The result is new unless `out` is given.
     """
-    interval = torch.empty(vector.size, dtype=torch.float32)
+    interval = torch.empty(vector.size, dtype=torch.float32) if out is None else out
     for name, offset, size, start in vector.pieces():
         interval[start : start + size] = read(kind, name, offset, size)
     return interval

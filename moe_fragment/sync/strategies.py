@@ -75,9 +75,9 @@ class AllReduceStrategy(SyncStrategy):
         self._first_bucket = len(layout.groups)
         self.buckets = [sync.vector for sync in self._syncs[self._first_bucket :]]
 
-    def send_bucket(self, index: int, interval: torch.Tensor, step: int) -> None:
+    def send_bucket(self, index: int, gradient: torch.Tensor, step: int) -> None:
         index += self._first_bucket
-        self._syncs[index].send(interval, seed=step * len(self._syncs) + index, early=True)
+        self._syncs[index].send_bucket(gradient, seed=step * len(self._syncs) + index)
 
     def reduce(self, flats: Sequence[torch.Tensor], *, step: int, overlap: Callable[[], None]) -> float:
         seed = step * len(self._syncs)

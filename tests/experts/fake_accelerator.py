@@ -32,6 +32,7 @@ from moe_fragment.models.activation_checkpointing import _contexts
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.sync import rail_vector as vector
 from moe_fragment.sync.canonical import CanonicalVector, FlatRun
+from moe_fragment.sync.sharded import redistribution
 from tests.experts.test_cross_cluster import fragments
 from tests.fabric.pair import together
 from tests.patience import scale_timeout
@@ -216,7 +217,7 @@ def main() -> None:
     patches = [
         mock.patch.object(staging, "_ASYNC_DEVICES", (KIND,)),
         mock.patch.object(staging, "host_empty", host_empty),
-        mock.patch.object(vector, "host_empty", host_empty),
+        mock.patch.object(redistribution, "host_empty", host_empty),
         mock.patch.object(torch, "Event", mock.MagicMock()),
         # A cluster of one rank sends to itself; a dispatch mode gets in the way of the real one.
         mock.patch.object(

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 
 from moe_fragment.sync import CanonicalVector, Run
 from moe_fragment.sync.canonical import interval, merge
-from moe_fragment.sync.rail_vector import _check_cover, _slices
+from moe_fragment.sync.rail_vector import _check_cover
+from moe_fragment.sync.sharded.redistribution import overlaps
 
 SIZES = st.dictionaries(st.text("abc.", min_size=1, max_size=4), st.integers(1, 9), min_size=1, max_size=8)
 
@@ -56,9 +57,9 @@ def test_intervals_tile_the_vector(total: int, parts: int) -> None:
 
 
 def test_slices_cut_runs_at_the_interval() -> None:
-    (piece,) = _slices([Run(start=10, size=10, flat=1, position=3)], 12, 15)
-    assert (piece.flat, piece.position, piece.offset, piece.size) == (1, 5, 0, 3)
-    assert _slices([Run(start=10, size=10, flat=1, position=3)], 20, 30) == []
+    held = [Run(start=10, size=10, flat=1, position=3)]
+    assert [*overlaps(held, [Run(12, 3, 0, 0)])] == [(Run(12, 3, 1, 5), Run(12, 3, 0, 0))]
+    assert [*overlaps(held, [Run(20, 10, 0, 0)])] == []
 
 
 def test_an_element_held_twice_or_never_is_an_error() -> None:

@@ -11,9 +11,9 @@ from moe_fragment.codecs import Codec, chunks, parse_codec
 from moe_fragment.codecs.stages.floats import Bf16
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.wire import Frame, kind_name
-from moe_fragment.sync import Guard, OuterSGD, Rounds, checksum, norms, rail_vector
-from moe_fragment.sync.diloco_state import DiLoCoFragment
+from moe_fragment.sync import Guard, OuterSGD, Rounds, checksum, norms
 from moe_fragment.sync.error_feedback import EncodedUpdate
+from moe_fragment.sync.sharded import redistribution
 from tests.codecs.test_chunks import gaussian
 from tests.fabric.pair import ends_of, fabrics, together
 from tests.sync.copies import Copy, stored, synced
@@ -28,7 +28,7 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     assert chunks.CHUNK_ELEMENTS % norms.CHUNK == 0
     monkeypatch.setattr(chunks, "CHUNK_ELEMENTS", 1024)
     monkeypatch.setattr(norms, "CHUNK", 256)
-    monkeypatch.setattr(rail_vector, "ROUND_ELEMENTS", 999)
+    monkeypatch.setattr(redistribution, "ROUND_ELEMENTS", 999)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,8 @@ def test_outer_steps_equal_whole_vector_arithmetic(
 @pytest.mark.parametrize("spec", ["sign", "fp4", SPARSE], ids=str)
 def test_error_norms_equal_those_of_whole_vectors(spec: Any) -> None:
     codec, update = parse_codec(spec), gaussian(SIZE)
-    own = EncodedUpdate(codec, update.clone(), None, seed=0)
+    work = update.clone()
+    own = EncodedUpdate(codec, codec.encode(update), work, work)
     sent = codec.decode(own.payload, SIZE)
     assert own.decode() == [norms.square_norm(part) for part in (update - sent, update - sent + sent, sent)]
 
@@ -91,10 +92,10 @@ def test_checksum_equals_its_definition(first: int) -> None:
 
 def test_checksum_before_the_vote_is_that_of_the_updated_weights() -> None:
     copy, mean = Copy({"w": SIZE}), gaussian(SIZE)
-    fragment = DiLoCoFragment(copy.vector(fabrics(1)[0], copy.sizes), copy.masters(), None)
+    [fragment] = synced(fabrics(1)[0], copy, ROUNDS).fragments
     for _ in range(2):
         announced = fragment.checksum_after(ROUNDS.outer, mean)
-        fragment.velocity = ROUNDS.outer.step_in_place(fragment.outer, fragment.velocity, mean)
+        fragment.velocity = fragment.step(ROUNDS.outer, fragment.velocity, mean)
         assert announced == checksum(fragment.outer, 0)
 
 

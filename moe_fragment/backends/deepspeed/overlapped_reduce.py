@@ -22,7 +22,6 @@ import torch.distributed as dist
 
 from moe_fragment.backends.base import Backend
 from moe_fragment.backends.deepspeed.engine import require_zero_1_or_2
-from moe_fragment.codecs import HostCopy
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.sync import RailVector
 
@@ -34,8 +33,8 @@ class OverlappedReducer:
 
     Args:
         parts: the layout of each bucket: which parameters it holds, and at which offsets.
-        send: called as `send(bucket_index, values, step)` to start a cross-cluster all-reduce. `values` is this
-            gateway's slice of the bucket.
+        send: called as `send(bucket_index, values, step)` to start a cross-cluster all-reduce. `values` is the
+            bucket's sum over this cluster.
     """
 
     def __init__(
@@ -104,4 +103,4 @@ class OverlappedReducer:
         if self._engine.width > 1:
             with part.fabric.clock.waiting(local=True):
                 dist.all_reduce(total, group=self._engine.deepspeed.data_parallel_group)
-        self._send(index, HostCopy.of(total[part.low : part.high]).wait(), self._step)
+        self._send(index, total, self._step)

@@ -7,7 +7,8 @@ from unittest import mock
 import pytest
 import torch
 
-from moe_fragment.sync import CanonicalVector, FlatRun, RailVector, rail_vector
+from moe_fragment.sync import CanonicalVector, FlatRun, RailVector
+from moe_fragment.sync.sharded import redistribution
 from tests.fleet.harness import Fleets, Rank
 
 SIZES = (5, 40, 1, 17, 2, 33, 3)
@@ -22,12 +23,12 @@ def round_trip(rank: Rank, round_elements: int) -> None:
     if rank.place.rank:
         mirrors.append(FlatRun(0, SIZES[0], len(parts), 0))
         parts.append(whole[: SIZES[0]])
-    with mock.patch.object(rail_vector, "ROUND_ELEMENTS", round_elements):
+    with mock.patch.object(redistribution, "ROUND_ELEMENTS", round_elements):
         vector = RailVector(rank.fabric, CanonicalVector({"w": len(whole)}), runs, mirrors=mirrors)
-    flats = [part.clone() for part in parts]
-    interval = vector.collect(flats)
-    assert torch.equal(interval, whole[vector.low : vector.high])
-    vector.distribute(-interval, flats)
+        flats = [part.clone() for part in parts]
+        interval = vector.collect(flats)
+        assert torch.equal(interval, whole[vector.low : vector.high])
+        vector.distribute(-interval, flats)
     assert torch.equal(torch.cat(flats), -torch.cat(parts))
 
 

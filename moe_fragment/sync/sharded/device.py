@@ -1,0 +1,57 @@
+"""Moves chunks of sync state between host memory and the device that computes on them.
+
+The copies block, so the host may reuse a buffer at once. If the device is the CPU, nothing is copied.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import Any
+
+import torch
+
+_MIN_PINNED_BYTES = 1 << 25
+"""Smaller allocations may share a memory page, and a page can be pinned only once."""
+
+
+def pin(buffer: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Pin a large host tensor in place for fast copies to a CUDA or ROCm `device`, and return the tensor."""
+    # PyTorch's pinned allocator would round the size up to a power of two.
+    if device.type == "cuda" and buffer.nbytes >= _MIN_PINNED_BYTES:
+        cuda: Any = torch.cuda
+        runtime, address = cuda.cudart(), buffer.data_ptr()
+        cuda.check_error(runtime.cudaHostRegister(address, buffer.nbytes, 0))
+        weakref.finalize(buffer.untyped_storage(), runtime.cudaHostUnregister, address).atexit = False
+    return buffer
+
+
+@contextmanager
+def staged(tensor: torch.Tensor, device: torch.device, *, read: bool = True) -> Iterator[torch.Tensor]:
+    """Provide `tensor` on `device` for modification, and write the result back.
+
+    With `read=False`, the initial values are undefined, which saves a copy.
+    """
+    if tensor.device.type == device.type:
+        yield tensor
+        return
+    copy = tensor.to(device) if read else torch.empty_like(tensor, device=device)
+    yield copy
+    tensor.copy_(copy)
+
+
+@contextmanager
+def background_stream(device: torch.device) -> Iterator[None]:
+    """Run this thread's kernels on a separate stream, so that they do not queue behind those of training."""
+    if device.type == "cpu":
+        yield
+        return
+    with torch.accelerator.device_index(device.index), _stream(device):
+        yield
+
+
+@cache  # the allocator keeps a memory pool for each stream
+def _stream(device: torch.device) -> torch.Stream:
+    return torch.Stream(device)
