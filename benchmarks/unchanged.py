@@ -49,7 +49,9 @@ def trained(source: Path, recipe: Path, settings: list[str], out: Path) -> dict[
     subprocess.run(command, cwd=source, env=environment, stdout=sys.stderr, check=True)
     result = {"losses": torch.tensor(RunLog(out / "run").steps.loss.tolist(), dtype=torch.float64)}
     for path in out.rglob(f"step-{STEPS:08}/*.safetensors"):
-        result |= {f"{path.relative_to(out)} {key}": tensor for key, tensor in load_file(path).items()}
+        result |= {
+            f"{path.relative_to(out)} {key}": tensor for key, tensor in load_file(path).items() if "|" in key
+        }
     return result
 
 

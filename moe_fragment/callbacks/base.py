@@ -55,7 +55,10 @@ class Callback:
         """Handle a held-out loss, in nats per token, that was passed to `FleetManager.log_evaluation`."""
 
     def post_checkpoint(self, path: Path) -> None:
-        """Handle the checkpoint that this cluster has just completed at `path`."""
+        """Handle the checkpoint that this cluster has just completed at `path`.
+
+        Periodic checkpoints are written in the background, so the model may be some steps ahead of the checkpoint.
+        """
 
     def on_membership_change(self, joined: Sequence[str], lost: Sequence[str]) -> None:
         """Handle clusters that joined or left the running fleet, given by name."""

@@ -10,7 +10,6 @@ the ZeRO stage and the expert placement may therefore change between saving and 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import torch
 
@@ -21,6 +20,7 @@ from moe_fragment.sync.state import Reader
 
 WEIGHT = "weight"
 KINDS = (WEIGHT, *MOMENTS)
+_READ_ELEMENTS = 2**20
 
 
 def owned_ranges(shards: ShardedState) -> Iterator[tuple[str, Shard, torch.Tensor]]:
@@ -41,11 +41,12 @@ def owned_ranges(shards: ShardedState) -> Iterator[tuple[str, Shard, torch.Tenso
 
 def step_counts(shards: ShardedState) -> dict[str, float]:
     """Return the optimizer's step count for each parameter of which this rank owns a shard."""
-    return {
-        shard.name: float(moments["step"])
-        for shard in shards.shards
-        if "step" in (moments := shards.moments(shard.flat))
+    counts = {  # once per buffer, because reading a count may synchronize with the GPU
+        flat: float(moments["step"])
+        for flat in {shard.flat for shard in shards.shards}
+        if "step" in (moments := shards.moments(flat))
     }
+    return {shard.name: counts[shard.flat] for shard in shards.shards if shard.flat in counts}
 
 
 @torch.no_grad()
@@ -53,30 +54,35 @@ def restore(shards: ShardedState, read: Reader, steps: dict[str, float], *, mome
     """Load this rank's part of the fp32 master weights and optimizer state from a checkpoint.
 
     `steps` maps each parameter name to its optimizer step count. With `moments=False`, only the weights are loaded.
+    Optimizer state is overwritten in place, and reset where none is loaded.
 
     This function is not collective, so it may fail on just one rank. After all ranks have succeeded, call
     `shards.publish_masters()` to copy the loaded weights into the model.
     """
-    fresh: dict[int, dict[str, Any]] = {}
+    by_flat: dict[int, list[Shard]] = {}
     for shard in [*shards.shards, *shards.mirrors]:
-        master = shards.masters()[shard.flat]
-        end = shard.position + shard.size
-        master.data[shard.position : end] = read(WEIGHT, shard.name, shard.offset, shard.size).to(
-            master.device
-        )
-        if not moments or shard.name not in steps:
-            continue
-        kinds = shards.moment_kinds(shard.flat)
-        if shard.flat not in fresh:
-            fresh[shard.flat] = {kind: torch.zeros_like(master) for kind in kinds}
-            fresh[shard.flat]["step"] = torch.tensor(steps[shard.name], dtype=torch.float32)
-        held = fresh[shard.flat]
-        for kind in kinds:
-            held[kind][shard.position : end] = read(kind, shard.name, shard.offset, shard.size).to(
-                master.device
+        by_flat.setdefault(shard.flat, []).append(shard)
+    masters = shards.masters()
+    for flat, parts in by_flat.items():
+        _read_into(masters[flat].data, read, WEIGHT, parts)
+        stepped, current = [part for part in parts if moments and part.name in steps], shards.moments(flat)
+        if stepped:
+            state = {"step": torch.tensor(steps[stepped[0].name], dtype=torch.float32)}
+            for kind in shards.moment_kinds(flat):
+                state[kind] = current[kind].zero_() if kind in current else torch.zeros_like(masters[flat])
+                _read_into(state[kind], read, kind, stepped)
+            shards.set_moments(flat, state)
+        elif current:
+            shards.set_moments(flat, {})
+
+
+def _read_into(flat: torch.Tensor, read: Reader, kind: str, parts: list[Shard]) -> None:
+    for shard in parts:
+        for start in range(0, shard.size, _READ_ELEMENTS):
+            size = min(_READ_ELEMENTS, shard.size - start)
+            flat.narrow(0, shard.position + start, size).copy_(
+                read(kind, shard.name, shard.offset + start, size)
             )
-    for flat, held in fresh.items():
-        shards.set_moments(flat, held)
 
 
 def trunk_checksum(shards: ShardedState, fabric: Fabric) -> int:

@@ -2,23 +2,34 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
+import logging
 import re
+from collections.abc import Callable
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
+
+from moe_fragment.checkpoint.background import BackgroundWriter
 from moe_fragment.checkpoint.canonical_state import step_counts
 from moe_fragment.checkpoint.compatibility import check_compatible
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, Manifest, save
 from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.checkpoint.retention import ProtectedSteps
 from moe_fragment.checkpoint.snapshot import rank_tensors, restore_rank, sync_reader
 from moe_fragment.checkpoint.train_state import TrainState
-from moe_fragment.checkpoint.user_state import Stateful, collect_user_state, load_user_state, serialize
+from moe_fragment.checkpoint.user_state import Stateful, collect_user_state, read_user_state, serialize
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.peft_support import peft_configs
 from moe_fragment.models.pretrained.loading import GENERATION
-from moe_fragment.run_directory import RunLock, saved_steps
+from moe_fragment.run_directory import RunLock
 from moe_fragment.schema import ConfigError
+
+log = logging.getLogger(__name__)
 
 
 class Checkpointer:
@@ -26,17 +37,14 @@ class Checkpointer:
 
     def __init__(self, directory: Path, fabric: Fabric, state: TrainState, *, keep: int) -> None:
         self.directory, self.fabric, self.state = directory, fabric, state
-        self.common_step: int | None = None
-        """The newest step that all clusters are known to have saved. Its checkpoint is never deleted."""
+        self.protected = ProtectedSteps(lockstep=state.lockstep)
         self.restored_steps: dict[str, int] = {}
         """The step from which each registered object was restored, or 0 if it kept its initial state."""
         self.data_split: dict[str, Any] = {}
         """How the data is divided among the clusters, if the data source says so."""
-        self._first_unconfirmed: int | None = None
-        """The first step saved after `common_step` that other clusters may not have saved yet.
-
-        Its checkpoint is not deleted, because it may become the newest one that all clusters have.
-        """
+        self.writer = BackgroundWriter(fabric)
+        self._has_tokenizer = self._has_warned = False
+        self._user_loaders: dict[str, Callable[[Stateful], int]] = {}
         self._name, self._keep = fabric.names[fabric.cluster], keep
         self._registered: dict[str, Stateful] = {}
         self._lock: RunLock | None = None
@@ -74,15 +82,51 @@ class Checkpointer:
         if self.fabric.local_rank == 0 and self._lock is None:
             self._lock = RunLock(self.directory)
 
-    def save(self, progress: Progress, *, scheduled: bool = True) -> None:
+    def save(self, progress: Progress, *, scheduled: bool = True, background: bool = False) -> None:
         """Write a checkpoint. Collective over the cluster.
 
         Pass `scheduled=False` if the other clusters may not save a checkpoint at this step. No old checkpoints are then
         deleted, because the fleet may need them to resume from a common step.
 
+        With `background`, return as soon as the state is copied to host memory; `writer.collect` gives the outcome. If
+        the copy does not fit, the checkpoint is written before this method returns.
+
         Raises:
             CheckpointError: the checkpoint cannot be written. Earlier ones are untouched.
         """
+        self.wait()
+        rank, (manifest, tensors) = self.fabric.local_rank, self._collect(progress)
+        write = partial(
+            save,
+            self.directory,
+            manifest,
+            rank=rank,
+            keep=self._keep if scheduled else None,
+            protect=self.protected.steps,
+        )
+        if not (background and self._start_writer(progress.step, tensors, write)):
+            write(tensors, gather=self.fabric.cluster_gather, beside=self._write_tokenizer)
+        if scheduled and self._is_fleet_complete:
+            self.protected.add(progress.step, background=background)
+
+    def wait(self) -> None:
+        """Block until no checkpoint is being written in the background. Not collective."""
+        self.writer.wait()
+
+    def _start_writer(self, step: int, tensors: dict[str, torch.Tensor], write: Callable[..., Path]) -> bool:
+        if not self._has_tokenizer:  # tokenizers are not thread-safe
+            with contextlib.suppress(OSError):  # the blocking save reports it
+                self._write_tokenizer()
+        if not self.fabric.cluster_min(int(self._has_tokenizer)):
+            return False
+        problem = self.writer.start(step, tensors, write)
+        if problem and not self._has_warned and self.fabric.local_rank == 0:
+            self._has_warned = True
+            log.warning("checkpoints pause training, because %s; give the job more host memory", problem)
+        return not problem
+
+    def _collect(self, progress: Progress) -> tuple[Manifest, dict[str, torch.Tensor]]:
+        """Return the manifest, and this rank's tensors, which share memory with the training state."""
         state, rank = self.state, self.fabric.local_rank
         steps: dict[str, float] = {}
         for part in self.fabric.cluster_gather(step_counts(state.shards)):
@@ -94,13 +138,13 @@ class Checkpointer:
             **asdict(progress),
             cluster=self._name,
             data=state.data_fingerprint,
-            data_split=self.data_split,
+            data_split=copy.deepcopy(self.data_split),
             placement=state.placement,
             model=state.info.config,
             sizes=state.shards.canonical_sizes,
             steps=steps,
             shapes=state.shapes,
-            sync=state.sync.state_dict(),
+            sync=copy.deepcopy(state.sync.state_dict()),
             optimizer=state.shards.optimizer,
             absent=[name for cluster, name in enumerate(self.fabric.names) if cluster not in needed],
             chain=state.info.pipeline_layers,
@@ -108,23 +152,8 @@ class Checkpointer:
             user_state=user_state,
             peft={} if state.info.base else peft_configs(state.model),
         )
-        save(
-            self.directory,
-            manifest,
-            rank_tensors(state.shards, state.sync, state.model, rank, first=state.saves_buffers)
-            | user_tensors,
-            beside=self._write_tokenizer if rank == 0 and state.tokenizer is not None else None,
-            rank=rank,
-            gather=self.fabric.cluster_gather,
-            keep=self._keep if scheduled else None,
-            protect=[step for step in (self.common_step, self._first_unconfirmed) if step is not None],
-        )
-        if not scheduled or (not is_pipeline and self.fabric.contributing != self.fabric.all_clusters):
-            return
-        if self.state.lockstep:
-            self.common_step = progress.step
-        elif self._first_unconfirmed is None:
-            self._first_unconfirmed = progress.step
+        tensors = rank_tensors(state.shards, state.sync, state.model, rank, first=state.saves_buffers)
+        return manifest, tensors | user_tensors
 
     def load(
         self, checkpoint: Checkpoint, *, residuals: bool = True
@@ -132,7 +161,8 @@ class Checkpointer:
         """Load this rank's training state from a checkpoint.
 
         This method does not communicate. Once it has succeeded on all ranks, call `publish_masters` to copy the loaded
-        master weights into the model. With `residuals=False`, the codecs' error feedback is reset instead of loaded.
+        master weights into the model, and `load_registered`. If it fails, another checkpoint can be loaded instead.
+        With `residuals=False`, the codecs' error feedback is reset instead of loaded.
 
         Returns:
             The saved training progress, and a list of warnings to log. Each warning is (event kind, message).
@@ -156,10 +186,19 @@ class Checkpointer:
             raise
         except ValueError as error:
             raise ConfigError(f"{checkpoint.path}: {error}") from None
-        for name, stateful in self._registered.items():
-            if step := load_user_state(checkpoint, name, stateful, rank, self.fabric.local_ranks):
-                self.restored_steps[name] = step
+        self._user_loaders = {
+            name: read_user_state(checkpoint, name, rank, self.fabric.local_ranks)
+            for name in self._registered
+        }
+        self.protected = ProtectedSteps(lockstep=state.lockstep)
         return manifest.progress(), events
+
+    def load_registered(self) -> None:
+        """Give the registered objects the state that `load` has read. Raise `CheckpointError` if one rejects it."""
+        loaders, self._user_loaders = self._user_loaders, {}
+        for name, load in loaders.items():
+            if step := load(self._registered[name]):
+                self.restored_steps[name] = step
 
     def validate(self, checkpoint: Checkpoint, *, any_placement: bool = False) -> None:
         """Check that a checkpoint was saved by this cluster and for this model, or raise `CheckpointError`.
@@ -171,6 +210,9 @@ class Checkpointer:
 
     def _write_tokenizer(self) -> None:
         """Save the tokenizer and generation config, which an export needs."""
+        if self.fabric.local_rank or self.state.tokenizer is None:
+            self._has_tokenizer = True
+            return
         folder = self.directory / "tokenizer"
         folder.mkdir(exist_ok=True)  # transformers would only log a failure to create it
         try:
@@ -179,19 +221,25 @@ class Checkpointer:
             raise OSError(str(error)) from None
         if self.state.info.generation_config is not None:
             (self.directory / GENERATION).write_bytes(self.state.info.generation_config)
+        self._has_tokenizer = True
+
+    @property
+    def _is_fleet_complete(self) -> bool:
+        return bool(self.state.info.pipeline_layers) or self.fabric.contributing == self.fabric.all_clusters
+
+    def confirm_idle(self, step: int) -> None:
+        """Record that no cluster runs training step `step` before its background save has finished."""
+        if self._is_fleet_complete:
+            self.protected.confirm_idle(step)
 
     def confirm_step(self, step: int) -> None:
-        """Record that all clusters have reached `step`.
-
-        Reaching `step` implies that every cluster has saved the periodic checkpoints up to that step. The newest such
-        checkpoint is protected from deletion, so that the whole fleet can resume from it.
-        """
-        if self._first_unconfirmed is not None:
-            self.common_step = max(saved for saved in saved_steps(self.directory) if saved <= step)
-            self._first_unconfirmed = None
+        """Record that all present clusters have reached `step`, which can allow old checkpoints to be deleted."""
+        if self._is_fleet_complete:
+            self.protected.confirm_step(step)
 
     def close(self) -> None:
-        """Release the lock on the run directory."""
+        """Finish the background save, and release the lock on the run directory."""
+        self.writer.close()
         if self._lock is not None:
             self._lock.release()
             self._lock = None

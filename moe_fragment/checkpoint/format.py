@@ -10,10 +10,11 @@ write disjoint ranges, from which any other sharding can be assembled.
 
 from __future__ import annotations
 
-import hashlib
+import contextlib
 import logging
 import math
 import shutil
+from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -23,9 +24,9 @@ import torch
 from pydantic import TypeAdapter, ValidationError
 
 from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.checkpoint.rank_file import CHUNK_BYTES, RankFile, Tensors, hash_file, write_rank_file
 from moe_fragment.checkpoint.retention import fsync_path, keep_only, promote_checkpoint
-from moe_fragment.checkpoint.safetensors_writer import save_file
-from moe_fragment.models.pretrained.tensors import FileTensor, open_safetensors
+from moe_fragment.models.pretrained.tensors import open_safetensors
 from moe_fragment.placement import Placement, PlacementError
 from moe_fragment.run_directory import (
     MANIFEST,
@@ -160,7 +161,7 @@ _FIELDS = TypeAdapter(Manifest)
 def save(
     run: Path,
     manifest: Manifest,
-    tensors: dict[str, torch.Tensor],
+    tensors: Tensors,
     *,
     rank: int,
     gather: Callable[[Any], list[Any]],
@@ -187,15 +188,16 @@ def save(
     final = final_path(run, manifest.step)
     partial = partial_path(run, manifest.step)
     if rank == 0:
-        keep_only(run, saved_steps(run))
+        with contextlib.suppress(OSError):  # writing reports the problem to all ranks
+            keep_only(run, saved_steps(run))
     gather(None)
-    files = gather(_catch_io_error(_write_part, partial, f"rank-{rank:05d}.safetensors", tensors, beside))
+    files = gather(_catch_error(_write_part, partial, f"rank-{rank:05d}.safetensors", tensors, beside))
     failed = next((file["error"] for file in files if "error" in file), None)
     if rank == 0:
         outcome = (
             {"error": failed}
             if failed
-            else _catch_io_error(_finish, run, partial, manifest, files, keep, protect)
+            else _catch_error(_finish, run, partial, manifest, files, keep, protect)
         )
         if "error" in outcome:
             shutil.rmtree(partial, ignore_errors=True)
@@ -230,22 +232,21 @@ def seal(run: Path, manifest: Manifest, parts: Sequence[Path]) -> None:
         raise CheckpointError(f"{final_path(run, manifest.step)}: cannot be written ({error})") from None
 
 
-def _catch_io_error(function: Callable[..., dict[str, Any]], *arguments: Any) -> dict[str, Any]:
-    """Call `function` and return I/O errors as a value, because raising would leave the other ranks waiting."""
+def _catch_error(function: Callable[..., dict[str, Any]], *arguments: Any) -> dict[str, Any]:
+    """Call `function` and return any error as a value, because raising would leave the other ranks waiting."""
     try:
         return function(*arguments)
-    except OSError as error:
-        return {"error": str(error)}
+    except Exception as error:
+        return {"error": str(error) or repr(error)}
 
 
 def _write_part(
-    partial: Path, name: str, tensors: dict[str, torch.Tensor], beside: Callable[[], None] | None
+    partial: Path, name: str, tensors: Tensors, beside: Callable[[], None] | None
 ) -> dict[str, Any]:
     partial.mkdir(parents=True, exist_ok=True)
     if beside is not None:
         beside()
-    save_file(tensors, partial / name)
-    return {"name": name, **_fsync_and_hash(partial / name), "tensors": sorted(tensors)}
+    return write_rank_file(partial / name, tensors)
 
 
 def _finish(
@@ -272,7 +273,7 @@ def _write_manifest(partial: Path, manifest: Manifest, files: list[dict[str, Any
 
 
 class Checkpoint:
-    """Reads one cluster's checkpoint directory. File sizes are checked on opening, and hashes on first access.
+    """Reads one cluster's checkpoint directory. File sizes are checked on opening, and data as it is read.
 
     Raises:
         CheckpointError: the checkpoint is missing, corrupt or of an unsupported version.
@@ -284,8 +285,7 @@ class Checkpoint:
         self.digest = digest
         """The manifest's hash. It identifies the whole checkpoint, because the manifest lists every file's hash."""
         self._pieces: dict[tuple[str, str], list[tuple[int, str, str]]] = {}
-        self._files: dict[str, dict[str, FileTensor]] = {}
-        self._hashes: dict[str, str] = {}
+        self._files: dict[str, RankFile] = {}
         try:
             self.manifest = Manifest.from_json(fields, str(path / MANIFEST))
         except CheckpointError as error:
@@ -296,8 +296,7 @@ class Checkpoint:
             )
         try:
             for file in fields["files"]:
-                self._check_size(path / file["name"], file["bytes"])
-                self._hashes[file["name"]] = file["blake2b"]
+                self._files[file["name"]] = RankFile(path, file)
                 for key in file["tensors"]:
                     kind, name, offset = key.split("|")
                     self._pieces.setdefault((kind, name), []).append((int(offset), file["name"], key))
@@ -305,14 +304,8 @@ class Checkpoint:
             raise
         except (KeyError, TypeError, ValueError, AttributeError):
             raise DamagedError(f"{path / MANIFEST}: its list of files is damaged") from None
-
-    @staticmethod
-    def _check_size(path: Path, expected: int) -> None:
-        if not path.is_file():
-            raise DamagedError(f"{path}: missing from the checkpoint")
-        size = path.stat().st_size
-        if size != expected:
-            raise DamagedError(f"{path}: the file has {size} bytes, expected {expected}")
+        for pieces in self._pieces.values():
+            pieces.sort()
 
     def verify(self, rank: int = 0, ranks: int = 1) -> None:
         """Verify the hashes of all files, or of this rank's share of them.
@@ -320,37 +313,31 @@ class Checkpoint:
         Raises:
             DamagedError: a file is corrupt.
         """
-        for file in list(self._hashes)[rank::ranks]:
-            self._open_verified(file)
+        for file in list(self._files.values())[rank::ranks]:
+            file.verify()
 
-    def _open_verified(self, file: str) -> dict[str, FileTensor]:
-        if file not in self._files:
-            path = self.path / file
-            try:
-                is_intact = _hash(path) == self._hashes[file]
-                if is_intact:  # retention may delete the checkpoint while a backup still reads it
-                    self._files[file] = open_safetensors(path, keep_open=True)
-            except (OSError, ValueError) as error:
-                raise DamagedError(f"{path}: cannot be read ({error})") from None
-            if not is_intact:
-                raise DamagedError(f"{path}: damaged since it was written: checksum mismatch")
-        return self._files[file]
+    def open_files(self) -> None:
+        """Open all files now, so that they stay readable if the checkpoint is deleted."""
+        for file in self._files.values():
+            file.open()
 
     def read(self, kind: str, name: str, offset: int, size: int) -> torch.Tensor:
         """Return elements [offset, offset + size) of a parameter's weights, optimizer moment or sync state.
 
         Raises:
-            CheckpointError: the checkpoint lacks part of that range.
+            CheckpointError: the checkpoint lacks part of that range, or the range is corrupt.
         """
-        result = torch.empty(size)
-        filled = 0
-        for start, file, key in self._pieces.get((kind, name), []):
-            piece = self._open_verified(file)[key]
-            low, high = max(start, offset), min(start + math.prod(piece.shape), offset + size)
-            if low < high:
-                data = piece.read_bytes(
-                    (low - start) * piece.dtype.itemsize, (high - low) * piece.dtype.itemsize
-                )
+        result, filled, pieces = torch.empty(size), 0, self._pieces.get((kind, name), [])
+        # Pieces are disjoint, so their offsets alone tell which files to open.
+        first = max(0, bisect_left(pieces, (offset + 1,)) - 1)
+        while first and pieces[first - 1][0] == pieces[first][0]:  # an empty piece can share its offset
+            first -= 1
+        for start, file, key in pieces[first : bisect_left(pieces, (offset + size,))]:
+            piece = self._files[file].open()[key]
+            width, end = piece.dtype.itemsize, min(start + math.prod(piece.shape), offset + size)
+            for low in range(max(start, offset), end, CHUNK_BYTES // width):
+                high = min(low + CHUNK_BYTES // width, end)
+                data = piece.read_bytes((low - start) * width, (high - low) * width)
                 result[low - offset : high - offset] = data.view(piece.dtype)
                 filled += high - low
         if filled != size:
@@ -365,13 +352,13 @@ class Checkpoint:
         kind, name, _ = key.split("|")
         for _, file, stored in self._pieces.get((kind, name), []):
             if stored == key:
-                return self._open_verified(file)[key].read()
+                return self._files[file].open()[key].read()
         return None
 
     def tensors(self, kind: str) -> dict[str, torch.Tensor]:
         """Return all stored tensors of one kind, such as `weight` or `buffer`, by their full keys."""
         pieces = [piece for name in self.names(kind) for piece in self._pieces[kind, name]]
-        return {key: self._open_verified(file)[key].read() for _, file, key in pieces}
+        return {key: self._files[file].open()[key].read() for _, file, key in pieces}
 
     @property
     def kinds(self) -> set[str]:
@@ -409,9 +396,4 @@ def first_intact(
 
 def _fsync_and_hash(path: Path) -> dict[str, Any]:
     fsync_path(path)
-    return {"bytes": path.stat().st_size, "blake2b": _hash(path)}
-
-
-def _hash(path: Path) -> str:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, lambda: hashlib.blake2b(digest_size=16)).hexdigest()
+    return {"bytes": path.stat().st_size, "blake2b": hash_file(path)}

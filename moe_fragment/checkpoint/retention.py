@@ -23,6 +23,61 @@ from moe_fragment.run_directory import (
 )
 
 
+class ProtectedSteps:
+    """Tracks which checkpoints a cluster must keep, so that all clusters always have one step in common.
+
+    Clusters do not report their saves to each other. A cluster infers them from the others' training progress. With
+    `lockstep`, the clusters vote on every step, so that progress is always known.
+    """
+
+    def __init__(self, *, lockstep: bool) -> None:
+        self.common: int | None = None
+        """The newest step that all clusters are known to have saved."""
+        self._lockstep, self._reached = lockstep, 0
+        self._unconfirmed: list[int] = []
+        """The first and last step after `common` that a cluster has saved if it has got as far as this one."""
+        self._in_flight: int | None = None
+        """The step of the last save, for as long as another cluster may still be writing it."""
+        self._may_have_failed = False
+
+    @property
+    def steps(self) -> set[int]:
+        """The steps whose checkpoints must not be deleted."""
+        return {step for step in (self.common, *self._unconfirmed, self._in_flight) if step is not None}
+
+    def add(self, step: int, *, background: bool) -> None:
+        """Record that all clusters save `step`. With `background`, they train on while they write it."""
+        self._finish()  # a cluster has only one save in flight
+        self._in_flight, self._may_have_failed = step, False
+        if not background:
+            self._finish()
+
+    def confirm_idle(self, step: int) -> None:
+        """Record that no cluster runs training step `step` before its background save has finished."""
+        self._finish()
+        if self._reached == step:
+            self.confirm_step(step)
+
+    def confirm_step(self, step: int) -> None:
+        """Record that all clusters have reached `step`, which is this cluster's current step."""
+        self._reached = step
+        if self._unconfirmed:
+            self.common, self._unconfirmed = self._unconfirmed[-1], []
+
+    def record_rejoin(self) -> None:
+        """Record that a cluster was restarted, and may therefore never have finished the last save."""
+        self._may_have_failed = True
+
+    def _finish(self) -> None:
+        if self._in_flight is None or self._may_have_failed:
+            return
+        if self._lockstep:
+            self.common = self._in_flight
+        else:
+            self._unconfirmed = [*self._unconfirmed[:1], self._in_flight]
+        self._in_flight = None
+
+
 def promote_checkpoint(run: Path, step: int) -> None:
     """Rename a fully written checkpoint from its temporary path to its final path.
 

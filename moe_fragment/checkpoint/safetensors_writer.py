@@ -7,9 +7,11 @@ that of the safetensors library, whose writer needs all tensors on the CPU at on
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
+from typing import Protocol
 
 import torch
 
@@ -28,6 +30,36 @@ _DTYPE_NAMES = {
 """Safetensors dtype names in file order: widest first, so that every tensor is aligned."""
 
 
+class Outline(Protocol):
+    """The shape and dtype of a tensor."""
+
+    @property
+    def shape(self) -> tuple[int, ...]: ...
+
+    @property
+    def dtype(self) -> torch.dtype: ...
+
+
+def encode_header(
+    outlines: Mapping[str, Outline], metadata: Mapping[str, str] | None = None
+) -> tuple[bytes, dict[str, tuple[int, int]]]:
+    """Return the bytes that precede a file's data, and each tensor's byte range within the data, in file order."""
+    header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
+    offsets, offset, order = {}, 0, list(_DTYPE_NAMES)
+    for name, outline in sorted(outlines.items(), key=lambda item: (order.index(item[1].dtype), item[0])):
+        end = offset + math.prod(outline.shape) * outline.dtype.itemsize
+        header[name] = {
+            "dtype": _DTYPE_NAMES[outline.dtype],
+            "shape": list(outline.shape),
+            "data_offsets": [offset, end],
+        }
+        offsets[name] = offset, end
+        offset = end
+    text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
+    text += b" " * (-len(text) % 8)
+    return len(text).to_bytes(8, "little") + text, offsets
+
+
 class SafetensorsWriter:
     """A context manager that writes a safetensors file one tensor at a time.
 
@@ -37,24 +69,10 @@ class SafetensorsWriter:
     def __init__(
         self, path: Path, outlines: Mapping[str, torch.Tensor], metadata: Mapping[str, str] | None = None
     ) -> None:
-        header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
-        self._offsets: dict[str, tuple[int, int]] = {}
-        offset = 0
-        order = list(_DTYPE_NAMES)
-        for name, outline in sorted(outlines.items(), key=lambda item: (order.index(item[1].dtype), item[0])):
-            end = offset + outline.numel() * outline.itemsize
-            header[name] = {
-                "dtype": _DTYPE_NAMES[outline.dtype],
-                "shape": list(outline.shape),
-                "data_offsets": [offset, end],
-            }
-            self._offsets[name] = offset, end
-            offset = end
-        text = json.dumps(header, separators=(",", ":"), ensure_ascii=False).encode()
-        text += b" " * (-len(text) % 8)
-        self._begin = 8 + len(text)
+        header, self._offsets = encode_header(outlines, metadata)
+        self._begin = len(header)
         self._file = path.open("wb")
-        self._file.write(len(text).to_bytes(8, "little") + text)
+        self._file.write(header)
 
     def write(self, name: str, tensor: torch.Tensor) -> None:
         """Write one of the declared tensors. Each must be written exactly once."""

@@ -32,16 +32,22 @@ class CheckpointSchedule:
         # A cluster that keeps rejoining must not postpone the checkpoints of its peers.
         self._due_s = -math.inf if fabric.is_late_joiner else self._started_s + self._interval_s(0.0)
 
-    def before_step(self) -> None:
+    def before_step(self, *, is_saving: bool = False) -> None:
         """Check whether this cluster's checkpoint timer has expired. All ranks of the cluster must call this.
 
-        The result is stored in `fabric.wants_checkpoint`, which the clusters use to agree on when to save.
+        The result is stored in `fabric.wants_checkpoint`, which the clusters use to agree on when to save. No
+        checkpoint is requested while the previous one is still being written (`is_saving`).
         """
         fabric = self._fabric
         fabric.checkpoint_agreed = False
         fabric.wants_checkpoint = self._train.checkpoints_by_time and bool(
-            fabric.cluster_min(int(self._clock() >= self._due_s))
+            fabric.cluster_min(int(not is_saving and self._clock() >= self._due_s))
         )
+
+    def is_fixed(self, step: int) -> bool:
+        """Return whether a checkpoint follows training step `step` regardless of the time."""
+        every = self._train.checkpoint_every
+        return step == self._train.steps or bool(every and step % every == 0)
 
     def is_due(self, step: int, *, asynchronous: bool = False) -> bool:
         """Return whether to save a checkpoint after training step `step`. Steps are counted from 1.
@@ -49,13 +55,12 @@ class CheckpointSchedule:
         A time-based checkpoint normally requires all clusters to agree. With `asynchronous`, this cluster decides
         alone.
         """
-        every = self._train.checkpoint_every
-        if step == self._train.steps or (every and step % every == 0):
+        if self.is_fixed(step):
             return True
         return self._fabric.wants_checkpoint if asynchronous else self._fabric.checkpoint_agreed
 
     def record_save(self, duration_s: float) -> None:
-        """Restart the timer after a checkpoint that took `duration_s` seconds."""
+        """Restart the timer after a checkpoint that paused training for `duration_s` seconds."""
         self._due_s = self._clock() + self._interval_s(duration_s)
 
     def _interval_s(self, save_s: float) -> float:

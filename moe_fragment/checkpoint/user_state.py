@@ -9,13 +9,13 @@ step at which the object was saved, and `ranks[r]` is the rank that wrote the st
 
 from __future__ import annotations
 
-import hashlib
 import json
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 import torch
+import xxhash
 
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
 from moe_fragment.fabric import Fabric
@@ -75,7 +75,7 @@ def collect_user_state(
         lambda: serialized.update({name: serialize(name, objects[name]) for name in objects})
     )
     for name in sorted(objects):
-        parts, digest = serialized[name], hashlib.blake2b()
+        parts, digest = serialized[name], xxhash.xxh3_128()
         for part in parts:
             digest.update(part.cpu().numpy().data)
         digests = fabric.cluster_gather(digest.digest())
@@ -86,32 +86,35 @@ def collect_user_state(
     return records, tensors
 
 
-def load_user_state(checkpoint: Checkpoint, name: str, stateful: Stateful, rank: int, ranks: int) -> int:
-    """Load the state saved as `name` into `stateful`, and return the step at which the state was saved.
+def read_user_state(checkpoint: Checkpoint, name: str, rank: int, ranks: int) -> Callable[[Stateful], int]:
+    """Read and verify the state saved as `name`. Return a function that loads it into an object.
 
-    If the checkpoint does not contain `name`, load nothing and return 0.
+    That function returns the step at which the state was saved. It loads nothing and returns 0 in two cases:
 
-    Rank-specific state can only be restored with an unchanged number of ranks. If `ranks` differs from the saved
-    number, such state is not loaded and the result is also 0.
+    * The checkpoint does not contain `name`.
+    * The state is rank-specific, and `ranks` differs from the saved number of ranks.
     """
-    record = checkpoint.manifest.user_state.get(name)
+    path, record = checkpoint.path, checkpoint.manifest.user_state.get(name)
     if record is None or (any(record["ranks"]) and len(record["ranks"]) != ranks):
-        return 0
+        return lambda _: 0
     writer = record["ranks"][rank] if any(record["ranks"]) else 0
 
     def read(index: int) -> Any:
         return checkpoint.extra(f"{USER}|{name}/{writer}|{index}")
 
-    try:
-        stateful.load_state_dict(_decode(json.loads(read(0).numpy().tobytes()), read))
-    except CheckpointError:
-        raise
-    except Exception as error:  # as a CheckpointError, it makes all clusters refuse the start together
-        raise CheckpointError(
-            f"{checkpoint.path}: cannot load the registered state {name!r} ({error!r}); fix its load_state_dict, or "
-            "register it under a new name to discard the saved state"
-        ) from error
-    return int(record["step"])
+    state = _decode(json.loads(read(0).numpy().tobytes()), read)
+
+    def load(stateful: Stateful) -> int:
+        try:
+            stateful.load_state_dict(state)
+        except Exception as error:  # as a CheckpointError, it makes all clusters refuse the start together
+            raise CheckpointError(
+                f"{path}: cannot load the registered state {name!r} ({error!r}); fix its load_state_dict, or "
+                "register it under a new name to discard the saved state"
+            ) from error
+        return int(record["step"])
+
+    return load
 
 
 def _decode(node: Any, read: Callable[[int], torch.Tensor]) -> Any:

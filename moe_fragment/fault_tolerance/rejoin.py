@@ -21,6 +21,7 @@ from moe_fragment.fault_tolerance.catch_up_allreduce import AllReduceCatchUp
 from moe_fragment.fault_tolerance.catch_up_diloco import DiLoCoCatchUp
 from moe_fragment.fault_tolerance.live_state import pack_buffers, unpack_buffers
 from moe_fragment.fault_tolerance.restore import Restorer, StartListener
+from moe_fragment.fault_tolerance.start_agreement import try_on_cluster
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
@@ -96,12 +97,14 @@ class Rejoin(Restorer):
 
         `step` is the last step completed before they join. Raise `FleetError` if the rejoin fails.
         """
+        self._checkpointer.protected.record_rejoin()
         if self._start_catch_up(step, newcomers, progress):
             self._log_peer_restores(step)
             return
         is_donor = step == progress.step  # an asynchronous cluster may have passed that step
-        if is_donor and step not in saved_steps(self._directory):
-            with self._fabric.busy(self._config.fabric.join_timeout_s):
+        with self._fabric.busy(self._config.fabric.join_timeout_s):
+            self._checkpointer.wait()
+            if is_donor and step not in saved_steps(self._directory):
                 self._checkpointer.save(progress, scheduled=False)
         self._restore_from_peers(step, newcomers, is_donor=is_donor)
         self._confirm_start()
@@ -120,11 +123,13 @@ class Rejoin(Restorer):
             try:
                 self._checkpointer.lock()
                 checkpoint = Checkpoint(checkpoint_path(self._directory, step))
-                checkpoint.verify(self._fabric.local_rank, self._fabric.local_ranks)
                 self._progress, events = self._checkpointer.load(checkpoint, residuals=False)
             except (ConfigError, FleetError) as error:  # if none loads, the restore from peers reports why
                 log.warning("%s", error)
             if self._fabric.cluster_min(int(events is not None)):
+                if refusal := try_on_cluster(self._fabric, self._checkpointer.load_registered):
+                    log.warning("%s", refusal)
+                    continue
                 self._events += events or []
                 self._state.shards.publish_masters()
                 return step
@@ -149,7 +154,7 @@ class Rejoin(Restorer):
             offer = {
                 "progress": {**asdict(progress), "step": step},
                 "buffers": pack_buffers(self._state.model, self._fabric),
-                "common_step": self._checkpointer.common_step,
+                "common_step": self._checkpointer.protected.common,
                 "catch_up": self._catch_up.metadata(),
             }
         offers = self._all_gather("rejoin", offer, None)
@@ -173,7 +178,7 @@ class Rejoin(Restorer):
             progress.consumed = progress.position_of(
                 self._name, share=batches[this], own_share=batches[donor]
             )
-            self._checkpointer.common_step = offers[donor]["common_step"]  # protects that step from retention
+            self._checkpointer.protected.common = offers[donor]["common_step"]
         self._catch_up.start(newcomers, step, offers[donor]["catch_up"])
         return True
 

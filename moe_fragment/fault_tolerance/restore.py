@@ -19,7 +19,7 @@ from moe_fragment.fault_tolerance.peer_restore import PeerRestore
 from moe_fragment.fault_tolerance.start_agreement import CheckpointTransaction, try_on_cluster, vote
 from moe_fragment.fault_tolerance.topology_change import TopologyChange
 from moe_fragment.observe.layout import PEER_RESTORED
-from moe_fragment.run_directory import checkpoint_path, saved_steps
+from moe_fragment.run_directory import checkpoint_path, read_manifest, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 
@@ -58,8 +58,8 @@ class Restorer:
         self._experts_step: int | None = None
         self._peer_steps: dict[int, int] = {}
         """The older step from which each other cluster has just restored its experts."""
-        self._verified: Checkpoint | None = None
-        """The checkpoint that was verified last, kept so that its files are not hashed again."""
+        self._loaded: tuple[str, Progress, list[tuple[str, str]]] | None = None
+        """The digest, progress and warnings of the checkpoint whose state this rank holds."""
 
     def _loading(self) -> AbstractContextManager[None]:
         """Keep the other clusters from timing out while this one reads a checkpoint. Not collective."""
@@ -117,7 +117,7 @@ class Restorer:
         )
         if message := restore.run():
             self._events.append(("healed", message))
-        self._experts_step, self._verified = restore.experts_step, None
+        self._experts_step = restore.experts_step
         self._peer_steps = restore.peer_steps
 
     def _start_from(self, step: int | None, rebuild: CheckpointTransaction | None = None) -> Progress:
@@ -141,7 +141,7 @@ class Restorer:
             raise refusal
         if rebuild is not None:
             rebuild.commit()
-        self._checkpointer.common_step = step
+        self._checkpointer.protected.common = step
         self._log_events()
         if step is not None:
             self._state.shards.publish_masters()
@@ -169,6 +169,14 @@ class Restorer:
             fingerprint["trunk"] = trunk_checksum(self._state.shards, self._fabric)
         return vote(self._fabric, "begin", error, fingerprint)
 
+    def _load(self, step: int) -> tuple[Progress, list[tuple[str, str]]]:
+        """Load this rank's part of the checkpoint of `step`, unless it holds that state already. Not collective."""
+        path = checkpoint_path(self._directory, step)
+        if self._loaded is None or self._loaded[0] != read_manifest(path)[1]:
+            self._loaded, checkpoint = None, Checkpoint(path)
+            self._loaded = (checkpoint.digest, *self._checkpointer.load(checkpoint))
+        return self._loaded[1:]
+
     def _load_and_check(self, step: int | None) -> None:
         """Load the checkpoint of `step` and check that training can start from it.
 
@@ -177,9 +185,8 @@ class Restorer:
         """
         self._checkpointer.lock()
         if step is not None:
-            path, verified, self._verified = checkpoint_path(self._directory, step), self._verified, None
-            checkpoint = verified if verified is not None and verified.path == path else Checkpoint(path)
-            self._progress, events = self._checkpointer.load(checkpoint)
+            self._progress, events = self._load(step)
+            self._checkpointer.load_registered()
             self._events += events
         self._listener.check_start(step)
         if step is not None and step > self._config.train.steps:

@@ -6,6 +6,7 @@ import contextlib
 import hashlib
 import json
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 from moe_fragment.checkpoint.format import (
@@ -98,13 +99,14 @@ class Resume(Restorer):
         if not self._state.lockstep and not has_common:
             # The clusters stopped at different steps. The most advanced one resumes, and the rest restore from it.
             absent |= {step: {i for i, steps in enumerate(saved) if step not in steps} for step in absent}
-        step, missing, errors = newest_intact(self._config.name, self._clusters, saved, self._verify, absent)
+        verify = partial(self._verify, by_loading=not self._may_need_initial_weights(saved, absent))
+        step, missing, errors = newest_intact(self._config.name, self._clusters, saved, verify, absent)
         if (
             has_common
             and step is not None
             and (reason := self._check_staleness(step, missing, absent, saved))
         ):
-            common, lacking, more = newest_intact(self._config.name, self._clusters, saved, self._verify)
+            common, lacking, more = newest_intact(self._config.name, self._clusters, saved, verify)
             if common is not None and common != step:
                 text = f"rolled back from step {step} to {common}, which all clusters have, because {reason}"
                 self._events.append(("went_back", text))
@@ -193,22 +195,41 @@ class Resume(Restorer):
             ages, min(step // 10, _MAX_DEFAULT_STALENESS) if bound is None else bound
         )
 
-    def _verify(self, step: int) -> list[str | None]:
-        """Verify every cluster's checkpoint of `step` and return an error message or None for each."""
+    def _may_need_initial_weights(self, saved: Sequence[Sequence[int]], absent: Absent) -> bool:
+        """Return whether the fleet could resume from a step before this cluster first saved its own experts."""
+        this = self._fabric.cluster
+        oldest = min(saved[this], default=0)
+        return this in self._state.essential_clusters and any(
+            step < oldest and this in clusters for step, clusters in absent.items()
+        )
+
+    def _try_load(self, step: int) -> bool:
+        """Load the checkpoint of `step`, and return False if it does not fit this run. Raise if it is corrupt."""
+        try:
+            self._load(step)
+        except DamagedError:
+            raise
+        except Exception:  # either the checkpoint is rebuilt, or the final load reports this on all ranks
+            return False
+        return True
+
+    def _verify(self, step: int, *, by_loading: bool) -> list[str | None]:
+        """Verify every cluster's checkpoint of `step` and return an error message or None for each.
+
+        With `by_loading`, each rank overwrites its state with the data that it verifies, and so reads it only once.
+        """
         corruption = None
-        self._verified = None
         if step in saved_steps(self._directory):
             try:
-                self._verified = Checkpoint(checkpoint_path(self._directory, step))
                 with self._loading():
-                    self._verified.verify(self._fabric.local_rank, self._fabric.local_ranks)
+                    if not (by_loading and self._try_load(step)):
+                        checkpoint = Checkpoint(checkpoint_path(self._directory, step))
+                        checkpoint.verify(self._fabric.local_rank, self._fabric.local_ranks)
             except DamagedError as error:
                 corruption = error.damage
             except CheckpointError:
                 pass  # incompatible rather than corrupt; loading reports it
         local = next(filter(None, self._fabric.cluster_gather(corruption)), None)
-        if local is not None:
-            self._verified = None
         return self._all_gather(f"damage of step {step}", local, None)
 
     def _changed_placements(self, step: int, missing: Sequence[int]) -> list[int]:
@@ -235,7 +256,6 @@ class Resume(Restorer):
         return [cluster for cluster, digests in enumerate(gathered) if digests and digests[0] != wanted]
 
     def _revert_placement(self, step: int, local: Sequence[str], agreed: str) -> None:
-        self._verified = None  # it may be replaced below
         if local and local[0] != agreed:
             Checkpoint(replaced_path(self._directory, step)).verify()
             restore_replaced(self._directory, step)

@@ -84,6 +84,8 @@ class TrainLoop:
         self.outer = OuterSteps(fleet, executor, self.replicas, self.policy.admit)
         self.save_requested = self.has_open_step = self._is_running = False
         self._skipped_in_a_row = 0
+        self._paused_s = 0.0
+        """The time for which the latest checkpoint has paused training."""
         self._changes = TopologyChanges(self, data)
         self._route_for_training()
 
@@ -122,7 +124,7 @@ class TrainLoop:
             needs_backup=needs_backup,
         )
         if self.progress.step:
-            self.back_up()
+            self.back_up(self.progress.step)
 
     def steps(self) -> Iterator[Step]:
         """Yield each remaining training step for the caller to run.
@@ -144,6 +146,8 @@ class TrainLoop:
             raise
         except CheckpointError as error:  # a ConfigError would tell the launcher that a restart is futile
             raise FleetError(str(error)) from None
+        finally:  # a script that leaves its loop early may go on to read the checkpoint, or destroy the process groups
+            self._wait_for_writer()
 
     def warn_if_unsaved(self) -> None:
         """Warn if the user's training loop exited early without a checkpoint of its latest step. Not collective."""
@@ -163,7 +167,9 @@ class TrainLoop:
         while self.progress.step < train.steps:
             self.stop_for_change(can_train=True)
             self.admit()
-            self._schedule.before_step()
+            # Waiting before the step lets its commit vote prove that all clusters have the previous checkpoint.
+            self.finish_save(wait=self._schedule.is_fixed(self.progress.step + 1))
+            self._schedule.before_step(is_saving=self.checkpointer.writer.pending is not None)
             yield from self.attempts()
             is_last = self.progress.step == train.steps
             if is_last:
@@ -171,9 +177,11 @@ class TrainLoop:
             if is_last or (train.eval_every and self.progress.step % train.eval_every == 0):
                 self._evaluate()
             is_due = self._schedule.is_due(self.progress.step, asynchronous=self._config.sync.is_asynchronous)
+            if is_due:
+                self.checkpointer.confirm_idle(self.progress.step)
             if is_due or self.save_requested:
                 self.save_requested = False
-                self.save()
+                self.save(background=not is_last)
             if not is_last:
                 self.stop_if_requested()
         self.stop_for_change(can_train=False)
@@ -416,41 +424,79 @@ class TrainLoop:
         return self.progress.step in saved_steps(self.fleet.directory)
 
     def save_once(self, *, scheduled: bool) -> None:
+        """Return once this cluster has a complete checkpoint of the current step."""
+        self.finish_save()
         if not self.is_saved:
             self.save(scheduled=scheduled)
 
-    def save(self, *, scheduled: bool = True) -> None:
+    def save(self, *, scheduled: bool = True, background: bool = False) -> None:
         """Save a checkpoint, start backing it up to another cluster, and log the save.
 
         All ranks of this cluster must call this method. Pass `scheduled=True` only if every cluster saves at this step,
-        because it allows old checkpoints to be deleted.
+        because it allows old checkpoints to be deleted. With `background`, the files are written while training
+        continues, and `finish_save` does the rest.
 
         Nothing is saved while this cluster is rolling back or rejoining, because its weights do not yet match the step
         counter.
         """
+        self.finish_save()
         if not self.policy.has_valid_state or self._rank.cluster_index not in self._fabric.contributing:
             return
-        started_s, step = time.monotonic(), self.progress.step
-        self.write_checkpoint(scheduled=scheduled)
-        self.back_up()
-        duration_s = time.monotonic() - started_s
-        self.fleet.log_event("checkpoint", f"saved step {step}", took_s=duration_s)
-        self._schedule.record_save(duration_s)
+        started_s = time.monotonic()
+        self.write_checkpoint(scheduled=scheduled, background=background)
+        self._paused_s = time.monotonic() - started_s
+        self._schedule.record_save(self._paused_s)
+        if self.checkpointer.writer.pending is None:
+            self._announce_save(self.progress.step, self._paused_s)
+
+    def finish_save(self, *, wait: bool = True) -> None:
+        """Back up and log the background save once it is complete. Collective over the cluster only.
+
+        Without `wait`, do nothing if the save is still running. Raise `CheckpointError` if it has failed.
+        """
+        if wait:
+            self._wait_for_writer()
+        if (save := self.checkpointer.writer.collect()) is not None:
+            self._announce_save(save.step, save.write_s)
+
+    def log_pending_save(self) -> None:
+        """Wait for the background save and log its outcome, when this rank exits. Not collective."""
+        self._wait_for_writer()
+        writer = self.checkpointer.writer
+        save, writer.pending = writer.pending, None
+        if save is not None and save.error:
+            log.error("%s", save.error)
+        elif save is not None:
+            self._log_save(save.step, save.write_s)
+
+    def _wait_for_writer(self) -> None:
+        if self.checkpointer.writer.pending is not None:
+            started_s = time.monotonic()
+            with self._fabric.busy(self._config.fabric.join_timeout_s):
+                self.checkpointer.wait()
+            self._paused_s += time.monotonic() - started_s
+
+    def _log_save(self, step: int, write_s: float) -> None:
+        self.fleet.log_event("checkpoint", f"saved step {step}", step, took_s=self._paused_s, write_s=write_s)
+
+    def _announce_save(self, step: int, write_s: float) -> None:
+        self.back_up(step)
+        self._log_save(step, write_s)
         for callback in self.fleet.callbacks:
             callback.post_checkpoint(checkpoint_path(self.fleet.directory, step))
 
-    def write_checkpoint(self, *, scheduled: bool) -> None:
+    def write_checkpoint(self, *, scheduled: bool, background: bool = False) -> None:
         """Write this cluster's checkpoint files.
 
         `scheduled` means that all clusters save this same step, which makes it safe to delete old checkpoints.
         """
         with self._fabric.busy(self._config.fabric.join_timeout_s):  # peers with faster disks wait
-            self.checkpointer.save(self.progress, scheduled=scheduled)
+            self.checkpointer.save(self.progress, scheduled=scheduled, background=background)
 
-    def back_up(self) -> None:
-        """Start copying experts from the current checkpoint to another cluster, if backups are enabled.
+    def back_up(self, step: int) -> None:
+        """Start copying experts from the checkpoint of `step` to another cluster, if backups are enabled.
 
         Only the experts that no other cluster holds are copied.
         """
         if self._backup is not None:
-            self._backup.saved(checkpoint_path(self.fleet.directory, self.progress.step))
+            self._backup.saved(checkpoint_path(self.fleet.directory, step))

@@ -306,7 +306,7 @@ class FleetManager:
     def save_checkpoint(self) -> None:
         """Save a checkpoint now, unless the current step has already been saved.
 
-        Call this method between steps. It does not delete older checkpoints.
+        Call this method between steps. It returns when the checkpoint is complete, and deletes no older ones.
         """
         if self._loop.has_open_step:
             raise RuntimeError(
@@ -319,7 +319,7 @@ class FleetManager:
             raise FleetError(str(error)) from None
 
     def request_checkpoint(self) -> None:
-        """Schedule a checkpoint before the next step. Older ones are pruned according to `train.keep_checkpoints`."""
+        """Start a background checkpoint before the next step. `train.keep_checkpoints` prunes older ones."""
         self._loop.save_requested = True
 
     def local_work(self, *, loading: bool = False) -> AbstractContextManager[None]:
@@ -396,8 +396,11 @@ class FleetManager:
         """Close the callbacks and the run log, and leave the fleet. Further calls have no effect."""
         atexit.unregister(self.close)
         with self._cleanup as cleanup, self._loading:
-            while self.callbacks:
-                cleanup.callback(self.callbacks.pop().close)
+            for callback in reversed(self.callbacks):
+                cleanup.callback(callback.close)
+            cleanup.callback(self.callbacks.clear)
+            if self._prepared is not None:
+                self._prepared.log_pending_save()
 
     def __enter__(self) -> FleetManager:
         return self

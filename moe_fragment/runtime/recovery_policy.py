@@ -245,6 +245,7 @@ class RollbackPolicy(RecoveryPolicy):
             except BrokenChainError:
                 for name in self._lost_stages():
                     self._report_lost(name, "the pipeline waits for it", loop.progress.step)
+                loop.finish_save()
                 if not loop.is_saved:  # a preempted cluster has saved this step too
                     loop.write_checkpoint(scheduled=False)
                 self.has_valid_state = False
@@ -301,13 +302,11 @@ class RollbackPolicy(RecoveryPolicy):
                 "joined", f"the pipeline that paused at step {step} has all its stages again"
             )
             self._report_membership(joined=lost)
-            loop.back_up()
+            loop.back_up(loop.progress.step)
 
     def _restore(self) -> Progress:
         """Load the latest checkpoint that every stage of the cross-cluster pipeline has saved."""
         fleet, state = self._fleet, self._loop.state
-        for flat in range(len(state.shards.masters())):
-            state.shards.set_moments(flat, {})  # a checkpoint of step 0 has no moments to overwrite these
         progress = PipelineResume(fleet.config, self._loop.checkpointer, self).run()
         # Layers from an older backup come with an older data position.
         positions = self._fabric.gather("read", progress.consumed_by)

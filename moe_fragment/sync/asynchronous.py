@@ -460,6 +460,7 @@ class AsynchronousSync:
                 the parameter `name`.
         """
         self._pushes, self.ended = numbers["pushes"], numbers["ended"]
+        self._pushed = None
         local_FC = self._saved_counts(numbers["counts"], "own")
         for index, fragment in enumerate(self._fragments):
             outstanding = numbers["outstanding"]

@@ -409,7 +409,7 @@ class ParameterSync:
             )
         self._wait_for_mean()  # a background job may still be using the buffers
         self._restore_interval(numbers)
-        stored = numbers["in_flight"]
+        stored, self._pending = numbers["in_flight"], None
         if stored is not None:
             weights = {int(cluster): weight for cluster, weight in stored["weights"].items()}
             mean = self._work[: self.fragments[stored["fragment"]].vector.size]

@@ -15,7 +15,7 @@ import torch
 
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, DamagedError, Manifest, save
-from moe_fragment.checkpoint.user_state import collect_user_state, load_user_state
+from moe_fragment.checkpoint.user_state import collect_user_state, read_user_state
 from moe_fragment.fault_tolerance.checkpoint_transport import serialize_checkpoint
 from moe_fragment.placement import Placement
 from moe_fragment.schema import ConfigError
@@ -46,6 +46,10 @@ def write(run: Path, **objects: Any) -> Checkpoint:
     placement = Placement(clusters=("ada",), num_experts=1, layers={0: ((0,),)})
     manifest = Manifest(7, "ada", 0, "", placement, {}, {}, {}, {}, {}, user_state=records)
     return Checkpoint(save(run, manifest, tensors, rank=0, gather=ONE_RANK.cluster_gather, keep=1))
+
+
+def load_user_state(checkpoint: Checkpoint, name: str, stateful: Any, rank: int, ranks: int) -> int:
+    return read_user_state(checkpoint, name, rank, ranks)(stateful)
 
 
 def test_values_and_types_round_trip(tmp_path: Path) -> None:

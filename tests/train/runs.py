@@ -241,10 +241,10 @@ def train_to(rank: Rank, recipe: dict[str, Any], last: int) -> int:
 
 def train_on_a_full_disk(rank: Rank, recipe: dict[str, Any], full: int) -> str:
     """Fill the disk of the first cluster's rank `full` at the second checkpoint. Rank 0 fails on the tokenizer."""
-    from moe_fragment.checkpoint import safetensors_writer
+    from moe_fragment.checkpoint import format as checkpoint
     from moe_fragment.data.tokenizer import PreTrainedTokenizerFast
 
-    write, written = safetensors_writer.SafetensorsWriter, list[Path]()
+    write, written = checkpoint.write_rank_file, list[Path]()
 
     def no_space_for_words(_tokenizer: Any, folder: Path) -> None:
         written.append(folder)
@@ -257,7 +257,7 @@ def train_on_a_full_disk(rank: Rank, recipe: dict[str, Any], full: int) -> str:
         return write(path, tensors)
 
     with (
-        mock.patch.object(safetensors_writer, "SafetensorsWriter", no_space),
+        mock.patch.object(checkpoint, "write_rank_file", no_space),
         mock.patch.object(PreTrainedTokenizerFast, "save_pretrained", no_space_for_words),
     ):
         return refused(rank, recipe)

@@ -112,7 +112,7 @@ def test_survivors_continue_and_lost_cluster_rejoins(
     # The launcher detects suspended children, but warm-started processes are not its children.
     command = Command(home, "moe-fragment", "launch", recipe, "--quiet", cold=how == signal.SIGSTOP)
     wait = partial(wait_for, command)
-    wait(lambda: len(losses(home, "lost").get(lost, [])) > 12)
+    wait(lambda: len(losses(home, "lost").get(lost, [])) > 12 and saved_steps(home / "lost" / lost)[1:])
     if keeper:
         wait(lambda: latest_backup(home / "lost" / keeper, lost))
     signal_cluster(home, lost, how)

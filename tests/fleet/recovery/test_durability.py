@@ -91,7 +91,7 @@ def test_a_refused_start_changes_nothing(fleets: Fleets, tmp_path: Path) -> None
 
 
 def train_with_skewed_clocks(rank: Rank, recipe: dict[str, Any]) -> None:
-    """Train with steps that take 20 s on the first cluster's clock and 8 s on the second's."""
+    """Train with steps that take 20 s on the first cluster's clock and 8 s on the second's. Saves take no time."""
     from moe_fragment.checkpoint.schedule import CheckpointSchedule
 
     with run_on(rank, recipe) as run:
@@ -100,7 +100,7 @@ def train_with_skewed_clocks(rank: Rank, recipe: dict[str, Any]) -> None:
             run.recipe.train, rank.fabric, lambda: run.fleet.progress.step * step_s
         )
         record = run.fleet._loop._schedule.record_save
-        run.fleet._loop._schedule.record_save = lambda _: record(0.0)
+        run.fleet._loop._schedule.record_save = lambda _: (record(0.0), run.fleet._loop.checkpointer.wait())
         run.train()
 
 

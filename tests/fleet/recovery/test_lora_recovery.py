@@ -12,7 +12,6 @@ from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import saved_steps
 from tests.fleet.commands import Command, no_leaked_processes, processes_in, until
 from tests.fleet.finetuning import finetune_recipe, save_base
-from tests.fleet.launch.test_launch import losses
 from tests.fleet.recovery.test_cluster_loss import events, signal_cluster, wait_for
 from tests.train.runs import EVERYWHERE, losses_of, state_of
 
@@ -45,7 +44,7 @@ def complete(home, recipe):
 def test_killed_run_resumes_exactly(home):
     whole, killed = (recipe_of(home, name, steps=40, checkpoint_every=5) for name in ("whole", "killed"))
     command = launch(home, killed)
-    wait_for(command, lambda: len(losses(home, "killed").get("bob", [])) > 6)
+    wait_for(command, lambda: all(saved_steps(home / "killed" / name) for name in ("ada", "bob")))
     processes = processes_in(home)
     for sent in (
         signal.SIGSTOP,
@@ -63,7 +62,7 @@ def test_killed_run_resumes_exactly(home):
 def test_rejoining_cluster_receives_only_adapters(home):
     recipe = recipe_of(home, "run", steps=100_000, checkpoint_every=5, keep_checkpoints=3)
     command = launch(home, recipe)
-    wait_for(command, lambda: len(losses(home, "run").get("bob", [])) > 6)
+    wait_for(command, lambda: saved_steps(home / "run" / "bob"))
     signal_cluster(home, "bob", signal.SIGKILL)
     wait_for(command, lambda: events(home, "run", "joined"))
     rejoined = events(home, "run", "joined")[0]["step"]

@@ -182,6 +182,7 @@ def test_backup_partner_serves_the_whole_fleet(home, options, experts):
 
 def assert_saves_and_waits(sites, reason):
     sites.train("bob", 7)
+    sites.wait(lambda: all(saved_steps(sites.directory(name)) for name in ("ada", "bob")))
     sites.kill("bob")
     waiting = sites.event("ada", "waiting")
     assert f"waiting for cluster bob, because {reason}" in waiting["message"]

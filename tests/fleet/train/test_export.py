@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import torch
 from peft import PeftModel
-from safetensors.torch import load_file, save_file
+from safetensors.torch import load_file
 from transformers import (
     AutoConfig,
     AutoModelForCausalLM,
@@ -266,12 +266,12 @@ def test_lora_exports_compute_what_the_fleet_trained(fleets: Fleets, tmp_path: P
 
 def alter(path: Path, key: str) -> None:
     """Change a tensor of a checkpoint and make its manifest agree with the change."""
-    from moe_fragment.checkpoint import format as checkpoint
+    from moe_fragment.checkpoint import rank_file
 
     file = path / "rank-00000.safetensors"
     tensors = load_file(file)
     tensors[key] = tensors[key] + 1
-    save_file(tensors, file)
+    del tensors[rank_file.CHECKSUMS]
     manifest, _ = read_manifest(path)
-    manifest["files"][0] |= checkpoint._fsync_and_hash(file)
+    manifest["files"][0] = rank_file.write_rank_file(file, tensors)
     write_manifest(path, manifest)

@@ -146,7 +146,8 @@ def test_failed_step_is_yielded_again_on_every_rank(fleets, tmp_path, reference)
 def test_resume_restores_weights_optimizer_schedule_and_data(fleets, tmp_path, reference):
     fleets(*SIZES).run(train, tmp_path, {}, 3)
     for _, calls in chain(*fleets(*SIZES).run(train, tmp_path, {})):
-        assert calls[:4] == [("start", 2), ("step", 2), ("step", 3), ("checkpoint", "step-00000004")]
+        assert calls[:3] == [("start", 2), ("step", 2), ("step", 3)]
+        assert ("checkpoint", "step-00000004") in calls[3:5]
     assert_matches(tmp_path, reference)
 
 

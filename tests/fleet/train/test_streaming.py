@@ -48,6 +48,7 @@ def streaming(rank, port, case, recipe, *arguments, kill_step=None):
         (home / f"{recipe['name']}.{step}.{rank.place.cluster}.{rank.place.rank}.read").write_text(
             json.dumps(numbers)
         )
+        source._fleet._loop.checkpointer.wait()
         if step == kill_step and rank.place.cluster == 1:
             os.kill(os.getpid(), signal.SIGKILL)
         return batches

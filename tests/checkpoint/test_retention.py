@@ -1,0 +1,34 @@
+"""A checkpoint is kept for as long as it may be the newest one that a slower cluster has finished."""
+
+import pytest
+
+from moe_fragment.checkpoint.retention import ProtectedSteps
+
+
+@pytest.mark.parametrize("lockstep", [True, False])
+@pytest.mark.parametrize(
+    ("is_idle", "has_rejoined", "expected"),
+    [(True, False, {20}), (False, False, {10, 20}), (True, True, {10, 20})],
+)
+def test_steps_kept_by_the_third_save(lockstep, is_idle, has_rejoined, expected):
+    protected = ProtectedSteps(lockstep=lockstep)
+    for step in (10, 20):
+        protected.confirm_step(step)
+        protected.add(step, background=True)
+    if has_rejoined:
+        protected.record_rejoin()
+    protected.confirm_step(30)
+    if is_idle:
+        protected.confirm_idle(30)
+    assert protected.steps == expected
+
+
+def test_saves_between_outer_steps_keep_the_last_confirmed_step():
+    protected = ProtectedSteps(lockstep=False)
+    protected.common = 1
+    for step in range(2, 8):
+        protected.confirm_idle(step)
+        protected.add(step, background=True)
+    assert protected.steps == {1, 2, 6, 7}
+    protected.confirm_step(8)
+    assert protected.steps == {6, 7}
