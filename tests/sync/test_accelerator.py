@@ -1,0 +1,81 @@
+"""Syncs compute in bounded chunks on the accelerator that holds the weights. A fake accelerator stands in for it."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+from torch.utils._pytree import tree_leaves
+
+from moe_fragment.codecs import parse_codec
+from moe_fragment.sync import GradientSync, OuterSGD, Rounds
+from moe_fragment.sync.sharded import payloads, vector
+from tests.codecs.test_chunks import gaussian
+from tests.experts import fake_accelerator as fake
+from tests.fabric.pair import fabrics
+from tests.patience import scale_timeout
+from tests.sync.copies import Copy, stored, synced
+
+SIZE, CHUNK = 3000, 1024
+WEIGHTS = [gaussian(SIZE, seed) for seed in (1, 2)]
+computed: list[int] = []
+
+
+def strict_run(func: Any, args: Any, kwargs: dict[str, Any], *, run: Any = fake.run) -> Any:
+    """Run an operator, but reject operands on different devices and arithmetic on vectors in host memory."""
+    name = func._schema.name.removeprefix("aten::")
+    tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor) and leaf.dim()]
+    devices, size = {tensor.device.type for tensor in tensors}, max(map(torch.numel, tensors), default=0)
+    assert name == "copy_" or len(devices) <= 1, f"{name} mixes devices"
+    if name.rstrip("_") in ("add", "sub", "mul", "lerp", "dot", "aminmax") and size > 100:
+        assert devices == {fake.KIND}, f"{name} runs on the host"
+        computed.append(size)
+    return run(func, args, kwargs)
+
+
+def sync_twice(copy: Copy, spec: Any, device: torch.device) -> dict[str, torch.Tensor]:
+    """Return the state after two outer steps, and the result of a gradient sum if there is a codec."""
+    [fabric] = fabrics(1)
+    copy.flat = copy.gradient = torch.ones(SIZE, device=device)
+    rounds = Rounds(every=1, outer=OuterSGD(0.7, 0.9), mix=0.25, check_every=1)
+    sync = synced(fabric, copy, rounds, codec=spec, error_feedback=0.9)
+    for step in (1, 2):
+        copy.flat.copy_(WEIGHTS[step - 1])
+        assert [report.outcome for report in sync.after_step(step, 1)] == ["merged"]
+    if spec is not None:
+        codec = parse_codec(spec)
+        codec.accelerator = device
+        GradientSync(copy.vector(fabric, copy.sizes), codec=codec, error_feedback=0.9).reduce([copy.flat])
+    return {"local": copy.flat.cpu(), "checksum": torch.tensor(sync.digest()), **stored(sync)}
+
+
+def main() -> None:
+    fake._setup_privateuseone_for_python_backend(fake.KIND, backend_module=fake.Backend())
+    vector.CHUNK_ELEMENTS = payloads.SEGMENT_ELEMENTS = CHUNK
+    generator, copy = torch.Generator, Copy({"a": 1000, "b": SIZE - 1000})
+    for spec in (None, "fp4", "int8", [{"topk": {"k": 8, "block": 64}}, "bf16"]):
+        expected = sync_twice(copy, spec, torch.device("cpu"))
+        with (
+            mock.patch.object(fake, "run", strict_run),
+            mock.patch.object(fake.DeviceTensor, "tolist", lambda tensor: tensor.held.tolist()),
+            mock.patch.object(torch, "Generator", side_effect=lambda *_: generator()),
+            fake.Accelerator(),
+        ):
+            actual = sync_twice(copy, spec, torch.device(fake.KIND, 0))
+        torch.testing.assert_close(actual, expected, rtol=0, atol=0)
+    assert max(computed) == CHUNK
+
+
+@pytest.mark.slow
+def test_chunks_are_processed_on_the_device() -> None:
+    command = [sys.executable, "-m", "tests.sync.test_accelerator"]  # a device type cannot be unregistered
+    done = subprocess.run(command, capture_output=True, text=True, timeout=scale_timeout(60.0), check=False)
+    assert done.returncode == 0, done.stderr
+
+
+if __name__ == "__main__":
+    main()
