@@ -94,7 +94,7 @@ def test_frozen_weights_have_no_training_state(
     used = rank_memory(make_job(dtype, stored, lora={}), zero=zero, strategy="diloco")
     frozen = trunk_bytes * TRUNK + expert_bytes * 16 * EXPERT
     assert used.states == frozen + adapter_bytes * (LORA_TRUNK + 16 * LORA_EXPERT)
-    assert used.outer_state == 8 * LORA_TRUNK
+    assert used.outer_state == 8 * LORA_TRUNK / 2  # two ranks share it
 
 
 def test_expert_parallelism_shards_frozen_experts(lora: Job) -> None:

@@ -160,7 +160,7 @@ def memory(
         candidate: the training configuration to evaluate.
         experts_held: experts per layer on this cluster, including those that every cluster holds.
         cluster: the index of this cluster in the fleet.
-        rails: gateways per cluster. They split the state for cross-cluster synchronization among them.
+        rails: gateways per cluster. They split the buffers for cross-cluster synchronization among them.
 
     Raises:
         FieldError: the configuration is inconsistent with the job or the cluster.
@@ -200,6 +200,7 @@ def memory(
             count_synced(job.model, candidate.replicated),
             cluster=cluster,
             rails=rails,
+            ranks=site.ranks,
         ),
     )
     parts = trainable_stages(job.model, candidate, cluster)

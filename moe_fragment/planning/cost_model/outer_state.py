@@ -1,6 +1,7 @@
-"""Host memory that a gateway needs to sync the trunk and replicated experts.
+"""Host memory that a rank needs to sync the trunk and replicated experts.
 
-All sync state is fp32 and stays on the host. Temporary memory inside a codec is not counted.
+All sync state is fp32 and stays on the host. Temporary memory inside a codec is not counted. The ranks are assumed
+to hold equal shares of the synced parameters.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter, wire_bytes
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.strategies import STRATEGIES
+from moe_fragment.settings.sync import all_reduce_windows
 
 FP32_BYTES = 4
 FEEDBACK_BELOW_BITS = 3.0
@@ -19,7 +21,7 @@ FEEDBACK_BELOW_BITS = 3.0
 
 @dataclass(frozen=True, kw_only=True)
 class OuterState:
-    """Bytes of sync state in the host memory of one gateway."""
+    """Bytes of sync state in the host memory of one gateway. Other ranks need at most as much."""
 
     copies: float
     """Bytes of global weights and outer momentum."""
@@ -40,10 +42,23 @@ def outer_copies(candidate: Candidate, cluster: int) -> int:
     return optimizer if strategy.has_local_steps else 0
 
 
-def outer_state(candidate: Candidate, parameters: float, *, cluster: int, rails: int) -> OuterState:
+def is_sharded(candidate: Candidate) -> bool:
+    """Return whether all ranks of a cluster share the sync's state and work, instead of only its gateways."""
+    if candidate.strategy == "pipeline" or STRATEGIES[candidate.strategy].asynchronous:
+        return False
+    if STRATEGIES[candidate.strategy].has_local_steps:
+        return True
+    is_bf16_all_reduce = candidate.codec == "bf16" and len(candidate.batches) > 2
+    return bits_per_parameter(candidate.codec) < 32 and not is_bf16_all_reduce
+
+
+def outer_state(
+    candidate: Candidate, parameters: float, *, cluster: int, rails: int, ranks: int | None = None
+) -> OuterState:
     """Estimate the host memory that one gateway needs to sync parameters across clusters.
 
-    Each gateway handles `parameters / rails` parameters. The persistent state per parameter depends on the strategy:
+    The cluster's `ranks` (by default, one per rail) share the persistent state, except that only gateways keep that of
+    asynchronous strategies. Its size per parameter depends on the strategy:
 
     * Gradient all-reduce: none.
     * Local SGD: 4 bytes.
@@ -59,12 +74,20 @@ def outer_state(candidate: Candidate, parameters: float, *, cluster: int, rails:
     clusters = len(candidate.batches)
     if candidate.strategy == "pipeline" or clusters == 1:
         return OuterState(copies=0.0, error_feedback=0.0, buffers=0.0)
-    interval = parameters / rails
+    ranks = ranks or rails
+    interval = parameters / (ranks if is_sharded(candidate) else rails)
     vector, fragment = FP32_BYTES * interval, FP32_BYTES * interval / candidate.fragments
     strategy = STRATEGIES[candidate.strategy]
     # The local contribution and every cluster's encoded one. An exact sum is reduced in place.
     payload = wire_bytes(interval / candidate.fragments, candidate.codec)
     buffers = fragment + (clusters * payload if bits < 32 else payload)
+    if is_sharded(candidate):
+        on_rail = parameters / rails / candidate.fragments
+        buffers = fragment * strategy.has_local_steps  # The pseudo-gradient. Gradients are read in place.
+        if bits < 32:  # The rank's encoded shard, and every cluster's payload for the rail.
+            buffers += payload + clusters * wire_bytes(on_rail, candidate.codec)
+        else:  # One part of the all-reduce as gathered from the ranks, and the peers' messages for it.
+            buffers += FP32_BYTES * on_rail / all_reduce_windows(on_rail) * ((ranks > 1) + 1 - 1 / clusters)
     if strategy.asynchronous:  # Synchronous outer steps update their state in place.
         buffers += fragment  # The base weights of an in-flight push.
     if cluster == 0 and strategy.asynchronous:

@@ -1,4 +1,4 @@
-"""The traffic, gateway compute time and schedule of each sync strategy."""
+"""The traffic, compute time and schedule of each sync strategy."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections import Counter
 import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.outer_state import is_sharded
 from moe_fragment.planning.cost_model.wire_bytes import FP32_BITS, bits_per_parameter
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT
@@ -24,7 +25,7 @@ outer step of two clusters then takes 42 ns, where `benchmarks.sync.host_cost` m
 
 
 def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
-    """Return the seconds that each cluster's gateways spend computing during one sync.
+    """Return the seconds that each cluster spends computing during one sync.
 
     `size` is the size of the synced values in bytes, as fp32. The time includes encoding, decoding and summing, but not
     the network transfer.
@@ -36,8 +37,12 @@ def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
     if bits_per_parameter(candidate.codec) < FP32_BITS:
         contributions = 1 if candidate.strategy in ASYNCHRONOUS else clusters
         per_parameter += ENCODE_S + DECODE_S * contributions
-    speeds = np.array([site.host_speed for site in fleet.sites])
-    return np.asarray(size / (FP32_BITS / 8) / fleet.rails * per_parameter / speeds)
+    on_ranks = 0.0
+    if is_sharded(candidate):  # Gateways still compute uncompressed sums.
+        on_ranks = per_parameter - SUM_S * (bits_per_parameter(candidate.codec) == FP32_BITS)
+    on_gateway = (per_parameter - on_ranks) / fleet.rails
+    seconds = np.array([(on_ranks / site.ranks + on_gateway) / site.host_speed for site in fleet.sites])
+    return np.asarray(size / (FP32_BITS / 8) * seconds)
 
 
 def payloads(candidate: Candidate, size: float, clusters: int) -> list[float | np.ndarray]:

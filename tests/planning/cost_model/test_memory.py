@@ -171,7 +171,8 @@ def test_streaming_diloco_keeps_two_thirds_more() -> None:
 def test_outer_state_per_strategy(strategy: Any, copies: tuple[int, int]) -> None:
     job = Job(model=LLAMA_3_8B, sequence_length=1024, batch=64)
     candidate = Candidate(strategy=strategy, batches=(32, 32), pinned=(0, 0), codec="int2")
-    vector = 4 * count(LLAMA_3_8B).total
+    holders = 1 if strategy in ("decoupled", "parameter_server") else 8  # one gateway, or all ranks
+    vector = 4 * count(LLAMA_3_8B).total / holders
     for cluster, number in enumerate(copies):
         result = memory(job, site(), candidate, experts_held=0, cluster=cluster)
         assert result.outer_state == number * vector
@@ -183,7 +184,7 @@ def test_replicated_experts_are_synced_like_the_trunk() -> None:
     candidate = Candidate(strategy="diloco", batches=(8, 8), pinned=(3, 3), replicated=2)
     counts = count(SMALL)
     result = memory(job, site(2), candidate, experts_held=5, cluster=1)
-    assert result.outer_state == 8 * (counts.trunk + 2 * 4 * counts.one_expert)
+    assert result.outer_state == 8 * (counts.trunk + 2 * 4 * counts.one_expert) / 2
 
 
 LAYOUTS: dict[str, tuple[dict[str, Any], dict[tuple[int, int], float]]] = {

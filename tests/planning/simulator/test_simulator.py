@@ -124,6 +124,15 @@ def test_gateways_share_the_sync_compute() -> None:
         assert encoded == pytest.approx([1e9 * (ROUND_S + ENCODE_S + clusters * DECODE_S)] * clusters)
 
 
+def test_all_ranks_share_codecs_and_synchronous_outer_steps() -> None:
+    one, eight = fleet_of(), replace(fleet_of(ranks=8), rails=1)
+    for strategy, speedup in (("allreduce", 8), ("diloco", 8), ("decoupled", 1)):
+        plan = candidate(strategy=strategy, codec="int8")
+        assert work_s(plan, 4e9, eight) == pytest.approx(work_s(plan, 4e9, one) / speedup)
+    exact = work_s(candidate(strategy="diloco"), 4e9, eight)
+    assert exact == pytest.approx([1e9 * (SUM_S + (ROUND_S - SUM_S) / 8)] * 2)
+
+
 def test_unequal_stages_lower_utilisation() -> None:
     """The first stage has all dense layers and most of the work."""
     uneven = {**SHAPE, "first_k_dense": 2, "num_layers": 6, "intermediate_size": 4096}
