@@ -27,7 +27,6 @@ from moe_fragment.models.pretrained.tensors import FileTensor, open_safetensors
 from moe_fragment.run_directory import DamagedError
 
 CHECKSUMS = "~checksums"
-"""The key of the checksum table. It sorts last, so the table can be written after the data."""
 CHUNK_BYTES = 2**22
 """Tensors are copied, written and read in chunks of this size, which is a multiple of every block size."""
 _DIGEST_BYTES = 8
@@ -57,9 +56,9 @@ def write_rank_file(path: Path, tensors: Tensors) -> dict[str, Any]:
     # Large blocks keep the table small. Small blocks waste less when a range starts or ends inside one.
     block_bytes = min(2**16, max(2**12, 1 << (sum(sizes) >> 15).bit_length()))
     table_bytes = _DIGEST_BYTES * sum(math.ceil(size / block_bytes) for size in sizes)
-    header, offsets = encode_header({**tensors, CHECKSUMS: ChunkedTensor((table_bytes,), torch.uint8, ())})
-    *keys, last = offsets
-    assert last == CHECKSUMS, last
+    outlines = {**tensors, CHECKSUMS: ChunkedTensor((table_bytes,), torch.uint8, ())}
+    header, offsets = encode_header(outlines, last=CHECKSUMS)
+    *keys, _ = offsets
     table, whole = bytearray(), hashlib.blake2b(header, digest_size=16)
     with path.open("wb") as file:
         file.write(header)

@@ -41,12 +41,16 @@ class Outline(Protocol):
 
 
 def encode_header(
-    outlines: Mapping[str, Outline], metadata: Mapping[str, str] | None = None
+    outlines: Mapping[str, Outline], metadata: Mapping[str, str] | None = None, *, last: str | None = None
 ) -> tuple[bytes, dict[str, tuple[int, int]]]:
-    """Return the bytes that precede a file's data, and each tensor's byte range within the data, in file order."""
+    """Return the bytes that precede a file's data, and each tensor's byte range within the data, in file order.
+
+    `last` names a uint8 tensor to place after all others.
+    """
     header: dict[str, object] = {"__metadata__": dict(metadata)} if metadata else {}
     offsets, offset, order = {}, 0, list(_DTYPE_NAMES)
-    for name, outline in sorted(outlines.items(), key=lambda item: (order.index(item[1].dtype), item[0])):
+    for name in sorted(outlines, key=lambda name: (name == last, order.index(outlines[name].dtype), name)):
+        outline = outlines[name]
         end = offset + math.prod(outline.shape) * outline.dtype.itemsize
         header[name] = {
             "dtype": _DTYPE_NAMES[outline.dtype],
