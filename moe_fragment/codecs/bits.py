@@ -13,6 +13,7 @@ import math
 
 import torch
 
+from moe_fragment.codecs.chunks import scalar
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.settings.codec_stages import packed_bytes
 
@@ -30,28 +31,27 @@ def pack(codes: torch.Tensor, bits: int, out: torch.Tensor) -> None:
     `codes` must be contiguous, below 2**bits and of `code_dtype(bits)`. It is overwritten as scratch memory.
     """
     assert 1 <= bits <= 16
-    assert len(out) == packed_bytes(len(codes), bits)
+    size = codes.numel()
+    assert out.numel() == packed_bytes(size, bits)
     if bits == 8:
         out.copy_(codes)
         return
     group = 8 // math.gcd(bits, 8)
-    aligned, aligned_bytes = len(codes) // group * group, len(codes) // group * group * bits // 8
-    if aligned < len(codes):
-        rest = codes.new_zeros(group)
-        rest[: len(codes) - aligned] = codes[aligned:]
+    aligned = size // group * group
+    if aligned < size:
+        rest, aligned_bytes = codes.new_zeros(group), aligned * bits // 8
+        rest[: size - aligned] = codes[aligned:]
         last = out.new_empty(group * bits // 8)
         pack_groups(rest, bits, last)
         out[aligned_bytes:] = last[: len(out) - aligned_bytes]
+        codes, out = codes[:aligned], out[:aligned_bytes]
     if bits not in _WIDE or codes.storage_offset() % 8:
-        pack_groups(codes[:aligned], bits, out[:aligned_bytes])
+        pack_groups(codes, bits, out)
     elif aligned:
         # Code j starts at bit 8 * j. The product moves it to bit `bits * j` of the highest byte, without carries.
-        wide = (
-            codes[:aligned]
-            .view(_WIDE[bits])
-            .mul_(sum(1 << (8 * (group - 1) - (8 - bits) * j) for j in range(group)))
-        )
-        out[:aligned_bytes].copy_(wide.bitwise_right_shift_(8 * (group - 1)))
+        wide, highest = codes.view(_WIDE[bits]), 8 * (group - 1)
+        wide.mul_(scalar(sum(1 << (highest - (8 - bits) * j) for j in range(group)), wide.dtype))
+        out.copy_(wide.bitwise_right_shift_(scalar(highest, wide.dtype)))
 
 
 def unpack(packed: torch.Tensor, bits: int, out: torch.Tensor, scratch: Scratch) -> None:
@@ -79,9 +79,10 @@ def unpack(packed: torch.Tensor, bits: int, out: torch.Tensor, scratch: Scratch)
         lanes = group
         while lanes > 1:  # shift the upper half of each run of codes until every code has its own byte
             lanes //= 2
-            torch.bitwise_left_shift(wide, (8 - bits) * lanes, out=moved)
+            torch.bitwise_left_shift(wide, scalar((8 - bits) * lanes, wide.dtype), out=moved)
             run = (1 << lanes * bits) - 1
-            wide.bitwise_or_(moved).bitwise_and_(sum(run << 8 * lanes * j for j in range(group // lanes)))
+            mask = sum(run << 8 * lanes * j for j in range(group // lanes))
+            wide.bitwise_or_(moved).bitwise_and_(scalar(mask, wide.dtype))
 
 
 def pack_groups(codes: torch.Tensor, bits: int, out: torch.Tensor) -> None:

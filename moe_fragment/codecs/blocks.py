@@ -6,6 +6,7 @@ vectorized over rows, and the last block needs no padded copy.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 import torch
@@ -14,6 +15,10 @@ from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.settings.codec_stages import SCALE_BYTES, block_count
 
 _LARGEST = torch.finfo(torch.float32).max
+
+
+class NonFiniteError(ValueError):
+    """Raised when a vector contains NaN or infinity and must not be sent to other clusters."""
 
 
 def by_block(
@@ -44,17 +49,22 @@ def absmax(rows: torch.Tensor) -> torch.Tensor:
 
 
 def block_absmax(values: torch.Tensor, block: int | None) -> torch.Tensor:
-    """Return the largest absolute value in each `block` elements of a vector: [n] to [blocks, 1]."""
+    """Return the largest absolute value in each `block` elements of a vector: [n] to [blocks, 1].
+
+    Raises:
+        NonFiniteError: the vector contains NaN or infinity.
+    """
     largest = values.new_empty(block_count(len(values), block), 1)
     for largest_B1, values_BW in by_block(block, largest, values):
         largest_B1.copy_(absmax(values_BW))
+    check_encodable(largest)
     return largest
 
 
 def scale_blocks(values: torch.Tensor, block: int | None, scales: torch.Tensor, out: torch.Tensor) -> None:
     """Multiply each `block` elements of `values` [n] by one of `scales` [blocks, 1]. `out` may be `values`."""
-    if len(scales) == 1:
-        torch.mul(values, scales[0], out=out)
+    if scales.numel() == 1:
+        torch.mul(values, scales.view(1), out=out)
         return
     for scale_B1, values_BW, out_BW in by_block(block, scales, values, out):
         torch.mul(values_BW, scale_B1, out=out_BW)
@@ -83,10 +93,21 @@ def read_floats(payload: torch.Tensor, what: str) -> torch.Tensor:
     return values
 
 
+def all_finite(values: torch.Tensor) -> bool:
+    """Return whether `values` is free of NaN and infinity, without allocating a mask."""
+    # A sum is the fastest reduction, but finite values can overflow it.
+    return math.isfinite(values.sum().item()) or bool(torch.stack(values.aminmax()).isfinite().all())
+
+
 def check_finite(values: torch.Tensor, message: str, error: type[ValueError] = ValueError) -> None:
     """Raise `error` with `message` if `values` contains NaN or infinity."""
-    if values.numel() and not torch.stack(values.aminmax()).isfinite().all():  # one pass, no mask
+    if not all_finite(values):
         raise error(message)
+
+
+def check_encodable(values: torch.Tensor) -> None:
+    """Raise `NonFiniteError` if `values` contains NaN or infinity."""
+    check_finite(values, "cannot encode a vector that contains NaN or infinity", NonFiniteError)
 
 
 def look_up(table: torch.Tensor, codes: torch.Tensor, out: torch.Tensor, scratch: Scratch) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Iterator
 
@@ -12,15 +13,18 @@ CHUNK_ELEMENTS = 1 << 18
 
 It must be a multiple of `moe_fragment.sync.norms.CHUNK`, so that results do not depend on it.
 """
+ACCELERATOR_CHUNK_ELEMENTS = 1 << 24
+"""An accelerator pays kernel launches for each chunk, so its chunks only bound each fp32 buffer, to 64 MiB."""
 
 
 def chunk_size(size: int, device: torch.device, block: int | None = None) -> int:
     """Return how many of a vector's `size` elements to process at a time, without splitting a `block` of elements.
 
-    An accelerator takes the whole vector, because each chunk would cost it kernel launches.
+    A chunk exceeds the device's usual size only if eight blocks do, and then has at most eight blocks.
     """
-    step = math.lcm(CHUNK_ELEMENTS, block or 1) if device.type == "cpu" else size
-    return max(1, min(step, size))
+    usual = CHUNK_ELEMENTS if device.type == "cpu" else ACCELERATOR_CHUNK_ELEMENTS
+    unit = math.lcm(8, block or 1)  # eight codes of any width fill whole bytes
+    return max(1, min(max(unit, usual - usual % unit), size))
 
 
 def chunks(vector: torch.Tensor, step: int | None = None) -> Iterator[tuple[slice, torch.Tensor]]:
@@ -35,3 +39,12 @@ def chunks(vector: torch.Tensor, step: int | None = None) -> Iterator[tuple[slic
 def chunk_buffer(vector: torch.Tensor) -> torch.Tensor:
     """Allocate an uninitialized tensor that can hold any chunk of `chunks(vector)`."""
     return vector.new_empty(chunk_size(len(vector), vector.device))
+
+
+@functools.lru_cache(maxsize=256)
+def scalar(value: float, dtype: torch.dtype = torch.float32) -> torch.Tensor:
+    """Return `value` as a shared, read-only operand for arithmetic with tensors of `dtype` on any device.
+
+    PyTorch converts a Python number in every call, which can take longer than the operation on a chunk.
+    """
+    return torch.tensor(value, dtype=dtype, device="cpu")

@@ -4,7 +4,7 @@ A codec is an optional sparsifier followed by a value format. A payload holds th
 sparse indices. It is uint8 because gloo cannot send fp8 or int16. A payload records neither its codec nor the
 vector's size: both ends know them from the configuration.
 
-On a CPU, vectors are processed in chunks. The payload does not depend on the chunk size.
+Vectors are processed in chunks. On a CPU, the payload does not depend on the chunk size.
 """
 
 from __future__ import annotations
@@ -14,19 +14,17 @@ from collections.abc import Iterator
 import torch
 
 from moe_fragment._attribute_alias import Alias
-from moe_fragment.codecs.blocks import check_finite
+from moe_fragment.codecs.blocks import NonFiniteError, check_encodable
 from moe_fragment.codecs.chunks import chunks
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import Sparsifier, ValueFormat
 from moe_fragment.codecs.staging import HostCopy, to_device
 from moe_fragment.settings.codecs import CodecConfig
 
+__all__ = ["Codec", "NonFiniteError"]
+
 _MEMORY_FACTOR = 8
 """Upper bound on the memory needed for encoding, including int64 indices, as a multiple of the vector's size."""
-
-
-class NonFiniteError(ValueError):
-    """Raised when a vector contains NaN or infinity and must not be sent to other clusters."""
 
 
 class Codec(CodecConfig):
@@ -71,7 +69,8 @@ class Codec(CodecConfig):
             self.scratch.release(self.accelerator)  # training needs the memory
             return payload
         flat = self._flat(vector)
-        check_finite(flat, "cannot encode a vector that contains NaN or infinity", NonFiniteError)
+        if self.sparse or not self.values.rejects_non_finite:
+            check_encodable(flat)
         gradient = None if gradient is None else to_device(gradient, flat.device)
         if self.sparsifier is None:
             payload = flat.new_empty(self.values.payload_bytes(len(flat)), dtype=torch.uint8)
@@ -88,18 +87,25 @@ class Codec(CodecConfig):
         return payload
 
     @torch.no_grad()
-    def decode(self, payload: torch.Tensor, size: int) -> torch.Tensor:
+    def decode(self, payload: torch.Tensor, size: int, *, out: torch.Tensor | None = None) -> torch.Tensor:
         """Decompress `payload` into an fp32 vector of `size` elements.
 
-        The result is on the payload's device. Elements that sparsification dropped are zero.
+        The result is on the payload's device, and is new unless `out` is given. Elements that sparsification dropped
+        are zero.
 
         Raises:
             ValueError: the payload is corrupt.
         """
+        if out is not None and (
+            out.dtype != torch.float32 or out.shape != (size,) or not out.is_contiguous()
+        ):
+            raise ValueError(
+                f"out: expected a contiguous fp32 tensor of shape [{size}], got {out.dtype} of shape {list(out.shape)}"
+            )
         if self.sparsifier is None:
-            return self._decode_values(payload, size)
+            return self._decode_values(payload, size, out)
         coordinates, values = self.decode_sparse(payload, size)
-        return values.new_zeros(size).index_copy_(0, coordinates, values)
+        return (values.new_zeros(size) if out is None else out.zero_()).index_copy_(0, coordinates, values)
 
     def decode_chunks(self, payload: torch.Tensor, size: int) -> Iterator[tuple[slice, torch.Tensor]]:
         """Decompress a dense codec's payload of `size` elements, yielding (span of the vector, fp32 values).
@@ -194,8 +200,11 @@ class Codec(CodecConfig):
             )
         return payload
 
-    def _decode_values(self, payload: torch.Tensor, size: int) -> torch.Tensor:
-        payload, out = self._checked(payload, size), payload.new_empty(size, dtype=torch.float32)
+    def _decode_values(
+        self, payload: torch.Tensor, size: int, out: torch.Tensor | None = None
+    ) -> torch.Tensor:
+        payload = self._checked(payload, size)
+        out = payload.new_empty(size, dtype=torch.float32) if out is None else out
         self.values.decode(payload, out, self.scratch)
         return out
 

@@ -75,11 +75,18 @@ class ErrorFeedback:
 
     @torch.no_grad()
     def encode(
-        self, codec: Codec, delta: torch.Tensor, seed: int = 0, *, gradient: torch.Tensor | None = None
+        self,
+        codec: Codec,
+        delta: torch.Tensor,
+        seed: int = 0,
+        *,
+        gradient: torch.Tensor | None = None,
+        decoded: torch.Tensor | None = None,
     ) -> torch.Tensor:
         """Encode `decay * residual + delta` with `codec`. The residual does not change until `commit`.
 
         `delta` may have any shape, and the codec may change between calls. `seed` and `gradient` go to the codec.
+        If the fp32 vector `decoded` is given, it receives the decoded payload. It may be `delta`.
 
         Raises:
             NonFiniteError: the sum contains NaN or infinity. There is then nothing to commit.
@@ -94,7 +101,9 @@ class ErrorFeedback:
         for span, chunk in chunks(delta.reshape(-1)):
             torch.mul(self._residual[span], self.decay, out=self._next[span]).add_(chunk)
         payload = codec.encode(self._next, seed=seed, gradient=gradient)
-        if codec.sparse:
+        if decoded is not None:
+            self._next.sub_(codec.decode(payload, len(self._next), out=decoded))
+        elif codec.sparse:
             codec.add(payload, self._next, weight=-1.0)
         else:
             for span, sent in codec.decode_chunks(payload, len(self._next)):

@@ -20,7 +20,7 @@ class Scratch(threading.local):
         buffer = self._buffers.get(key)
         if buffer is None or buffer.numel() < size:
             buffer = self._buffers[key] = torch.empty(size, dtype=dtype, device=device)
-        return buffer[:size]
+        return buffer if buffer.numel() == size else buffer[:size]
 
     def release(self, device: torch.device) -> None:
         """Free this thread's buffers on `device`."""

@@ -28,6 +28,8 @@ class ValueFormat(ValueFormatOptions):
 
     cast: ClassVar[torch.dtype | None] = None
     """The target dtype if this format only downcasts to a dtype with fp32's range, such as bf16; otherwise None."""
+    rejects_non_finite: ClassVar[bool] = False
+    """Whether `encode` raises `NonFiniteError` itself. The codec then skips its own check of the vector."""
 
     @abstractmethod
     def encode(self, values: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int) -> None:

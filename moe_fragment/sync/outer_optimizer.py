@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import torch
 
-from moe_fragment.codecs.chunks import chunk_buffer, chunks
+from moe_fragment.codecs.chunks import chunk_buffer, chunks, scalar
 
 
 @dataclass(frozen=True)
@@ -58,14 +58,18 @@ class OuterSGD:
             velocity = None
         elif first:
             velocity = gradient.clone()
+        momentum, learning_rate = (
+            scalar(self.momentum, weights.dtype),
+            scalar(self.learning_rate, weights.dtype),
+        )
         # Products and sums are separate operators, because fused ones round differently on different CPUs.
         for span, gradient_chunk in chunks(gradient):
             direction, work = gradient_chunk, buffer[: len(gradient_chunk)]
             if velocity is not None:
                 direction = velocity[span]
                 if not first:
-                    direction.mul_(self.momentum).add_(gradient_chunk)
+                    direction.mul_(momentum).add_(gradient_chunk)
                 if self.nesterov:
-                    direction = torch.mul(direction, self.momentum, out=work).add_(gradient_chunk)
-            weights[span].sub_(torch.mul(direction, self.learning_rate, out=work))
+                    direction = torch.mul(direction, momentum, out=work).add_(gradient_chunk)
+            weights[span].sub_(torch.mul(direction, learning_rate, out=work))
         return velocity

@@ -14,6 +14,8 @@ from tests.codecs.test_codec import FORMATS, SPARSIFIERS
 
 STEP = 1024
 BOUNDED: list[Any] = [*FORMATS, *([sparsifier, "int8"] for sparsifier in SPARSIFIERS[1:])]
+BOUNDED += [{name: {"block": 37}} for name in ("fp4", "int2", "sign", "sigma")]
+BOUNDED += [{"topk": {"k": 3, "block": 37}}]
 WHOLE_VECTOR_STATISTICS: list[Any] = [{"sign": {"block": None}}, {"sigma": {"block": None}}]
 
 
@@ -50,6 +52,15 @@ def test_scratch_is_independent_of_the_vector_size(spec: Any, monkeypatch: pytes
         ErrorFeedback(size, 1.0).encode(codec, gaussian(size))
         held_bytes.append(codec.scratch.held_bytes)
     assert held_bytes[1] <= 1.2 * held_bytes[0]  # a sparsifier may keep less than one chunk
+
+
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
+@pytest.mark.parametrize("block", [1, 3, 96, 1000, 4097, 65535, 10**7 + 1])
+def test_chunks_are_bounded_for_any_block(block: int, device: str) -> None:
+    usual, step = (chunks.chunk_size(30 * 10**9, torch.device(device), unit) for unit in (None, block))
+    assert usual <= 1 << 24
+    assert usual / 2 < step <= max(usual, 8 * block)
+    assert step % block == step % 8 == 0
 
 
 def test_corruption_in_the_last_chunk_leaves_the_total_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:

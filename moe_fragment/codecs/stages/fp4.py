@@ -5,6 +5,8 @@ A block's scale is its largest magnitude. Each value is rounded to zero or to th
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 import torch
 
 from moe_fragment.codecs.block_format import BlockFormat
@@ -13,6 +15,7 @@ from moe_fragment.codecs.blocks import (
     inverse,
     scale_blocks,
 )
+from moe_fragment.codecs.chunks import scalar
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import stage
 from moe_fragment.settings.codec_stages import Fp4Options
@@ -30,6 +33,8 @@ class Fp4(BlockFormat, Fp4Options):
     Each block of values shares a scale. A magnitude is rounded to zero, or to the scale times one of 7 powers of two.
     The relative error on Gaussian data is 0.195, regardless of the block size.
     """
+
+    rejects_non_finite: ClassVar[bool] = True
 
     def table(self, values: torch.Tensor) -> torch.Tensor:
         return block_absmax(values, self.block)
@@ -51,21 +56,22 @@ class Fp4(BlockFormat, Fp4Options):
         scale_blocks(values, self.block, inverse(table), scaled)
         # Below 2, bits 22 to 29 hold the whole exponent and the first mantissa bit, so the rest works on bytes.
         top = scratch.get("top", size, torch.int16, device)
-        top.copy_(scaled.view(torch.int32).bitwise_right_shift_(22))
-        codes.copy_(top).clamp_(min=_LAST_ZERO).sub_(_LAST_ZERO)
+        top.copy_(scaled.view(torch.int32).bitwise_right_shift_(scalar(22, torch.int32)))
+        codes.copy_(top).clamp_(min=_LAST_ZERO).sub_(scalar(_LAST_ZERO, torch.uint8))
         # Exponents round up from a mantissa of 1.5, but the smallest level takes all values from half its size.
         work = torch.clamp(codes, max=1, out=scratch.get("work", size, torch.uint8, device))
-        torch.maximum(codes.bitwise_right_shift_(1), work, out=codes)
-        sign = work.copy_(top.bitwise_right_shift_(6)).bitwise_and_(8)
-        codes.bitwise_or_(sign)
+        torch.maximum(codes.bitwise_right_shift_(scalar(1, torch.uint8)), work, out=codes)
+        sign = work.copy_(top.bitwise_right_shift_(scalar(6, torch.int16)))
+        codes.bitwise_or_(sign.bitwise_and_(scalar(8, torch.uint8)))
 
     def dequantize(
         self, packed: torch.Tensor, table: torch.Tensor, out: torch.Tensor, scratch: Scratch
     ) -> None:
         # The product moves a byte's two codes to the top of two int16s. Shifted and masked, each is the fp16 number
         # 2**(e - 15) with its sign, or zero if e is 0. Unlike a table lookup, this is vectorized on a CPU.
-        pairs = (
-            scratch.get("pairs", len(packed), torch.int32, out.device).copy_(packed).mul_(1 << 24 | 1 << 12)
-        )
-        halves = pairs.view(torch.int16).bitwise_right_shift_(2).bitwise_and_(_SIGN_AND_EXPONENT)
-        scale_blocks(out.copy_(halves.view(torch.float16)[: len(out)]).mul_(256), self.block, table, out)
+        pairs = scratch.get("pairs", packed.numel(), torch.int32, out.device).copy_(packed)
+        halves = pairs.mul_(scalar(1 << 24 | 1 << 12, torch.int32)).view(torch.int16)
+        halves.bitwise_right_shift_(scalar(2, torch.int16))
+        halves.bitwise_and_(scalar(_SIGN_AND_EXPONENT, torch.int16))
+        out.copy_(halves.view(torch.float16)[: out.numel()])
+        scale_blocks(out.mul_(scalar(256)), self.block, table, out)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 import torch
 
 from moe_fragment.codecs.block_format import BlockFormat
@@ -27,6 +29,8 @@ class Fp8(BlockFormat, Fp8Options):
 
     The format has 4 significant bits and a dynamic range of about 2^18. The relative error on Gaussian data is 0.026.
     """
+
+    rejects_non_finite: ClassVar[bool] = True
 
     def table(self, values: torch.Tensor) -> torch.Tensor:
         return step_for(block_absmax(values, self.block), _LARGEST)

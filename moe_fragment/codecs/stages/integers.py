@@ -6,6 +6,8 @@ exact. `stochastic` rounding is unbiased: a value rounds up with a probability e
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 import torch
 
 from moe_fragment.codecs.block_format import BlockFormat
@@ -15,6 +17,7 @@ from moe_fragment.codecs.blocks import (
     scale_blocks,
     step_for,
 )
+from moe_fragment.codecs.chunks import scalar
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import stage
 from moe_fragment.settings.codec_stages import (
@@ -26,6 +29,8 @@ from moe_fragment.settings.codec_stages import (
 
 
 class _Integer(BlockFormat, IntegerOptions):
+    rejects_non_finite: ClassVar[bool] = True
+
     def table(self, values: torch.Tensor) -> torch.Tensor:
         return step_for(block_absmax(values, self.block), self.levels)
 
@@ -42,12 +47,12 @@ class _Integer(BlockFormat, IntegerOptions):
         scaled = scratch.get("scaled", size, torch.float32, device)
         scale_blocks(values, self.block, inverse(table), scaled)
         if self.rounding == "nearest":
-            scaled.round_().add_(levels)
+            scaled.round_().add_(scalar(levels))
         else:
             noise = scratch.get("noise", size, torch.float32, device)
             noise.uniform_(generator=rng)
             # Clamp because floating-point error in the scaling or the noise can push a level out of range.
-            scaled.add_(noise).floor_().add_(levels).clamp_(0, 2 * levels)
+            scaled.add_(noise).floor_().add_(scalar(levels)).clamp_(0, 2 * levels)
         # On a CPU, converting through int32 takes half the time of converting directly.
         codes.copy_(scratch.get("integers", size, torch.int32, device).copy_(scaled))
 
@@ -55,11 +60,11 @@ class _Integer(BlockFormat, IntegerOptions):
         self, packed: torch.Tensor, table: torch.Tensor, out: torch.Tensor, scratch: Scratch
     ) -> None:
         codes = self._unpack(packed, len(out), scratch)
-        if codes.amax() > 2 * self.levels:
+        if codes.amax().item() > 2 * self.levels:
             raise ValueError(
                 f"corrupt payload: found an int{self.width} code above {2 * self.levels}, the largest valid code"
             )
-        scale_blocks(out.copy_(codes).sub_(self.levels), self.block, table, out)
+        scale_blocks(out.copy_(codes).sub_(scalar(self.levels)), self.block, table, out)
 
 
 @stage("int8")
