@@ -13,9 +13,11 @@ from typing import Any
 
 import torch
 
-from moe_fragment.codecs import ErrorFeedback
+from moe_fragment.codecs import Codec, ErrorFeedback
+from moe_fragment.codecs.chunks import chunk_buffer, chunks
 from moe_fragment.sync.async_server import SyncerAnswer
 from moe_fragment.sync.error_feedback import settle_residual
+from moe_fragment.sync.norms import SquareNorms, square_norm
 from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.state import (
     FEEDBACK,
@@ -65,7 +67,7 @@ class AsyncFragment:
     def __init__(self, vector: RailVector, masters: Sequence[torch.Tensor], decay: float | None) -> None:
         self.vector = vector
         self.base = vector.collect(masters)
-        """The global weights from which local training started."""
+        """The global weights from which local training started. Never modified, because the server may share them."""
         self.version = 0
         """Number of outer steps included in `base`, counted since the parameter server last started."""
         self.counts = torch.zeros(vector.fabric.clusters, dtype=torch.int64)
@@ -74,13 +76,51 @@ class AsyncFragment:
         self.tokens = 0.0
         self.steps = 0
 
+    def encode(
+        self, codec: Codec, delta: torch.Tensor, seed: int, *, healthy: bool, decode: bool
+    ) -> torch.Tensor:
+        """Compress the pseudo-gradient `delta`, and return the payload, which may be a view of `delta`.
+
+        Args:
+            healthy: whether the local weights were finite. If not, error feedback is skipped.
+            decode: whether to overwrite `delta` with the decoded payload, for a server in this process.
+        """
+        if self.feedback is not None and healthy:
+            return self.feedback.encode(codec, delta, seed, decoded=delta if decode else None)
+        if codec.lossless:
+            return delta.view(torch.uint8)
+        payload = codec.encode(delta, seed=seed)
+        if decode:
+            codec.decode(payload, len(delta), out=delta)
+        return payload
+
+    def adopt(self, answer: SyncerAnswer, pushed: PendingPush, local: torch.Tensor) -> list[float]:
+        """Set the `local` weights to the server's new global weights plus the local progress since `pushed`.
+
+        Returns four squared L2 norms: [global minus pushed weights, global weights, compression error, pushed update].
+        The last two are zero without error feedback.
+        """
+        error = None if self.feedback is None else self.feedback.pending
+        norms, buffer = SquareNorms(3, local.device), chunk_buffer(local)
+        for span, chunk in chunks(local):
+            weights, captured, work = answer.weights[span], pushed.captured[span], buffer[: len(chunk)]
+            torch.sub(weights, captured, out=work)
+            norms.add(0, work if pushed.healthy else work.nan_to_num_(0.0, torch.inf, -torch.inf))
+            norms.add(1, weights)
+            if error is not None:
+                norms.add(2, torch.sub(self.base[span], captured, out=work))
+            (chunk.sub_(captured) if pushed.healthy else chunk.zero_()).add_(weights)
+        self.base, self.version, self.counts = answer.weights, answer.version, answer.counts
+        distance, norm, update = norms.totals()
+        return [distance, norm, 0.0 if error is None else square_norm(error), update]
+
     def unmerged_update(
         self, local: torch.Tensor, pushed: PendingPush | None, counts: torch.Tensor
     ) -> torch.Tensor:
         """Return the local weight change that the parameter server has not applied yet.
 
         Args:
-            local: this gateway's slice of the local fp32 weights.
+            local: this gateway's slice of the local fp32 weights. It is overwritten with the result.
             pushed: the last update sent to the server, if no reply arrived. If given, all ranks of the cluster must
                 call this method, and the error-feedback residual is updated. The result is zero if `pushed` was
                 computed from non-finite weights.
@@ -88,7 +128,7 @@ class AsyncFragment:
                 for this cluster shows that the server applied `pushed`.
         """
         if pushed is None:
-            return local - self.base
+            return local.sub_(self.base)
         fabric = self.vector.fabric
         merged = not fabric.is_gateway or bool(counts[fabric.cluster] > self.counts[fabric.cluster])
         settle_residual(self.feedback, merged and pushed.healthy)
@@ -96,8 +136,8 @@ class AsyncFragment:
             self.tokens += pushed.tokens
             self.steps += pushed.steps
         if not pushed.healthy:
-            return torch.zeros_like(local)
-        return local - (pushed.captured if merged else self.base)
+            return local.zero_()
+        return local.sub_(pushed.captured if merged else self.base)
 
     def state(self, pushed: PendingPush | None) -> Iterator[StoredPiece]:
         """Yield the tensors that this gateway saves in a checkpoint for this model fragment.

@@ -33,13 +33,15 @@ class SyncerAnswer:
         version: the number of outer steps that this server has applied to the fragment.
         fastest_step_s: the step time of the fastest cluster.
         counts: how many sequences per cluster the weights were trained on, int64 [clusters].
-        weights: this rail's slice of the weights, fp32.
+        weights: this rail's slice of the weights, fp32. They are a view of `message`.
+        message: the serialized reply. Several clusters may share it, so it must not be modified.
     """
 
     version: int
     fastest_step_s: float
     counts: torch.Tensor
     weights: torch.Tensor
+    message: torch.Tensor
 
 
 def pack_push(push: Push, payload: torch.Tensor) -> torch.Tensor:
@@ -51,10 +53,11 @@ def pack_push(push: Push, payload: torch.Tensor) -> torch.Tensor:
     return torch.cat([torch.tensor(header, dtype=torch.float64).view(torch.uint8), payload])
 
 
-def pack_answer(answer: SyncerAnswer) -> torch.Tensor:
-    """Serialize the server's reply to bytes."""
-    header = torch.cat([torch.tensor([answer.version, round(1e9 * answer.fastest_step_s)]), answer.counts])
-    return torch.cat([header.view(torch.uint8), answer.weights.view(torch.uint8)])
+def pack_answer(syncer: Syncer, fragment: int) -> torch.Tensor:
+    """Serialize the server's reply to bytes, with a copy of the current global weights of one model fragment."""
+    header = torch.tensor([syncer.versions[fragment], round(1e9 * syncer.fastest_step_s)])
+    parts = header, syncer.counts[fragment], syncer.weights[fragment]
+    return torch.cat([part.view(torch.uint8) for part in parts])
 
 
 def unpack_answer(body: torch.Tensor, clusters: int) -> SyncerAnswer:
@@ -62,7 +65,7 @@ def unpack_answer(body: torch.Tensor, clusters: int) -> SyncerAnswer:
     head = 8 * (2 + clusters)
     version, fastest_ns, *_ = header = body[:head].clone().view(torch.int64)
     return SyncerAnswer(
-        int(version), float(fastest_ns) / 1e9, header[2:], body[head:].clone().view(torch.float32)
+        int(version), float(fastest_ns) / 1e9, header[2:], body[head:].view(torch.float32), body
     )
 
 
@@ -139,28 +142,34 @@ class SyncerHost:
     def _merge(self) -> None:
         with self._changed:
             while not self._ended:
-                for cluster, fragment in self._syncer.merge(time.monotonic()):
-                    syncer = self._syncer
-                    answer = SyncerAnswer(
-                        syncer.versions[fragment],
-                        syncer.fastest_step_s,
-                        syncer.counts[fragment],
-                        syncer.weights[fragment],
-                    )
-                    self._waiting.pop(cluster).set_result(answer)
+                self._reply(self._syncer.merge(time.monotonic()))
                 deadline_s = self._syncer.next_deadline_s
                 self._changed.wait(None if deadline_s is None else max(0.0, deadline_s - time.monotonic()))
 
+    def _reply(self, recipients: list[tuple[int, int]]) -> None:
+        answers: dict[int, SyncerAnswer] = {}
+        for cluster, fragment in recipients:
+            if fragment not in answers:
+                clusters = len(self._syncer.counts[fragment])
+                answers[fragment] = unpack_answer(pack_answer(self._syncer, fragment), clusters)
+            self._waiting.pop(cluster).set_result(answers[fragment])
+
     def _serve(self, peer: int) -> None:
         try:
-            while (body := self._mailbox.receive(peer)).numel():
-                fragment, version, tokens, steps, step_s, read = (
-                    body[: 8 * _HEADER_FIELDS].clone().view(torch.float64).tolist()
-                )
-                size = self._syncer.weights[int(fragment)].numel()
-                delta = self._codec.decode(body[8 * _HEADER_FIELDS :].clone(), size)
-                push = Push(peer, int(fragment), int(version), tokens, int(steps), step_s, int(read), delta)
-                self._mailbox.send(peer, pack_answer(self.offer(push).result()))
+            while (answer := self._receive_push(peer)) is not None:
+                self._mailbox.send(peer, answer.result().message)
+                del answer  # or its weights would stay in memory until the next push
         except ExchangeError as error:  # the next rendezvous restarts the server with the remaining clusters
             log.info("the parameter server lost its connection to a cluster: %s", error)
         self.leave(peer)
+
+    def _receive_push(self, peer: int) -> Future[SyncerAnswer] | None:
+        """Wait for a cluster's next pseudo-gradient and submit it. Return None if the cluster has finished training."""
+        body, head = self._mailbox.receive(peer), 8 * _HEADER_FIELDS
+        if not body.numel():
+            return None
+        fragment, version, tokens, steps, step_s, read = body[:head].clone().view(torch.float64).tolist()
+        delta = self._codec.decode(body[head:], self._syncer.weights[int(fragment)].numel())
+        return self.offer(
+            Push(peer, int(fragment), int(version), tokens, int(steps), step_s, int(read), delta)
+        )

@@ -75,7 +75,8 @@ class Push:
         tokens, steps: the amount of training since the cluster's previous push of this fragment.
         step_s: the cluster's step time.
         read: the cluster's data position, in sequences.
-        delta: the starting weights minus the local weights for this rail's slice of the fragment, fp32.
+        delta: the starting weights minus the local weights for this rail's slice of the fragment, fp32. The server
+            overwrites this tensor before it replies.
     """
 
     cluster: int
@@ -93,7 +94,7 @@ class ServerState:
     """The state of one rail's parameter server, saved in the checkpoints of the cluster that runs the server.
 
     The model is synchronized in parts called fragments, and each rail handles one slice of every fragment. The lists
-    below have one entry per fragment. Outer steps replace the tensors instead of modifying them in place.
+    below have one entry per fragment. A running server never modifies these tensors.
 
     Attributes:
         weights: the global weights, fp32.
@@ -180,6 +181,8 @@ class Syncer:
         """Number of outer steps that this server has applied to each fragment."""
         self.max_staleness = 0
         """The largest staleness of any push so far, in outer steps."""
+        self._shared = set(range(len(served.weights)))
+        """The fragments whose tensors belong to a `ServerState`, and must be copied before an update in place."""
         self._pieces = pieces
         self._policy = policy
         self._active = set(pushed)
@@ -197,6 +200,7 @@ class Syncer:
         It holds the global weights, the outer momentum and the number of training sequences that each cluster has
         contributed.
         """
+        self._shared = set(range(len(self.weights)))
         return ServerState(list(self.weights), list(self.velocities), list(self.counts))
 
     def offer(self, push: Push, now_s: float) -> None:
@@ -250,7 +254,7 @@ class Syncer:
         """Apply the outer optimizer steps that are due at time `now_s`.
 
         The model is synchronized in parts called fragments. Returns the replies to send, as (cluster, fragment) index
-        pairs. The caller should send each listed cluster the new weights of that fragment.
+        pairs. The caller should send each listed cluster a copy of that fragment's new weights.
 
         If a cluster is too far ahead of the slowest cluster, its reply is held back until a later call.
         """
@@ -291,18 +295,20 @@ class Syncer:
         )
         mean = self._mean(fragment, [push.delta for push in pushes], weights)
         mean *= sum(weights) / (sum(undiscounted) + missing)
-        self.weights[fragment], self.velocities[fragment] = self._policy.outer.step(
-            self.weights[fragment], self.velocities[fragment], mean
-        )
+        velocity = self.velocities[fragment]
+        if fragment in self._shared:
+            self._shared.remove(fragment)
+            self.weights[fragment] = self.weights[fragment].clone()
+            velocity = None if velocity is None else velocity.clone()
+        self.velocities[fragment] = self._policy.outer.step_in_place(self.weights[fragment], velocity, mean)
         self.versions[fragment] += 1
 
     def _mean(self, fragment: int, deltas: Sequence[torch.Tensor], weights: Sequence[float]) -> torch.Tensor:
         if self._policy.merge == "average" or len(deltas) == 1:
-            return average(deltas, weights)
-        mean = torch.empty_like(deltas[0])
+            return average(deltas, weights, out=deltas[0])
         for name, first, size in self._pieces[fragment]:
             parts = [delta[first : first + size] for delta in deltas]
             embedding = "embed" in name or "lm_head" in name
-            merged = average(parts, weights) if embedding else radial_directional_average(parts, weights)
-            mean[first : first + size] = merged
-        return mean
+            combine = average if embedding else radial_directional_average
+            combine(parts, weights, out=parts[0])
+        return deltas[0]

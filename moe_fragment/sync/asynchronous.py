@@ -34,7 +34,8 @@ from typing import Any
 
 import torch
 
-from moe_fragment.codecs import Codec, ErrorFeedback
+from moe_fragment.codecs import Codec
+from moe_fragment.codecs.blocks import all_finite
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.collectives import all_reduce
@@ -43,7 +44,6 @@ from moe_fragment.sync.async_reconcile import ReconciledState, reconcile
 from moe_fragment.sync.async_server import SyncerAnswer, SyncerHost, pack_push, unpack_answer
 from moe_fragment.sync.async_syncer import Policy, Push, ServerState, Syncer
 from moe_fragment.sync.error_feedback import relative_residual_norm, settle_residual
-from moe_fragment.sync.norms import square_norm
 from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.state import Reader, StoredPiece
@@ -87,6 +87,8 @@ class AsynchronousSync:
         self._publish = publish
         self._codec = codec
         self._fragments = [AsyncFragment(vector, masters(), error_feedback) for vector in vectors]
+        self._work = torch.empty(max(vector.size for vector in vectors), dtype=vectors[0].dtype)
+        """Holds a pseudo-gradient until the server has replied or stopped, and then the new local weights."""
         self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="push")
         self._mailbox: Mailbox | None = None
         self._server = 0
@@ -183,10 +185,10 @@ class AsynchronousSync:
         """Set the local weights to the global weights in `newest` plus any local updates not yet included in them."""
         masters, copies, counts_FC = self._masters(), newest.copies, newest.counts_FC
         for index, fragment in enumerate(self._fragments):
-            local = fragment.vector.collect(masters)
+            local = fragment.vector.collect(masters, out=self._work[: fragment.vector.size])
             pushed = self._pushed if self._pushed and self._pushed.fragment == index else None
             update = fragment.unmerged_update(local, pushed, counts_FC[index])
-            fragment.vector.distribute(copies[index] + update, masters)
+            fragment.vector.distribute(update.add_(copies[index]), masters)
             fragment.base, fragment.counts, fragment.version = copies[index], counts_FC[index], 0
         self._publish()
         self._pushed = None
@@ -290,30 +292,28 @@ class AsynchronousSync:
     def _push(self, index: int, read: int) -> None:
         fragment, fabric = self._fragments[index], self._fabric
         captured = fragment.vector.collect(self._masters())
-        delta = fragment.base - captured
-        healthy = bool(fabric.cluster_min(int(delta.isfinite().all())))
+        delta = torch.sub(fragment.base, captured, out=self._work[: len(captured)])
+        healthy = bool(fabric.cluster_min(int(all_finite(delta))))
         if not healthy:
-            delta = torch.zeros_like(delta)
+            delta.zero_()
         tokens = fragment.tokens if healthy else 0.0
         answer = None
         if fabric.is_gateway:
             push = Push(
                 fabric.cluster, index, fragment.version, tokens, fragment.steps, self._step_s, read, delta
             )
-            answer = self._submit(push, fragment.feedback if healthy else None)
+            answer = self._submit(push, healthy=healthy)
         self._pushed = PendingPush(index, healthy, tokens, fragment.steps, captured, answer)
         self._pushes += 1
         fragment.tokens, fragment.steps = 0.0, 0
 
-    def _submit(self, push: Push, feedback: ErrorFeedback | None) -> Future[SyncerAnswer]:
+    def _submit(self, push: Push, *, healthy: bool) -> Future[SyncerAnswer]:
         seed = self._pushes * self._fabric.clusters + self._fabric.cluster
-        if feedback is not None:
-            payload = feedback.encode(self._codec, push.delta, seed=seed)
-        else:
-            payload = self._codec.encode(push.delta, seed=seed)
+        payload = self._fragments[push.fragment].encode(
+            self._codec, push.delta, seed, healthy=healthy, decode=self._host is not None
+        )
         if self._host is not None:
-            decoded = self._codec.decode(payload, push.delta.numel())
-            return self._host.offer(Push(**{**vars(push), "delta": decoded}))
+            return self._host.offer(push)
         return self._thread.submit(self._round_trip, pack_push(push, payload))
 
     def _round_trip(self, message: torch.Tensor) -> SyncerAnswer:
@@ -336,22 +336,14 @@ class AsynchronousSync:
             return []
         self._pushed = None
         masters = self._masters()
-        local = fragment.vector.collect(masters)
+        local = fragment.vector.collect(masters, out=self._work[: fragment.vector.size])
         square = torch.zeros(6, dtype=torch.float64)
         if pushed.answer is not None:
             answer = pushed.answer.result()
-            update = local - pushed.captured if pushed.healthy else torch.zeros_like(local)
-            square[0] = (answer.weights - pushed.captured).double().nan_to_num().square().sum()
-            square[1] = square_norm(answer.weights)
-            if fragment.feedback is not None and fragment.feedback.pending is not None:
-                square[2] = square_norm(fragment.feedback.pending)
-                square[3] = square_norm(fragment.base - pushed.captured)
-            if fabric.local_rank == 0:
-                square[5] = max(0, answer.version - fragment.version - 1)
-            fragment.base, fragment.version, fragment.counts = answer.weights, answer.version, answer.counts
-            local = answer.weights + update
             if fabric.local_rank == 0:
                 square[4] = min(1.0, answer.fastest_step_s / self._step_s)
+                square[5] = max(0, answer.version - fragment.version - 1)
+            square[:4] = square.new_tensor(fragment.adopt(answer, pushed, local))
         settle_residual(fragment.feedback, pushed.healthy)
         fragment.vector.distribute(local, masters)
         self._publish()
@@ -380,20 +372,21 @@ class AsynchronousSync:
     def _finish_fragment(self, index: int, step: int) -> SyncReport:
         fragment, fabric = self._fragments[index], self._fabric
         with fabric.commit_scope(step) as scope:
-            delta = fragment.base - fragment.vector.collect(self._masters())
-            healthy = fabric.cluster_min(int(delta.isfinite().all()))
+            local = fragment.vector.collect(self._masters())
+            delta = torch.sub(fragment.base, local, out=local)
+            healthy = fabric.cluster_min(int(all_finite(delta)))
             tokens = fragment.tokens * healthy
             rows = scope.vote(OK, [tokens, float(healthy)]).values_CV
             total = sum(row[0] for row in rows)
-            mean = delta * (tokens / total) if tokens else torch.zeros_like(delta)
+            mean = delta.mul_(tokens / total) if tokens else delta.zero_()
             if fabric.is_gateway:
                 fabric.collective(all_reduce, mean, "trunk", scope.present).wait()
             verdict = scope.vote()
-        weights = fragment.base - mean
         if verdict.outcome == FAILED:
             return SyncReport(
                 step, index, "failed", reason=str(fabric.failure or "another cluster's transfer failed")
             )
+        weights = torch.sub(fragment.base, mean, out=mean)
         fragment.base, fragment.tokens, fragment.steps = weights, 0.0, 0
         if self._served is not None:
             self._served.weights[index] = weights
