@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 from collections.abc import Mapping
 
@@ -24,8 +25,8 @@ def seed_everything(seed: int, cluster: int, rank: int) -> None:
 def random_state() -> dict[str, torch.Tensor]:
     """Return the states of this rank's CPU and accelerator generators, keyed by their names in a checkpoint."""
     states = {CPU: torch.get_rng_state()}
-    if torch.cuda.is_available():
-        states[ACCELERATOR] = torch.cuda.get_rng_state()
+    if _uses_accelerator():
+        states[ACCELERATOR] = torch.get_device_module().get_rng_state()
     return states
 
 
@@ -33,5 +34,10 @@ def restore_random_state(states: Mapping[str, torch.Tensor | None]) -> None:
     """Restore torch's RNG states. A generator without a saved state, as on a new rank, is left unchanged."""
     if (state := states.get(CPU)) is not None:
         torch.set_rng_state(state)
-    if (state := states.get(ACCELERATOR)) is not None and torch.cuda.is_available():
-        torch.cuda.set_rng_state(state)
+    if (state := states.get(ACCELERATOR)) is not None and _uses_accelerator():
+        torch.get_device_module().set_rng_state(state)
+
+
+def _uses_accelerator() -> bool:
+    """Return False on the ranks of a CPU cluster, which must not initialize their host's accelerators."""
+    return os.environ.get("DS_ACCELERATOR") != "cpu" and torch.accelerator.is_available()

@@ -151,7 +151,11 @@ class SeekableLoader:
         loader, items = self._loader, map(self._order.take, positions)
         if isinstance(self._order, _StreamOrder):
             batches = map(loader.collate_fn, items)
-            return map(pin_memory, batches) if loader.pin_memory and torch.cuda.is_available() else batches
+            return (
+                map(pin_memory, batches)
+                if loader.pin_memory and torch.accelerator.is_available()
+                else batches
+            )
         return _iterate(
             loader,
             worker_seed,

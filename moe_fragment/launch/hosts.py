@@ -19,6 +19,14 @@ from moe_fragment.topology.hostfile import HostfileError, read_hostfile
 from moe_fragment.topology.remote_launch import Slurm, Start
 
 _VISIBLE = "CUDA_VISIBLE_DEVICES"
+_SELECTORS = (
+    "HIP_VISIBLE_DEVICES",
+    _VISIBLE,
+    "ZE_AFFINITY_MASK",
+    "ASCEND_RT_VISIBLE_DEVICES",
+    "MLU_VISIBLE_DEVICES",
+)
+"""The variables that select the devices of AMD, NVIDIA, Intel, Huawei and Cambricon, in order of precedence."""
 
 
 def hosts_of(cluster: Cluster, hostfile: Path | None) -> tuple[Host, ...]:
@@ -78,14 +86,13 @@ def node_launcher_command(cluster: Cluster, node: int) -> list[str]:
 
 
 def gpu_selection() -> dict[str, str]:
-    """Return this host's `CUDA_VISIBLE_DEVICES` setting, or an empty dict if it is unset."""
-    return {_VISIBLE: os.environ[_VISIBLE]} if visible_gpus() else {}
+    """Return the variable that selects this host's GPUs, such as `CUDA_VISIBLE_DEVICES`, or an empty dict."""
+    return next(({name: os.environ[name]} for name in _SELECTORS if os.environ.get(name)), {})
 
 
 def visible_gpus() -> list[str]:
-    """Return the entries of `CUDA_VISIBLE_DEVICES`, or an empty list if it is unset."""
-    value = os.environ.get(_VISIBLE, "")
-    return value.split(",") if value else []
+    """Return the entries of `CUDA_VISIBLE_DEVICES` or another vendor's equivalent, or an empty list if none is set."""
+    return [entry for value in gpu_selection().values() for entry in value.split(",")]
 
 
 def gpu_environment(cluster: Cluster, devices: Sequence[int | str]) -> dict[str, str]:
@@ -103,8 +110,9 @@ def _devices(cluster: Cluster, ranks: int) -> list[int | str]:
     if cluster.accelerator == "cpu" or not visible:
         return list(range(ranks))
     if len(visible) < ranks:
+        (variable,) = gpu_selection()
         raise ConfigError(
-            f"{_VISIBLE}: cluster {cluster.name} needs {ranks} GPUs on {socket.gethostname()}, but the variable "
+            f"{variable}: cluster {cluster.name} needs {ranks} GPUs on {socket.gethostname()}, but the variable "
             f"lists only {len(visible)} (IDs: {','.join(visible)}); provide one GPU per rank"
         )
     return [*visible[:ranks]]

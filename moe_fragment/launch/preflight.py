@@ -69,7 +69,7 @@ def validate_recipe(recipe: Path, overrides: Sequence[str], on_poll: Callable[[]
 
 def count_gpus() -> int:
     """Return the number of GPUs that torch sees on this machine, using a subprocess."""
-    command = [sys.executable, "-c", "import torch; print(torch.cuda.device_count())"]
+    command = [sys.executable, "-c", "import torch; print(torch.accelerator.device_count())"]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     if result.returncode:
         raise LaunchError(f"torch cannot count the GPUs; run `moe-fragment doctor`:\n{result.stderr.strip()}")

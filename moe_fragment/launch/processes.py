@@ -236,9 +236,13 @@ def environment(*, secret: str = "") -> dict[str, str]:
     A non-empty `secret` replaces the fleet secret in the environment.
     """
     bin_directory = os.path.dirname(sys.executable)
+    inherited = dict(os.environ)
+    # ROCm reads both variables, but its own would override the GPUs that DeepSpeed's launcher assigns to a cluster.
+    if inherited.get("HIP_VISIBLE_DEVICES"):
+        inherited["CUDA_VISIBLE_DEVICES"] = inherited.pop("HIP_VISIBLE_DEVICES")
     return {
         "OMP_NUM_THREADS": "1",
-        **os.environ,
+        **inherited,
         "PATH": os.pathsep.join([bin_directory, os.environ.get("PATH", "")]),
         "PYTHONUNBUFFERED": "1",
         LAUNCH_PID: str(os.getpid()),

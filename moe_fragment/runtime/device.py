@@ -46,7 +46,7 @@ def _unavailable_reason() -> str:
     import torch
 
     try:
-        torch.cuda.init()
+        torch.get_device_module(torch.accelerator.current_accelerator() or "cuda").init()
     except Exception as error:  # the type depends on the cause
         return str(error).strip().partition("\n")[0].partition(". ")[0].removesuffix(".")
     return "DeepSpeed did not detect the device"

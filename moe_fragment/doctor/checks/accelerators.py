@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import Finding, error, warning
@@ -35,14 +36,16 @@ def torch_build(context: CheckContext) -> Iterator[Finding]:
         yield error(
             f"torch {build['__version__']} is built for CPUs only, but cluster {cluster.name} trains on "
             f"{cluster.accelerator}",
-            f"install torch's build for your CUDA (pytorch.org/get-started/locally); or {_ON_CPU}",
+            f"install torch's build for your GPUs (pytorch.org/get-started/locally); or {_ON_CPU}",
         )
 
 
 @check(quick=True)
 def driver(context: CheckContext) -> Iterator[Finding]:
-    """Check that the NVIDIA driver works and supports the CUDA version of torch."""
+    """Check that the GPU driver works. An NVIDIA driver must also support the CUDA version of torch."""
     cuda = _torch_build().get("cuda")
+    if (probed := _probe_other_vendor(context)) and not probed["gpus"]:
+        yield error(f"torch finds no GPU: {probed['why']}", f"check the driver; or {_ON_CPU}")
     if not cuda or (context.config is not None and not context.on_accelerators):
         return
     gpus, probed = context.gpus(), context.probe("torch")
@@ -68,6 +71,11 @@ def driver(context: CheckContext) -> Iterator[Finding]:
 def number_of_gpus(context: CheckContext) -> Iterator[Finding]:
     """Check that there is a visible GPU for each rank on this host."""
     needed = sum(map(context.ranks, context.on_accelerators))
+    if (probed := _probe_other_vendor(context)) and 0 < probed["gpus"] < needed:
+        yield error(
+            f"{needed} ranks here need a GPU each, and torch finds {probed['gpus']}",
+            "make more GPUs visible, or give the cluster fewer processes or slots in the topology",
+        )
     if not needed or not _torch_build().get("cuda"):
         return
     gpus = context.gpus()
@@ -151,6 +159,12 @@ def memory_of_gpus(context: CheckContext) -> Iterator[Finding]:
                 yield warning(
                     f"{capacity}", "stop those processes if they are not needed; nvidia-smi lists them"
                 )
+
+
+def _probe_other_vendor(context: CheckContext) -> Mapping[str, Any] | None:
+    """Return what torch reports about the GPUs if the run needs AMD or Intel GPUs, which nvidia-smi cannot list."""
+    is_other_vendor = _torch_build().get("hip") or _torch_build().get("xpu")
+    return context.probe("torch") if is_other_vendor and context.on_accelerators else None
 
 
 def _assigned_gpus(context: CheckContext) -> tuple[Gpu, ...]:

@@ -40,13 +40,14 @@ def _report(topic: str, **facts: Any) -> None:
 
 
 def _probe_torch() -> dict[str, Any]:
-    """Return the number of usable GPUs and their bf16 support, or the reason why CUDA is unavailable."""
+    """Return the number of usable GPUs and their bf16 support, or the reason why none is usable."""
     try:
         with heavy_imports():
             import torch
-        gpus = torch.cuda.device_count()
-        torch.cuda.init()  # Raises with the reason if CUDA is unusable.
-        return {"gpus": gpus, "bf16": torch.cuda.is_bf16_supported(including_emulation=False), "why": ""}
+        module = torch.get_device_module(torch.accelerator.current_accelerator() or "cuda")
+        module.init()  # Raises with the reason if the device is unusable.
+        native = {"including_emulation": False} if module in (torch.cuda, torch.xpu) else {}
+        return {"gpus": module.device_count(), "bf16": module.is_bf16_supported(**native), "why": ""}
     except Exception as error:  # The exception type depends on the cause.
         return {"gpus": 0, "bf16": False, "why": _first_line(error)}
 

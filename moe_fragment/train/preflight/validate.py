@@ -34,7 +34,7 @@ def validate_recipe(path: Path, overrides: Sequence[str] = ()) -> int:
         check_model(recipe, recipe.fleet())
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
-    return torch.cuda.device_count()
+    return torch.accelerator.device_count()
 
 
 if __name__ == "__main__":
