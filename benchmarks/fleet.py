@@ -48,7 +48,6 @@ class Wiring:
         links: per-pair links in topology format, instead of `bandwidth` and `rtt`.
         network: runs each cluster in a network namespace with real packet delays instead of emulation.
         side: whether to connect a side rail for overlapped syncs.
-        device: with `cuda`, all ranks share GPU 0, so NCCL limits each cluster to one rank.
     """
 
     sizes: tuple[int, ...]
@@ -59,7 +58,6 @@ class Wiring:
     links: tuple[dict[str, Any], ...] = ()
     network: Network | None = None
     side: bool = False
-    device: str = "cpu"
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -114,15 +112,14 @@ class Group:
         from moe_fragment.fabric import Coordinator
         from moe_fragment.runtime.process_group import free_port
 
-        os.environ.update(DS_ACCELERATOR=wiring.device, OMP_NUM_THREADS="1")
+        os.environ.update(DS_ACCELERATOR="cpu", OMP_NUM_THREADS="1")
         # With network namespaces, the coordinator runs in the first cluster's namespace.
         with inside(wiring.network.namespaces[0]) if wiring.network is not None else contextlib.nullcontext():
             self._coordinator = (
                 Coordinator(len(wiring.sizes), host=wiring.address(0)) if wiring.fabric else None
             )
         address = self._coordinator.address if self._coordinator else ""
-        # A process that has initialized CUDA cannot be forked.
-        context = multiprocessing.get_context("forkserver" if wiring.device == "cpu" else "spawn")
+        context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(_PRELOAD)
         self._pipes: list[Connection] = []
         self._processes = []
@@ -229,11 +226,9 @@ def _join(wiring: Wiring, cluster: int, local_rank: int, port: int, coordinator:
     import torch
 
     torch.set_num_threads(1)
-    if wiring.device != "cpu":
-        torch.cuda.init()  # `settle` and the memory helpers check for this
     from moe_fragment.runtime.process_group import init_cluster
 
-    init_cluster("gloo" if wiring.device == "cpu" else "nccl")
+    init_cluster("gloo")
     if not wiring.fabric:
         return Rank(cluster, local_rank, wiring, None, None, {})
     from moe_fragment.fabric import FabricConfig, connect
@@ -251,36 +246,19 @@ def _join(wiring: Wiring, cluster: int, local_rank: int, port: int, coordinator:
     return Rank(cluster, local_rank, wiring, topology, fabric, {})
 
 
-def settle() -> None:
-    """Synchronize with the GPU, if this process uses one."""
-    import torch
-
-    if torch.cuda.is_initialized():
-        torch.cuda.synchronize()
-
-
 def held_bytes() -> int:
-    """Return this process's allocated GPU memory, or its resident set size if it uses no GPU."""
-    import torch
-
-    return torch.cuda.memory_allocated() if torch.cuda.is_initialized() else _status_bytes("VmRSS")
+    """Return this process's resident set size."""
+    return _status_bytes("VmRSS")
 
 
 def peak_bytes() -> int:
-    """Return this process's peak memory (GPU if used, otherwise resident) since the last `forget_peak`."""
-    import torch
-
-    return torch.cuda.max_memory_allocated() if torch.cuda.is_initialized() else _status_bytes("VmHWM")
+    """Return this process's peak resident set size since the last `forget_peak`."""
+    return _status_bytes("VmHWM")
 
 
 def forget_peak() -> None:
     """Reset the peak memory statistic to the current usage."""
-    import torch
-
-    if torch.cuda.is_initialized():
-        torch.cuda.reset_peak_memory_stats()
-    else:
-        Path("/proc/self/clear_refs").write_text("5")
+    Path("/proc/self/clear_refs").write_text("5")
 
 
 def _status_bytes(field: str) -> int:

@@ -50,7 +50,7 @@ def build(rank: Rank, case: Case) -> None:
     from moe_fragment.placement import place_experts
 
     assert rank.fabric is not None
-    device, dtype = torch.device(rank.wiring.device), getattr(torch, case.dtype)
+    dtype = getattr(torch, case.dtype)
     torch.manual_seed(0)
     config = Qwen3MoeConfig(
         vocab_size=8,
@@ -62,7 +62,7 @@ def build(rank: Rank, case: Case) -> None:
         num_experts=case.experts,
         num_experts_per_tok=case.top_k,
     )
-    model = Qwen3MoeForCausalLM(config).to(device, dtype)
+    model = Qwen3MoeForCausalLM(config).to(dtype)
     whole = copy.deepcopy(expert_layers(model)[0].module)
     for parameter in whole.parameters():
         torch.nn.init.normal_(parameter, std=case.hidden**-0.5)
@@ -72,15 +72,15 @@ def build(rank: Rank, case: Case) -> None:
 
     generator = torch.Generator().manual_seed(rank.place)
     scores = torch.rand(case.tokens, case.experts, generator=generator)
-    weights, ids = scores.to(device).topk(case.top_k)
+    weights, ids = scores.topk(case.top_k)
     rank.keep.update(
         whole=whole.train(),
         part=part.train(),
         tables=LayerPlacement.of(placement, 0, rank.cluster, rank.fabric.near),
-        hidden=torch.randn(case.tokens, case.hidden, generator=generator).to(device, dtype).requires_grad_(),
+        hidden=torch.randn(case.tokens, case.hidden, generator=generator).to(dtype).requires_grad_(),
         ids=ids,
         weights=(weights / weights.sum(1, keepdim=True)).to(dtype).requires_grad_(),
-        gradient=torch.randn(case.tokens, case.hidden, generator=generator).to(device, dtype),
+        gradient=torch.randn(case.tokens, case.hidden, generator=generator).to(dtype),
         owned=list(placement.experts_of(0, rank.cluster)),
     )
     rank.keep["step"] = rank.keep.get("step", -1) + 1
@@ -141,10 +141,8 @@ def time_once(rank: Rank, method: str) -> dict[str, Any]:
     rank.fabric.fleet_sum(torch.zeros(1))  # start together
     rank.fabric.meter.drain()
     rank.fabric.clock.reset()
-    fleet.settle()
     wall_s, cpu_s = time.perf_counter(), time.process_time()
     forward_backward(rank, method)
-    fleet.settle()
     answer = {"wall_s": time.perf_counter() - wall_s, "cpu_s": time.process_time() - cpu_s}
     clock = rank.fabric.clock.reset()
     sent = {key[1]: value for key, value in rank.fabric.meter.drain().items() if key[1] != "control"}

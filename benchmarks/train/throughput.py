@@ -4,7 +4,7 @@ The baseline is `deepspeed.initialize` over all ranks, with every expert on ever
 grouped matmul. The fragmented side uses even placement and no link emulation. The two sides are separate
 process groups that alternate in rounds of a few steps. Results are medians over the rounds after the first.
 Both sides start from the same weights and read the same batches; their largest loss difference is printed as
-a check.
+a check. Above 100M parameters the sides run one after the other, to save memory.
 
 On CPU all ranks share this machine's cores, so a ratio compares work per step and does not predict a real
 cluster.
@@ -23,6 +23,7 @@ from benchmarks.fleet import Rank, Wiring, say
 VOCABULARY = 256
 LEARNING_RATE = 1e-3
 CLIP_NORM = 1.0
+MAX_CONCURRENT_PARAMETERS = 100_000_000
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,15 +56,19 @@ class Case:
 FLEETS = {"2x1": (1, 1), "2x2": (2, 2)}
 MODELS = {"64/8": (64, 8, 2), "64/32": (64, 32, 8), "256/8": (256, 8, 2), "256/32": (256, 32, 8)}
 """Maps a label to (hidden size, experts, experts per token)."""
+SIZES = {"4M": MODELS["256/8"], "20M": (320, 32, 4), "200M": (512, 128, 8)}
+"""Like `MODELS`, but labeled by approximate parameter count."""
 
 
-def cases(fleets: list[str], stages: list[int], models: list[str]) -> list[Case]:
+def cases(fleets: list[str], stages: list[int], models: list[str], sequences: int) -> list[Case]:
     """Return all combinations, except ZeRO-3 on single-rank clusters, which have nothing to partition."""
     return [
-        Case(sizes=FLEETS[name], stage=stage, hidden=hidden, experts=experts, top_k=top_k)
+        Case(
+            sizes=FLEETS[name], stage=stage, hidden=hidden, experts=experts, top_k=top_k, sequences=sequences
+        )
         for name in fleets
         for stage in stages
-        for hidden, experts, top_k in (MODELS[model] for model in models)
+        for hidden, experts, top_k in ((MODELS | SIZES)[model] for model in models)
         if stage != 3 or max(FLEETS[name]) > 1
     ]
 
@@ -201,7 +206,7 @@ def batches_of(rank: Rank, case: Case, step: int) -> list[Any]:
     ]
 
 
-def plain_optimizer(model: Any) -> Any:
+def plain_optimizer(model: Any, fused: bool = False) -> Any:
     """Build AdamW with the same settings as `build_fragmented`."""
     import torch
 
@@ -210,28 +215,19 @@ def plain_optimizer(model: Any) -> Any:
         {"params": [p for _, p in named if p.ndim > 1], "weight_decay": 0.1},
         {"params": [p for _, p in named if p.ndim == 1], "weight_decay": 0.0},
     ]
-    return torch.optim.AdamW(groups, lr=LEARNING_RATE, betas=(0.9, 0.99), eps=1e-8)
+    return torch.optim.AdamW(groups, lr=LEARNING_RATE, betas=(0.9, 0.99), eps=1e-8, fused=fused)
 
 
-def build_plain(rank: Rank, case: Case) -> int:
+def build_plain(rank: Rank, case: Case, fused: bool) -> int:
     """Set up DeepSpeed data parallelism over all ranks and return the parameter count."""
-    import deepspeed
-
+    from moe_fragment.backends.deepspeed.baseline import build_plain_engine
     from moe_fragment.settings.deepspeed import load_deepspeed_config
 
     rank.keep["before"] = fleet.held_bytes()
     model = stock_model(case)
     parameters = sum(parameter.numel() for parameter in model.parameters())
-    config = {
-        **load_deepspeed_config(fleet.ROOT / "ds_configs" / f"zero{case.stage}-{case.dtype}.json"),
-        "zero_optimization": {"stage": case.stage},
-        "steps_per_print": 10**9,
-        "train_micro_batch_size_per_gpu": case.sequences,
-        "gradient_clipping": CLIP_NORM,
-    }
-    rank.keep["engine"], *_ = deepspeed.initialize(
-        model=model, optimizer=plain_optimizer(model), config=config
-    )
+    config = load_deepspeed_config(fleet.ROOT / "ds_configs" / f"zero{case.stage}-{case.dtype}.json")
+    rank.keep["engine"] = build_plain_engine(model, plain_optimizer(model, fused), config, CLIP_NORM)
     fleet.forget_peak()
     return parameters
 
@@ -289,31 +285,32 @@ class Clock:
     """Wall and CPU seconds per step of this process since construction."""
 
     def __init__(self) -> None:
-        fleet.settle()
         self.wall_s, self.cpu_s = time.perf_counter(), time.process_time()
 
     def read(self, steps: int) -> dict[str, float]:
         """Return the wall and CPU seconds per step."""
-        fleet.settle()
         return {
             "wall_s": (time.perf_counter() - self.wall_s) / steps,
             "cpu_s": (time.process_time() - self.cpu_s) / steps,
         }
 
 
-def measure(case: Case, turns: int, steps: int, *, device: str = "cpu") -> dict[str, Any]:
-    """Run both sides in alternating rounds and return one row of the table."""
-    wirings = (
-        Wiring(sizes=case.sizes, device=device),
-        Wiring(sizes=(case.ranks,), fabric=False, device=device),
-    )
-    with fleet.start(*wirings) as (fragmented, plain):
-        parameters = fragmented.run(build_fragmented, case)[0]
-        plain.run(build_plain, case)
-        ours, theirs = [], []
-        for turn in range(turns + 1):
-            ours.append(fragmented.run(turn_fragmented, case, turn * steps, steps))
-            theirs.append(plain.run(turn_plain, case, turn * steps, steps))
+def measure(case: Case, turns: int, steps: int, *, fused: bool = False) -> dict[str, Any]:
+    """Run both sides and return one row of the table. `fused` gives the baseline torch's fused AdamW."""
+    ours, theirs = [], []
+    both = [
+        (Wiring(sizes=case.sizes), (build_fragmented, case), turn_fragmented, ours),
+        (Wiring(sizes=(case.ranks,), fabric=False), (build_plain, case, fused), turn_plain, theirs),
+    ]
+    is_large = 3 * case.layers * case.experts * case.hidden**2 > MAX_CONCURRENT_PARAMETERS
+    for running in [both[:1], both[1:]] if is_large else [both]:
+        wirings, builds, runs, results = zip(*running, strict=True)
+        with fleet.start(*wirings) as groups:
+            for group, build in zip(groups, builds, strict=True):
+                parameters = group.run(*build)[0]
+            for turn in range(turns + 1):
+                for group, run, rounds in zip(groups, runs, results, strict=True):
+                    rounds.append(group.run(run, case, turn * steps, steps))
     gap = max(
         abs(a - b)
         for one, other in zip(ours, theirs, strict=True)
@@ -329,13 +326,12 @@ def measure(case: Case, turns: int, steps: int, *, device: str = "cpu") -> dict[
     cpu = {side: [sum(r["cpu_s"] for r in turn) for turn in got] for side, got in sides(ours, theirs)}
     for side, got in sides(ours, theirs):
         row[f"{side}_step_s"] = statistics.median(wall[side])
+        row[f"{side}_cpu_s"] = statistics.median(cpu[side])
         row[f"{side}_tokens_per_s"] = case.tokens / row[f"{side}_step_s"]
         row[f"{side}_peak_bytes"] = max(answer["peak_bytes"] for answer in got[-1])
     row["speed_ratio"] = fleet.median_ratio(wall["plain"], wall["fragmented"])
     row["cpu_ratio"] = fleet.median_ratio(cpu["fragmented"], cpu["plain"])
     row["memory_ratio"] = row["fragmented_peak_bytes"] / row["plain_peak_bytes"]
-    if len(case.sizes) == 1:
-        return row
     row["wan_wait_s"] = statistics.median(max(r["wan_wait_s"] for r in turn) for turn in ours)
     row["wan_bytes"] = wan_bytes(case, ours)
     row["fragmented_bytes"] = sum(row["wan_bytes"].values())
@@ -379,6 +375,8 @@ COLUMNS = {
     "tokens/s fragmented": "{fragmented_tokens_per_s:,.0f}",
     "tokens/s plain": "{plain_tokens_per_s:,.0f}",
     "**speed ratio**": "**{speed_ratio:.2f}**",
+    "wall s per step": "{fragmented_step_s:.2f} / {plain_step_s:.2f}",
+    "CPU s per step": "{fragmented_cpu_s:.2f} / {plain_cpu_s:.2f}",
     "CPU time ratio": "{cpu_ratio:.2f}",
     "peak MB per rank": "{fragmented_mb:,.0f} / {plain_mb:,.0f}",
     "**memory ratio**": "**{memory_ratio:.2f}**",
@@ -413,15 +411,21 @@ def main() -> None:
     parser.add_argument("--fleets", nargs="+", choices=FLEETS, default=list(FLEETS), help="clusters x ranks")
     parser.add_argument("--stages", nargs="+", type=int, choices=(1, 3), default=[1, 3], help="ZeRO stages")
     parser.add_argument(
-        "--models", nargs="+", choices=MODELS, default=list(MODELS), help="hidden size / experts (top-2 or 8)"
+        "--models",
+        nargs="+",
+        choices=MODELS | SIZES,
+        default=list(MODELS),
+        help="hidden size / experts, or parameters",
     )
+    parser.add_argument("--sequences", type=int, default=2, help="sequences per rank and step (2)")
+    parser.add_argument("--fused-baseline", action="store_true", help="give plain DeepSpeed fused AdamW too")
     parser.add_argument("--turns", type=int, default=6, help="timed rounds per side and case (6)")
     parser.add_argument("--steps", type=int, default=2, help="steps per round (2)")
     options = parser.parse_args()
     rows = []
-    for case in cases(options.fleets, options.stages, options.models):
+    for case in cases(options.fleets, options.stages, options.models, options.sequences):
         say(f"training: {case}")
-        rows.append(measure(case, options.turns, options.steps))
+        rows.append(measure(case, options.turns, options.steps, fused=options.fused_baseline))
         say(f"  speed {rows[-1]['speed_ratio']:.2f}, memory {rows[-1]['memory_ratio']:.2f}")
     fleet.answer("training", {"rows": rows}, render(rows), as_json=options.json)
 

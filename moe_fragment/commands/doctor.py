@@ -65,11 +65,19 @@ def doctor(
             "--timeout",
             "--within",
             metavar="DURATION",
-            help="Time limit for all checks, such as 90 (seconds) or 5min.",
+            help="Time limit for all checks, such as 90 (seconds) or 5min. With --gpu-test, for each check.",
         ),
     ] = "10 min",
     as_json: Json = False,
     script: Script = None,
+    gpu_test: Annotated[
+        bool,
+        typer.Option(
+            "--gpu-test",
+            help="Also train for a few minutes on this host's GPUs, or on its CPU if it has none. Checks kernels, "
+            "parity with one process, a kill and rejoin, and speed. Prints a report to paste into a bug report.",
+        ),
+    ] = False,
 ) -> None:
     """Check this host for problems and suggest fixes.
 
@@ -78,6 +86,7 @@ def doctor(
 
     \b
       moe-fragment doctor my-run
+      moe-fragment doctor --gpu-test
       moe-fragment doctor my-run --cluster east --listen 10.80.1.1:29401
       moe-fragment doctor my-run --cluster west --connect 10.80.1.1:29401
 
@@ -92,6 +101,11 @@ def doctor(
                 check_address(address)
             except ValueError as error:
                 raise typer.BadParameter(str(error), param_hint=option) from None
+    if gpu_test and (recipe or coordinator or listen or call):
+        raise typer.BadParameter(
+            "trains its own models on this host; run it without RECIPE, --coordinator, --listen and --connect",
+            param_hint="--gpu-test",
+        )
     if listen and call:
         raise typer.BadParameter(
             "cannot be combined with --listen; use one on each host", param_hint="--connect"
@@ -119,12 +133,31 @@ def doctor(
         listen=listen,
         call=call,
     )
+    if gpu_test:
+        raise typer.Exit(_run_gpu_test(diagnosis, within_s, as_json=as_json))
     if as_json:
         print_json(diagnosis.as_json())
     else:
         _print(diagnosis, installation_only=recipe is None)
     if not diagnosis.can_run:
         raise typer.Exit(1)
+
+
+def _run_gpu_test(diagnosis: Diagnosis, limit_s: float, *, as_json: bool) -> int:
+    """Run the checks of `--gpu-test`, print their results together with `diagnosis`, and return the exit code."""
+    from moe_fragment.selftest.render import render
+    from moe_fragment.selftest.runner import run_gpu_test
+
+    has_gpu = bool(diagnosis.facts["gpus"]) or any(
+        finding.check == "driver" for finding in diagnosis.findings
+    )
+    report = run_gpu_test(limit_s, lambda message: print(message, file=sys.stderr), expects_gpu=has_gpu)
+    can_run = diagnosis.can_run and not report.failed and not report.interrupted
+    if as_json:
+        print_json({**diagnosis.as_json(), "can_run": can_run, "gpu_test": report.as_json()})
+    else:
+        print(render(diagnosis, report))
+    return 130 if report.interrupted else int(not can_run)
 
 
 def _parse_time_limit(text: str) -> float:

@@ -1,0 +1,191 @@
+"""Compares each optimized operation on the first device with a plain version on the CPU.
+
+Shape suffixes: T tokens, D model width, K experts per token, V vocabulary.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+import torch.nn.functional as F
+from transformers import AutoModelForCausalLM, Qwen3MoeConfig
+
+from moe_fragment.backends.expert_kernel import select_kernel
+from moe_fragment.codecs import parse_codec
+from moe_fragment.codecs.dispatch_quantization import VectorLayout
+from moe_fragment.experts.interface import experts
+from moe_fragment.models.loss.chunked import ChunkedLogits, LogitTransform
+from moe_fragment.models.moe_layers import expert_layers
+from moe_fragment.optim.adamw import MIN_FUSED_CPU, AdamW
+from moe_fragment.selftest.recipes import model_config
+from moe_fragment.selftest.results import Result, check_errors
+from moe_fragment.selftest.worker.devices import find_devices
+from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
+from moe_fragment.settings.experts import ExpertsConfig
+from moe_fragment.sync.outer_optimizer import OuterSGD
+from moe_fragment.sync.state import checksum
+
+Errors = Iterator[tuple[str, float, float]]
+"""The name, relative error and tolerance of each compared quantity."""
+_CPU = torch.device("cpu")
+_PRECISIONS = {"fp32": (torch.float32, 1e-4), "bf16": (torch.bfloat16, 3e-2)}
+"""The dtype and tolerance of each precision."""
+_CODECS = ("bf16", "fp16", "fp8", "fp4", "int8", "int4", "int2", "sign", "sigma", "pursuit", "topk")
+
+
+class _UnavailableError(Exception):
+    """An optional kernel cannot run on this host."""
+
+
+def check_kernel(name: str) -> Result:
+    """Run the check with this name from `results.KERNELS`."""
+    torch.manual_seed(0)
+    try:
+        errors = _CHECKS[name](torch.device(find_devices().kind))
+        return check_errors({what: (error, tolerance) for what, error, tolerance in errors})
+    except _UnavailableError as reason:
+        return Result("skipped", str(reason))
+
+
+def _error(actual: torch.Tensor, expected: torch.Tensor) -> float:
+    """Return the relative L2 distance from `expected`, or the absolute distance if `expected` is zero."""
+    actual, expected = actual.detach().cpu().double(), expected.detach().cpu().double()
+    return float((actual - expected).norm()) / (float(expected.norm()) or 1.0)
+
+
+def _gradient_error(actual: Sequence[torch.Tensor], expected: Sequence[torch.Tensor]) -> float:
+    """Return the largest error of an output and its gradients. Each argument is an output, followed by its inputs."""
+    grad = torch.randn_like(expected[0])
+    results = [
+        [output, *torch.autograd.grad(output, inputs, grad.to(output))]
+        for output, *inputs in (actual, expected)
+    ]
+    return float(torch.tensor([_error(*pair) for pair in zip(*results, strict=True)]).max())  # keeps a NaN
+
+
+def _precisions() -> dict[str, tuple[torch.dtype, float]]:
+    return {name: value for name, value in _PRECISIONS.items() if name == "fp32" or find_devices().bf16}
+
+
+def _plain_experts(
+    module: Any, hidden_TD: torch.Tensor, slots_TK: torch.Tensor, weights_TK: torch.Tensor
+) -> torch.Tensor:
+    total_TD = torch.zeros_like(hidden_TD)
+    for index, (gate_up, down) in enumerate(zip(module.gate_up_proj, module.down_proj, strict=True)):
+        gate, up = F.linear(hidden_TD, gate_up).chunk(2, dim=1)
+        weight_T1 = (weights_TK * (slots_TK == index)).sum(1, keepdim=True)
+        total_TD = total_TD + weight_T1 * F.linear(F.silu(gate) * up, down)
+    return total_TD
+
+
+def _experts(kernel: Any, device: torch.device) -> Errors:
+    precisions, width, tokens, count = _precisions(), 64, 100, 8
+    if kernel in ("triton", "sonicmoe"):
+        if device.type == "cpu" or "bf16" not in precisions:
+            raise _UnavailableError("needs a GPU with bf16 arithmetic")
+        precisions, width = {"bf16": precisions["bf16"]}, 512
+    config = Qwen3MoeConfig(vocab_size=8, **model_config(width, layers=1, experts=count))
+    plain: Any = expert_layers(AutoModelForCausalLM.from_config(config))[0].module
+    inputs = [torch.randn(tokens, size, requires_grad=True) for size in (width, 2)]
+    for precision, (dtype, tolerance) in precisions.items():
+        module = copy.deepcopy(plain).to(device, dtype)
+        try:
+            select_kernel(ExpertsConfig(kernel=kernel), [module], device, lambda _: None)
+        except (
+            Exception
+        ) as error:  # the type depends on what is missing: a GPU feature, a compiler or a download
+            raise _UnavailableError(str(error).partition("\n")[0]) from None
+        moved = [tensor.detach().to(device, dtype).requires_grad_() for tensor in inputs]
+        # Expert 0 never gets a token, and the index `count` stands for an expert on another rank.
+        for case, first in (("trainable", 1), ("idle", count), ("frozen", 1)):
+            slots_TK, trains = torch.randint(first, count + 1, (tokens, 2)), case != "frozen"
+            module.requires_grad_(trains)
+            actual = [experts(module, moved[0], slots_TK.to(device), moved[1]), *moved]
+            expected = [_plain_experts(plain, inputs[0], slots_TK, inputs[1]), *inputs]
+            if trains:
+                actual += module.parameters()
+                expected += plain.parameters()
+            yield f"{case} experts in {precision}", _gradient_error(actual, expected), tolerance
+
+
+def _chunked_loss(device: torch.device) -> Errors:
+    hidden_TD, weight_VD = torch.randn(100, 64).requires_grad_(), (torch.randn(3001, 64) / 8).requires_grad_()
+    labels_T = torch.randint(3001, (100,))
+    for precision, (dtype, tolerance) in _precisions().items():
+        moved = [tensor.detach().to(device, dtype).requires_grad_() for tensor in (hidden_TD, weight_VD)]
+        label_T1, logsumexp_T1 = ChunkedLogits.apply(*moved, None, labels_T.to(device), LogitTransform())
+        plain_T = F.cross_entropy(F.linear(hidden_TD, weight_VD), labels_T, reduction="none")
+        error = _gradient_error(
+            [(logsumexp_T1 - label_T1).flatten(), *moved], [plain_T, hidden_TD, weight_VD]
+        )
+        yield f"loss and gradients in {precision}", error, tolerance
+
+
+def _adamw(device: torch.device) -> Errors:
+    for name, size in (("fused", MIN_FUSED_CPU + 1), ("unfused", 10_001)):
+        expected, actual = torch.zeros(size), torch.zeros(size, device=device)
+        plain = torch.optim.AdamW([expected], lr=0.1, weight_decay=0.1, foreach=False)
+        optimizer = AdamW([actual], lr=0.1, weight_decay=0.1)
+        if name == "fused":
+            optimizer.allow_fused(actual)
+        for _ in range(3):
+            expected.grad = torch.randn(size)
+            actual.grad = expected.grad.to(device, copy=True)
+            plain.step()
+            optimizer.step()
+        yield f"{name} update", _error(actual, expected), 1e-4
+
+
+def _codecs(device: torch.device) -> Errors:
+    vector = torch.randn(size := 50_003)
+    for name in _CODECS:
+        codec = parse_codec(name)
+        payload = codec.encode(vector.to(device)).clone()
+        decoded = codec.decode(payload, size).clone()
+        # Replicas on different hardware stay equal only if they decode to the same bits.
+        yield f"{name} decoding", _error(decoded, codec.decode(payload.cpu(), size)), 0.0
+        # Encoders may round a tie differently, so compare how much they lose.
+        lost = _error(codec.decode(codec.encode(vector), size), vector)
+        yield f"{name} encoding", abs(_error(decoded, vector) / lost - 1), 0.05
+
+
+def _token_packing(device: torch.device) -> Errors:
+    hidden_TD, ids_TK = torch.randn(300, 256), torch.randint(64, (300, 2), dtype=torch.int32)
+    for form in dict.fromkeys(form for level in ROW_LEVELS.values() for form in (level.copied, level.summed)):
+        layout = VectorLayout(form, 256, torch.float32, (2, torch.int32))
+        actual, expected = (
+            layout.unpack(layout.start(hidden_TD.to(place), ids_TK.to(place)).wait().clone(), place)
+            for place in (device, _CPU)
+        )
+        name = f"{form.bits or 32}-bit{' rotated' if form.rotated else ''} tokens"
+        yield name, _error(actual[0], expected[0]), 1e-2 if form.block else 0.0
+        yield f"expert IDs of {name}", _error(actual[1], ids_TK), 0.0
+
+
+def _outer_step(device: torch.device) -> Errors:
+    outer, gradients = OuterSGD(), torch.randn(3, 300_001)
+    expected, on_cpu, actual = (torch.zeros(300_001, device=place) for place in (_CPU, _CPU, device))
+    plain = torch.optim.SGD([expected], lr=outer.learning_rate, momentum=outer.momentum, nesterov=True)
+    velocity = cpu_velocity = None
+    for gradient in gradients:
+        velocity = outer.step_in_place(actual, velocity, gradient.to(device, copy=True))
+        cpu_velocity = outer.step_in_place(on_cpu, cpu_velocity, gradient.clone())
+        expected.grad = gradient
+        plain.step()
+    yield "weights against torch's SGD", _error(actual, expected), 1e-5
+    yield "weights against the CPU", _error(actual, on_cpu), 0.0
+    yield "checksum", float(checksum(actual, 0) != checksum(actual.cpu(), 0)), 0.0
+
+
+_CHECKS: dict[str, Callable[[torch.device], Errors]] = {
+    **{name: partial(_experts, name) for name in ("grouped_mm", "batched_mm", "triton", "sonicmoe")},
+    "chunked loss": _chunked_loss,
+    "AdamW": _adamw,
+    "codecs": _codecs,
+    "token packing": _token_packing,
+    "outer step": _outer_step,
+}
