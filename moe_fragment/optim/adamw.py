@@ -17,7 +17,7 @@ CPU_CHUNK = 2**17
 """Elements per chunk and thread, chosen so that weights, gradients, moments and temporaries fit in the CPU cache."""
 ACCELERATOR_CHUNK = 2**26
 """Elements per chunk on an accelerator, which limits a temporary to 256 MB."""
-MIN_FUSED_CPU = 2**22
+MIN_FUSED_CPU = 2**20
 """Smallest CPU buffer that is fused, in elements. Smaller ones would save only milliseconds."""
 
 
