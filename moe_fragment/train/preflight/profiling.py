@@ -19,6 +19,7 @@ import torch.distributed as dist
 from moe_fragment import FleetManager
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.rails import Rail
+from moe_fragment.launch.startup_phases import PHASES, announce_phase
 from moe_fragment.run_directory import write_profile
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.recipe import Recipe
@@ -109,6 +110,8 @@ def _links(fabric: Fabric) -> dict[str, dict[str, Any]]:
                     for index, size in enumerate(_SIZES)
                 ],
             }
+        # Once one cluster has exited, the launcher kills those that have not reported the end of their startup.
+        announce_phase(PHASES[-1])
         scope.vote()
     return links
 

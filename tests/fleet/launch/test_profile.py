@@ -38,6 +38,7 @@ def test_measurements_match_the_emulated_fleet(home: Path) -> None:
     words = (recipe, "topology=topology.yaml")
     command = Command(home, "moe-fragment", "profile", *words, "--write", "--json")
     assert command.wait() == 0, command.output
+    assert "restarting" not in command.output
     text = (home / "topology.yaml").read_text()
     for comment in ("# Ours since spring.", "# the old ones", "# Leased."):
         assert comment in text
