@@ -8,6 +8,7 @@ from typing import Any
 
 from moe_fragment.checkpoint.format import BaseRecord
 from moe_fragment.models.initial_experts import InitialExperts
+from moe_fragment.models.materialize import InitialWeights
 from moe_fragment.placement import Placement
 from moe_fragment.sync.protocol import SyncStrategy
 from moe_fragment.sync.sharded_state import ShardedState
@@ -34,6 +35,8 @@ class ModelInfo:
     """Number of decoder layers by cluster name in a cross-cluster pipeline; empty otherwise."""
     initial_experts: InitialExperts | None = None
     """The weights of all experts before training, from which frozen replicas can be loaded."""
+    skipped_weights: InitialWeights | None = None
+    """The initial weights, if the model was built without them. They are loaded only if no checkpoint applies."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -123,13 +123,14 @@ class Rejoin(Restorer):
             try:
                 self._checkpointer.lock()
                 checkpoint = Checkpoint(checkpoint_path(self._directory, step))
-                self._progress, events = self._checkpointer.load(checkpoint, residuals=False)
+                progress, events = self._checkpointer.load(checkpoint, residuals=False)
             except (ConfigError, FleetError) as error:  # if none loads, the restore from peers reports why
                 log.warning("%s", error)
             if self._fabric.cluster_min(int(events is not None)):
                 if refusal := try_on_cluster(self._fabric, self._checkpointer.load_registered):
                     log.warning("%s", refusal)
                     continue
+                self._progress = progress
                 self._events += events or []
                 self._state.shards.publish_masters()
                 return step

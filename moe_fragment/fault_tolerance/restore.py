@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Protocol
 
-from moe_fragment.checkpoint.canonical_state import trunk_checksum
+import torch
+
+from moe_fragment.checkpoint.canonical_state import WEIGHT, restore, trunk_checksum
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.progress import Progress
@@ -22,6 +25,7 @@ from moe_fragment.observe.layout import PEER_RESTORED
 from moe_fragment.run_directory import checkpoint_path, read_manifest, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.sync.state import OUTER
 
 
 class StartListener(Protocol):
@@ -90,8 +94,28 @@ class Restorer:
         if not steps:  # the initial weights are the last resort for this cluster's experts
             self._checkpointer.lock()
             with self._loading():
+                if not self._progress.step:
+                    self._initialize()
                 self._checkpointer.save(self._progress, scheduled=False)
         return checkpoint_path(self._directory, max(steps, default=self._progress.step))
+
+    def _initialize(self) -> None:
+        """Load the initial weights if the model was built without them. Collective over the cluster."""
+        state = self._state
+        if state.info.skipped_weights is None:
+            return
+        self._loaded = None
+        initial = lru_cache(maxsize=1)(state.info.skipped_weights.read)
+
+        def read(kind: str, name: str, offset: int, size: int) -> torch.Tensor:
+            return initial(name)[offset : offset + size] if kind in (WEIGHT, OUTER) else torch.zeros(size)
+
+        def load(sync: Mapping[str, Any]) -> None:
+            restore(state.shards, read, {}, moments=False)
+            state.sync.load_state_dict(sync, read, lambda kind, _: kind == OUTER)
+
+        self._fabric.run_on_all_ranks(load, state.sync.state_dict())
+        state.shards.publish_masters()
 
     def _restore_from_peers(
         self,
@@ -131,6 +155,8 @@ class Restorer:
                 The write is committed once all clusters have confirmed.
         """
         with self._loading():
+            if step is None:
+                self._initialize()
             error = try_on_cluster(self._fabric, self._load_and_check, step)
         if refusal := self._compare(error, fresh=step is None):
             if rebuild is not None:

@@ -7,15 +7,18 @@ keeps. Under ZeRO-3 each parameter is partitioned before the next is read: no ra
 from __future__ import annotations
 
 import ctypes
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 import torch
+import torch.distributed as dist
 from torch import nn
 
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.lora import Adapters, base_name
+from moe_fragment.models.meta_init import DeferredWeights
 
 
 class Weights(Protocol):
@@ -49,6 +52,27 @@ class AdaptedWeights:
         return None if self.base is None else self.base.read(base_name(name), rows)
 
 
+class InitialWeights:
+    """Reads the initial values of trainable parameters on demand, for a run that skipped initializing them.
+
+    Create it before `model` is sharded. Values are rounded to `dtype`, the precision in which the model is trained.
+    """
+
+    def __init__(self, model: nn.Module, weights: Weights | None, dtype: torch.dtype) -> None:
+        self._weights, self._dtype = weights, dtype
+        parameters = model.named_parameters(remove_duplicate=False)
+        self._originals = {name: tensor.detach() for name, tensor in parameters if tensor.requires_grad}
+
+    def read(self, name: str) -> torch.Tensor:
+        """Return a parameter as a flat fp32 tensor. The name `<parameter>#<expert id>` selects one expert."""
+        parameter, _, expert = name.partition("#")
+        rows = [int(expert)] if expert else None
+        values = None if self._weights is None else self._weights.read(parameter, rows)
+        if values is None:
+            values = self._originals[parameter][rows or ...]
+        return values.to(self._dtype).float().flatten()
+
+
 @torch.no_grad()
 def materialize(
     model: Any,
@@ -57,6 +81,7 @@ def materialize(
     device: torch.device,
     dtype: torch.dtype,
     on_parameter: Callable[[nn.Parameter], None] | None = None,
+    skip_trainable: bool = False,
 ) -> None:
     """Load the weights of `model` onto `device`, creating new `nn.Parameter` objects.
 
@@ -65,8 +90,9 @@ def materialize(
     Args:
         weights: the source of the full model's weights, or None to keep the values already in `model`.
         dtype: the dtype of floating-point parameters. Frozen routed experts stay in bf16 if that is lossless.
-        on_parameter: called on each new parameter once it is attached to its module. The order of the calls is the
-            same on all ranks that hold these parameters.
+        on_parameter: partitions each new parameter for ZeRO-3. If it is given, all ranks of the cluster must call this
+            function, and they divide the random initialization among themselves.
+        skip_trainable: fill trainable parameters with NaN, because a checkpoint will overwrite them.
     """
     fragmented: Fragmented | None = getattr(model, "fragmented", None)
     replaced: dict[int, nn.Parameter] = {}
@@ -76,12 +102,17 @@ def materialize(
         loaded = weights.read(name, rows) if weights is not None else None
         return original.detach() if loaded is None else loaded
 
-    def parameter(name: str, original: nn.Parameter) -> nn.Parameter:
+    def parameter(name: str, original: nn.Parameter, *, on_all_ranks: bool = False) -> nn.Parameter:
         target_dtype = dtype if original.is_floating_point() else original.dtype
-        data = values(name, original).to(device, target_dtype)
-        is_expert = fragmented is not None and bool(fragmented.expert_ids(name))
+        rows = fragmented.expert_ids(name) if fragmented is not None else None
+        if skip_trainable and original.requires_grad:
+            data = torch.full(original.shape, math.nan, device=device, dtype=target_dtype)
+        elif on_all_ranks and isinstance(weights, DeferredWeights) and original.is_meta and original.numel():
+            data = _draw_and_gather(weights, name, rows, original.to(target_dtype), device)
+        else:
+            data = values(name, original).to(device, target_dtype)
         if (
-            is_expert and not original.requires_grad and on_parameter is None
+            rows and not original.requires_grad and on_parameter is None
         ):  # ZeRO-3 gathers a module in one dtype
             data = _narrow_losslessly(data)
         created = nn.Parameter(data, requires_grad=original.requires_grad)
@@ -94,7 +125,9 @@ def materialize(
             if original is None:
                 continue
             if id(original) not in replaced:  # tied parameters are loaded once
-                replaced[id(original)] = parameter(prefix + attribute, original)
+                replaced[id(original)] = parameter(
+                    prefix + attribute, original, on_all_ranks=on_parameter is not None
+                )
                 if on_parameter is not None:
                     on_parameter(replaced[id(original)])
                 trim_heap()
@@ -106,6 +139,22 @@ def materialize(
         for name, layer, original in fragmented.stacked():
             layer.module.__dict__[name.rpartition(".")[2]] = parameter(name, original)
             trim_heap()
+
+
+def _draw_and_gather(
+    weights: DeferredWeights, name: str, rows: Sequence[int] | None, meta: torch.Tensor, device: torch.device
+) -> torch.Tensor:
+    """Draw an equal share of a parameter on each rank of the cluster, and all-gather the shares on `device`.
+
+    The result has the shape and dtype of `meta`.
+    """
+    rank, ranks, size = dist.get_rank(), dist.get_world_size(), meta.numel()
+    share = torch.zeros(math.ceil(size / ranks), device=device, dtype=meta.dtype)
+    low, high = (min(size, index * len(share)) for index in (rank, rank + 1))
+    share[: high - low] = weights.read_range(name, rows, low, high)
+    gathered = share.new_empty(ranks, len(share))
+    dist.all_gather(list(gathered), share)
+    return gathered.view(-1)[:size].view(meta.shape)
 
 
 def _narrow_losslessly(weight: torch.Tensor) -> torch.Tensor:

@@ -4,8 +4,8 @@ The values are bit-identical to those of a normally built model. Transformers in
 RNG, so skipping a tensor would change every later tensor.
 
 Under `DeferredInit`, large tensors stay on the meta device. An operation such as `normal_` only saves the RNG state and
-advances the RNG. The tensor, or a slice of it, is computed later from the saved state. Out-of-place operations, such as
-`log`, materialize their inputs immediately.
+jumps past the numbers that it would draw. The tensor, or a slice of it, is computed later from the saved state.
+Out-of-place operations, such as `log`, materialize their inputs immediately.
 """
 
 from __future__ import annotations
@@ -20,10 +20,12 @@ from torch import nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map_only
 
+from moe_fragment.models.rng_jump import advance
+
 MIN_ELEMENTS = 2**14
 """Minimum number of elements for which a tensor's initialization is deferred."""
-CHUNK_ELEMENTS = 2**22
-"""Number of random elements generated at a time. One generator state (5 kB) is recorded per chunk."""
+CHUNK_ELEMENTS = 2**20
+"""Number of random elements generated at a time."""
 _BLOCK = 16
 """Block size of torch's normal sampler. For an incomplete last block, it resamples the last 16 elements."""
 
@@ -39,12 +41,19 @@ class _View:
     size: tuple[int, ...]
     stride: tuple[int, ...]
     offset: int
+    is_contiguous: bool
     is_full: bool
 
     @staticmethod
     def of(tensor: torch.Tensor, elements: int) -> _View:
         is_full = tensor.is_contiguous() and tensor.numel() == elements
-        return _View(tuple(tensor.shape), tensor.stride(), int(tensor.storage_offset()), is_full)
+        return _View(
+            tuple(tensor.shape),
+            tensor.stride(),
+            int(tensor.storage_offset()),
+            tensor.is_contiguous(),
+            is_full,
+        )
 
     def view(self, flat: torch.Tensor) -> torch.Tensor:
         return flat.as_strided(self.size, self.stride, self.offset)
@@ -58,25 +67,23 @@ class _Operation:
     arguments: tuple[Any, ...]
     options: dict[str, Any]
     layout: _View
-    states: tuple[torch.Tensor, ...] = ()
-    """RNG state before each chunk of random numbers (one state unless `in_chunks`). Empty if no RNG is used."""
+    state: torch.Tensor | None = None
+    """The RNG state before the operation, if it draws random numbers."""
     in_chunks: bool = False
 
     @property
     def is_sliceable(self) -> bool:
         """Whether the operation can be replayed on a slice of the tensor without materializing the whole tensor."""
-        return self.in_chunks or (self.layout.is_full and self.op in _CONSTANT_FILLS)
+        return self.in_chunks or (self.layout.is_contiguous and self.op in _CONSTANT_FILLS)
 
-    def run(self, tensor: torch.Tensor, state: int = 0) -> None:
+    def run(self, tensor: torch.Tensor, generator: torch.Generator | None = None) -> None:
         """Apply the recorded operation to `tensor` in place.
 
-        A random operation starts from the saved RNG state `self.states[state]`.
+        A random operation draws from `generator`, or by default from the saved RNG state.
         """
         options = self.options
-        if self.states:
-            generator = torch.Generator()
-            generator.set_state(self.states[state])
-            options = {**options, "generator": generator}
+        if self.state is not None:
+            options = {**options, "generator": generator or torch.Generator().set_state(self.state)}
         self.op(tensor, *self.arguments, **options)
 
     def run_parts(self, parts: Sequence[tuple[int, torch.Tensor]], elements: int) -> None:
@@ -85,20 +92,24 @@ class _Operation:
         Each item of `parts` holds a slice's start offset and a 1-D tensor to update in place. Random numbers are
         generated in chunks. Each chunk is generated only once, even if several slices need it.
         """
-        if not self.in_chunks:
-            for _, part in parts:
-                self.run(part)
+        if self.state is None:
+            first, last = self.layout.offset, self.layout.offset + math.prod(self.layout.size)
+            for low, part in parts:
+                self.run(part[max(0, first - low) : max(0, last - low)])
             return
-        for index, (first, last) in enumerate(_chunks(elements)):
+        generator, position = torch.Generator().set_state(self.state), 0
+        for first, last in _chunks(elements):
             wanted = [(low, part) for low, part in parts if low < last and low + len(part) > first]
             if not wanted:
                 continue
+            advance(generator, first - position)
+            position = last
             low, part = wanted[0]
             if len(wanted) == 1 and low <= first and last <= low + len(part):
-                self.run(part[first - low : last - low], index)
+                self.run(part[first - low : last - low], generator)
                 continue
             chunk = torch.empty(last - first, dtype=part.dtype)
-            self.run(chunk, index)
+            self.run(chunk, generator)
             for low, part in wanted:
                 begin, end = max(first, low), min(last, low + len(part))
                 part[begin - low : end - low] = chunk[begin - first : end - first]
@@ -172,8 +183,6 @@ class DeferredInit(TorchDispatchMode):
         self._min_elements = min_elements
         self._draws = draws
         self._histories: dict[int, _History] = {}
-        self._scratch = torch.empty(0)
-        """Buffer for discarded random numbers, reused to avoid heap fragmentation between the saved RNG states."""
 
     def read(self, tensor: torch.Tensor, rows: Sequence[int] | None = None) -> torch.Tensor:
         """Compute the initial values of a meta tensor that was created in this context.
@@ -186,10 +195,24 @@ class DeferredInit(TorchDispatchMode):
             flat = torch.empty(history.elements, dtype=tensor.dtype)
             history.fill([(0, flat)])
             return layout.view(flat) if rows is None else layout.view(flat)[list(rows)]
-        selected = torch.empty(len(rows), *tensor.shape[1:], dtype=tensor.dtype)
-        size = math.prod(tensor.shape[1:])
-        history.fill([(row * size, slot.view(-1)) for row, slot in zip(rows, selected, strict=True)])
-        return selected
+        shape = (len(rows), *tensor.shape[1:])
+        return self.read_range(tensor, rows, 0, math.prod(shape)).view(shape)
+
+    def read_range(
+        self, tensor: torch.Tensor, rows: Sequence[int] | None, low: int, high: int
+    ) -> torch.Tensor:
+        """Compute only elements [low, high) of the flattened result of `read`."""
+        history = self._histories[_storage(tensor)]
+        if not _View.of(tensor, history.elements).is_full:
+            return self.read(tensor, rows).flatten()[low:high]
+        size = tensor.numel() if rows is None else math.prod(tensor.shape[1:])
+        values, parts = torch.empty(high - low, dtype=tensor.dtype), []
+        for slot, row in enumerate([0] if rows is None else rows):
+            first, last = max(low, slot * size), min(high, (slot + 1) * size)
+            if first < last:
+                parts.append((first + (row - slot) * size, values[first - low : last - low]))
+        history.fill(parts)
+        return values
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -232,28 +255,12 @@ class DeferredInit(TorchDispatchMode):
         elif self._draws:
             in_chunks = layout.is_full and op in _RANDOM_FILLS and tensor.dtype == torch.float32
             in_chunks = in_chunks and tensor.numel() >= _BLOCK
-            states = self._advance_generator(op, history.elements) if in_chunks else (torch.get_rng_state(),)
-            history.add(_Operation(op, arguments, options, layout, states, in_chunks))
-            if not in_chunks:  # The only way to advance the generator correctly is to run the operation.
+            history.add(_Operation(op, arguments, options, layout, torch.get_rng_state(), in_chunks))
+            if in_chunks:
+                resamples = op is _aten.normal_.default and history.elements % _BLOCK > 0
+                advance(torch.default_generator, history.elements + _BLOCK * resamples)
+            else:  # The only way to advance the generator correctly is to run the operation.
                 op(layout.view(torch.empty(history.elements, dtype=tensor.dtype)), *arguments, **options)
-
-    def _advance_generator(self, op: Any, elements: int) -> tuple[torch.Tensor, ...]:
-        """Advance the RNG as if the random operation `op` had filled a tensor of length `elements`.
-
-        Numbers are drawn in chunks and discarded. Returns the RNG state before each chunk, so that any chunk can be
-        regenerated later. Even if `op` is `normal_`, this calls `uniform_`, which advances the RNG equally in less than
-        half the time.
-        """
-        states = []
-        for low, high in _chunks(elements):
-            states.append(torch.get_rng_state())
-            count = high - low
-            if op is _aten.normal_.default and count % _BLOCK:
-                count += _BLOCK
-            if len(self._scratch) < count:
-                self._scratch = torch.empty(count)
-            self._scratch[:count].uniform_()
-        return tuple(states)
 
 
 class DeferredWeights:
@@ -272,6 +279,10 @@ class DeferredWeights:
         """
         tensor = self._tensors.get(name)
         return None if tensor is None else self._deferred.read(tensor, rows)
+
+    def read_range(self, name: str, rows: Sequence[int] | None, low: int, high: int) -> torch.Tensor:
+        """Compute only elements [low, high) of the flattened result of `read`. `name` must be on the meta device."""
+        return self._deferred.read_range(self._tensors[name], rows, low, high)
 
 
 def _storage(tensor: torch.Tensor) -> int:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import torch
+
 from moe_fragment import Backend, ModelInfo, RankInfo
 from moe_fragment.backends.deepspeed.builder import build_engine
 from moe_fragment.checkpoint.rng_state import seed_everything
@@ -11,9 +13,11 @@ from moe_fragment.data.mixture import ClusterData
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.load_balancing import balancing_method
-from moe_fragment.models.materialize import AdaptedWeights
+from moe_fragment.models.materialize import AdaptedWeights, InitialWeights
 from moe_fragment.models.placement import experts_of, place_model
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers, select_trainable
+from moe_fragment.run_directory import saved_steps
+from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.base_agreement import agree_on_base
@@ -27,7 +31,10 @@ from moe_fragment.train.pipeline_partition import agree_on_partition
 def build_backend(
     recipe: Recipe, data: ClusterData, rank: RankInfo, fabric: Fabric, log_event: Callable[[str, str], None]
 ) -> tuple[Backend, ModelInfo]:
-    """Build this rank's part of the model with its initial weights; collective over the fleet."""
+    """Build this rank's part of the model; collective over the fleet.
+
+    If the cluster has a checkpoint, trainable parameters get their values only in `FleetManager.prepare`.
+    """
     topology, train = recipe.fleet(), recipe.train
     base = agree_on_base(recipe, fabric)
     for kind, message in data_notes(recipe, data):
@@ -48,6 +55,10 @@ def build_backend(
             if rank.cluster_index == partition.members[0]:
                 for message in filter(None, (partition.outline(topology.names), warning)):
                     log_event("chain", message)
+        resumes = fabric.cluster_broadcast(any(saved_steps(recipe.run_directory / rank.cluster)))
+        hidden_size = model.config.get_text_config(decoder=True).hidden_size
+        deepspeed_config = recipe.deepspeed_config(rank.cluster, hidden_size)
+        dtype = torch.bfloat16 if is_bf16(deepspeed_config) else torch.float32
         bias_rate = recipe.model.router_bias_update_rate
         info = ModelInfo(
             config=model.config.to_dict(),
@@ -57,19 +68,20 @@ def build_backend(
             generation_config=None if base is None else generation_config(base, data),
             pipeline_layers={} if partition is None else partition.by_name(topology.names),
             initial_experts=InitialExperts(model, weights, is_pretrained=base is not None),
+            skipped_weights=InitialWeights(model, weights, dtype) if resumes else None,
         )
         micro_batch_size = rank.max_micro_batch_size(
             recipe.batches(topology)[rank.cluster_index], train.accumulation
         )
-        hidden_size = model.config.get_text_config(decoder=True).hidden_size
         for message in recipe.deepspeed_notes([rank.cluster], hidden_size):
             log_event("deepspeed", message)
         engine = build_engine(
             model,
             placement,
             fabric,
-            recipe.deepspeed_config(rank.cluster, hidden_size),
+            deepspeed_config,
             weights=weights,
+            skip_trainable=resumes,
             shares=recipe.local_shares(topology, rank.cluster),
             sample=(micro_batch_size, recipe.data.sequence_length),
             rows=ROW_LEVELS[(recipe.chain or recipe.experts).rows],

@@ -9,7 +9,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from benchmarks.experts.families import small
-from moe_fragment.models import meta_init
+from moe_fragment.models import meta_init, rng_jump
 from moe_fragment.models.meta_init import DeferredInit, DeferredWeights
 
 FAMILIES = {
@@ -66,6 +66,45 @@ def test_any_size_matches_across_chunk_boundaries(elements: int, monkeypatch: py
     assert actual.is_meta
     assert torch.equal(torch.rand(3), after)
     assert torch.equal(deferred.read(actual), expected)
+
+
+@pytest.mark.parametrize(("before", "draws"), [(0, 2**21), (1, 3 * 2**21 + 77), (624, 2**23), (623, 5)])
+def test_jumping_equals_drawing(before: int, draws: int) -> None:
+    assert rng_jump.can_jump()
+    jumped, drawn = (torch.Generator().manual_seed(7) for _ in range(2))
+    torch.rand(before, generator=jumped)
+    rng_jump.advance(jumped, draws)
+    expected = torch.rand(before + draws + 2000, generator=drawn)[-2000:]
+    assert torch.equal(torch.rand(2000, generator=jumped), expected)
+
+
+@pytest.mark.parametrize("can_jump", [True, False])
+def test_ranges_match_after_jumps(can_jump: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(meta_init, "CHUNK_ELEMENTS", 1024)
+    monkeypatch.setattr(rng_jump, "MIN_JUMP_BITS", 14)
+    monkeypatch.setattr(rng_jump, "can_jump", lambda: can_jump)
+
+    def make() -> torch.Tensor:
+        torch.manual_seed(1)
+        stack = torch.empty(7, 9001).uniform_().normal_()
+        stack[2].zero_()
+        return stack
+
+    expected, after = make(), torch.rand(3)
+    with DeferredInit() as deferred:
+        actual = make()
+    assert torch.equal(torch.rand(3), after)
+    for rows, low, high in ((None, 17_000, 63_007), ([6, 2, 0], 5000, 20_000), ([4], 9001, 9001)):
+        wanted = expected[rows or ...].flatten()[low:high]
+        assert torch.equal(deferred.read_range(actual, rows, low, high), wanted)
+
+
+def test_a_range_costs_nothing_for_the_rest_of_the_tensor() -> None:
+    """Drawing or allocating 30 billion numbers would fail this test."""
+    with DeferredInit() as deferred:
+        embedding = torch.empty(30_000_000, 1000).normal_()
+        embedding[0].zero_()
+    assert 0.9 < deferred.read(embedding, [29_999_999]).std() < 1.1
 
 
 def test_operations_on_views_are_replayed() -> None:

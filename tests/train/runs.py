@@ -408,9 +408,9 @@ def state_of(home: Path, recipe: dict[str, Any], step: int) -> dict[str, torch.T
         manifest = checkpoint.manifest
         for name, size in manifest.sizes.items():
             for kind in KINDS:
-                if checkpoint.holds(kind, name) or manifest.optimizer == "adamw":
+                if checkpoint.holds(kind, name) or (step and manifest.optimizer == "adamw"):
                     result[f"{cluster} {kind} {name}"] = checkpoint.read(kind, name, 0, size)
-            result[f"{cluster} steps {name}"] = torch.tensor(manifest.steps[name])
+            result[f"{cluster} steps {name}"] = torch.tensor(manifest.steps[name] if step else 0.0)
         for kind in (OUTER, VELOCITY, FEEDBACK, LOST, IN_FLIGHT):
             for name in checkpoint.names(kind):
                 result[f"{cluster} {kind} {name}"] = checkpoint.read(kind, name, 0, manifest.sizes[name])

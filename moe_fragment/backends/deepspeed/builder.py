@@ -78,6 +78,7 @@ def build_engine(
     config: Mapping[str, Any],
     *,
     weights: Weights | None = None,
+    skip_trainable: bool = False,
     shares: Sequence[float] | None = None,
     sample: tuple[int, int] = (1, 128),
     rows: RowFormats = ROW_LEVELS["exact"],
@@ -102,6 +103,7 @@ def build_engine(
         model: a complete transformers model, identical on all ranks of the fleet. It is modified in place.
         config: a DeepSpeed configuration that `check_deepspeed_config` accepts.
         weights: the source of values for parameters on the meta device.
+        skip_trainable: whether to leave trainable parameters as NaN, because a checkpoint will overwrite them.
         shares: each rank's relative share of its stage's experts; None disables expert parallelism.
         sample: (sequences, tokens per sequence) of a micro-batch, used to measure a pipeline partition.
         rows: quantization of dispatched tokens, or of activations in a cross-cluster pipeline.
@@ -164,6 +166,7 @@ def build_engine(
         device=device,
         dtype=dtype,
         on_parameter=_Zero3Partitioner(full_config) if partitions else None,
+        skip_trainable=skip_trainable,
     )
     kind = partial(MuonAdamW, momentum=muon_momentum) if optimizer == "muon" else AdamW
     build_optimizer = partial(kind, lr=learning_rate, betas=betas, eps=eps)

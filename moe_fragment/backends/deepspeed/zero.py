@@ -304,6 +304,8 @@ class ZeroShards(ShardedState):
             self.zero._reassign_or_swap_out_partitioned_parameters(index)
         if self.zero.persistent_parameters:  # small parameters stay gathered between steps
             self.zero.persistent_parameters[0].partition(self.zero.persistent_parameters)
+        self.zero.invalidate_secondary_tensor()  # with `zero_hpz_partition_size`, a copy of the old weights
+        if self.zero.persistent_parameters:
             self.zero.persistent_parameters[0].all_gather(self.zero.persistent_parameters)
 
 
