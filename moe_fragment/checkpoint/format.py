@@ -24,9 +24,8 @@ import torch
 from pydantic import TypeAdapter, ValidationError
 
 from moe_fragment.checkpoint.progress import Progress
-from moe_fragment.checkpoint.rank_file import CHUNK_BYTES, RankFile, Tensors, hash_file, write_rank_file
+from moe_fragment.checkpoint.rank_file import CHUNK_BYTES, RankFile, Tensors, write_rank_file
 from moe_fragment.checkpoint.retention import fsync_path, keep_only, promote_checkpoint
-from moe_fragment.models.pretrained.tensors import open_safetensors
 from moe_fragment.placement import Placement, PlacementError
 from moe_fragment.run_directory import (
     MANIFEST,
@@ -209,25 +208,17 @@ def save(
     return final
 
 
-def seal(run: Path, manifest: Manifest, parts: Sequence[Path]) -> None:
+def seal(run: Path, manifest: Manifest, files: Sequence[dict[str, Any]]) -> None:
     """Write the manifest of a checkpoint whose tensor files are already on disk.
 
-    `parts` are those files, in the checkpoint's temporary directory. The manifest records their hashes. Call
+    `files` holds the manifest entries of those files, which are in the checkpoint's temporary directory. Call
     `promote_checkpoint` afterwards to move the directory to its final path.
 
     Raises:
-        CheckpointError: a file cannot be read, or the disk is full.
+        CheckpointError: the manifest cannot be written.
     """
-    files = []
-    for path in parts:
-        try:
-            files.append(
-                {"name": path.name, **_fsync_and_hash(path), "tensors": sorted(open_safetensors(path))}
-            )
-        except (OSError, ValueError) as error:
-            raise CheckpointError(f"{path}: {error}") from None
     try:
-        _write_manifest(partial_path(run, manifest.step), manifest, files)
+        _write_manifest(partial_path(run, manifest.step), manifest, [*files])
     except OSError as error:
         raise CheckpointError(f"{final_path(run, manifest.step)}: cannot be written ({error})") from None
 
@@ -392,8 +383,3 @@ def first_intact(
         else:
             return checkpoint
     return None
-
-
-def _fsync_and_hash(path: Path) -> dict[str, Any]:
-    fsync_path(path)
-    return {"bytes": path.stat().st_size, "blake2b": hash_file(path)}

@@ -13,7 +13,7 @@ import hashlib
 import math
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -52,37 +52,60 @@ Tensors = Mapping[str, torch.Tensor | ChunkedTensor]
 
 def write_rank_file(path: Path, tensors: Tensors) -> dict[str, Any]:
     """Write, hash and fsync a safetensors file. Return its entry for the manifest's list of files."""
-    sizes = [_size_bytes(tensor) for tensor in tensors.values()]
-    # Large blocks keep the table small. Small blocks waste less when a range starts or ends inside one.
-    block_bytes = min(2**16, max(2**12, 1 << (sum(sizes) >> 15).bit_length()))
-    table_bytes = _DIGEST_BYTES * sum(math.ceil(size / block_bytes) for size in sizes)
-    outlines = {**tensors, CHECKSUMS: ChunkedTensor((table_bytes,), torch.uint8, ())}
-    header, offsets = encode_header(outlines, last=CHECKSUMS)
-    *keys, _ = offsets
-    table, whole = bytearray(), hashlib.blake2b(header, digest_size=16)
-    with path.open("wb") as file:
-        file.write(header)
-        for key in keys:
+    with closing(RankFileWriter(path, tensors)) as writer:
+        for key in writer.outlines:
             tensor = tensors[key]
             for chunk in (tensor if isinstance(tensor, ChunkedTensor) else ChunkedTensor.of(tensor)).chunks:
-                data = chunk.cpu().numpy().data
-                file.write(data)
-                whole.update(data)
-                table += _hash_blocks(data, block_bytes)
-        file.write(table)
-        whole.update(table)
-        file.flush()
-        os.fsync(file.fileno())
-        return {
-            "name": path.name,
-            "bytes": file.tell(),
-            "blake2b": whole.hexdigest(),
-            "blocks": {
-                "bytes": block_bytes,
-                "xxh3": _hash_table(bytes(table), {key: tensors[key] for key in keys}),
-            },
-            "tensors": sorted(tensors),
-        }
+                writer.write(chunk)
+        return writer.finish()
+
+
+class RankFileWriter:
+    """Writes and hashes a tensor file chunk by chunk. `outlines` declares all its tensors in advance."""
+
+    def __init__(self, path: Path, outlines: Mapping[str, Outline]) -> None:
+        sizes = [_size_bytes(outline) for outline in outlines.values()]
+        # Large blocks keep the table small. Small blocks waste less when a range starts or ends inside one.
+        self._block_bytes = min(2**16, max(2**12, 1 << (sum(sizes) >> 15).bit_length()))
+        table_bytes = _DIGEST_BYTES * sum(math.ceil(size / self._block_bytes) for size in sizes)
+        header, offsets = encode_header(
+            {**outlines, CHECKSUMS: ChunkedTensor((table_bytes,), torch.uint8, ())}, last=CHECKSUMS
+        )
+        *keys, _ = offsets
+        self.outlines = {key: outlines[key] for key in keys}
+        """The tensors in the order in which they must be written."""
+        self._table, self._whole = bytearray(), hashlib.blake2b(header, digest_size=16)
+        self._name, self._file = path.name, path.open("wb")
+        self._file.write(header)
+
+    def write(self, chunk: torch.Tensor) -> None:
+        """Append a uint8 tensor with the next `CHUNK_BYTES` of the current tensor, or with its shorter remainder."""
+        data = chunk.cpu().numpy().data
+        self._file.write(data)
+        self._whole.update(data)
+        self._table += _hash_blocks(data, self._block_bytes)
+
+    def finish(self) -> dict[str, Any]:
+        """Complete, fsync and close the file. Return its entry for the manifest's list of files."""
+        with self._file as file:
+            file.write(self._table)
+            self._whole.update(self._table)
+            file.flush()
+            os.fsync(file.fileno())
+            return {
+                "name": self._name,
+                "bytes": file.tell(),
+                "blake2b": self._whole.hexdigest(),
+                "blocks": {
+                    "bytes": self._block_bytes,
+                    "xxh3": _hash_table(bytes(self._table), self.outlines),
+                },
+                "tensors": sorted(self.outlines),
+            }
+
+    def close(self) -> None:
+        """Close the file, even if it is incomplete."""
+        self._file.close()
 
 
 class RankFile:

@@ -94,10 +94,3 @@ class SafetensorsWriter:
     ) -> None:
         self._file.close()
         assert kind is not None or not self._offsets, f"{min(self._offsets)} was not written"
-
-
-def save_file(tensors: Mapping[str, torch.Tensor], path: Path) -> None:
-    """Write `tensors` to a safetensors file, without holding the GIL while the storage is busy."""
-    with SafetensorsWriter(path, tensors) as file:
-        for name, tensor in tensors.items():
-            file.write(name, tensor)

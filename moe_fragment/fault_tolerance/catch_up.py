@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from tqdm import tqdm
+
 from moe_fragment.fabric import CommitScope, VoteResult
 from moe_fragment.sync.protocol import SyncStrategy
 from moe_fragment.sync.strategies import AsyncStrategy
@@ -32,6 +34,7 @@ class CatchUp:
         self._layout, self._fabric, self._shards = sync.layout, sync.layout.fabric, sync.layout.shards
         self._pending: dict[int, Any] = {}
         """Maps each rejoining cluster's index to the part of the weights that it needs next. Equal on all clusters."""
+        self._bar: tqdm | None = None
 
     def metadata(self) -> Any:
         """Return the training state that a rejoining cluster needs, such as the optimizer's step count.
@@ -93,8 +96,23 @@ class CatchUp:
         holders = set(self._fabric.filter_present(self._layout.groups[group].among)) - self._pending.keys()
         return min(holders, key=lambda holder: (holder - cluster) % self._fabric.clusters, default=None)
 
+    def _show_progress(self, received: int, total: int) -> None:
+        """Show on rank 0 the share `received / total` of the weights that this rejoining cluster has."""
+        if self._fabric.local_rank:
+            return
+        if self._bar is None:
+            self._bar = tqdm(
+                desc="catching up",
+                total=total,
+                bar_format="{l_bar}{bar}| [{elapsed}<{remaining}]",
+                dynamic_ncols=True,
+            )
+        self._bar.update(received - self._bar.n)
+
     def _publish_pending(self) -> None:
         self._fabric.catching_up = tuple(sorted(self._pending))
+        if self._bar is not None and self._fabric.cluster not in self._pending:
+            self._bar.close()
 
 
 class AsyncCatchUp(CatchUp):

@@ -128,6 +128,7 @@ class AllReduceCatchUp(CatchUp):
             growth = min(_MAX_GROWTH, max(1 / _MAX_GROWTH, _STEP_FRACTION * computed_s / took_s))
         wanted = self._fabric.cluster_broadcast(max(_MIN_WINDOW_ELEMENTS, round(window.size * growth)))
         start = window.start + window.size
+        self._show_progress(sum(self._sizes[: window.group]) + start, sum(self._sizes))
         left = self._sizes[window.group] - start
         if left:
             self._next = self._window(window.group, start, min(left, wanted, _MAX_WINDOW_ELEMENTS))

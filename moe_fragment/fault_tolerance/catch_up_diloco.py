@@ -302,6 +302,8 @@ class DiLoCoCatchUp(CatchUp):
             if group not in groups:
                 continue
             self._transfer(fragment, offset, answer[4:].view(len(_parts(fragment)), size))
+            sizes = [each.vector.rails.size for each in self._fragments]
+            self._show_progress(sum(sizes[: self._fragments.index(fragment)]) + offset + size, sum(sizes))
             wanted = _next_chunk_size(wanted, time.monotonic() - began_s)
             self._next = self._normalize_cursor(group, index, offset + size)
 

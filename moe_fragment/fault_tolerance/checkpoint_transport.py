@@ -1,31 +1,39 @@
-"""Serializes a checkpoint for transfer to another cluster, and writes it to disk there.
+"""Converts parameters of a checkpoint to a stream of messages, and writes such a stream to disk.
 
-The stream is a JSON header followed by safetensors files. Each is sent in chunks and terminated by an empty chunk.
+Several ranks can each stream an equal share. A stream begins with a JSON header that lists its tensors. Their data
+follows in the order of the receiver's file, so the receiver writes and hashes each message as it arrives. Every message
+ends with a checksum, because TCP's own is too weak for hundreds of gigabytes.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
-from collections.abc import Iterator, Sequence
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
-import safetensors.torch
 import torch
-from tqdm import tqdm
+import xxhash
 
 from moe_fragment.checkpoint.canonical_state import WEIGHT
-from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.checkpoint.format import Checkpoint, Manifest
+from moe_fragment.checkpoint.rank_file import CHUNK_BYTES, RankFileWriter
 from moe_fragment.checkpoint.rng_state import RANDOM_KINDS
+from moe_fragment.checkpoint.safetensors_writer import encode_header
 from moe_fragment.checkpoint.user_state import USER
 from moe_fragment.sync.sharded_state import MOMENTS
 from moe_fragment.sync.state import FEEDBACK, LOST, OUTER, PUSHED, SERVED, SERVED_VELOCITY
 
+END_OF_STREAM = torch.empty(0, dtype=torch.uint8)
+"""The message that a sender appends to a stream, or sends to abandon one."""
 _LOCAL_KINDS = {FEEDBACK, LOST, PUSHED, SERVED, SERVED_VELOCITY, USER, *RANDOM_KINDS}
 """Tensor kinds that are specific to one cluster and are never sent."""
 _BUFFER = "buffer"
-_PART_ELEMENTS = 64 * 2**20
-_CHUNK_BYTES = 4 * 2**20
+_CHECKSUM_BYTES = 8
+_Chunk = tuple[str, int, int]
+"""A tensor's key, and the offset and length of a range of its bytes."""
 
 
 def serialize_checkpoint(
@@ -35,10 +43,11 @@ def serialize_checkpoint(
     buffers: bool,
     half_moments: bool = False,
     local: bool = False,
-) -> Iterator[bytes]:
-    """Serialize the parameters `names` of a checkpoint for transfer.
+    share: tuple[int, int] = (0, 1),
+) -> Iterator[torch.Tensor]:
+    """Yield the parameters `names` of a checkpoint as uint8 messages of bounded size, for an `Inbox`.
 
-    Yields a JSON header, then safetensors files of bounded size.
+    Only the data that is sent is read and verified.
 
     Args:
         buffers: include the model's buffers. Ignored if the clusters form a pipeline. In that case, a buffer is sent
@@ -46,39 +55,76 @@ def serialize_checkpoint(
         half_moments: send optimizer moments in bf16.
         local: whether the copy is for this same cluster. If so, keep the error-feedback residuals and the cluster's
             locally trained weights. Otherwise, the fleet's last synced weights replace the local weights.
+        share: (index, count). The data is divided into `count` equal streams, and stream `index` is yielded. Stream 0
+            also carries the manifest and the buffers.
     """
     manifest, wanted = checkpoint.manifest, set(names)
-    fields: dict[str, Any] = manifest.to_json() | {"user_state": {}}
-    for field in ("sizes", "steps", "shapes"):
-        fields[field] = {name: value for name, value in fields[field].items() if name in wanted}
+    header: dict[str, Any] = {"source": checkpoint.digest, "outer_as_weight": not local}
+    tensors: dict[str, torch.Tensor] = {}
+    if not share[0]:
+        header["manifest"] = fields = manifest.to_json() | {"user_state": {}}
+        for field in ("sizes", "steps", "shapes"):
+            fields[field] = {name: value for name, value in fields[field].items() if name in wanted}
+        layers = {_layer_of(name) for name in wanted}
+        tensors = {
+            key: buffer
+            for key, buffer in checkpoint.tensors(_BUFFER).items()
+            if (_layer_of(key.split("|")[1]) in layers if manifest.chain else buffers)
+        }
+    for kind, name, offset, size in _ranges(checkpoint, sorted(wanted), share, local=local):
+        dtype = torch.bfloat16 if half_moments and kind in MOMENTS else torch.float32
+        tensors[f"{kind}|{name}|{offset}"] = torch.empty(size, dtype=dtype, device="meta")
+    header["tensors"] = {
+        key: [str(tensor.dtype).removeprefix("torch."), tensor.shape] for key, tensor in tensors.items()
+    }
+
+    def read(key: str, start: int, length: int) -> torch.Tensor:
+        (kind, name, offset), tensor = key.split("|"), tensors[key]
+        if kind == _BUFFER:
+            return tensor.reshape(-1).view(torch.uint8)[start : start + length]
+        values = checkpoint.read(
+            kind, name, int(offset) + start // tensor.itemsize, length // tensor.itemsize
+        )
+        return values.to(tensor.dtype).view(torch.uint8)
+
+    yield _pack([torch.frombuffer(bytearray(json.dumps(header).encode()), dtype=torch.uint8)])
+    for chunks in _plan_messages(tensors):
+        yield _pack([read(*chunk) for chunk in chunks])
+
+
+def _ranges(
+    checkpoint: Checkpoint, names: Sequence[str], share: tuple[int, int], *, local: bool
+) -> Iterator[tuple[str, str, int, int]]:
+    """Yield (kind, parameter name, offset, size) for each range of elements in one share of the data."""
     omitted = _LOCAL_KINDS - {FEEDBACK, LOST} if local else _LOCAL_KINDS
     kinds = sorted(checkpoint.kinds - omitted - {_BUFFER})
-    held = [(kind, name) for kind in kinds for name in checkpoint.names(kind) if name in wanted]
-    size = sum(4 * manifest.sizes[name] for _, name in held)
-    yield json.dumps({"manifest": fields, "bytes": size, "source": checkpoint.digest}).encode()
-    part: dict[str, torch.Tensor] = {}
-    layers = {_layer_of(name) for name in wanted}
-    for name in checkpoint.names(_BUFFER):
-        key = f"{_BUFFER}|{name}|0"
-        included = _layer_of(name) in layers if manifest.chain else buffers
-        if included and (stored := checkpoint.extra(key)) is not None:
-            part[key] = stored
-    room = _PART_ELEMENTS
-    for kind, name in held:
-        source = OUTER if kind == WEIGHT and not local and checkpoint.holds(OUTER, name) else kind
-        offset, size = 0, manifest.sizes[name]
-        while offset < size:
-            count = min(room, size - offset)
-            values = checkpoint.read(source, name, offset, count)
-            part[f"{kind}|{name}|{offset}"] = (
-                values.bfloat16() if half_moments and kind in MOMENTS else values
-            )
-            offset, room = offset + count, room - count
-            if not room:
-                yield safetensors.torch.save(part)
-                part, room = {}, _PART_ELEMENTS
-    if part:
-        yield safetensors.torch.save(part)
+    held = [
+        (kind, name, checkpoint.manifest.sizes[name])
+        for name in names
+        for kind in kinds
+        if checkpoint.holds(kind, name) and (local or kind != WEIGHT or not checkpoint.holds(OUTER, name))
+    ]
+    (index, count), total, start = share, sum(size for *_, size in held), 0
+    for kind, name, size in held:
+        low, high = max(start, total * index // count), min(start + size, total * (index + 1) // count)
+        if low < high:
+            yield kind, name, low - start, high - low
+        start += size
+
+
+def _plan_messages(tensors: Mapping[str, torch.Tensor]) -> list[list[_Chunk]]:
+    """Return the contents of each data message. Large tensors are split, and small ones share a message."""
+    messages: list[list[_Chunk]] = []
+    room = 0
+    for key, (begin, end) in encode_header(tensors)[1].items():
+        for start in range(0, end - begin, CHUNK_BYTES):
+            length = min(CHUNK_BYTES, end - begin - start)
+            if length > room:
+                messages.append([])
+                room = CHUNK_BYTES
+            messages[-1].append((key, start, length))
+            room -= length
+    return messages
 
 
 def _layer_of(name: str) -> str | None:
@@ -86,76 +132,91 @@ def _layer_of(name: str) -> str | None:
     return next((part for part in name.split(".") if part.isdigit()), None)
 
 
-def split_chunks(data: bytes) -> Iterator[torch.Tensor]:
-    """Yield `data` as uint8 chunks, followed by an empty chunk that marks the end of the file."""
-    for offset in range(0, len(data), _CHUNK_BYTES):
-        yield torch.frombuffer(bytearray(data[offset : offset + _CHUNK_BYTES]), dtype=torch.uint8)
-    yield torch.empty(0, dtype=torch.uint8)
+def _pack(parts: Sequence[torch.Tensor]) -> torch.Tensor:
+    message = torch.cat([*parts, torch.empty(_CHECKSUM_BYTES, dtype=torch.uint8)])
+    data = message.numpy().data
+    data[-_CHECKSUM_BYTES:] = xxhash.xxh3_64_digest(data[:-_CHECKSUM_BYTES])
+    return message
 
 
 class Inbox:
-    """Receives a checkpoint stream from one cluster and writes its tensor files to a directory."""
+    """Writes one stream of `serialize_checkpoint` to tensor files in `directory`.
 
-    def __init__(self, directory: Path, name: str, donor: int, *, show_progress: bool = True) -> None:
-        self._directory = directory
-        self.name = name
-        self.donor = donor
-        self._header = b""
-        self._file: BinaryIO | None = None
-        self._has_header = False
-        self.is_complete = False
-        """Whether the empty file that terminates the stream has arrived."""
-        self.paths: list[Path] = []
-        self._bar = tqdm(
-            desc=f"checkpoint from {name}",
-            unit="B",
-            unit_scale=True,
-            dynamic_ncols=True,
-            disable=not show_progress,
-        )
+    `name` identifies the sender in file names and errors. `share` is the stream's index, if there are several.
+    """
 
-    def take(self, chunk: torch.Tensor) -> None:
-        """Append the next chunk to the current file. An empty chunk ends the file.
-
-        Raises:
-            OSError: the file cannot be written; the message includes its path.
-        """
-        data = chunk.numpy().tobytes()
-        if not self._has_header:
-            self._header += data
-            if not data:
-                self._has_header = True
-                self._bar.reset(total=self.header["bytes"])
-            return
-        self._bar.update(len(data))
-        if not data:
-            self.is_complete = self._file is None
-            self._close_file()
-            return
-        try:
-            if self._file is None:
-                self._directory.mkdir(parents=True, exist_ok=True)
-                self.paths.append(self._directory / f"{self.name}-{len(self.paths):05d}.safetensors")
-                self._file = self.paths[-1].open("wb")
-            self._file.write(data)
-        except OSError as error:
-            raise OSError(f"{self.paths[-1] if self.paths else self._directory}: {error}") from None
+    def __init__(self, directory: Path, name: str, share: int = 0) -> None:
+        self.directory, self.name, self._share = directory, name, share
+        self.header: dict[str, Any] = {}
+        """The stream's header. Its key `source` holds the hash of the sender's checkpoint."""
+        self.files: list[dict[str, Any]] = []
+        """The manifest entries of the written files, once the stream is complete."""
+        self.received_bytes = self.total_bytes = 0
+        self._expected: deque[list[_Chunk]] = deque()
+        self._writers: dict[str, RankFileWriter] = {}
+        """The open files, each by the prefix of the keys whose data it stores."""
 
     @property
-    def header(self) -> dict[str, Any]:
-        """The JSON header of the checkpoint that is being received.
+    def is_complete(self) -> bool:
+        """Whether all messages of the stream have arrived."""
+        return bool(self.header) and not self._expected
 
-        The header holds the checkpoint's manifest, the total size in bytes and the hash of the sender's checkpoint.
+    def manifest(self) -> Manifest:
+        """Return the sender's manifest, restricted to the parameters sent. Only stream 0 has it."""
+        return Manifest.from_json(self.header["manifest"], f"from {self.name}")
+
+    def take(self, message: torch.Tensor) -> None:
+        """Verify and write the next message. The last one also flushes the files to disk.
+
+        Raises:
+            OSError: a file cannot be written.
+            ValueError: the message is corrupt.
         """
-        header: dict[str, Any] = json.loads(self._header)
-        return header
+        data, checksum = message[:-_CHECKSUM_BYTES], message[-_CHECKSUM_BYTES:]
+        if xxhash.xxh3_64_digest(data.numpy().data) != checksum.numpy().tobytes():
+            raise ValueError(
+                f"the checkpoint from {self.name} was corrupted in transit; if this recurs, check the network hardware"
+            )
+        try:
+            if self.header:
+                self._write(self._expected.popleft(), data)
+            else:
+                self._open(json.loads(data.numpy().tobytes()))
+            if self.is_complete:
+                self.files = [writer.finish() for writer in self._writers.values()]
+        except OSError as error:
+            raise OSError(f"{self.directory}: {error}") from None
 
-    def _close_file(self) -> None:
-        if self._file is not None:
-            self._file.close()
-            self._file = None
+    def _open(self, header: dict[str, Any]) -> None:
+        tensors = {
+            key: torch.empty(shape, dtype=getattr(torch, dtype), device="meta")
+            for key, (dtype, shape) in header["tensors"].items()
+        }
+        self.header, self._expected = header, deque(_plan_messages(tensors))
+        self.total_bytes = sum(tensor.nbytes for tensor in tensors.values())
+        # Global weights cross the link once, and are stored a second time as the local weights.
+        weights = {
+            WEIGHT + key.removeprefix(OUTER): tensor
+            for key, tensor in tensors.items()
+            if header["outer_as_weight"] and key.startswith(f"{OUTER}|")
+        }
+        self.directory.mkdir(parents=True, exist_ok=True)
+        for prefix, suffix, outlines in (("", "", tensors), (f"{OUTER}|", "-weights", weights)):
+            if outlines:
+                path = self.directory / f"{self.name}-{self._share:05d}{suffix}.safetensors"
+                self._writers[prefix] = RankFileWriter(path, outlines)
+
+    def _write(self, chunks: Sequence[_Chunk], data: torch.Tensor) -> None:
+        start = 0
+        for key, _, length in chunks:
+            for prefix, writer in self._writers.items():
+                if key.startswith(prefix):
+                    writer.write(data[start : start + length])
+            start += length
+        self.received_bytes += start
 
     def close(self) -> None:
-        """Close the current file and the progress bar."""
-        self._close_file()
-        self._bar.close()
+        """Close the files of an unfinished stream."""
+        for writer in self._writers.values():
+            with contextlib.suppress(OSError):  # on a full disk, closing fails like the write before it
+                writer.close()

@@ -15,9 +15,9 @@ import threading
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 import torch
-from safetensors import SafetensorError
 
 from moe_fragment.checkpoint.format import (
     Checkpoint,
@@ -29,7 +29,7 @@ from moe_fragment.checkpoint.format import (
 from moe_fragment.checkpoint.retention import keep_only, promote_checkpoint
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
-from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint, split_chunks
+from moe_fragment.fault_tolerance.checkpoint_transport import END_OF_STREAM, Inbox, serialize_checkpoint
 from moe_fragment.models.moe_layers import locate
 from moe_fragment.placement import Placement
 from moe_fragment.run_directory import checkpoint_path, partial_path, saved_steps
@@ -41,7 +41,6 @@ log = logging.getLogger(__name__)
 BACKUPS, ARRIVING = "copies", "arriving"
 _SOURCE = "source"
 """Name of the file that holds the hash of the checkpoint from which a backup was made."""
-_END_OF_STREAM = torch.empty(0, dtype=torch.uint8)
 
 
 def latest_backup(
@@ -53,14 +52,19 @@ def latest_backup(
     provided that they are on this file system. With
     `covering`, skip backups that lack experts which have since moved to that cluster in the given placement.
     """
+    return first_intact(
+        backup_paths(directory, cluster, gone=gone),
+        lambda manifest: covering is None or _covers(manifest, covering, cluster),
+    )
+
+
+def backup_paths(directory: Path, cluster: str, *, gone: bool) -> list[Path]:
+    """List the candidates for `latest_backup`, newest first, without verifying them."""
     directories = [*([directory.parent / cluster] if gone else []), _directory(directory, cluster)]
     candidates = [(step, root) for root in directories for step in saved_steps(root)]
     # Ties go to the cluster's own checkpoint, because moving experts rewrites it without changing its step.
     candidates.sort(key=lambda candidate: -candidate[0])
-    return first_intact(
-        (checkpoint_path(root, step) for step, root in candidates),
-        lambda manifest: covering is None or _covers(manifest, covering, cluster),
-    )
+    return [checkpoint_path(root, step) for step, root in candidates]
 
 
 def _covers(manifest: Manifest, placement: Placement, cluster: str) -> bool:
@@ -169,18 +173,20 @@ class ExpertBackup:
                 if checkpoint.digest.encode() == kept:
                     continue
                 names = unreplicated_parameters(checkpoint.manifest)
-                checkpoint.verify()  # opens all files, so that retention may delete them meanwhile
+                checkpoint.open_files()  # so that retention may delete them meanwhile
             except CheckpointError:
                 continue  # superseded by a newer checkpoint
             if not names:
                 return  # all of this cluster's experts are replicated
             began_s, size = time.monotonic(), 0
-            for file in serialize_checkpoint(checkpoint, names, buffers=False, half_moments=True):
-                for piece in split_chunks(file):
-                    mailbox.send(partner, piece)
-                    size += piece.numel()
+            try:
+                for message in serialize_checkpoint(checkpoint, names, buffers=False, half_moments=True):
+                    mailbox.send(partner, message)
+                    size += len(message)
                     self._throttle(mailbox, began_s + size / self._rates[partner])
-            mailbox.send(partner, _END_OF_STREAM)
+            except CheckpointError as error:  # the partner keeps the previous backup
+                log.warning("could not back up this cluster's experts: %s", error)
+            mailbox.send(partner, END_OF_STREAM)
 
     def _wait_for_checkpoint(self, mailbox: Mailbox, sent: Path | None) -> Path | None:
         """Wait for a checkpoint newer than `sent` and return its path.
@@ -205,21 +211,18 @@ class ExpertBackup:
         try:
             while True:
                 shutil.rmtree(incoming, ignore_errors=True)
-                inbox = Inbox(incoming, name, partner, show_progress=False)
-                try:
-                    while not inbox.is_complete:
-                        inbox.take(mailbox.receive(partner))
-                finally:
-                    inbox.close()
-                store_copy(directory, inbox)
-                if inbox.paths:
+                with contextlib.closing(Inbox(incoming, name)) as inbox:
+                    while len(message := mailbox.receive(partner)):
+                        inbox.take(message)
+                if inbox.files:
+                    store_copy(directory, inbox.manifest(), inbox.files)
                     with contextlib.suppress(
                         OSError
                     ):  # without this file, the same backup is only sent again
                         (directory / _SOURCE).write_text(inbox.header["source"])
         except ExchangeError:
             pass
-        except (ConfigError, OSError, ValueError, KeyError, SafetensorError) as error:
+        except (ConfigError, OSError, ValueError, KeyError) as error:
             log.warning("could not store the expert backup of cluster %s: %s", name, error)
             mailbox.hang_up(partner, f"the expert backup could not be stored: {error}")
         shutil.rmtree(incoming, ignore_errors=True)
@@ -243,18 +246,15 @@ def held_only_by(placement: Placement, clusters: Collection[str], names: Iterabl
     ]
 
 
-def store_copy(directory: Path, inbox: Inbox) -> None:
-    """Store a backup received from another cluster as a checkpoint in `directory`.
+def store_copy(directory: Path, manifest: Manifest, files: Sequence[dict[str, Any]]) -> None:
+    """Turn the files received in `directory/arriving` into the only checkpoint in `directory`.
 
-    All other checkpoints in `directory` are deleted. `inbox` holds the received files; if it is empty, nothing changes.
+    `files` holds their manifest entries.
     """
-    manifest = Manifest.from_json(inbox.header["manifest"], f"from {inbox.name}")
-    if not inbox.paths:
-        return
     partial = partial_path(directory, manifest.step)
     shutil.rmtree(partial, ignore_errors=True)
     partial.parent.mkdir(exist_ok=True)
-    inbox.paths[0].parent.rename(partial)
-    seal(directory, manifest, [partial / path.name for path in inbox.paths])
+    (directory / ARRIVING).rename(partial)
+    seal(directory, manifest, files)
     promote_checkpoint(directory, manifest.step)
     keep_only(directory, [manifest.step])

@@ -9,9 +9,12 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
-from moe_fragment.checkpoint.format import Checkpoint, first_intact
+import torch
+
+from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint
 from moe_fragment.fault_tolerance.expert_backup import ARRIVING, BACKUPS, held_only_by, store_copy
@@ -42,18 +45,20 @@ def hand_over(
             return []
         for number, donor in enumerate(donors):
             name, receiver = fabric.names[donor], staying[number % len(staying)]
-            target, files, inbox = directory / _HANDOVER / name, None, None
-            if fabric.local_rank == 0 and fabric.cluster == donor:
-                files = _serialize(checkpoint_path(directory, step), retiring)
-            elif fabric.local_rank == 0 and fabric.cluster == receiver:
-                shutil.rmtree(target / ARRIVING, ignore_errors=True)
-                inbox = Inbox(target / ARRIVING, name, donor)
-            with fabric.busy(timeout_s, loading=True):  # both ends hash whole files
-                error = transfer(fabric, donor, receiver, files, inbox)
-            if inbox is not None and error is None:
+            target = directory / _HANDOVER / name
+            stores = fabric.local_rank == 0 and fabric.cluster == receiver
+            if stores:
+                with fabric.busy(timeout_s):
+                    shutil.rmtree(target / ARRIVING, ignore_errors=True)
+            fabric.cluster_gather(None)  # no gateway may write before the directory is cleared
+            inbox = Inbox(target / ARRIVING, name, fabric.local_rank)
+            serialize = partial(_serialize, directory, step, retiring)
+            error = transfer(fabric, donor, receiver, serialize, inbox, timeout_s)
+            files = [file for part in fabric.cluster_gather(inbox.files) for file in part]
+            if stores and files and error is None:
                 try:
                     with fabric.busy(timeout_s, loading=True):
-                        store_copy(target, inbox)
+                        store_copy(target, inbox.manifest(), files)
                 except EXPECTED_ERRORS as caught:
                     error = str(caught)
             errors = dict(zip(fabric.present, fabric.gather(f"hand-over of {name}", error), strict=True))
@@ -65,22 +70,23 @@ def hand_over(
     return [fabric.names[donor] for donor in donors]
 
 
-def _serialize(path: Path, retiring: Sequence[str]) -> Iterator[bytes]:
-    checkpoint = Checkpoint(path)
+def _serialize(
+    directory: Path, step: int, retiring: Sequence[str], share: tuple[int, int]
+) -> Iterator[torch.Tensor]:
+    checkpoint = Checkpoint(checkpoint_path(directory, step))
     names = held_only_by(checkpoint.manifest.placement, retiring, checkpoint.manifest.sizes)
-    yield from serialize_checkpoint(checkpoint, names, buffers=False)
+    yield from serialize_checkpoint(checkpoint, names, buffers=False, share=share)
 
 
-def retired_experts(directory: Path, cluster: str, step: int) -> Checkpoint | None:
-    """Find a checkpoint with the experts of `cluster`, which has been removed from the fleet.
+def retired_expert_paths(directory: Path, cluster: str, step: int) -> list[Path]:
+    """List the checkpoints on this file system with the experts of `cluster`, which has been removed from the fleet.
 
-    Only intact checkpoints on this file system are considered. Prefer the checkpoint saved at `step`, and otherwise
-    take the newest. Return None if there is no intact checkpoint.
+    Those saved at `step` come first, and then the others from newest to oldest.
     """
     roots = [directory.parent / cluster, directory / _HANDOVER / cluster, directory / BACKUPS / cluster]
     candidates = [(saved, root) for root in roots for saved in saved_steps(root)]
     candidates.sort(key=lambda candidate: (candidate[0] != step, -candidate[0]))
-    return first_intact(checkpoint_path(root, saved) for saved, root in candidates)
+    return [checkpoint_path(root, saved) for saved, root in candidates]
 
 
 def delete_obsolete_copies(directory: Path, clusters: Sequence[str], present: Sequence[str]) -> None:

@@ -14,16 +14,21 @@ therefore replaced only after all new ones are complete. They are deleted only a
 training (`start_agreement.py`). Clusters without an old checkpoint to fall back to finalize their new one last. After
 an interruption, the fleet thus has a full set of either old or new checkpoints.
 
-Files are sent as JSON and safetensors over the first rail. Traffic statistics list them under `heal`.
+The data is streamed over all rails (`rail_transfer.py`). Traffic statistics list it under `heal`.
 """
 
 from __future__ import annotations
 
+import contextlib
+import logging
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
+
+import torch
 
 from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.checkpointer import Checkpointer
@@ -31,19 +36,18 @@ from moe_fragment.checkpoint.format import (
     Checkpoint,
     Manifest,
     checkpoint_path,
-    first_intact,
     partial_path,
     saved_steps,
     seal,
 )
+from moe_fragment.checkpoint.rank_file import write_rank_file
 from moe_fragment.checkpoint.retention import promote_checkpoint
-from moe_fragment.checkpoint.safetensors_writer import save_file
 from moe_fragment.checkpoint.user_state import USER
 from moe_fragment.fabric import FleetError
-from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint, split_chunks
+from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint
 from moe_fragment.fault_tolerance.donors import Contents, Donation, Inventory, plan_donations
-from moe_fragment.fault_tolerance.expert_backup import BACKUPS, latest_backup
-from moe_fragment.fault_tolerance.handover import retired_experts
+from moe_fragment.fault_tolerance.expert_backup import BACKUPS, backup_paths
+from moe_fragment.fault_tolerance.handover import retired_expert_paths
 from moe_fragment.fault_tolerance.rail_transfer import EXPECTED_ERRORS, root_cause, transfer
 from moe_fragment.fault_tolerance.topology_change import TopologyChange
 from moe_fragment.placement import Placement
@@ -51,6 +55,8 @@ from moe_fragment.run_directory import step_of
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.sync.saved_state import with_new_expert_groups
 from moe_fragment.sync.strategies import without_local_progress
+
+log = logging.getLogger(__name__)
 
 
 class PeerRestore:
@@ -89,7 +95,8 @@ class PeerRestore:
         self._earlier: Checkpoint | None = None
         self._backups: dict[str, Checkpoint] = {}
         self._checkpoint: Checkpoint | None = None
-        self._inboxes: list[Inbox] = []
+        self._inboxes: dict[int, Inbox] = {}
+        """This rank's part of the incoming data, by position in the list of donations."""
         self.experts_step: int | None = None
         """The step from which this cluster's experts were restored, if they are older than the trunk."""
         self.peer_steps: dict[int, int] = {}
@@ -104,7 +111,7 @@ class PeerRestore:
         Raises:
             FleetError: no cluster has a required parameter, or a transfer failed.
         """
-        state, error = self._checkpointer.state, self._try_on_rank_zero(self._open)
+        state, error = self._checkpointer.state, self._open()
         source, backups = self._earlier or self._checkpoint, self._backups.items()
         inventory = Inventory(
             list(state.shards.canonical_sizes),
@@ -120,14 +127,17 @@ class PeerRestore:
         donations = plan_donations(self._receivers, inventories, self._step, self._fabric.names, chain=chain)
         with self._fabric.commit_scope(self._step):
             error = None
-            for donation in donations:
+            for index, donation in enumerate(donations):
                 if donation.donor != donation.receiver:
-                    error = error or self._transfer(donation)
+                    error = error or self._transfer(index, donation)
             incoming = [donation for donation in donations if donation.receiver == self._fabric.cluster]
-            error = error or self._try_on_rank_zero(self._assemble, incoming)
+            if self._is_receiver:
+                error = (
+                    error or self._try_on_all_ranks(self._copy_own, donations) or self._assemble(donations)
+                )
             errors = self._all_gather("received", error)
-            if any(errors.values()):
-                self._abort()
+            if any(errors.values()) and self._is_rank_zero and self._is_receiver:
+                shutil.rmtree(self._partial, ignore_errors=True)
             self._raise_root_cause(errors)
             self._promote()
         for donation in sorted(donations, key=lambda donation: -donation.step):
@@ -187,73 +197,93 @@ class PeerRestore:
         """
         return dict(zip(self._fabric.present, self._fabric.gather(key, value), strict=True))
 
-    def _try_on_rank_zero(self, function: Callable[..., None], *arguments: Any) -> str | None:
-        """Call `function` on this cluster's rank 0, and return an error message if the call fails.
+    def _try_on_all_ranks(self, function: Callable[..., None], *arguments: Any) -> str | None:
+        """Call `function` on all ranks of this cluster, and return the first error message, or None.
 
-        The error is not raised, because the other clusters would be left waiting. The result is None on success and on
-        all other ranks.
+        The error is not raised, because the other clusters would be left waiting.
         """
-        if not self._is_rank_zero:
-            return None
-        try:
-            with self._fabric.busy(self._config.fabric.load_timeout_s, loading=True):
+        message = None
+        with self._fabric.busy(self._config.fabric.load_timeout_s, loading=True):
+            try:
                 function(*arguments)
-        except EXPECTED_ERRORS as error:
-            return str(error)
-        return None
+            except EXPECTED_ERRORS as error:
+                message = str(error)
+            return next(filter(None, self._fabric.cluster_gather(message)), None)
+
+    def _try_on_rank_zero(self, function: Callable[..., None], *arguments: Any) -> str | None:
+        """Call `function` on rank 0, and return its error message or None. Collective over the cluster."""
+        return self._try_on_all_ranks(function if self._is_rank_zero else lambda *_: None, *arguments)
 
     def _raise_root_cause(self, errors: Mapping[int, str | None]) -> None:
         """Raise if any cluster reported an error. Report the original failure, not a transfer that it interrupted."""
         if cause := root_cause(errors):
             raise FleetError(f"cluster {self._fabric.names[cause[0]]} cannot start: {cause[1]}")
 
-    def _open(self) -> None:
-        """Open and verify this cluster's checkpoint and its backups of other clusters' experts.
+    def _open(self) -> str | None:
+        """Open this cluster's checkpoint and its backups of other clusters' experts. Return an error message or None.
 
-        These files are the sources from which checkpoints will be rebuilt.
+        Sources that have an older fallback are verified now. A donor's checkpoint is verified as it is sent.
         """
+        own: list[Path] = []
+        backups: dict[str, list[Path]] = {}
+        if error := self._try_on_rank_zero(self._find_sources, own, backups):
+            return error
+        own, backups = self._fabric.cluster_broadcast((own, backups))
+        self._earlier = self._first_intact(own)
+        self._backups = {
+            name: found for name, paths in backups.items() if (found := self._first_intact(paths))
+        }
+        return self._try_on_all_ranks(self._open_own)
+
+    def _find_sources(self, own: list[Path], backups: dict[str, list[Path]]) -> None:
+        """Fill in this cluster's older checkpoints and the backups by owner, each in order of preference."""
         if self._is_receiver:
             self._checkpointer.lock()
             shutil.rmtree(self._partial, ignore_errors=True)
             if self._earlier_path is not None:
-                # Fall back to an older checkpoint if this one is corrupt.
-                saved = [
-                    checkpoint_path(self._directory, step) for step in reversed(saved_steps(self._directory))
-                ]
-                self._earlier = first_intact(path for path in saved if path.name <= self._earlier_path.name)
-                if self._earlier is not None:
-                    self._checkpointer.validate(self._earlier, any_placement=True)
-        elif self._is_donor:
-            self._checkpoint = Checkpoint(checkpoint_path(self._directory, self._step))
-            self._checkpointer.validate(self._checkpoint)
-            self._checkpoint.verify()
+                saved = [checkpoint_path(self._directory, step) for step in saved_steps(self._directory)]
+                own += [path for path in reversed(saved) if path.name <= self._earlier_path.name]
         for cluster, name in enumerate(self._fabric.names):
             gone = cluster not in self._fabric.present
             if cluster in self._receivers or gone:
-                backup = latest_backup(self._directory, name, gone=gone)
-                if backup is not None:
-                    self._backups[name] = backup
+                backups[name] = backup_paths(self._directory, name, gone=gone)
         for name in self._change.retired if self._change is not None else ():
-            if (backup := retired_experts(self._directory, name, self._step)) is not None:
-                self._backups[name] = backup
+            backups[name] = retired_expert_paths(self._directory, name, self._step)
 
-    def _transfer(self, donation: Donation) -> str | None:
-        """Send the checkpoint files that one cluster supplies to another; return an error message or None."""
-        receiver, donor = donation.receiver, donation.donor
-        files: Iterator[bytes] | None = None
-        inbox: Inbox | None = None
-        if self._is_rank_zero and self._fabric.cluster == donor:
-            files = self._serialize(donation)
-        elif self._is_rank_zero and self._fabric.cluster == receiver:
-            self._inboxes.append(inbox := self._inbox(donation))
-        return transfer(self._fabric, donor, receiver, files, inbox)
+    def _first_intact(self, paths: Sequence[Path]) -> Checkpoint | None:
+        """Return the first intact checkpoint. The ranks of this cluster divide the verification among themselves."""
+        opened: dict[Path, Checkpoint] = {}
 
-    def _serialize(self, donation: Donation) -> Iterator[bytes]:
+        def verify(path: Path) -> None:
+            opened[path] = Checkpoint(path)
+            opened[path].verify(self._fabric.local_rank, self._fabric.local_ranks)
+
+        for path in paths:
+            if not (error := self._try_on_all_ranks(verify, path)):
+                return opened[path]
+            if self._is_rank_zero:
+                log.warning("%s", error)
+        return None
+
+    def _open_own(self) -> None:
+        if self._earlier is not None:
+            self._checkpointer.validate(self._earlier, any_placement=True)
+        elif self._is_donor and not self._is_receiver:
+            self._checkpoint = Checkpoint(checkpoint_path(self._directory, self._step))
+            self._checkpointer.validate(self._checkpoint)
+
+    def _transfer(self, index: int, donation: Donation) -> str | None:
+        """Send the state that one cluster supplies to another; return an error message or None."""
+        serialize, timeout_s = partial(self._serialize, donation), self._config.fabric.load_timeout_s
+        inbox = self._inbox(index, donation)
+        return transfer(self._fabric, donation.donor, donation.receiver, serialize, inbox, timeout_s)
+
+    def _serialize(self, donation: Donation, share: tuple[int, int]) -> Iterator[torch.Tensor]:
         owner = donation.backup_of
         source = self._backups[owner] if owner else self._checkpoint or self._earlier
         assert source is not None
         local = donation.first and self._keeps_inner_steps(donation.donor, donation.receiver)
-        return serialize_checkpoint(source, donation.names, buffers=donation.first, local=local)
+        return serialize_checkpoint(source, donation.names, buffers=donation.first, local=local, share=share)
 
     def _keeps_inner_steps(self, donor: int, receiver: int) -> bool:
         """Return whether a restored cluster keeps its training progress since the last outer step.
@@ -264,41 +294,48 @@ class PeerRestore:
         """
         return donor == receiver and not self._config.sync.is_asynchronous
 
-    def _inbox(self, donation: Donation) -> Inbox:
+    def _inbox(self, index: int, donation: Donation) -> Inbox:
         donor, owner = self._fabric.names[donation.donor], donation.backup_of
-        return Inbox(self._partial, f"{donor}-{owner}" if owner else donor, donation.donor)
+        inbox = Inbox(self._partial, f"{donor}-{owner}" if owner else donor, self._fabric.local_rank)
+        if donation.receiver == self._fabric.cluster:
+            self._inboxes[index] = inbox
+        return inbox
 
-    def _assemble(self, donations: Sequence[Donation]) -> None:
-        if not self._is_receiver:
-            return
-        for donation in donations:
-            if donation.donor == donation.receiver:
-                inbox = self._inbox(donation)
-                self._inboxes.insert(0 if donation.first else len(self._inboxes), inbox)
-                for file in self._serialize(donation):
-                    for chunk in split_chunks(file):
-                        inbox.take(chunk)
-                inbox.close()
-        manifest, paths = self._merge_manifests(), [path for inbox in self._inboxes for path in inbox.paths]
+    def _copy_own(self, donations: Sequence[Donation]) -> None:
+        """Copy this rank's share of the parameters that are already on this cluster's disk."""
+        fabric = self._fabric
+        for index, donation in enumerate(donations):
+            if donation.donor == donation.receiver == fabric.cluster:
+                with contextlib.closing(self._inbox(index, donation)) as inbox:
+                    for message in self._serialize(donation, (fabric.local_rank, fabric.local_ranks)):
+                        inbox.take(message)
+
+    def _assemble(self, donations: Sequence[Donation]) -> str | None:
+        """Write the manifest for the files of all ranks; return an error message or None."""
+        written = [file for inbox in self._inboxes.values() for file in inbox.files]
+        files = [file for part in self._fabric.cluster_gather(written) for file in part]
+        return self._try_on_rank_zero(self._seal, donations[min(self._inboxes)].donor, files)
+
+    def _seal(self, first_donor: int, files: list[dict[str, Any]]) -> None:
+        manifest = self._merge_manifests(first_donor)
         if self._change is not None:
             manifest = self._change.apply(manifest)
         if self._earlier is not None and self._earlier.manifest.user_state:
             manifest = replace(manifest, user_state=self._earlier.manifest.user_state)
-            paths.append(self._partial / "user_state.safetensors")
-            save_file(self._earlier.tensors(USER), paths[-1])
-        seal(self._directory, manifest, paths)
+            files.append(
+                write_rank_file(self._partial / "user_state.safetensors", self._earlier.tensors(USER))
+            )
+        seal(self._directory, manifest, files)
 
-    def _merge_manifests(self) -> Manifest:
+    def _merge_manifests(self, donor: int) -> Manifest:
         """Build the manifest of the restored checkpoint.
 
         The parameters may come from several source checkpoints, whose manifests are merged. The training progress and
-        the sync state are taken from the first source.
+        the sync state are taken from the first source, which is on cluster `donor`.
         """
-        parts = [
-            Manifest.from_json(inbox.header["manifest"], f"from {inbox.name}") for inbox in self._inboxes
-        ]
+        parts = [self._inboxes[index].manifest() for index in sorted(self._inboxes)]
         state, names, this = self._checkpointer.state, self._fabric.names, self._fabric.cluster
-        first, donor, layers = parts[0], self._inboxes[0].donor, state.info.pipeline_layers
+        first, layers = parts[0], state.info.pipeline_layers
         consumed = first.consumed
         if donor != this:
             batches = self._config.batches(self._config.fleet())
@@ -325,12 +362,6 @@ class PeerRestore:
             absent=[name for name in names if name not in layers] if layers else first.absent,
             chain=layers,
         )
-
-    def _abort(self) -> None:
-        for inbox in self._inboxes:
-            inbox.close()
-        if self._is_rank_zero and self._is_receiver:
-            shutil.rmtree(self._partial, ignore_errors=True)
 
 
 def _contents(checkpoint: Checkpoint) -> Contents:

@@ -102,7 +102,7 @@ class Rejoin(Restorer):
             self._log_peer_restores(step)
             return
         is_donor = step == progress.step  # an asynchronous cluster may have passed that step
-        with self._fabric.busy(self._config.fabric.join_timeout_s):
+        with self._fabric.busy(self._config.fabric.load_timeout_s):
             self._checkpointer.wait()
             if is_donor and step not in saved_steps(self._directory):
                 self._checkpointer.save(progress, scheduled=False)

@@ -15,10 +15,11 @@ import psutil
 import pytest
 import torch
 from safetensors import SafetensorError
-from safetensors.torch import load_file, save, save_file
+from safetensors.torch import load_file, save_file
 from torch.testing import assert_close
 
 from moe_fragment.checkpoint.format import Checkpoint, seal
+from moe_fragment.checkpoint.rank_file import write_rank_file
 from moe_fragment.checkpoint.retention import promote_checkpoint
 from moe_fragment.fault_tolerance.checkpoint_transport import serialize_checkpoint
 from moe_fragment.models.pretrained.tensors import fingerprint, open_safetensors, open_tensors
@@ -53,8 +54,7 @@ def received(run: Path, tensors: dict[str, torch.Tensor]) -> Checkpoint:
     write(run / "peer", 1, 0.0)
     path = partial_path(run, 1) / "part.safetensors"
     path.parent.mkdir(parents=True)
-    path.write_bytes(save(tensors))
-    seal(run, Checkpoint(checkpoint_path(run / "peer", 1)).manifest, [path])
+    seal(run, Checkpoint(checkpoint_path(run / "peer", 1)).manifest, [write_rank_file(path, tensors)])
     promote_checkpoint(run, 1)
     return Checkpoint(checkpoint_path(run, 1))
 

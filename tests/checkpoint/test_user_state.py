@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,7 +15,7 @@ import torch
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, DamagedError, Manifest, save
 from moe_fragment.checkpoint.user_state import collect_user_state, read_user_state
-from moe_fragment.fault_tolerance.checkpoint_transport import serialize_checkpoint
+from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint
 from moe_fragment.placement import Placement
 from moe_fragment.schema import ConfigError
 from tests.damage import damage
@@ -90,7 +89,9 @@ def test_failing_load_names_the_object(tmp_path: Path) -> None:
 
 def test_state_is_not_sent_to_other_clusters(tmp_path: Path) -> None:
     (header,) = serialize_checkpoint(write(tmp_path, box=Box(1)), [], buffers=True)
-    assert not json.loads(header)["manifest"]["user_state"]
+    inbox = Inbox(tmp_path / "received", "ada")
+    inbox.take(header)
+    assert not inbox.manifest().user_state
 
 
 @pytest.mark.parametrize(
