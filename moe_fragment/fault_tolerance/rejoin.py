@@ -118,7 +118,8 @@ class Rejoin(Restorer):
         saved: list[int] = self._fabric.cluster_broadcast(
             saved_steps(self._directory) if self._catch_up.is_live else []
         )
-        for step in reversed(saved):
+        # An interrupted restore leaves initial weights as step 0. A peer may have a backup of trained experts.
+        for step in filter(None, reversed(saved)):
             events = None
             try:
                 self._checkpointer.lock()

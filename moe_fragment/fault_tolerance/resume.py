@@ -99,6 +99,10 @@ class Resume(Restorer):
         if not self._state.lockstep and not has_common:
             # The clusters stopped at different steps. The most advanced one resumes, and the rest restore from it.
             absent |= {step: {i for i, steps in enumerate(saved) if step not in steps} for step in absent}
+        elif not has_common and not self._state.info.pipeline_layers:
+            # A cluster with only its initial weights was interrupted while restoring from its peers.
+            restoring = {i for i, steps in enumerate(saved) if steps == [0]}
+            absent |= {step: clusters | restoring for step, clusters in absent.items() if step}
         verify = partial(self._verify, by_loading=not self._may_need_initial_weights(saved, absent))
         step, missing, errors = newest_intact(self._config.name, self._clusters, saved, verify, absent)
         if (

@@ -86,3 +86,24 @@ def test_experts_without_a_usable_checkpoint_get_their_initial_weights(
     assert experts
     for name, size in experts.items():
         assert torch.equal(restored.read("weight", name, 0, size), initial[f"ada weight {name}"])
+
+
+def preloaded_step(rank: Rank, recipe: dict[str, Any]) -> int | None:
+    """Return the step of the local checkpoint with which this cluster would rejoin."""
+    with run_on(rank, recipe) as run:
+        return run.fleet._loop.policy._rejoin._preload()
+
+
+def test_initial_weights_of_an_interrupted_restore_do_not_replace_a_backup(
+    fleets: Fleets, tmp_path: Path
+) -> None:
+    fleet, recipe, run = fleets(2, 1), recipe_for(tmp_path), tmp_path / "run"
+    fleet.run(count_drawn, recipe, 0)
+    assert fleet.run(preloaded_step, recipe) == [[None, None], [None]]
+    fleet.run(count_drawn, recipe, 1)
+    expected = state_of(tmp_path, recipe, 1)
+    del expected["bob random rank-00000"]
+    shutil.rmtree(checkpoint_path(run / "ada", 0))
+    shutil.move(checkpoint_path(run / "bob", 1), checkpoint_path(run / "ada" / "copies" / "bob", 1))
+    assert fleet.run(preloaded_step, recipe) == [[1, 1], [1]]
+    assert_same_bits(state_of(tmp_path, recipe, 1), expected)
