@@ -47,6 +47,7 @@ OPTIONS = {
     "ZeRO-2": "deepspeed.config.zero_optimization.stage=2",
     "ZeRO-3": "deepspeed.config.zero_optimization.stage=3",
     "optimizer offload": "deepspeed.config.zero_optimization.offload_optimizer.device=cpu",
+    "tensor parallelism": "deepspeed.config.tensor_parallel.autotp_size=2",
     "pipeline inside a cluster": "deepspeed.config.pipeline.stages=2",
     "cross-cluster pipeline": "cross_cluster_pipeline={}",
     "object store": "fabric.object_store=s3://bucket/runs",

@@ -11,6 +11,11 @@ def test_table_reports_conflicts_and_prerequisites() -> None:
     conflicts = module["conflicts"]
     assert conflicts("automatic overlap") == []
     assert conflicts("expert parallelism") == ["optimizer offload"]
+    assert conflicts("tensor parallelism") == [
+        "overlapped all-reduce",
+        "pipeline inside a cluster",
+        "cross-cluster pipeline",
+    ]
     assert {"ZeRO-3", "local routing", "object store"} <= set(conflicts("interleaving"))
     assert "interleaving" in conflicts("frozen replicas")
     assert not {"DiLoCo", "decoupled DiLoCo", "object store", "ZeRO-3"} & set(conflicts("frozen replicas"))

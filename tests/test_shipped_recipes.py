@@ -45,6 +45,12 @@ def test_shipped_parts_fit_together(path: Path, config: Path, topology: Path) ->
         ):
             Recipe.load(path, overrides)
         return
+    if "tensor_parallel" in load_deepspeed_config(config) and (
+        path.stem == "chain" or any(size % 2 for size in Topology.load(topology).sizes)
+    ):
+        with pytest.raises(ConfigError, match=r"autotp_size: (expected a divisor|cannot be combined)"):
+            Recipe.load(path, overrides)
+        return
     expert_parallel = Recipe.load(path).experts.local_parallel and max(Topology.load(topology).sizes) > 1
     if expert_parallel and offloads(load_deepspeed_config(config)):
         with pytest.raises(ConfigError, match=r"expert_parallel: conflicts with .*offload_optimizer"):

@@ -43,7 +43,7 @@ class Backend(ABC):
         module: the transformers model inside `wrapped`. It excludes experts that only other clusters hold. With
             pipeline parallelism, it is only this rank's stage.
         accumulation: number of micro-batches per optimizer step.
-        width: number of data-parallel ranks over which gradients are averaged.
+        width: number of ranks over which gradients are averaged, including tensor-parallel ranks.
     """
 
     interleave = 1
@@ -138,7 +138,7 @@ class Backend(ABC):
         fragmented = self.fragmented
         shapes = {
             name: list(self._full_shape(parameter))
-            for name, parameter in self.module.named_parameters()
+            for name, parameter in (*self.module.named_parameters(), *fragmented.unsplit.items())
             if fragmented.expert_ids(name) is None
         }
         for name, layer, parameter in fragmented.stacked():

@@ -93,6 +93,7 @@ def flops_per_token(model: Any, top_k: int, sequence_length: int) -> float:
     model = unwrap_peft(model)
     fragmented, layers = model.fragmented, set[int]()
     flops = top_k * sum(_matmul_flops(stack, stack.shape[1:]) for stack in fragmented.unsharded.values())
+    flops += sum(_matmul_flops(weight, weight.shape) for weight in fragmented.unsplit.values())
     experts = {layer.module for layer in fragmented.layers}
     for name, module in model.named_modules():
         if number := re.search(r"\.(\d+)\.", name):

@@ -76,8 +76,8 @@ def launch(
     relative path from the cluster's start.directory.
 
     The built-in examples are demo (a small MoE on two local clusters), finetune (LoRA on a 1.3B MoE) and many-experts
-    (top-8 of 64 experts). Three more show parallelism: expert-parallel (experts sharded within each cluster), pipeline
-    (a pipeline within each cluster) and chain (one pipeline across three clusters).
+    (top-8 of 64 experts). Four more show parallelism: expert-parallel, tensor-parallel and pipeline within a cluster,
+    and chain (one pipeline across three clusters).
 
     \b
       moe-fragment launch my-run/recipe.yaml train.steps=200 name=longer

@@ -26,6 +26,7 @@ from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
 from moe_fragment.experts.permutation import group_rows, wanted_rows
 from moe_fragment.experts.replicas import LayerReplicas
 from moe_fragment.experts.statistics import ExpertStatistics, in_recompute
+from moe_fragment.experts.tensor_parallel import TensorParallel
 from moe_fragment.experts.token_dropping import TokenDropper
 from moe_fragment.experts.weight_gather import WeightGather
 from moe_fragment.fabric import Fabric
@@ -177,6 +178,8 @@ class ExpertPath:
         """Dispatcher among the ranks of this cluster, or None without expert parallelism."""
         if parallel is not None:
             self.local_path = ParallelPath(parallel, placement.local, fabric.clock)
+        self.tensor_parallel: TensorParallel | None = None
+        """The group of ranks that pass the same tokens to this layer, or None without tensor parallelism."""
         self.present = fabric.all_clusters
         """Indices of the clusters whose experts `placement` routes to."""
         self.replicas: LayerReplicas | None = None
@@ -264,7 +267,9 @@ class ExpertPath:
         if self.local_only:
             return freely(choice_TE)
         owner_E = self._tables(choice_TE.device).owner_E
-        return thrift.choose(freely, choice_TE, scores_TE, owner_E, counts=self.statistics.counts)
+        # The routers of a tensor-parallel group all see the same tokens.
+        counts = self.statistics.counts and not (self.tensor_parallel and self.tensor_parallel.rank)
+        return thrift.choose(freely, choice_TE, scores_TE, owner_E, counts=counts)
 
     def _tables(self, device: torch.device) -> LayerPlacement:
         """Return the placement's lookup tables on `device`, cached between calls."""

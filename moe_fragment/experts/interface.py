@@ -39,7 +39,7 @@ def cross_cluster_experts_forward(
     """Return each token's weighted sum over its selected experts, [T, D], wherever those experts are placed.
 
     `module` is an experts module of a model that `fragment()` has split among clusters. `ids_TK` holds global expert
-    ids.
+    ids. Ranks of a tensor-parallel group pass the same tokens, and each dispatches one slice of them.
 
     This is a collective call: every rank of the fleet must make it, even with zero tokens. The exception is the setting
     `exchange: local`, which keeps tokens within their cluster.
@@ -47,6 +47,15 @@ def cross_cluster_experts_forward(
     If a transfer between clusters fails, remote experts contribute zeros and the fleet discards the training step.
     """
     path: ExpertPath = getattr(module, ATTRIBUTE)
+    if (group := path.tensor_parallel) is None:
+        return _routed_experts(module, path, hidden_TD, ids_TK, weights_TK)
+    own = group.scatter(hidden_TD, ids_TK, weights_TK)
+    return group.gather(_routed_experts(module, path, *own), len(hidden_TD))
+
+
+def _routed_experts(
+    module: Any, path: ExpertPath, hidden_TD: torch.Tensor, ids_TK: torch.Tensor, weights_TK: torch.Tensor
+) -> torch.Tensor:
     if path.force_backward and torch.is_grad_enabled() and not hidden_TD.requires_grad:
         hidden_TD = hidden_TD.detach().requires_grad_()
     if path.local_only:

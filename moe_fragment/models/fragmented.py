@@ -18,6 +18,7 @@ from moe_fragment.experts import (
 )
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.experts.replicas import LayerReplicas
+from moe_fragment.experts.tensor_parallel import TensorParallel
 from moe_fragment.experts.token_dropping import TokenDropper
 from moe_fragment.experts.weight_gather import Groups, WeightGather
 from moe_fragment.models.moe_layers import (
@@ -51,6 +52,10 @@ class Fragmented:
     """
     unsharded: dict[str, torch.Tensor] = field(default_factory=dict, compare=False)
     """Meta tensors with the shape and `requires_grad` that each stacked expert parameter had before sharding."""
+    tensor_parallel: TensorParallel | None = None
+    """The group of ranks that compute the same tokens, or None without tensor parallelism."""
+    unsplit: dict[str, torch.Tensor] = field(default_factory=dict, compare=False)
+    """Meta tensors like the parameters that tensor parallelism has split. `parameters()` omits their slices."""
 
     def held(self, layer: ExpertLayer) -> tuple[int, ...]:
         """Return the global ids of this rank's experts in a layer, in the order in which they are stacked."""

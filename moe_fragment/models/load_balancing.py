@@ -80,7 +80,8 @@ class RouterBalance:
             load_LE -= self._before_LE
         else:
             load_LE.zero_()
-            if positions:
+            group = self._fragmented.tensor_parallel  # its routers all count the same tokens
+            if positions and not (group and group.rank):
                 load_LE[positions] = router_load(self._model).double().cpu()
             reset_router_load(self._model)
         return self._all_reduce(load_LE)[positions]

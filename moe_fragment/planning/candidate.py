@@ -14,11 +14,12 @@ PlannedStrategy = Literal[StrategyName, "pipeline"]
 
 
 class Engine(NamedTuple):
-    """One cluster's ZeRO stage, optimizer offloading and number of pipeline stages."""
+    """One cluster's ZeRO stage, optimizer offloading, number of pipeline stages and tensor-parallel size."""
 
     zero: Literal[0, 1, 2, 3]
     offload: bool
     stages: int
+    tensor_parallel: int = 1
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,6 +70,8 @@ class Candidate:
     """Whether activation checkpointing is used. None takes the job's setting."""
     stages: int = 1
     """Number of pipeline stages inside each cluster."""
+    tensor_parallel: int = 1
+    """Ranks per tensor-parallel group. It comes from a recipe; the search does not vary it."""
     micro_batches: int = 1
     local_parallel: bool = False
     """Whether a cluster shards its experts over the ranks of a stage (`experts.expert_parallel`)."""
@@ -77,12 +80,12 @@ class Candidate:
     cover: int = 0
     """Extra warm-up micro-batches per link in a cross-cluster pipeline."""
     engines: tuple[Engine, ...] = ()
-    """Per-cluster overrides of `zero`, `offload` and (cross-cluster pipeline only) `stages`. May be empty."""
+    """Per-cluster overrides of `zero`, `offload`, `tensor_parallel` and (cross-cluster pipeline only) `stages`."""
 
     def of(self, cluster: int) -> Candidate:
         """Return this training configuration with one cluster's overrides applied.
 
-        A cluster can override the ZeRO stage, optimizer offloading and the number of pipeline stages.
+        A cluster can override the ZeRO stage, optimizer offloading, and the pipeline and tensor-parallel sizes.
         """
         return replace(self, **self.engines[cluster]._asdict()) if self.engines else self
 

@@ -88,8 +88,9 @@ class FleetManager:
     def __init__(self, config: FleetConfig, world: World, *, facts: Mapping[str, Any] | None = None) -> None:
         self.world, self.device, self.topology = world, world.device, config.fleet()
         name, names = world.cluster, self.topology.names
+        groups = tuple(map(config.tensor_parallel_size, names))
         self.rank = RankInfo(
-            name, names.index(name), world.local_rank, self.topology.sizes, config.stages_of(name)
+            name, names.index(name), world.local_rank, self.topology.sizes, config.stages_of(name), groups
         )
         self.directory = config.run_directory / name
         self.callbacks: list[Callback] = []

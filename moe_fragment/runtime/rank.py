@@ -18,6 +18,13 @@ class RankInfo:
     """Number of ranks in each cluster."""
     stages: int = 1
     """Number of pipeline stages in this cluster. Clusters can differ in it only in a cross-cluster pipeline."""
+    tensor_parallel_sizes: tuple[int, ...] = ()
+    """Number of consecutive ranks that form a tensor-parallel group in each cluster. Empty means 1 everywhere."""
+
+    @property
+    def tensor_parallel_size(self) -> int:
+        """Number of ranks in this rank's tensor-parallel group, which all read the same samples."""
+        return self.tensor_parallel_sizes[self.cluster_index] if self.tensor_parallel_sizes else 1
 
     @property
     def is_first(self) -> bool:
@@ -27,12 +34,13 @@ class RankInfo:
     @property
     def replicas(self) -> tuple[int, ...]:
         """The data-parallel size of each cluster."""
-        return tuple(size // self.stages for size in self.sizes)
+        groups = self.tensor_parallel_sizes or (1,) * len(self.sizes)
+        return tuple(size // (self.stages * group) for size, group in zip(self.sizes, groups, strict=True))
 
     @property
     def replica(self) -> int:
         """The data-parallel rank within the cluster."""
-        return self.rank % self.replicas[self.cluster_index]
+        return self.rank // self.tensor_parallel_size % self.replicas[self.cluster_index]
 
     def micro_batch_ranges(self, count: int, accumulation: int) -> list[tuple[int, int]]:
         """Split the cluster's `count` samples, and return the (start, end) of each of this rank's micro-batches.

@@ -197,5 +197,5 @@ def build_state(
         tokenizer=tokenizer,
         data_fingerprint=data_fingerprint,
         lockstep=executor.lockstep,
-        saves_buffers=fleet.rank.replica == 0,
+        saves_buffers=fleet.rank.replica == 0 and fleet.rank.rank % fleet.rank.tensor_parallel_size == 0,
     )

@@ -86,6 +86,10 @@ def check_deepspeed_config(config: Mapping[str, Any], where: str, *, on_cpu: boo
         if config.get("steps_per_print", 1) < 1:
             raise FieldError("steps_per_print", f"expected at least 1, got {config['steps_per_print']}")
         _check_zero(config["zero_optimization"], on_cpu)
+        if config.get("tensor_parallel") and "autotp_size" not in config["tensor_parallel"]:
+            raise FieldError(
+                "tensor_parallel", "has no effect without autotp_size; set it, or remove the section"
+            )
         _check_pipeline(config)
         _check_partition(config)
     except FieldError as error:
@@ -163,6 +167,11 @@ def pipeline_stages(config: Mapping[str, Any]) -> int:
     """Return the number of pipeline stages in a DeepSpeed configuration; 1 means no pipeline."""
     stages = config.get("pipeline", {}).get("stages", 1)
     return 1 if stages == AUTO else int(stages)
+
+
+def tensor_parallel_size(config: Mapping[str, Any]) -> int:
+    """Return the number of ranks per tensor-parallel group in a DeepSpeed configuration; 1 means none."""
+    return int(config.get("tensor_parallel", {}).get("autotp_size") or 1)
 
 
 def partition_method(config: Mapping[str, Any]) -> str | list[int]:

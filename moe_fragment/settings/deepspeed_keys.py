@@ -160,9 +160,21 @@ KEYS: dict[str, Any] = {
         "output_file": str,
     },
     "timers": {"throughput": _keys(bool, "enabled synchronized")},
-    "tensor_parallel": Unsupported(
-        "remove it, and shard the model with ZeRO stage 3 or experts.expert_parallel", (0, 1), "autotp_size"
-    ),
+    "tensor_parallel": {
+        "autotp_size": int,
+        "tp_overlap_comm": bool,
+        "dtype": Unsupported("remove it, and use bf16.enabled"),
+        **_keys(Unsupported("remove it, and set only autotp_size"), "tp tensor_parallel"),
+        **_keys(
+            Unsupported("remove it, the layers to split are chosen by model family"),
+            "partition_config preset_model injection_policy_tuple",
+        ),
+        **_keys(
+            Unsupported("remove it, ranks divide the LM head's tokens instead", off=(False, "torch")),
+            "vocab_parallel_lm_head vocab_parallel_ce_backend",
+        ),
+        **_keys(Unsupported(), "keep_module_on_host replace_with_kernel_inject kernel_inject"),
+    },
     "sequence_parallel_size": Unsupported(off=(1,)),
     "expert_parallel": Unsupported("set experts.expert_parallel in the recipe"),
     "compile": Unsupported("remove it, the model runs without torch.compile", switch="deepcompile"),
@@ -208,11 +220,17 @@ def validate_keys(
             raise FieldError(path, f"unknown key{_hint(key, table)}")
         if value is None and key != "enabled":
             continue
+        if path == "tensor_parallel" and _is_tensor_parallel_off(value):
+            continue
         if isinstance(table[key], Unsupported):
             _require_off(value, table[key], path)
         else:
             valid[key] = _validate_value(value, table[key], path)
     return valid
+
+
+def _is_tensor_parallel_off(section: Any) -> bool:
+    return (section.get("autotp_size", section) if isinstance(section, Mapping) else section) in (0, 1, {})
 
 
 def _hint(key: object, table: Mapping[str, Any]) -> str:

@@ -6,7 +6,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from moe_fragment.schema import FieldError
-from moe_fragment.settings.deepspeed import MEASURED, is_bf16, offloads, partition_method, pipeline_stages
+from moe_fragment.settings.deepspeed import (
+    MEASURED,
+    is_bf16,
+    offloads,
+    partition_method,
+    pipeline_stages,
+    tensor_parallel_size,
+)
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Topology
 
@@ -36,6 +43,7 @@ def check_engines(recipe: FleetConfig, engines: Engines, topology: Topology) -> 
                 "deepspeed",
                 f"pipeline.stages: expected a divisor of the {size} ranks of cluster {name}, got {stages}",
             )
+        _check_tensor_parallel(recipe, config, name, size)
         if offloads(config) and recipe.local_shares(topology, name) is not None:
             raise FieldError(
                 "experts.expert_parallel",
@@ -69,6 +77,23 @@ def check_engines(recipe: FleetConfig, engines: Engines, topology: Topology) -> 
         )
 
 
+def _check_tensor_parallel(recipe: FleetConfig, config: Mapping[str, Any], cluster: str, ranks: int) -> None:
+    size = tensor_parallel_size(config)
+    if size > 1 and (recipe.chain is not None or pipeline_stages(config) > 1):
+        pipeline = "pipeline.stages" if recipe.chain is None else "cross_cluster_pipeline"
+        raise FieldError(
+            "deepspeed",
+            f"tensor_parallel.autotp_size: cannot be combined with {pipeline} on cluster {cluster}, because a "
+            "pipeline gives every rank of a stage different sequences; remove one of the two",
+        )
+    if ranks % size:
+        raise FieldError(
+            "deepspeed",
+            f"tensor_parallel.autotp_size: expected a divisor of the {ranks} ranks of cluster {cluster}, got "
+            f"{size}; change it, or give that cluster its own configuration in deepspeed.clusters",
+        )
+
+
 def check_overlap(recipe: FleetConfig, engines: Engines) -> None:
     """Raise `FieldError` if a cluster's DeepSpeed engine does not support an enabled communication overlap option."""
     for name, config in engines.items():
@@ -79,6 +104,12 @@ def check_overlap(recipe: FleetConfig, engines: Engines) -> None:
                 f"ZeRO-3 (cluster {name}) does not support interleaving chunks of a micro-batch, because it "
                 "gathers weights for one chunk at a time. Use ZeRO stage 1 or 2. If you only need smaller "
                 "micro-batches, raise train.gradient_accumulation_steps instead",
+            )
+        if recipe.sync.early and tensor_parallel_size(config) > 1:
+            raise FieldError(
+                "sync.overlap_grad_reduce",
+                f"cannot be combined with tensor_parallel.autotp_size on cluster {name}, because no rank has the "
+                "whole trunk gradient; replace this field with train.overlap: auto",
             )
         for field, enabled, reason in (
             (

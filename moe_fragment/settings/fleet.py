@@ -244,6 +244,10 @@ class FleetConfig(RecipeSection):
         """
         return 1
 
+    def tensor_parallel_size(self, cluster: str) -> int:
+        """Return the number of ranks per tensor-parallel group of a cluster, which is 1 in a custom script."""
+        return 1
+
     @property
     def given_layers(self) -> dict[str, int] | None:
         """The number of layers that the user assigned to each cluster of a cross-cluster pipeline.

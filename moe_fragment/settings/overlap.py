@@ -31,8 +31,8 @@ def resolve_overlap(recipe: Config, engines: Engines, topology: Topology) -> Con
     micro_batches = recipe.train.accumulation
     # Interleaving splits a micro-batch by sequences, so further parts would be empty on some rank.
     sequences = min(
-        batch * recipe.stages // (ranks * micro_batches)
-        for batch, ranks in zip(recipe.batches(topology), topology.sizes, strict=True)
+        batch * recipe.stages * recipe.tensor_parallel_size(name) // (ranks * micro_batches)
+        for name, batch, ranks in zip(topology.names, recipe.batches(topology), topology.sizes, strict=True)
         if batch
     )
     dispatches = recipe.experts.exchange == "tokens" and recipe.placement.policy != "replicated"

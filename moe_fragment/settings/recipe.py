@@ -18,6 +18,7 @@ from moe_fragment.settings.deepspeed import (
     check_deepspeed_config,
     is_bf16,
     pipeline_stages,
+    tensor_parallel_size,
 )
 from moe_fragment.settings.deepspeed_auto import resolve_config, written_config
 from moe_fragment.settings.engine_checks import check_engines
@@ -133,6 +134,10 @@ class Recipe(FleetConfig):
     def stages_of(self, cluster: str) -> int:
         """Return the number of pipeline stages inside a cluster; 1 means no pipeline."""
         return pipeline_stages(self.deepspeed_config(cluster))
+
+    def tensor_parallel_size(self, cluster: str) -> int:
+        """Return the number of ranks per tensor-parallel group of a cluster; 1 means no tensor parallelism."""
+        return tensor_parallel_size(self.deepspeed_config(cluster))
 
     def deepspeed_config(self, cluster: str, hidden_size: int | None = None) -> dict[str, Any]:
         """Return a cluster's DeepSpeed configuration with its `auto` values resolved."""

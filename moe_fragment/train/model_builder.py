@@ -10,6 +10,7 @@ from transformers import CONFIG_MAPPING, AutoModelForCausalLM, PreTrainedTokeniz
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
 from moe_fragment.backends.deepspeed.pipeline.stages import pipeline_layers
+from moe_fragment.backends.deepspeed.tensor_parallel.plan import check_splittable
 from moe_fragment.data.tokenizer import load_tokenizer, recorded_revisions
 from moe_fragment.models.activation_checkpointing import recompute_layers
 from moe_fragment.models.load_balancing import check_balance
@@ -155,6 +156,9 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
             f"experts.locality_bias needs a FragmentMoe model, got {type(model).__name__}; remove that setting"
         )
     select_trainable(model, recipe.model)
+    for name in topology.names:
+        if (size := recipe.tensor_parallel_size(name)) > 1:
+            check_splittable(model, size, expert_parallel=recipe.local_shares(topology, name) is not None)
     if base is not None and not base.source.needs_download:
         base.open_weights()
 

@@ -68,6 +68,12 @@ class Scenario:
     """Each rank's share of its cluster's experts, by cluster. Unset without expert parallelism."""
     partition: tuple[int, ...] = ()
     """The number of layers in each pipeline stage, counting the embedding, norm and head."""
+    tensor: tuple[int, ...] = ()
+    """The tensor-parallel size of each cluster. Unset without tensor parallelism."""
+
+    def tensor_size(self, cluster: int) -> int:
+        """The number of consecutive ranks of a cluster that read the same data."""
+        return self.tensor[cluster] if self.tensor else 1
 
     @property
     def stages(self) -> int:
@@ -93,13 +99,13 @@ class Scenario:
 
     def places(self) -> list[Place]:
         """The data-parallel ranks of the fleet. All stages of a pipeline count as one."""
-        widths = tuple(size // self.stages for size in self.sizes)
+        widths = tuple(size // self.stages // self.tensor_size(c) for c, size in enumerate(self.sizes))
         return [Place(widths, c, r) for c, size in enumerate(widths) for r in range(size)]
 
     def reader(self, place: Place) -> Place:
         """Return the entry of `places` whose data this rank reads."""
-        width = place.size // self.stages
-        return next(p for p in self.places() if (p.cluster, p.rank) == (place.cluster, place.rank % width))
+        replica = place.rank % (place.size // self.stages) // self.tensor_size(place.cluster)
+        return next(p for p in self.places() if (p.cluster, p.rank) == (place.cluster, replica))
 
     def sequences(self, place: Place, micro: int) -> int:
         """Return the number of sequences of rank `place` in micro-batch `micro`."""
@@ -183,6 +189,8 @@ def engine_of(rank: Rank, scenario: Scenario, **deepspeed: Any) -> ClusterEngine
     config = json.loads((CONFIGS / f"{scenario.zero}.json").read_text()) | deepspeed
     if scenario.partition:
         config["pipeline"] = {"stages": scenario.stages, "partition": list(scenario.partition)}
+    if scenario.tensor:
+        config.setdefault("tensor_parallel", {})["autotp_size"] = scenario.tensor_size(rank.place.cluster)
     engine = build_engine(
         model,
         placement,

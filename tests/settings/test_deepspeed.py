@@ -165,7 +165,12 @@ def test_precision_must_be_a_boolean(section: str, value: Any) -> None:
             "offload_optimizer.devices: unknown key, did you mean 'device'?",
         ),
         ({"overlap_comm": True}, "overlap_comm: unknown key, move it into zero_optimization"),
-        ({"tensor_parallel": {"autotp_size": 2}}, "tensor_parallel.autotp_size: 2 is not supported"),
+        ({"tensor_parallel": {"autotp_size": -2}}, "tensor_parallel.autotp_size: expected a non-negative"),
+        (
+            {"tensor_parallel": {"tp_overlap_comm": True}},
+            "tensor_parallel: has no effect without autotp_size",
+        ),
+        ({"tensor_parallel": {"autotp_size": 2, "preset_model": "llama"}}, "tensor_parallel.preset_model: "),
         ({"compile": {"backend": "eager"}}, "compile: this section is not supported"),
         ({"gradient_allreduce_op": "sum"}, "gradient_allreduce_op: 'sum' is not supported"),
         ({"gradient_clipping": 1.0}, "gradient_clipping: is decided fleet-wide; set train.max_grad_norm"),

@@ -17,6 +17,7 @@ from moe_fragment.settings.deepspeed_keys import KEYS, Unsupported
         ("zero_optimization", "runtime.zero.config:DeepSpeedZeroConfig"),
         ("zero_optimization.offload_optimizer", "runtime.zero.config:DeepSpeedZeroOffloadOptimizerConfig"),
         ("zero_optimization.offload_param", "runtime.zero.config:DeepSpeedZeroOffloadParamConfig"),
+        ("tensor_parallel", "runtime.tensor_parallel.config:TPTrainingConfig"),
         ("comms_logger", "comm.config:CommsLoggerConfig"),
         ("tensorboard", "monitor.config:TensorBoardConfig"),
         ("wandb", "monitor.config:WandbConfig"),

@@ -29,6 +29,13 @@ from moe_fragment.backends.deepspeed.pipeline.engine import PipelineClusterEngin
 from moe_fragment.backends.deepspeed.pipeline.partition import partition, partition_by_measurement
 from moe_fragment.backends.deepspeed.pipeline.stage_forward import StageForward
 from moe_fragment.backends.deepspeed.pipeline.stages import is_tied
+from moe_fragment.backends.deepspeed.tensor_parallel.engine import TensorParallelEngine
+from moe_fragment.backends.deepspeed.tensor_parallel.layers import (
+    Slices,
+    scale_partial_gradients,
+    split_model,
+)
+from moe_fragment.backends.deepspeed.tensor_parallel.weights import SplitWeights
 from moe_fragment.backends.deepspeed.zero import full_shape
 from moe_fragment.experts import ExpertParallel
 from moe_fragment.fabric import Fabric
@@ -42,7 +49,14 @@ from moe_fragment.optim.muon import MuonAdamW, parameter_group
 from moe_fragment.optim.muon_parameters import find_muon_matrices
 from moe_fragment.placement import Placement
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.deepspeed import MEASURED, is_bf16, partition_method, pipeline_stages
+from moe_fragment.settings.deepspeed import (
+    MEASURED,
+    is_bf16,
+    offloads,
+    partition_method,
+    pipeline_stages,
+    tensor_parallel_size,
+)
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormats
 from moe_fragment.settings.sections import MUON_MOMENTUM, OptimizerName
 
@@ -159,6 +173,10 @@ def build_engine(
     dtype = torch.bfloat16 if is_bf16(config) else torch.float32
     # Read the shapes before ZeRO-3 partitions the parameters.
     matrices = find_muon_matrices(model, model.fragmented) if optimizer == "muon" else None
+    slices: Slices = {}
+    overlap = full_config.pop("tensor_parallel", {}).get("tp_overlap_comm", False)
+    if (tensor_ranks := tensor_parallel_size(config)) > 1:
+        slices = split_model(model, weights, tensor_ranks, overlap=overlap, device=device, dtype=dtype)
     partitions = config["zero_optimization"]["stage"] == 3
     materialize(
         model,
@@ -213,6 +231,19 @@ def build_engine(
             muon_names=matrices or (),
         )
     arguments = engine, model, local_experts, matrices
+    if slices:
+        scale_partial_gradients(model, tensor_ranks)
+        split = TensorParallelEngine(*arguments, interleave=turns, overlap_forward=ahead)
+        if trainable := {name: held for name, held in slices.items() if held[0].requires_grad}:
+            split.split_weights = SplitWeights(
+                trainable,
+                model.fragmented.tensor_parallel,
+                build_optimizer=build_optimizer,
+                weight_decay=weight_decay,
+                muon_names=matrices or (),
+                offload=offloads(config),
+            )
+        return split
     if part is None or stage_forward is None:
         return ClusterEngine(*arguments, interleave=turns, overlap_forward=ahead)
     if chain is None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
@@ -18,6 +18,9 @@ from moe_fragment.optim.muon_parameters import MatrixLayout
 from moe_fragment.optim.state_layout import StateLayout
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.sharded_state import Gather, ShardedState
+
+if TYPE_CHECKING:
+    from moe_fragment.backends.deepspeed.tensor_parallel.weights import SplitWeights
 
 
 class ClusterEngine(Backend):
@@ -33,6 +36,8 @@ class ClusterEngine(Backend):
 
     mirrored: frozenset[str] = frozenset()
     """Names of the parameters on this rank that another pipeline stage owns (a tied embedding)."""
+    split_weights: SplitWeights | None = None
+    """The trainable parameters that tensor parallelism splits. DeepSpeed does not manage them."""
     is_in_last_backward = False
     """Whether the backward pass of the step's last micro-batch is running."""
 

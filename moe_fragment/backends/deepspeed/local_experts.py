@@ -87,16 +87,6 @@ class LocalExperts:
             buffer, part = self._parts[name]
             yield name, self.fragmented.held(layer), parameter.shape[1:].numel(), buffer, part.start
 
-    def step(self) -> None:
-        """Run the optimizer, zero the gradients and update the model's experts."""
-        for master, gradient in zip(self.masters, self.gradients, strict=True):
-            master.grad = gradient
-        self.optimizer.step()
-        for master in self.masters:
-            master.grad = None
-        self.zero_grad()
-        self.publish()
-
     def zero_grad(self) -> None:
         """Zero the accumulated gradients."""
         for gradient in self.gradients:

@@ -73,8 +73,8 @@ def _check_engine(engine: Any, optimizer: Any, accumulation: int | None) -> None
         )
     if engine.dp_world_size != engine.world_size or engine.has_moe_layers:
         raise ConfigError(
-            "The DeepSpeed engine uses model parallelism (mpu) or deepspeed.moe layers, which are not supported. "
-            "Use ZeRO alone."
+            "The DeepSpeed engine uses model parallelism (mpu or tensor_parallel) or deepspeed.moe layers, which "
+            "are not supported in a custom training loop. Use ZeRO alone, or a recipe for tensor parallelism."
         )
     if engine.zero_optimization_stage() == 0 and engine.bfloat16_enabled():
         raise ConfigError(

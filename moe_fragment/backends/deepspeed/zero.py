@@ -5,8 +5,8 @@ of ZeRO-1 does the same, with an fp32 gradient buffer. ZeRO-3 partitions each pa
 offload, all buffers are in host memory. Reading gradients needs no collective, unlike DeepSpeed's `safe_get_full_grad`,
 against which it is tested.
 
-Under expert parallelism the experts live in extra buffers after DeepSpeed's. A pipeline rank sees only the parameters
-of its stage, and the first stage owns a tied embedding.
+Expert-parallel experts and tensor-parallel weights live in extra buffers after DeepSpeed's. A pipeline rank sees only
+the parameters of its stage, and the first stage owns a tied embedding.
 """
 
 from __future__ import annotations
@@ -32,13 +32,18 @@ class ZeroShards(ShardedState):
 
     def __init__(self, engine: Any, gather: Gather, *, equal_copies: bool = False) -> None:
         super().__init__(engine)
-        self._local = engine.local_experts
+        local, split = engine.local_experts, engine.split_weights
+        self._extras = [extra for extra in (local, split) if extra is not None]
+        """The holders of the parameters that ZeRO does not manage, each with its own buffers and optimizer."""
+        self._extra_gradients: list[torch.Tensor] = [
+            held for extra in self._extras for held in extra.gradients
+        ]
         self.zero = engine.deepspeed.optimizer
         self._fragmented = engine.fragmented
         self._names = {id(parameter): name for name, parameter in engine.module.named_parameters()}
         self._kind = _kind_of(engine.deepspeed)
         self._offloads = bool(engine.deepspeed.zero_cpu_offload())
-        assert not (self._offloads and self._local), "offload excludes expert parallelism"
+        assert not (self._offloads and local), "offload excludes expert parallelism"
         self.num_zero_flats = len(self._zero_masters())
         self.optimizer = engine.optimizer_name
         self._muon_flats: set[int] = set()
@@ -50,8 +55,12 @@ class ZeroShards(ShardedState):
             self._mark_muon(name, flat)
             shards = self.mirrors if name in engine.mirrored else self.shards
             shards += self._register(Shard(name, offset, size, flat, position), full_shape(parameter).numel())
-        if self._local is not None:
-            self._add_local(self._local)
+        if local is not None:
+            self._add_local(local)
+        if split is not None:
+            for shard in split.layout(len(self.masters()) - len(split.masters)):
+                self._mark_muon(shard.name, shard.flat)
+                self.shards += self._register(shard, self._fragmented.unsplit[shard.name].numel())
         missing = [
             name
             for name, parameter in engine.module.named_parameters()
@@ -168,7 +177,7 @@ class ZeroShards(ShardedState):
                 self.shards.append(Shard(expert_name(name, expert), 0, size, flat, start + slot * size))
 
     def masters(self) -> list[torch.Tensor]:
-        return [*self._zero_masters(), *(self._local.masters if self._local is not None else [])]
+        return [*self._zero_masters(), *(master for extra in self._extras for master in extra.masters)]
 
     def _zero_masters(self) -> list[torch.Tensor]:
         held: list[torch.Tensor] = {
@@ -179,8 +188,8 @@ class ZeroShards(ShardedState):
         return held
 
     def gradient(self, flat: int) -> torch.Tensor:
-        if self._local is not None and flat >= self.num_zero_flats:
-            return self._local.gradients[flat - self.num_zero_flats]
+        if flat >= self.num_zero_flats:
+            return self._extra_gradients[flat - self.num_zero_flats]
         master = self._zero_masters()[flat]
         if self._offloads:
             if self.engine.device.type != "cpu":  # DeepSpeed does not wait for its copies to the host
@@ -206,11 +215,10 @@ class ZeroShards(ShardedState):
     def set_gradients(self, flats: list[torch.Tensor]) -> None:
         if self._muon is not None:
             self._orthogonalize(flats, self._muon)
-        if self._local is not None:
-            flats, expert_flats = flats[: self.num_zero_flats], flats[self.num_zero_flats :]
-            for held, flat in zip(self._local.gradients, expert_flats, strict=True):
-                if held is not flat:
-                    held.copy_(flat)
+        flats, extra_flats = flats[: self.num_zero_flats], flats[self.num_zero_flats :]
+        for held, flat in zip(self._extra_gradients, extra_flats, strict=True):
+            if held is not flat:
+                held.copy_(flat)
         if self._kind == "bf16" or self._offloads:
             for held, flat in zip(self._zero_gradients(), flats, strict=True):
                 if held is not flat:
@@ -222,8 +230,8 @@ class ZeroShards(ShardedState):
     def discard_step(self) -> None:
         engine = self.engine.deepspeed
         self.zero.zero_grad()
-        if self._local is not None:
-            self._local.zero_grad()
+        for extra in self._extras:
+            extra.zero_grad()
         if self._kind == "bf16":
             self.zero.clear_hp_grads()
         else:
@@ -247,14 +255,17 @@ class ZeroShards(ShardedState):
 
     def weight_tensors(self) -> dict[str, torch.Tensor]:
         # ZeRO-3 keeps a rank's partition in an attribute of the parameter.
-        return {name: getattr(held, "ds_tensor", held) for name, held in super().weight_tensors().items()}
+        tensors = {name: getattr(held, "ds_tensor", held) for name, held in super().weight_tensors().items()}
+        if self.engine.split_weights is not None:
+            tensors.update(self.engine.split_weights.parameters)
+        return tensors
 
     @property
     def learning_rate(self) -> float:
         return float(self.zero.optimizer.param_groups[0]["lr"])
 
     def set_learning_rate(self, rate: float) -> None:
-        for optimizer in (self.zero.optimizer, *([self._local.optimizer] if self._local is not None else [])):
+        for optimizer in (self.zero.optimizer, *(extra.optimizer for extra in self._extras)):
             for group in optimizer.param_groups:
                 group["lr"] = rate
 
@@ -262,8 +273,14 @@ class ZeroShards(ShardedState):
         self.before_step()
         self.engine.step()
         self._clear_offloaded()
-        if self._local is not None:
-            self._local.step()
+        for extra in self._extras:
+            for master, gradient in zip(extra.masters, extra.gradients, strict=True):
+                master.grad = gradient
+            extra.optimizer.step()
+            for master in extra.masters:
+                master.grad = None
+            extra.zero_grad()
+            extra.publish()
 
     def is_orthogonalized(self, name: str) -> bool:
         return name.partition("#")[0] in self._muon_names
@@ -286,17 +303,15 @@ class ZeroShards(ShardedState):
         self._optimizer(flat).state[master] = self._state_layout(flat).to_state(moments, master)
 
     def _optimizer(self, flat: int) -> Any:
-        return (
-            self._local.optimizer
-            if self._local is not None and flat >= self.num_zero_flats
-            else self.zero.optimizer
-        )
+        if flat < self.num_zero_flats:
+            return self.zero.optimizer
+        return [extra.optimizer for extra in self._extras for _ in extra.masters][flat - self.num_zero_flats]
 
     @torch.no_grad()
     def publish_masters(self) -> None:
         self.after_publish()
-        if self._local is not None:
-            self._local.publish()
+        for extra in self._extras:
+            extra.publish()
         if self._kind != "zero3":
             self.zero.update_lp_params()
             return

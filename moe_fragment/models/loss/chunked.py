@@ -25,6 +25,7 @@ import torch.nn.functional as F
 from torch import nn
 
 from moe_fragment.data.batch import IGNORED
+from moe_fragment.experts.tensor_parallel import TensorParallel
 from moe_fragment.models.peft_support import unwrap_peft
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_WHOLE_LOGITS
@@ -72,6 +73,7 @@ class _HeadCall:
 
     labels_BS: torch.Tensor
     transform: LogitTransform
+    tensor_parallel: TensorParallel | None
     results: tuple[torch.Tensor, torch.Tensor] | None = None
 
     def normalize(self, logits: torch.Tensor) -> torch.Tensor:
@@ -111,7 +113,8 @@ def chunked_head(model: Any, labels_BS: torch.Tensor) -> Iterator[Callable[[torc
         yield lambda logits: logits
         return
     vars(head).setdefault("forward", partial(_head_forward, head))
-    call = _HeadCall(labels_BS, LogitTransform.of(model.config.get_text_config(decoder=True)))
+    group = model.fragmented.tensor_parallel if hasattr(model, "fragmented") else None
+    call = _HeadCall(labels_BS, LogitTransform.of(model.config.get_text_config(decoder=True)), group)
     token = _call.set(call)
     try:
         yield call.normalize
@@ -127,9 +130,13 @@ def _head_forward(head: nn.Linear, hidden: torch.Tensor) -> torch.Tensor:
     if torch.is_autocast_enabled(hidden.device.type):
         hidden = hidden.to(torch.get_autocast_dtype(hidden.device.type))
     labels_T = labels_for(hidden, call.labels_BS)
-    label_T1, _ = call.results = ChunkedLogits.apply(
-        hidden.flatten(0, -2), head.weight, head.bias, labels_T.where(labels_T != IGNORED, 0), call.transform
-    )
+    hidden_TD, labels_T = hidden.flatten(0, -2), labels_T.where(labels_T != IGNORED, 0)
+    if (group := call.tensor_parallel) is not None:
+        hidden_TD, labels_T = group.scatter(hidden_TD, labels_T)
+    results = ChunkedLogits.apply(hidden_TD, head.weight, head.bias, labels_T, call.transform)
+    if group is not None:
+        results = tuple(group.gather(result, positions.numel()) for result in results)
+    label_T1, _ = call.results = results
     return label_T1.view(*positions, 1)
 
 

@@ -57,8 +57,18 @@ def sparse_layer_bytes(shape: ModelShape, itemsize: int) -> float:
 
     The sum covers norms, attention, shared experts and the router (8 bytes per expert and 12 per selected expert).
     """
-    router = 8 * shape.num_experts + 12 * shape.top_k
-    return _common_bytes(shape, itemsize) + router + itemsize * 4 * shape.shared_intermediate_size
+    return (
+        _common_bytes(shape, itemsize) + _router_bytes(shape) + itemsize * 4 * shape.shared_intermediate_size
+    )
+
+
+def unsplit_bytes(shape: ModelShape, itemsize: int, *, sparse: bool) -> float:
+    """Return a layer's activation bytes per token that tensor parallelism does not split: norms and the router."""
+    return shape.norms_per_layer * _norm(shape.hidden_size, itemsize) + sparse * _router_bytes(shape)
+
+
+def _router_bytes(shape: ModelShape) -> int:
+    return 8 * shape.num_experts + 12 * shape.top_k
 
 
 def row_bytes(shape: ModelShape, itemsize: int) -> float:

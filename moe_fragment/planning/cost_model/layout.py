@@ -68,7 +68,7 @@ def micro_batch_tokens(job: Job, site: Site, candidate: Candidate, cluster: int)
     """Return the largest number of tokens that a rank of `cluster` has in one micro-batch.
 
     The count is based on the cluster's share of the global batch. In a cross-cluster pipeline, that share is the whole
-    global batch.
+    global batch. The ranks of a tensor-parallel group each count an equal part of the group's tokens.
     """
     _check_cluster(candidate, cluster)
     if min(candidate.batches) < 0:
@@ -77,9 +77,9 @@ def micro_batch_tokens(job: Job, site: Site, candidate: Candidate, cluster: int)
         raise FieldError("micro_batches", f"expected at least 1, got {candidate.micro_batches}")
     is_pipeline = candidate.strategy == "pipeline"
     sequences = sum(candidate.batches) if is_pipeline else candidate.batches[cluster]
-    return (
-        math.ceil(sequences / (stage_ranks(site, candidate) * candidate.micro_batches)) * job.sequence_length
-    )
+    group = candidate.tensor_parallel
+    per_group = math.ceil(sequences * group / (stage_ranks(site, candidate) * candidate.micro_batches))
+    return math.ceil(per_group * job.sequence_length / group)
 
 
 def stages(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[StageLayers, ...]:

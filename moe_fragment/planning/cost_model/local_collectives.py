@@ -1,4 +1,4 @@
-"""Time of intra-cluster communication for ZeRO, pipeline parallelism and expert parallelism.
+"""Time of intra-cluster communication for ZeRO and for pipeline, tensor and expert parallelism.
 
 The model follows DeepSpeed 0.19 on a two-tier network (within and between nodes). It has not been checked on a GPU
 cluster. Stragglers, partly used nodes and contention between stages on one node are not modelled.
@@ -24,6 +24,7 @@ from moe_fragment.planning.cost_model.layout import (
 )
 from moe_fragment.planning.cost_model.model_state import GRADIENT_BYTES
 from moe_fragment.planning.cost_model.parameters import count, count_overlappable
+from moe_fragment.planning.cost_model.tensor_parallel import all_reduces
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
@@ -50,11 +51,13 @@ class LocalTimes:
     """Time per step to distribute fetched expert weights to all ranks and reduce their gradients. Never overlapped."""
     experts_s: float
     """Expert-parallel dispatch and combine time per MoE layer, in either forward or backward."""
+    tensor_s: float = 0.0
+    """Time per step in the collectives of tensor parallelism. Never overlapped."""
 
     def exposed_s(self, compute_s: float) -> float:
         """Return the communication time that is not hidden behind `compute_s` seconds of forward and backward."""
         total = self.reduce_s + self.gather_s
-        return max(self.exposed_share * total, total - compute_s) + self.fetched_s
+        return max(self.exposed_share * total, total - compute_s) + self.fetched_s + self.tensor_s
 
 
 def local_collectives(
@@ -127,7 +130,12 @@ def local_collectives(
     if candidate.local_parallel:
         arrived = dispatched_tokens(job, site, candidate, experts_held=experts_held, cluster=cluster)[1]
         experts_s = _experts(job, site, width, experts_held, tokens + arrived)
+    tensor_s = 0.0
+    if (size := candidate.tensor_parallel) > 1:
+        calls = candidate.micro_batches * all_reduces(shape, recomputes=candidate.recomputes(job))
+        tensor_s = calls * _all_reduce(site, size, size * tokens * shape.hidden_size * item)
     return LocalTimes(
+        tensor_s=tensor_s,
         reduce_s=reduce_s,
         gather_s=gather_s,
         exposed_share=zero3_exposed if candidate.zero == 3 else 1.0,

@@ -303,6 +303,7 @@ def _deepspeed(config: Mapping[str, Any], row: PlanRow) -> dict[str, Any]:
         zero["offload_optimizer"] = {"device": "cpu", "pin_memory": True}
     section["zero_optimization"] = zero
     section.pop("pipeline", None)
+    section.pop("tensor_parallel", None)  # Plans assume none.
     if c.stages > 1:
         section["pipeline"] = {"stages": c.stages}
     if section.get("bf16", {}).get("enabled") and c.zero == 3:

@@ -51,6 +51,11 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     notes = recipe.deepspeed_notes(topology.names, job.model.hidden_size)
     if recipe.train.overlap == "auto":
         notes.append(f"with train.overlap: auto, the run uses {describe_overlap(recipe)}")
+    notes += [
+        f"cluster {name} has tensor-parallel size {size}, so its data-parallel size is {ranks // size}"
+        for name, ranks in zip(topology.names, topology.sizes, strict=True)
+        if (size := recipe.tensor_parallel_size(name)) > 1
+    ]
     measured, guessed = _with_speeds(topology)
     fleet, _ = fleet_of(
         measured, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate
@@ -173,7 +178,12 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
 def _engines(recipe: Recipe) -> tuple[Engine, ...]:
     configs = {name: recipe.deepspeed_config(name) for name in recipe.fleet().names}
     return tuple(
-        Engine(config["zero_optimization"]["stage"], offloads(config), recipe.stages_of(name))
+        Engine(
+            config["zero_optimization"]["stage"],
+            offloads(config),
+            recipe.stages_of(name),
+            recipe.tensor_parallel_size(name),
+        )
         for name, config in configs.items()
     )
 

@@ -45,7 +45,9 @@ def profile(recipe: Recipe, fleet: FleetManager, step: Callable[[], float]) -> N
     rank, fabric, device = fleet.rank, fleet.fabric, fleet.backend.device
     computed_s = [step() for _ in range(WARMUP_STEPS + STEPS)][WARMUP_STEPS:]
     share = recipe.batches(recipe.fleet())[rank.cluster_index]
-    tokens = share * recipe.data.sequence_length / rank.replicas[rank.cluster_index]
+    tokens = (
+        share * recipe.data.sequence_length / rank.replicas[rank.cluster_index] / rank.tensor_parallel_size
+    )
     dtype = "bf16" if is_bf16(recipe.deepspeed_config(rank.cluster)) else "fp32"
     results = {
         "as_of": datetime.date.today().isoformat(),

@@ -30,6 +30,7 @@ SCENARIOS = {
     "zero2 overlapped": replace(
         TIED, zero="zero2-fp32", interleave=2, ahead=True, defer=2, sync={"early": True}
     ),
+    "tensor parallel": replace(TIED, zero="zero3-fp32", tensor=(2, 1)),
     "pipeline": replace(TIED, sizes=(2, 2), partition=(2, 3)),
 }
 

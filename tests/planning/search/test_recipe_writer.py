@@ -58,6 +58,15 @@ def test_overlapped_reduce_is_kept_if_supported(tmp_path: Path, strategy: str, k
     )
 
 
+def test_tensor_parallelism_is_dropped_because_plans_assume_none(tmp_path: Path) -> None:
+    recipe = Recipe.load("tensor-parallel")
+    job, sites = job_from_recipe(recipe), fleet(site("alpha", ranks=2), site("beta", ranks=2))
+    config = Candidate(strategy="allreduce", batches=(8, 8), pinned=(8, 8))
+    row = make_row(job, sites, config, predict(job, sites, config))
+    written = Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe))
+    assert written.tensor_parallel_size("alpha") == 1
+
+
 @pytest.mark.parametrize(("defer", "kept"), [(2, 2), (48, 0)])
 def test_delayed_wgrad_is_kept_only_if_it_fits(defer: int, kept: int) -> None:
     job = Job(model="Qwen3-30B-A3B", sequence_length=4096, batch=128, defer=defer)
