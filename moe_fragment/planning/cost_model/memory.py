@@ -43,6 +43,7 @@ from moe_fragment.planning.cost_model.parameters import (
     count_overlappable,
     count_synced,
 )
+from moe_fragment.planning.cost_model.tensor_parallel import with_split_state, without_split
 from moe_fragment.planning.cost_model.wire_bytes import wire_bytes
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
@@ -179,7 +180,7 @@ def memory(
         )
     if candidate.offload and not candidate.zero:
         raise FieldError("offload", "not supported with ZeRO-0; use ZeRO stage 1 or higher")
-    counts = count(job.model)
+    counts = without_split(count(job.model), job.model, candidate.tensor_parallel)
     tokens = micro_batch_tokens(job, site, candidate, cluster)
     rank = _Rank(
         job,
@@ -238,8 +239,8 @@ class _Rank:
         logits = self.tokens * self.job.model.vocab_size
         if not self.site.chunks_logits:
             return (self.item + 8.0) * logits
-        if logits <= MAX_WHOLE_LOGITS:
-            return 12.0 * logits
+        if (whole := logits * self.candidate.tensor_parallel) <= MAX_WHOLE_LOGITS:
+            return 12.0 * whole
         chunk = (4.0 if self.item == 4 else 4.0 + self.item) * logits / LOGIT_CHUNKS
         return chunk + (4.0 + self.item) * self.tokens * self.job.model.hidden_size
 
@@ -283,15 +284,17 @@ class _Rank:
     def estimate(self, stage: StageLayers, trained: TrainableParameters) -> Memory:
         """Estimate the memory of a rank that runs `stage`."""
         zero, dtype, offload = self.candidate.zero, self.job.dtype, self.candidate.offload
+        trained = without_split(trained, self.job.model, self.candidate.tensor_parallel)
         shared = self.partitioned_parameters(stage, trained)
         ends = stage.end_parameters(trained, tied=not self.counts.head)  # These never use Muon.
         muon_share = 1 - ends / shared if self.job.optimizer == "muon" and shared else 0.0
         state = zero_state(shared, dtype, zero, self.width, offload=offload, muon_share=muon_share)
+        state, extra_gradients = with_split_state(state, self.job, self.candidate.tensor_parallel, self.width)
         shard = stage.sparse * self.shard_experts * trained.one_expert
         experts = expert_parallel_state(shard, dtype, muon_share=float(self.job.optimizer == "muon"))
         frozen, frozen_shard = self.frozen_bytes(stage, trained)
         on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 has separate accumulation and step buffers.
-        extra_gradients = 4.0 * count_overlappable(self.job.model) if self.candidate.early else 0.0
+        extra_gradients += 4.0 * count_overlappable(self.job.model) if self.candidate.early else 0.0
         if self.candidate.defer and not self.candidate.local_parallel:
             extra_gradients += 4.0 * stage.sparse * self.experts * trained.one_expert
         return Memory(
@@ -362,13 +365,20 @@ class _Rank:
     def saved_activations(self, stage: StageLayers) -> float:
         """Return the bytes of activations saved for backward."""
         shape, item = self.job.model, self.item
-        dense = self.tokens * activations.dense_layer_bytes(shape, item) if stage.dense else 0.0
+        others = self.tokens * (self.candidate.tensor_parallel - 1)  # The rest of the group's tokens.
+        dense = self.tokens * activations.dense_layer_bytes(shape, item)
+        dense = dense + others * activations.unsplit_bytes(shape, item, sparse=False) if stage.dense else 0.0
         sparse = self.tokens * activations.sparse_layer_bytes(shape, item)
+        sparse += others * activations.unsplit_bytes(shape, item, sparse=True)
         sparse = sparse + self.rows * activations.row_bytes(shape, item) if stage.sparse else 0.0
         outputs = 0.0 if stage.is_last else stage.in_flight * self.tokens * item * shape.hidden_size
         if not self.candidate.recomputes(self.job):
             return stage.in_flight * (stage.dense * dense + stage.sparse * sparse) + outputs
-        kept = self.tokens * activations.checkpointed_bytes(shape, item) * (stage.dense + stage.sparse)
+        kept = (
+            (self.tokens + others)
+            * activations.checkpointed_bytes(shape, item)
+            * (stage.dense + stage.sparse)
+        )
         return stage.in_flight * kept + max(dense, sparse) + outputs
 
     def wgrad_buffers(self, stage: StageLayers) -> float:
