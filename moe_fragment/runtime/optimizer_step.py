@@ -37,6 +37,7 @@ from moe_fragment.fault_tolerance.rejoin import build_catch_up
 from moe_fragment.models.load_balancing import RouterBalance
 from moe_fragment.models.loss import Batch
 from moe_fragment.runtime.traffic_budget import TrafficBudget
+from moe_fragment.settings.train import gradient_chunk
 from moe_fragment.sync import SyncConfig
 from moe_fragment.sync.replicas import expert_holders
 from moe_fragment.sync.sharded_state import Shard, is_expert
@@ -360,7 +361,10 @@ class StepExecutor:
 def _squared_norm(flats: list[torch.Tensor], shards: list[Shard]) -> float:
     """Return the squared L2 norm of the shards' gradients, accumulated in fp64."""
     parts = [
-        flats[shard.flat][shard.position : shard.position + shard.size].double().square().sum()
+        chunk.to(torch.float64, copy=True).square_().sum()
         for shard in shards
+        for chunk in flats[shard.flat][shard.position : shard.position + shard.size].split(
+            gradient_chunk(on_cpu=flats[shard.flat].is_cpu)
+        )
     ]
     return float(torch.stack(parts).sum()) if parts else 0.0

@@ -25,6 +25,11 @@ LOGIT_CHUNKS = 16
 """The number of vocabulary chunks in which the loss of a larger micro-batch is computed."""
 
 
+def gradient_chunk(*, on_cpu: bool) -> int:
+    """Return how many gradient elements are converted to another dtype at a time, for a norm or an all-reduce."""
+    return 2**20 if on_cpu else 2**25
+
+
 class TrackersConfig(Section):
     """The `train.trackers` section: external services that receive each cluster's metrics."""
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from moe_fragment.backends.base import Backend
+from moe_fragment.backends.deepspeed.gradient_copies import chunk_gradient_casts
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.backends.deepspeed.zero import ZeroShards, full_shape
 from moe_fragment.experts.forward_backward_overlap import ForwardBackwardOverlap
@@ -53,6 +54,7 @@ class ClusterEngine(Backend):
     ) -> None:
         accumulation = engine.gradient_accumulation_steps()
         super().__init__(engine, model, torch.device(engine.device), accumulation, engine.dp_world_size)
+        chunk_gradient_casts(engine)
         self.deepspeed = engine
         self.local_experts = local_experts
         self.interleave = interleave

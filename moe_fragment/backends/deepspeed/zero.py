@@ -17,6 +17,7 @@ from typing import Any
 
 import torch
 
+from moe_fragment.backends.deepspeed.gradient_copies import join_gradients
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.optim.adamw import AdamW
 from moe_fragment.optim.distributed_muon import DistributedMuon, MatrixShard
@@ -199,9 +200,7 @@ class ZeroShards(ShardedState):
         if self._kind == "bf16":
             held: torch.Tensor = self.zero.fp32_groups_gradient_flat_partition[flat]
             return held
-        gradient = torch.cat(
-            [part.reshape(-1).to(master.dtype) for part in self.zero.averaged_gradients[flat]]
-        )
+        gradient = join_gradients(self.zero.averaged_gradients[flat], master.dtype)
         if gradient.numel() != master.numel():
             raise RuntimeError(
                 f"ZeRO's gradients and master weights differ in size: buffer number {flat} has "
@@ -244,14 +243,16 @@ class ZeroShards(ShardedState):
                 # Otherwise the next step would add to the host's accumulators, and inherit the overflow flag.
                 self.zero.micro_step_id = -1
                 self.zero.reset_cpu_buffers()
-        self._clear_offloaded()
+        self._clear_gradients()
         engine.micro_steps -= engine.micro_steps % self.engine.accumulation
 
-    def _clear_offloaded(self) -> None:
-        """Zero the offloaded gradients, or a parameter that is unused in the next step would keep its old gradient."""
+    def _clear_gradients(self) -> None:
+        """Zero the buffers that ZeRO reuses, or a parameter that is unused in the next step would keep its gradient."""
         if self._offloads:
             for gradient in self._zero_gradients():
                 gradient.zero_()
+        elif self._kind == "zero3":
+            self.zero.grad_partitions_flat_buffer.zero_()
 
     def weight_tensors(self) -> dict[str, torch.Tensor]:
         # ZeRO-3 keeps a rank's partition in an attribute of the parameter.
@@ -272,7 +273,7 @@ class ZeroShards(ShardedState):
     def step(self) -> None:
         self.before_step()
         self.engine.step()
-        self._clear_offloaded()
+        self._clear_gradients()
         for extra in self._extras:
             for master, gradient in zip(extra.masters, extra.gradients, strict=True):
                 master.grad = gradient
