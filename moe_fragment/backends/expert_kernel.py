@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -11,6 +12,12 @@ from moe_fragment.experts.frozen import has_frozen_weights
 from moe_fragment.experts.kernels import ExpertKernel
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.experts import ExpertsConfig
+from moe_fragment.topology import Cluster
+
+_WITHOUT_SONICMOE = re.compile(
+    r"(?<![a-z0-9])(?:[av]100|a10g?|l40?s?|t4|(?:rtx)?[34]090|mi\d+x?)(?![a-z0-9])", re.I
+)
+"""Names of common GPUs that are older than Hopper or not from NVIDIA."""
 
 
 class KernelError(ConfigError):
@@ -45,7 +52,9 @@ def select_kernel(
         error = triton_gemm.trial_error(device, dtype)
     else:
         kernel = ExpertKernel(config.kernel)
-        error = _implementation_error(config.kernel, [module for module in modules if module.num_experts])
+        error = _model_error(config.kernel, [module for module in modules if module.num_experts], dtype)
+        if config.kernel == "sonicmoe":
+            error = error or _sonicmoe_load_error()
     if config.kernel == "auto":
         log(
             f"experts use grouped_mm, because triton failed: {error}"
@@ -62,7 +71,26 @@ def select_kernel(
             module.expert_kernel = kernel
 
 
-def _implementation_error(name: str, modules: Sequence[Any]) -> str | None:
+def check_kernel(name: str, modules: Sequence[Any], cluster: Cluster, dtype: torch.dtype) -> None:
+    """Raise `ConfigError` if the kernel `name` cannot train the experts `modules` in `dtype` on `cluster`.
+
+    This needs neither weights nor a device, so it can run on any machine. It does not check installed packages.
+    """
+    error = None
+    if name in ("triton", "sonicmoe") and cluster.accelerator == "cpu":
+        error = "it needs a GPU"
+    elif name == "sonicmoe" and _WITHOUT_SONICMOE.search(cluster.accelerator):
+        error = "it needs an NVIDIA GPU of the Hopper generation or later"
+    elif name in ("sonicmoe", "batched_mm"):
+        error = _model_error(name, modules, dtype)
+    if error:
+        raise ConfigError(
+            f"experts.kernel: cannot use {name} on {cluster.accelerator} (cluster {cluster.name}): {error}; "
+            "set experts.kernel: auto"
+        )
+
+
+def _model_error(name: str, modules: Sequence[Any], dtype: torch.dtype) -> str | None:
     """Return why the transformers experts implementation `name` cannot train `modules`, or None if it can."""
     from transformers.integrations import moe, sonicmoe
 
@@ -78,8 +106,12 @@ def _implementation_error(name: str, modules: Sequence[Any]) -> str | None:
             or getattr(module.config, "hidden_act", None) not in sonicmoe.ACT_MAP
         ):
             return f"it does not support the activation function of {type(module).__name__}"
-        if module.down_proj.dtype.itemsize > 2:
-            return f"it needs 16-bit weights, got {module.down_proj.dtype}"
+    return f"it needs 16-bit weights, got {dtype}" if dtype.itemsize > 2 else None
+
+
+def _sonicmoe_load_error() -> str | None:
+    from transformers.integrations import sonicmoe
+
     try:
         sonicmoe.load_sonicmoe_kernel()
     except ImportError as error:

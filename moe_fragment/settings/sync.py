@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 MIN_BUCKET_ELEMENTS, MAX_BUCKETS = 2**24, 8
 """Minimum size and maximum count of the gradient buckets of `sync.overlap_grad_reduce`. Every bucket costs a network
 round trip and a device synchronization."""
+_MAX_DEFAULT_FRAGMENTS = 8
 _COMMON = {"strategy", "preset"}
 _MOMENTUM_WINDOWS = 10
 """`sync.outer.auto_scale` caps the outer momentum m so that the run lasts at least this many times the momentum's
@@ -236,6 +237,12 @@ class SyncConfig(RecipeSection):
         rate = 1 + (given.learning_rate - 1) * momentum / given.momentum
         update = {"learning_rate": round(rate, 3), "momentum": round(momentum, 3), "fit": False}
         return self.model_copy(update={"outer": given.model_copy(update=update)})
+
+    def fragment_count(self, moe_layers: int) -> int:
+        """Return the number of fragments that are synchronized in turn, for a model with this many MoE layers."""
+        return self.fragments or (
+            min(moe_layers, _MAX_DEFAULT_FRAGMENTS) if self.traits.uses_fragments else 1
+        )
 
     def build_codec(self) -> Codec:
         """Build the configured codec. This imports torch."""

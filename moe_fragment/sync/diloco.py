@@ -32,10 +32,10 @@ import torch
 
 from moe_fragment.codecs import Codec
 from moe_fragment.fabric import FAILED, OK, CommitScope, Fabric, FleetError
-from moe_fragment.schema import ConfigError
 from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
 from moe_fragment.sync.divergence_guard import Divergence, Guard
 from moe_fragment.sync.error_feedback import relative_residual_norm, settle_residual
+from moe_fragment.sync.fragments import check_overlap
 from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.sharded.compressed_mean import CompressedMean
@@ -75,13 +75,7 @@ class ParameterSync:
         among: tuple[int, ...] | None = None,
         gradients: Callable[[], list[torch.Tensor]] | None = None,
     ) -> None:
-        if rounds.overlap and rounds.overlap * len(vectors) >= rounds.every:
-            raise ConfigError(
-                f"sync.overlap: expected an overlap below sync.every / sync.fragments = "
-                f"{rounds.every / len(vectors):g} steps, got {rounds.overlap}. "
-                f"The model is split into {len(vectors)} fragment(s), and each must "
-                "finish syncing before the next starts. Lower sync.overlap or raise sync.every"
-            )
+        check_overlap(rounds.overlap, rounds.every, len(vectors))
         self._fabric: Fabric = vectors[0].fabric
         self._rounds = rounds
         self._masters = masters

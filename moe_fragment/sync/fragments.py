@@ -51,6 +51,19 @@ def split(sizes: Mapping[str, int], count: int) -> list[dict[str, int]]:
     return fragments
 
 
+def check_overlap(overlap: int, every: int, fragments: int) -> None:
+    """Raise `ConfigError` if a fragment would still be in transfer when the next one is due.
+
+    Each of the `fragments` is sent once in `every` steps, and stays in transfer for `overlap` steps.
+    """
+    if overlap and overlap * fragments >= every:
+        raise ConfigError(
+            f"sync.overlap: expected an overlap below sync.every / sync.fragments = {every / fragments:g} steps, "
+            f"got {overlap}. The model is split into {fragments} fragment(s), and each must finish syncing before "
+            "the next starts. Lower sync.overlap or raise sync.every"
+        )
+
+
 def max_fragments(sizes: Mapping[str, int]) -> int:
     """Return the maximum number of Streaming DiLoCo fragments for a model.
 

@@ -28,8 +28,6 @@ from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.sharded_state import ShardedState, early_parts
 from moe_fragment.sync.state import Reader, StoredPiece
 
-_MAX_DEFAULT_FRAGMENTS = 8
-
 
 def build_sync_strategy(config: SyncConfig, shards: ShardedState, fabric: Fabric) -> SyncStrategy:
     """Build the strategy that `config` selects. Collective over the cluster.
@@ -299,8 +297,7 @@ def _fragments(config: SyncConfig, layout: ReplicaLayout, group: ReplicaGroup) -
     All clusters need the same number of fragments. If the group is too small to fill that many, empty fragments are
     appended.
     """
-    layers = len(layout.shards.engine.fragmented.placement.layers)
-    wanted = config.fragments or (min(layers, _MAX_DEFAULT_FRAGMENTS) if config.traits.uses_fragments else 1)
+    wanted = config.fragment_count(len(layout.shards.engine.fragmented.placement.layers))
     filled = min(wanted, max_fragments(group.sizes)) if group.experts or not config.fragments else wanted
     parts = split(group.sizes, filled) if filled else []
     return [layout.vector(sizes) for sizes in parts + [{}] * (wanted - filled)]

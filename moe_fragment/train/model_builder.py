@@ -11,11 +11,13 @@ from transformers import CONFIG_MAPPING, AutoModelForCausalLM, PreTrainedTokeniz
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
 from moe_fragment.backends.deepspeed.pipeline.stages import pipeline_layers
 from moe_fragment.backends.deepspeed.tensor_parallel.plan import check_splittable
+from moe_fragment.backends.expert_kernel import check_kernel
 from moe_fragment.data.tokenizer import load_tokenizer, recorded_revisions
 from moe_fragment.models.activation_checkpointing import recompute_layers
 from moe_fragment.models.load_balancing import check_balance
 from moe_fragment.models.materialize import Weights
 from moe_fragment.models.meta_init import DeferredInit, DeferredWeights
+from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.packing import check_packing
 from moe_fragment.models.placement import experts_of, place_model
 from moe_fragment.models.pretrained.config import check_fields
@@ -23,7 +25,10 @@ from moe_fragment.models.pretrained.loading import Pretrained, load_weights
 from moe_fragment.models.router import routers
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.recipe import ModelConfig, Recipe
+from moe_fragment.settings.sync import SyncConfig
+from moe_fragment.sync.fragments import check_overlap, split
 from moe_fragment.topology import Topology
 from moe_fragment.train.base_model import check_same_base, open_base
 
@@ -125,8 +130,8 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
     The weight files of a hub model are checked only if they are already downloaded.
 
     Raises:
-        ConfigError: the model cannot be built or loaded, or does not fit the tokenizer, the fleet or the run's
-            checkpoints.
+        ConfigError: the model cannot be built or loaded, or does not fit the tokenizer, the fleet, the sync
+            settings, the expert kernel or the run's checkpoints.
     """
     base = open_base(recipe)
     check_same_base(recipe, base)
@@ -159,8 +164,28 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
     for name in topology.names:
         if (size := recipe.tensor_parallel_size(name)) > 1:
             check_splittable(model, size, expert_parallel=recipe.local_shares(topology, name) is not None)
+    _check_fragments(model, recipe.sync)
+    experts = [layer.module for layer in expert_layers(model)]
+    dtype = torch.bfloat16 if is_bf16(recipe.deepspeed_config(topology.names[0])) else torch.float32
+    for cluster in topology.clusters:
+        check_kernel(recipe.experts.kernel, experts, cluster, dtype)
     if base is not None and not base.source.needs_download:
         base.open_weights()
+
+
+def _check_fragments(model: Any, sync: SyncConfig) -> None:
+    layers = expert_layers(model)
+    if sync.fragments:
+        # Asynchronous strategies put replicated experts into the trunk's fragments.
+        excluded = () if sync.is_asynchronous else tuple(f"{layer.name}." for layer in layers)
+        sizes = {
+            name: weight.numel()
+            for name, weight in model.named_parameters()
+            if weight.requires_grad and not name.startswith(excluded)
+        }
+        split(sizes, sync.fragments)
+    if not sync.is_asynchronous:
+        check_overlap(sync.overlap, sync.every, sync.fragment_count(len(layers)))
 
 
 def _check_cross_cluster_pipeline(model: Any, recipe: Recipe, topology: Topology) -> None:
