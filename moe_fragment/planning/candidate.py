@@ -47,6 +47,10 @@ class Candidate:
     waiting for its reply."""
     codec: str = "fp32"
     """Encoding of sync payloads, in the notation of `cost_model.wire_bytes`."""
+    error_feedback: bool | None = None
+    """Whether the sync keeps a compression residual. By default, it does if the codec requires one."""
+    outer_momentum: bool | None = None
+    """Whether the outer optimizer has momentum. The default depends on the strategy."""
     early: bool = False
     """Whether the gradient all-reduce overlaps with the last backward pass (`sync.overlap_grad_reduce`)."""
     exchange: ExchangeMode = "tokens"

@@ -56,6 +56,10 @@ class Job(Section):
     """Checkpoint interval in steps. A restart repeats half of it on average."""
     checkpoint_interval_s: float | None = Field(default=None, ge=0, allow_inf_nan=False)
     """Training time between checkpoints. Without this and `checkpoint_every`, plans follow the default of recipes."""
+    saves_periodically: bool = True
+    """Whether the run saves checkpoints before its end. This only affects the estimate of host memory."""
+    reduce_bucket_size: Count | None = None
+    """Gradient elements that ZeRO reduces at a time, if not DeepSpeed's default. This only affects memory."""
     is_pretrained: bool = False
     """Whether training starts from pretrained weights, which masking harms far more than new ones."""
     replica_quantization: ReplicaQuantization = "int8"

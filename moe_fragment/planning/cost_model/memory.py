@@ -1,11 +1,11 @@
 """Estimates the peak memory of a rank.
 
 The estimate covers model states, activations, logits, buffers and the state for cross-cluster synchronization. It
-assumes full-length sequences and counts only tensors. `Memory.fits` leaves a margin for other allocations.
+assumes full-length sequences. `benchmarks/planning/memory.py` compares it with real runs on CPUs.
 
 The estimate has not been checked on a GPU, and has these known errors:
 
-* It is too high for the activations of frozen layers, and for AdamW's temporary tensors on CPUs.
+* It is too high for the activations of frozen layers.
 * It is too low for unfused attention.
 * It is too low for ZeRO-3 without activation checkpointing, where all experts stay gathered until backward.
 """
@@ -28,6 +28,8 @@ from moe_fragment.planning.cost_model.layout import (
     stage_ranks,
     trainable_stages,
 )
+from moe_fragment.planning.cost_model.memory_usage import USABLE_SHARE as USABLE_SHARE
+from moe_fragment.planning.cost_model.memory_usage import Memory as Memory
 from moe_fragment.planning.cost_model.model_state import (
     ModelState,
     expert_parallel_state,
@@ -49,15 +51,13 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
-from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_WHOLE_LOGITS
+from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_WHOLE_LOGITS, gradient_chunk
 
 BUCKET = 500_000_000
 """DeepSpeed's default `reduce_bucket_size`, in elements. DeepSpeed allocates the whole bucket even for a smaller model,
 unless ZeRO-1's bf16 optimizer is used."""
 MAX_LIVE = 1_000_000_000
 """Parameters that ZeRO-3 keeps gathered because they are used again soon (`stage3_max_reuse_distance`, default)."""
-SUB_GROUP = 1_000_000_000
-"""Parameters that ZeRO-3's optimizer updates at a time (`sub_group_size`, default)."""
 MUON_CHUNK = 2**22
 """Elements that Muon orthogonalizes at a time on one rank, unless a single matrix is larger."""
 MUON_WORKSPACE_BYTES = 56.0
@@ -66,89 +66,8 @@ LOADING_BYTES = 8.0
 """Host bytes per element while a parameter is loaded: fp32 copies in the checkpoint's and the model's layout."""
 STACKED_SHARE = 2 / 3
 """Fraction of an expert's parameters in its fused gate and up projection, the larger of its two weight tensors."""
-
-
-USABLE_SHARE = 0.9
-"""Fraction of accelerator memory available for tensors. The rest covers the context, libraries and fragmentation."""
-
-
-@dataclass(frozen=True, kw_only=True)
-class Memory:
-    """The peak memory of one rank in bytes, by component."""
-
-    weights: float
-    """Weights of the trunk and of experts that DeepSpeed partitions, trainable and frozen."""
-    gradients: float
-    masters: float
-    """fp32 master weights; 0 if offloaded."""
-    optimizer: float
-    """Optimizer moments; 0 if offloaded."""
-    expert_weights: float
-    """Weights of this rank's expert-parallel shard."""
-    expert_gradients: float
-    expert_masters: float
-    expert_optimizer: float
-    replicas: float = 0.0
-    """This rank's share of the frozen replicas under `exchange: replicas`."""
-    activations: float
-    """Activations saved for all in-flight micro-batches, plus one recomputed layer if checkpointing is on."""
-    logits: float
-    """Working memory of the cross-entropy loss; last stage only."""
-    exchange_buffers: float
-    """Dispatch and combine buffers of one layer, across and within clusters, or fetched expert weights."""
-    workspace: float
-    """Gathered parameters, reduction buckets, and the activation and parameter gradients of one layer."""
-    step_workspace: float
-    """Temporary memory of the optimizer step, which runs after activations are freed."""
-    offloaded: float
-    """Host memory for offloaded master weights, moments and fp32 gradients: 16 bytes per parameter, 20 under ZeRO-3."""
-    outer_state: float
-    """Host memory for the outer optimizer's global weights and momentum."""
-    error_feedback: float
-    sync_buffers: float
-    """Host memory for the buffers of one in-flight sync, and for the initial transfer of frozen replicas."""
-    staging: float
-    """Host memory for one layer's encoded cross-cluster dispatch and combine messages."""
-    start: float
-    """Peak host memory while weights are loaded, before the other host buffers exist."""
-    updated_parameters: float
-    """Parameters (not bytes) that this rank's optimizer updates."""
-    unified: bool
-    """Whether the rank runs on a CPU, so that device and host memory are the same."""
-
-    @property
-    def states(self) -> float:
-        """Bytes of model state on the accelerator.
-
-        This covers weights, gradients, master weights, optimizer moments and frozen copies of other clusters' experts.
-        """
-        managed = self.weights + self.gradients + self.masters + self.optimizer
-        experts = self.expert_weights + self.expert_gradients + self.expert_masters + self.expert_optimizer
-        return managed + experts + self.replicas
-
-    @property
-    def total(self) -> float:
-        """Peak accelerator bytes: model states plus the larger of the micro-batch and optimizer working sets."""
-        working = self.activations + self.logits + self.exchange_buffers + self.workspace
-        trained = self.states + max(working, self.step_workspace)
-        return max(trained + self._host_buffers, self.start) if self.unified else trained
-
-    @property
-    def host(self) -> float:
-        """Peak host bytes. For a CPU rank this is 0, because `total` includes them."""
-        return 0.0 if self.unified else max(self._host_buffers, self.start)
-
-    def fits(self, site: Site) -> bool:
-        """Return whether a rank of the cluster `site` has enough memory for this estimated peak usage.
-
-        The rank may use all of its host memory, but only 90 % of its accelerator memory.
-        """
-        host = math.inf if site.host_memory_bytes is None else site.host_memory_bytes
-        return self.total <= USABLE_SHARE * site.memory_bytes and self.host <= host
-
-    @property
-    def _host_buffers(self) -> float:
-        return self.offloaded + self.outer_state + self.error_feedback + self.sync_buffers + self.staging
+MMAP_THRESHOLD_BYTES = 2**25
+"""glibc returns freed blocks of at least this size to the operating system. It keeps smaller ones for reuse."""
 
 
 def memory(
@@ -230,6 +149,14 @@ class _Rank:
         return activations.ITEM_BYTES[self.job.dtype]
 
     @property
+    def on_cpu(self) -> bool:
+        return self.site.accelerator == "cpu"
+
+    @property
+    def has_bf16_optimizer(self) -> bool:
+        return uses_bf16_optimizer(self.job.dtype, self.candidate.zero, self.candidate.offload)
+
+    @property
     def logits(self) -> float:
         """Bytes that the loss of one micro-batch needs, excluding the gradient of the head's weight.
 
@@ -297,6 +224,8 @@ class _Rank:
         extra_gradients += 4.0 * count_overlappable(self.job.model) if self.candidate.early else 0.0
         if self.candidate.defer and not self.candidate.local_parallel:
             extra_gradients += 4.0 * stage.sparse * self.experts * trained.one_expert
+        saved = state.masters + state.moments + experts.masters + experts.moments
+        saved += self.outer.copies + self.outer.error_feedback / 2  # The pending residual is not saved.
         return Memory(
             weights=state.weights + frozen,
             gradients=(0.0 if offload and zero > 1 else state.gradients) + extra_gradients,
@@ -311,15 +240,20 @@ class _Rank:
             logits=self.logits if stage.is_last else 0.0,
             exchange_buffers=self.exchange_buffers(stage),
             workspace=self.workspace(stage, trained),
-            step_workspace=self.step_workspace(state, experts, muon_share),
+            step_workspace=max(
+                self.reduction_workspace(stage, trained), self.step_workspace(state, experts, muon_share)
+            ),
             offloaded=(on_host * state.updated + state.masters + state.moments) if offload else 0.0,
             outer_state=self.outer.copies,
             error_feedback=self.outer.error_feedback,
             sync_buffers=self.outer.buffers + self.snapshots,
             staging=self.staged if stage.sparse else 0.0,
+            sync_messages=0.0 if self.outer.copies or self.candidate.early else self.outer.buffers,
+            snapshot=saved if self.job.saves_periodically else 0.0,
+            retained=self.retained(stage, trained) if self.on_cpu else 0.0,
             start=self.start(stage, state.weights + experts.weights, frozen + frozen_shard),
             updated_parameters=state.updated + experts.updated,
-            unified=self.site.accelerator == "cpu",
+            unified=self.on_cpu,
         )
 
     def partitioned_parameters(self, stage: StageLayers, counts: Parameters | TrainableParameters) -> float:
@@ -357,7 +291,7 @@ class _Rank:
             else 0.0
         )
         reading = LOADING_BYTES * max(stack, self.counts.embedding)
-        if self.site.accelerator == "cpu":
+        if self.on_cpu:
             return frozen + max(weights + reading, 2 * weights)
         flat = self.candidate.zero in (1, 2) and frozen + 2 * weights > self.site.memory_bytes
         return max(reading, 2 * weights) if flat else reading
@@ -403,7 +337,7 @@ class _Rank:
             stacks = 1 if self.candidate.recomputes(self.job) else stage.in_flight * stage.sparse
             total += (2 + stacks) * item * (shape.num_experts - self.experts) * self.counts.one_expert
         if self.replicas and self.job.replica_quantization != "none":
-            at_once = 1 if self.site.accelerator == "cpu" else self.replicas
+            at_once = 1 if self.on_cpu else self.replicas
             total += (4 + item) * at_once * STACKED_SHARE * self.counts.one_expert
         for sharded in filter(None, (self.shard_experts, self.replicas if self.width > 1 else 0)):
             ranks = self.width * hit_probability(shape, sharded)
@@ -420,25 +354,75 @@ class _Rank:
             self.tokens * item * 4 * shape.num_heads * shape.head_width,
         )
         total = gradient + (item * self.shard_experts * trained.one_expert if stage.sparse else 0.0)
-        if self.width == 1 or not zero:
+        if not zero or self.has_bf16_optimizer:
             return total
-        shared = self.partitioned_parameters(stage, trained)
-        bf16_optimizer = uses_bf16_optimizer(self.job.dtype, zero, self.candidate.offload)
-        # Host pages are allocated only when they are first written.
-        on_demand = bf16_optimizer or self.site.accelerator == "cpu"
-        total += (4 if bf16_optimizer else item) * (min(BUCKET, shared) if on_demand else BUCKET)
-        if zero >= 2:
-            total += item * self.largest_layer(trained)
-        if zero == 3:
+        allocated, filled = self.bucket_bytes(self.partitioned_parameters(stage, trained))
+        if zero == 1:  # The bucket is allocated now, but filled after the backward pass.
+            return total if self.on_cpu else total + allocated
+        total += allocated + item * self.largest_layer(trained)
+        if zero == 2 and filled < item * self.partitioned_parameters(stage, trained):
+            total += filled  # A full bucket is copied for its all-reduce.
+        if zero == 3 and self.width > 1:
             gathered = self.partitioned_parameters(stage, self.counts)
             total += item * min(gathered, max(self.largest_layer(self.counts), MAX_LIVE))
         return total
 
+    def bucket_bytes(self, parameters: float) -> tuple[float, float]:
+        """Return the allocated and the filled bytes of ZeRO's bucket for reducing the gradients of `parameters`."""
+        size = self.job.reduce_bucket_size or BUCKET
+        item = self.item if self.candidate.zero == 2 else 4
+        filled = item * min(size, parameters)
+        # Host pages are allocated only when they are first written.
+        return filled if self.on_cpu else item * size, filled
+
+    def gradient_tensors(self, stage: StageLayers, trained: TrainableParameters) -> list[tuple[float, float]]:
+        """Group ZeRO's gradients by tensor size. Each pair is (elements of one tensor, elements of the group)."""
+        stack = self.partitioned_experts * trained.one_expert if stage.sparse else 0.0
+        ends = stage.end_parameters(trained, tied=not self.counts.head)
+        return [
+            (min(ends, self.counts.embedding), ends),
+            *((share * stack, stage.sparse * share * stack) for share in (STACKED_SHARE, 1 - STACKED_SHARE)),
+            (trained.one_sparse_layer / 4, stage.layer_parameters(trained, 0)),  # Four attention projections.
+        ]
+
+    def reduction_workspace(self, stage: StageLayers, trained: TrainableParameters) -> float:
+        """Return the temporary bytes for reducing gradients within the cluster after the last backward pass."""
+        zero, shared = self.candidate.zero, self.partitioned_parameters(stage, trained)
+        if not zero:
+            return 0.0
+        if self.has_bf16_optimizer:  # It converts one gradient at a time to fp32.
+            return 4.0 * max(size for size, _ in self.gradient_tensors(stage, trained))
+        allocated, filled = self.bucket_bytes(shared)
+        if zero == 3:
+            return allocated
+        # The bucket is copied for the all-reduce, unless it holds a single slice.
+        copied = filled if self.width > 1 or self.item < 4 else 0.0
+        shard = 0.0 if self.candidate.offload else 4.0 * shared / self.width
+        if zero == 1:  # Gradients move into the bucket, and this rank's shard is then copied out of it.
+            return allocated - filled + max(copied, shard)
+        if self.item < 4:
+            return allocated + copied
+        # In fp32, each micro-batch allocates a new shard after its first all-reduce. The step reorders it into a copy.
+        return max(
+            shard, allocated + max(copied, shard) - (shard if self.candidate.micro_batches == 1 else 0.0)
+        )
+
+    def retained(self, stage: StageLayers, trained: TrainableParameters) -> float:
+        """Return the bytes of small tensors that stay resident on a CPU after they are freed.
+
+        Gradients reuse the memory of activations. Only ZeRO-1 frees all its gradients at once.
+        """
+        is_small = self.item * self.tokens * self.job.model.hidden_size < MMAP_THRESHOLD_BYTES
+        freed = self.saved_activations(stage) if is_small else 0.0
+        if self.candidate.zero != 1 or self.has_bf16_optimizer:
+            return freed
+        groups = self.gradient_tensors(stage, trained)
+        return max(freed, sum(4.0 * total for size, total in groups if 4 * size < MMAP_THRESHOLD_BYTES))
+
     def step_workspace(self, state: ModelState, experts: ModelState, muon_share: float) -> float:
         """Return the bytes of temporary memory that the optimizer step needs.
 
-        Adam needs the square root of its second moments, and Muon needs orthogonalization buffers. ZeRO also makes a
-        flat copy of the gradients, unless DeepSpeed uses `BF16_Optimizer`.
+        The gradient norm and AdamW work on one chunk at a time. Muon needs orthogonalization buffers.
         """
         shape, matrices = self.job.model, 0.0
         if self.job.optimizer == "muon":
@@ -451,13 +435,6 @@ class _Rank:
                 muon_share * state.updated + experts.updated, max(MUON_CHUNK, shape.hidden_size * widest)
             )
         if self.candidate.offload:  # Muon still orthogonalizes on the accelerator.
-            return 4.0 * (experts.updated + muon_share * state.updated) + MUON_WORKSPACE_BYTES * matrices
-        copied = 0.0
-        chunk = min(state.updated, SUB_GROUP) if self.candidate.zero == 3 else state.updated
-        if self.candidate.zero and not uses_bf16_optimizer(
-            self.job.dtype, self.candidate.zero, offload=False
-        ):
-            copied = 4.0 * chunk
-        if self.job.optimizer == "muon":
-            return copied + max(4.0 * (1 - muon_share) * chunk, MUON_WORKSPACE_BYTES * matrices)
-        return max(4.0 * chunk + copied, 4.0 * experts.updated)
+            return 4.0 * muon_share * state.updated + MUON_WORKSPACE_BYTES * matrices
+        chunk = min(state.updated + experts.updated, gradient_chunk(on_cpu=self.on_cpu))
+        return max(8.0 * chunk, MUON_WORKSPACE_BYTES * matrices)

@@ -36,7 +36,8 @@ def outer_copies(candidate: Candidate, cluster: int) -> int:
     if candidate.strategy == "pipeline" or len(candidate.batches) == 1:
         return 0
     strategy = STRATEGIES[candidate.strategy]
-    optimizer = 1 + strategy.momentum  # The global weights and their momentum.
+    has_momentum = strategy.momentum if candidate.outer_momentum is None else candidate.outer_momentum
+    optimizer = 1 + has_momentum  # The global weights and their momentum.
     if strategy.asynchronous:  # Only the server runs the outer optimizer.
         return 1 + (optimizer if cluster == 0 else 0)
     return optimizer if strategy.has_local_steps else 0
@@ -92,8 +93,11 @@ def outer_state(
         buffers += fragment  # The base weights of an in-flight push.
     if cluster == 0 and strategy.asynchronous:
         buffers += clusters * fragment  # Decoded pushes.
+    has_feedback = (
+        bits < FEEDBACK_BELOW_BITS if candidate.error_feedback is None else candidate.error_feedback
+    )
     return OuterState(
         copies=outer_copies(candidate, cluster) * vector,
-        error_feedback=2 * vector if bits < FEEDBACK_BELOW_BITS else 0.0,
+        error_feedback=2 * vector if has_feedback else 0.0,
         buffers=buffers,
     )

@@ -15,6 +15,7 @@ from moe_fragment.launch.remote.ssh import host_of
 from moe_fragment.planning import fleet_of, predict
 from moe_fragment.planning.candidate import Candidate, Engine
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behind
+from moe_fragment.planning.cost_model.memory import Memory
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
@@ -107,10 +108,8 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
             "sequences": candidate.sequences if candidate.layers else candidate.batches[index],
             "layers": candidate.layers[index] if candidate.layers else job.model.num_layers,
             "experts": candidate.pinned[index] + candidate.replicated,
-            "memory_bytes": None if prediction is None else prediction.memory[index].total,
             "has_bytes": site.memory_bytes if math.isfinite(site.memory_bytes) else None,
-            "host_memory_bytes": None if prediction is None else prediction.memory[index].host,
-            "replica_bytes": None if prediction is None else prediction.memory[index].replicas,
+            **_memory_fields(None if prediction is None else prediction.memory[index]),
         }
         for index, (cluster, site) in enumerate(zip(topology.clusters, fleet.sites, strict=True))
     ]
@@ -131,6 +130,13 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         "on_cluster_loss": {name: asdict(loss) for name, loss in forecast.losses.items()},
         "notes": [*notes, *forecast.messages],
     }
+
+
+def _memory_fields(used: Memory | None) -> dict[str, float | None]:
+    if used is None:
+        return dict.fromkeys(("memory_bytes", "host_memory_bytes", "replica_bytes"))
+    device, host = (used.resident, 0.0) if used.unified else (used.total, used.resident)
+    return {"memory_bytes": device, "host_memory_bytes": host, "replica_bytes": used.replicas}
 
 
 def recipe_forecast(recipe: Recipe, job: Job) -> FailureForecast:
@@ -158,9 +164,11 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
         pinned=tuple(len(experts - everywhere) for experts in held),
         replicated=len(everywhere),
         every=sync.every,
-        fragments=sync.fragments or min(8, model.num_layers),
+        fragments=sync.fragment_count(len(layers)),
         overlap=sync.overlap,
         codec=f"{read_codec(sync.codec).bits:g}-bit",
+        error_feedback=sync.error_feedback is not None,
+        outer_momentum=sync.outer.momentum > 0,
         early=sync.early,
         exchange=recipe.experts.exchange,
         exchange_every=recipe.experts.exchange_every,

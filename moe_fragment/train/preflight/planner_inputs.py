@@ -38,8 +38,9 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
     from moe_fragment.train.preflight.data_preview import preview
 
     configuration = configuration_of(recipe)
+    hidden_size = configuration.get_text_config(decoder=True).hidden_size
     deepspeed = resolve_config(
-        recipe.deepspeed, recipe.fleet().names[0], lambda: topology or recipe.fleet()
+        recipe.deepspeed, recipe.fleet().names[0], lambda: topology or recipe.fleet(), hidden_size
     ).config
     train, length = recipe.train, recipe.data.sequence_length
     steps = train.steps or preview(recipe, ())["steps"]  # None if epochs depend on data at other sites
@@ -50,6 +51,8 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
         return Job(
             checkpoint_every=train.checkpoint_every or None,
             checkpoint_interval_s=train.checkpoint_interval_s,
+            saves_periodically=train.checkpoints_by_time or bool(train.checkpoint_every),
+            reduce_bucket_size=int(deepspeed["zero_optimization"].get("reduce_bucket_size") or 0) or None,
             model=shape_of(configuration, recipe.model),
             sequence_length=length,
             batch=train.batch,

@@ -67,8 +67,8 @@ def estimate_requirements(
         ends = (is_first or (is_last and tied)) * trained.embedding + is_last * trained.head
         estimates[name] = {
             "states": used.states,
-            "accelerator": used.total,
-            "host": used.total if used.unified else used.host,
+            "accelerator": used.resident if used.unified else used.total,
+            "host": used.resident,
             "least": max(used.start, used.states if used.unified else 0.0),
             "checkpoint": _checkpoint_bytes(in_layers, muon_share=float(job.optimizer == "muon"))
             + _checkpoint_bytes(ends)

@@ -12,7 +12,7 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.catalogue import models
 from moe_fragment.planning.cost_model import activations
 from moe_fragment.planning.cost_model.layout import dispatched_tokens, expert_rows, stages
-from moe_fragment.planning.cost_model.memory import MUON_CHUNK, Memory, memory
+from moe_fragment.planning.cost_model.memory import BUCKET, MUON_CHUNK, Memory, memory
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
@@ -101,7 +101,7 @@ def test_muon_keeps_one_moment_for_decoder_layers(spread: bool) -> None:
     }
     inside = counts.total - counts.embedding - counts.head - counts.last_norm
     assert result["adamw"].states - result["muon"].states == pytest.approx(4 * inside / 8)
-    assert result["muon"].step_workspace < result["adamw"].step_workspace
+    assert result["muon"].total < result["adamw"].total
     assert MUON_CHUNK == distributed_muon.ROUND_ELEMENTS
 
 
@@ -110,7 +110,7 @@ def test_zero_2_is_within_deepspeeds_estimate() -> None:
     # accumulation does not keep.
     total, result = count(LLAMA_3_8B).total, rank_memory(LLAMA_3_8B, zero=2)
     estimate = 2 * total + 18 * total / 8
-    assert result.states < estimate < result.states + result.step_workspace
+    assert result.states < estimate < result.states + result.workspace
 
 
 def test_zero_2_offloaded() -> None:
@@ -118,7 +118,7 @@ def test_zero_2_offloaded() -> None:
     total, result = count(LLAMA_3_8B).total, rank_memory(LLAMA_3_8B, zero=2, offload=True)
     assert result.states == 2 * total
     assert result.host == pytest.approx(16 * total / 8)
-    assert result.step_workspace == 0
+    assert result.step_workspace == 2 * 2 * BUCKET  # the bf16 bucket and its copy
 
 
 def test_host_memory_during_loading() -> None:
@@ -337,6 +337,30 @@ def test_expert_parallel_shards_are_not_partitioned_again() -> None:
     assert (
         rank_memory(SMALL, 16, local_parallel=True).expert_weights == 2 * 4 * counts.one_expert
     )  # half have none
+
+
+@pytest.mark.parametrize("accelerator", ["cpu", "gpu"])
+def test_checkpoint_snapshot_is_counted_but_not_required(accelerator: str) -> None:
+    candidate = Candidate(strategy="diloco", batches=(8, 8), pinned=(0, 0))
+    saving, plain = (
+        memory(
+            Job(model=LLAMA_3_8B, sequence_length=256, batch=16, saves_periodically=saves),
+            site(1, accelerator),
+            candidate,
+            experts_held=0,
+            cluster=0,
+        )
+        for saves in (True, False)
+    )
+    assert saving.resident - plain.resident == pytest.approx((12 + 8) * count(LLAMA_3_8B).total)
+    assert (saving.total, saving.host) == (plain.total, plain.host)
+
+
+def test_smaller_reduction_bucket_saves_memory() -> None:
+    job, candidate = single_cluster(LLAMA_3_8B, zero=3)
+    job = job.model_copy(update={"reduce_bucket_size": 1000})
+    small = memory(job, site(), candidate, experts_held=0, cluster=0)
+    assert rank_memory(LLAMA_3_8B, zero=3).total - small.total == pytest.approx(4 * (BUCKET - 1000))
 
 
 def test_cpu_ranks_have_unified_memory() -> None:

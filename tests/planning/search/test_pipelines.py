@@ -63,7 +63,9 @@ def test_memory_limits_the_fast_clusters_layers() -> None:
 def test_zero_sharding_is_used_if_stages_are_impossible() -> None:
     """The clusters' rank counts have no common divisor."""
     dense = job(
-        model={**DEEP, "num_experts": 1, "top_k": 1, "moe_intermediate_size": 16384}, sequence_length=256
+        model={**DEEP, "num_experts": 1, "top_k": 1, "moe_intermediate_size": 16384},
+        sequence_length=256,
+        reduce_bucket_size=250_000_000,
     )
     room = 2.5 * count(dense.model).total
     row = row_of(fleet(site("a", ranks=8, memory_bytes=room), site("b", ranks=7, memory_bytes=room)), dense)

@@ -130,3 +130,36 @@ def test_automatic_overlap_is_reported(tmp_path: Path) -> None:
 def test_missing_gpus_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="2 ranks need a GPU each, this machine has 0"):
         dry_run_report(write_recipe(tmp_path, "h100"))
+
+
+def test_memory_follows_the_sync_and_checkpoint_settings(tmp_path: Path) -> None:
+    path = write_recipe(tmp_path)
+    trunk = count(job_from_recipe(Recipe.load(path)).model).trunk
+
+    def host(*settings: str) -> float:
+        base = ["sync={strategy: diloco, codec: int8}", "train.checkpoint_every=0"]
+        return estimate_requirements(Recipe.load(path, [*base, *settings]), ["bob"])["bob"]["host"]
+
+    plain = host()
+    assert host("sync.error_feedback=0.9") - plain == pytest.approx(8 * trunk)
+    assert plain - host("sync.outer.momentum=0") == pytest.approx(4 * trunk)
+    assert host("sync.strategy=streaming_diloco") < plain < host("train.checkpoint_every=1")
+
+
+@pytest.mark.parametrize(
+    ("accelerator", "setting", "message"),
+    [
+        ("cpu", "experts.kernel=triton", r"triton on cpu \(cluster ada\): it needs a GPU"),
+        ("h100", "experts.kernel=triton", r"triton on cpu \(cluster bob\)"),
+        ("A100-SXM-80", "experts.kernel=sonicmoe", "Hopper generation"),
+        ("h100", "experts.kernel=sonicmoe", "16-bit weights"),
+        ("cpu", "sync={strategy: streaming_diloco, fragments: 50}", "sync.fragments: expected at most"),
+        ("cpu", "sync={strategy: decoupled, fragments: 50}", "sync.fragments: expected at most"),
+        ("cpu", "sync={strategy: streaming_diloco, every: 4, overlap: 2}", "expected an overlap below"),
+    ],
+)
+def test_settings_that_would_fail_after_startup(
+    tmp_path: Path, accelerator: str, setting: str, message: str
+) -> None:
+    with pytest.raises(ConfigError, match=message):
+        dry_run_report(write_recipe(tmp_path, accelerator), [setting, "experts.exchange=local"])
