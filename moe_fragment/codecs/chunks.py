@@ -9,7 +9,10 @@ from collections.abc import Iterator
 import torch
 
 CHUNK_ELEMENTS = 1 << 18
-"""Smaller chunks spend more time dispatching operators, and larger ones miss the cache."""
+"""Smaller chunks spend more time dispatching operators, and larger ones miss the cache.
+
+It must be a multiple of `moe_fragment.sync.norms.CHUNK`, so that results do not depend on it.
+"""
 ACCELERATOR_CHUNK_ELEMENTS = 1 << 24
 """An accelerator pays kernel launches for each chunk, so its chunks only bound each fp32 buffer, to 64 MiB."""
 

@@ -9,7 +9,6 @@ from typing import Any
 import torch
 
 from moe_fragment.codecs.chunks import chunk_size, chunks
-from moe_fragment.codecs.cpu_kernels import kernels_for
 from moe_fragment.fabric import Transfer
 from moe_fragment.sync.merge import DivideBy
 from moe_fragment.sync.norms import SquareNorms
@@ -93,11 +92,7 @@ class DiLoCoFragment:
         for chunk in self.vector.chunks:
             outer = self._load(self.outer, chunk)
             with staged(out[chunk.span], self._device, read=False) as delta:
-                weights = self.vector.read(buffers, chunk)
-                if kernels := kernels_for(outer, weights, delta):
-                    norms.add_squares(kernels.subtract(outer, weights, delta))
-                    continue
-                for span, local in chunks(weights):
+                for span, local in chunks(self.vector.read(buffers, chunk)):
                     norms.add(0, torch.sub(outer[span], local, out=delta[span]))
                     norms.add(1, outer[span])
         return norms.totals()
@@ -147,17 +142,14 @@ class DiLoCoFragment:
         """
         if optimizer.overrides_step:
             return optimizer.step_in_place(self.outer, velocity, mean)
-        if not optimizer.momentum:
-            velocity = None
-        elif velocity is None:
-            velocity = self.vector.empty().fill_(-0.0)  # unlike 0, it changes no bit of the first gradient
+        result = None if not optimizer.momentum else self.vector.empty() if velocity is None else velocity
         for chunk in self.vector.chunks:
             with staged(self.outer[chunk.span], self._device) as outer:
                 before = None if velocity is None else self._load(velocity, chunk)
                 after = optimizer.step_in_place(outer, before, self._load(mean, chunk))
-            if velocity is not None and after is not None:
-                velocity[chunk.span].copy_(after)
-        return velocity
+            if result is not None and after is not None:
+                result[chunk.span].copy_(after)
+        return result
 
     def update_local_weights(self, masters: Sequence[torch.Tensor], mix: float) -> None:
         """Set `masters` to `mix` x local + (1 - `mix`) x global weights. Collective over the cluster."""

@@ -9,7 +9,6 @@ import torch
 
 from moe_fragment.codecs import Codec, ErrorFeedback
 from moe_fragment.codecs.chunks import chunk_buffer, chunks
-from moe_fragment.codecs.cpu_kernels import kernels_for
 from moe_fragment.sync.norms import SquareNorms
 
 
@@ -46,11 +45,7 @@ class EncodedUpdate:
             decoded = _dense_chunks(self.indices, self.values, update)
         else:
             decoded = self._codec.decode_chunks(self.payload, len(update))
-        kernels = kernels_for(update, self._input)
         for span, sent in decoded:
-            if kernels:
-                norms.add_squares(kernels.split_error(self._input[span], sent, update[span]))
-                continue
             error, out = self._input[span].sub_(sent), update[span]
             norms.add(0, error)
             norms.add(1, torch.add(error, sent, out=out))

@@ -15,7 +15,6 @@ import torch
 
 from moe_fragment.codecs import Codec
 from moe_fragment.codecs.chunks import chunk_buffer, chunks
-from moe_fragment.codecs.cpu_kernels import kernels_for
 from moe_fragment.sync.error_feedback import EncodedUpdate
 from moe_fragment.sync.norms import square_norm
 
@@ -70,20 +69,17 @@ def _sum_dense(codec: Codec, terms: _Terms, out: torch.Tensor) -> None:
     ]
     partial = codec.scratch.get("partial sum", step, torch.float32, out.device)
     wide = codec.scratch.get("wide terms", 2 * step, torch.float64, out.device).view(2, step)
-    kernels = kernels_for(out)
     for _, chunk in chunks(out, step):
-        total: torch.Tensor | None = None
+        total, (wide_total, wide_term) = None, wide[:, : len(chunk)]
         for source, (_, share) in zip(sources, terms, strict=True):
             # Only the last addition may write to `out`, which can hold one of the terms.
             target, term = chunk if source is sources[-1] else partial[: len(chunk)], next(source)[1]
-            if kernels:
-                total = kernels.add_weighted(total, term, share, target)
-            elif total is None:
+            if total is None:
                 total = torch.mul(term, share, out=target).add_(0.0)  # turns -0 into 0
             else:
                 # Only some devices fuse the multiplication and addition. In fp64 this makes no difference, because
                 # the product of two fp32 numbers is exact.
-                alpha, (wide_total, wide_term) = float(np.float32(share)), wide[:, : len(chunk)]
+                alpha = float(np.float32(share))
                 total = target.copy_(wide_total.copy_(total).add_(wide_term.copy_(term), alpha=alpha))
 
 

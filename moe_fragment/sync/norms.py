@@ -5,7 +5,6 @@ from __future__ import annotations
 import torch
 
 from moe_fragment.codecs.chunks import chunks
-from moe_fragment.codecs.cpu_kernels import kernels_for
 
 CHUNK = 1 << 15
 """Number of elements converted to fp64 at a time on a CPU: 256 KiB, which fits in cache."""
@@ -14,7 +13,7 @@ CHUNK = 1 << 15
 class SquareNorms:
     """Accumulates the squared L2 norms of `count` vectors that arrive in parts, in fp64 in a fixed order.
 
-    The result's last bits depend on the device and on the parts' lengths.
+    On a CPU, the result does not depend on the parts' lengths if all but the last are multiples of `CHUNK`.
     """
 
     def __init__(self, count: int, device: torch.device) -> None:
@@ -32,19 +31,11 @@ class SquareNorms:
                 self._on_device[index].add_(wide.dot(wide))
             return
         terms, wide = self._terms[index], self._wide
-        if kernels := kernels_for(part):
-            terms.append(kernels.square_norm(part))
-            return
         whole, rest = divmod(part.numel(), CHUNK)
         *full, last = part.split_with_sizes([CHUNK] * whole + [rest])
         terms += [wide.copy_(chunk).dot(wide).item() for chunk in full]
         if rest:
             terms.append(wide[:rest].copy_(last).dot(wide[:rest]).item())
-
-    def add_squares(self, squares: list[float]) -> None:
-        """Add the next part of each CPU vector, given those parts' squared norms."""
-        for terms, square in zip(self._terms, squares, strict=True):
-            terms.append(square)
 
     def totals(self) -> list[float]:
         """Return the squared norm of each vector."""

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 import torch
 
 from moe_fragment.codecs.chunks import chunk_buffer, chunks, scalar
-from moe_fragment.codecs.cpu_kernels import kernels_for
 
 
 @dataclass(frozen=True)
@@ -54,14 +53,6 @@ class OuterSGD:
     def _update(
         self, weights: torch.Tensor, velocity: torch.Tensor | None, gradient: torch.Tensor
     ) -> torch.Tensor | None:
-        if (
-            velocity is not None
-            and self.momentum
-            and self.nesterov
-            and (kernels := kernels_for(weights, velocity, gradient))
-        ):
-            kernels.nesterov_step(weights, velocity, gradient, self.learning_rate, self.momentum)
-            return velocity
         first, buffer = velocity is None, chunk_buffer(weights)
         if not self.momentum:
             velocity = None

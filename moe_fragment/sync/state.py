@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 import torch
 
 from moe_fragment.codecs.chunks import chunk_size, chunks
-from moe_fragment.codecs.cpu_kernels import kernels_for
 from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.sharded.vector import ShardedVector
 
@@ -68,8 +67,6 @@ def checksum(values: torch.Tensor, first: int) -> int:
     multiplied by its position in that vector. The products are summed modulo 2**64. Adding the checksums of all slices
     therefore gives the checksum of the whole vector.
     """
-    if kernels := kernels_for(values):
-        return kernels.checksum(values, first)
     step = min(chunk_size(len(values), values.device), _MAX_CHECKSUM_CHUNK)
     positions = torch.arange(first + 1, first + 1 + step, device=values.device)
     products, total = torch.empty_like(positions), positions.new_zeros(())

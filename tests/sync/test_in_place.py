@@ -25,6 +25,7 @@ ROUNDS = Rounds(every=1, outer=OuterSGD(0.7, 0.9), mix=0.3, check_every=1)
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert chunks.CHUNK_ELEMENTS % norms.CHUNK == 0
     monkeypatch.setattr(chunks, "CHUNK_ELEMENTS", 1024)
     monkeypatch.setattr(norms, "CHUNK", 256)
     monkeypatch.setattr(redistribution, "ROUND_ELEMENTS", 999)

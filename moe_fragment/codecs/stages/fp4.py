@@ -13,25 +13,17 @@ from moe_fragment.codecs.block_format import BlockFormat
 from moe_fragment.codecs.blocks import (
     block_absmax,
     inverse,
-    read_floats,
     scale_blocks,
-    write_floats,
 )
 from moe_fragment.codecs.chunks import scalar
-from moe_fragment.codecs.cpu_kernels import kernels_for, kernels_on
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.codecs.stage import Decoder, stage
-from moe_fragment.settings.codec_stages import SCALE_BYTES, Fp4Options
+from moe_fragment.codecs.stage import stage
+from moe_fragment.settings.codec_stages import Fp4Options
 
 _LAST_ZERO = 2 * (127 - 7) - 1
 """Bits 22 to 29 of the largest fp32 number that rounds to zero, which is just below 2**-7."""
 _SIGN_AND_EXPONENT = -0x8000 | 0x1C00
 """An int16 mask for the sign and the three lowest exponent bits of an fp16 number."""
-
-
-def codes_and_scale(payload: torch.Tensor) -> tuple[torch.Tensor, float]:
-    """Split a payload with a single scale into (packed codes, scale). Raise ValueError if the scale is not finite."""
-    return payload[SCALE_BYTES:], read_floats(payload[:SCALE_BYTES], "scales").item()
 
 
 @stage("fp4")
@@ -46,22 +38,6 @@ class Fp4(BlockFormat, Fp4Options):
 
     def table(self, values: torch.Tensor) -> torch.Tensor:
         return block_absmax(values, self.block)
-
-    def encode_with_table(
-        self, values: torch.Tensor, table: torch.Tensor, out: torch.Tensor, scratch: Scratch, seed: int
-    ) -> None:
-        if self.block is None and (kernels := kernels_for(values)):
-            write_floats(table.view(-1), out[:SCALE_BYTES])
-            kernels.encode_fp4(values, inverse(table).item(), out[SCALE_BYTES:])
-        else:
-            super().encode_with_table(values, table, out, scratch, seed)
-
-    def decoder(self, payload: torch.Tensor, size: int, scratch: Scratch) -> Decoder:
-        kernels = kernels_on(payload.device, size) if self.block is None else None
-        if kernels is None:
-            return super().decoder(payload, size, scratch)
-        packed, scale = codes_and_scale(payload)
-        return lambda span, out: kernels.decode_fp4(packed[self._bytes(span)], scale, out)
 
     def quantize(
         self,

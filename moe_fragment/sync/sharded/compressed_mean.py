@@ -15,8 +15,6 @@ import torch
 from moe_fragment.codecs import Codec, ErrorFeedback, NonFiniteError
 from moe_fragment.codecs.block_format import BlockFormat
 from moe_fragment.codecs.chunks import chunks
-from moe_fragment.codecs.cpu_kernels import CpuKernels, kernels_for
-from moe_fragment.codecs.stages.fp4 import Fp4, codes_and_scale
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.sync.error_feedback import EncodedUpdate, settle_residual
 from moe_fragment.sync.merge import DivideBy, decoded_mean
@@ -27,12 +25,6 @@ from moe_fragment.sync.sharded.vector import Chunk, ShardedVector
 
 ChunkReader = Callable[[Chunk], torch.Tensor]
 """Returns the values of one of this rank's chunks, on any device."""
-
-
-def _absmax(values: torch.Tensor) -> torch.Tensor:
-    if kernels := kernels_for(values):
-        return values.new_tensor(kernels.absmax(values))
-    return torch.stack(values.aminmax()).cpu().abs().max()
 
 
 class CompressedMean:
@@ -133,7 +125,8 @@ class CompressedMean:
         by_rank = torch.zeros(group.local_ranks, len(self.vector.rails.intervals), dtype=torch.float32)
         largest = by_rank[group.local_rank]
         for chunk in own:
-            largest[chunk.rail] = largest[chunk.rail].maximum(_absmax(self._load(source, chunk)))
+            extremes = torch.stack(self._load(source, chunk).aminmax()).cpu()
+            largest[chunk.rail] = largest[chunk.rail].maximum(extremes.abs().max())
         largest = group.cluster_sum(by_rank).amax(0)
         if not math.isfinite(largest.max()):
             raise NonFiniteError("cannot encode a vector that contains NaN or infinity")
@@ -178,13 +171,8 @@ class CompressedMean:
         for cluster in senders:
             if cluster != this:
                 others[cluster], received[cluster] = self._router.split(group, received[cluster]), empty
-        fused = this in senders and type(self._codec.values) is Fp4 and payloads.has_one_scale(self._codec)
         for chunk in self.vector.chunks:
             mean = self._load(update, chunk)
-            if fused and (kernels := kernels_for(mean)):
-                encoded = {cluster: parts[chunk.index] for cluster, parts in (others | {this: sent}).items()}
-                yield chunk, self._fp4_mean(kernels, encoded, weights, chunk, mean)
-                continue
             terms: dict[int, torch.Tensor | EncodedUpdate] = {
                 cluster: parts[chunk.index].to(self._device) for cluster, parts in others.items()
             }
@@ -192,23 +180,6 @@ class CompressedMean:
                 terms[this] = self._decode_own(sent[chunk.index].to(self._device), chunk, mean)
             yield chunk, decoded_mean(self._codec, terms, weights, len(mean), divide_by, out=mean)
         self._release_scratch()
-
-    def _fp4_mean(
-        self,
-        kernels: CpuKernels,
-        encoded: Mapping[int, torch.Tensor],
-        weights: Mapping[int, float],
-        chunk: Chunk,
-        update: torch.Tensor,
-    ) -> torch.Tensor:
-        """Overwrite `update` with the weighted mean of the clusters' fp4 payloads, and record the compression error."""
-        order, total_weight = sorted(encoded), sum(weights[cluster] for cluster in encoded)
-        terms = [(*codes_and_scale(encoded[cluster]), weights[cluster] / total_weight) for cluster in order]
-        pending = None if self.feedback is None else self.feedback.pending
-        codec_input = update if pending is None else pending[chunk.span]
-        squares = kernels.sum_fp4(terms, order.index(self.vector.fabric.cluster), codec_input, update)
-        self.squares = [total + square for total, square in zip(self.squares, squares, strict=True)]
-        return update
 
     def _decode_own(self, payload: torch.Tensor, chunk: Chunk, update: torch.Tensor) -> EncodedUpdate:
         pending = None if self.feedback is None else self.feedback.pending
