@@ -176,7 +176,15 @@ def build_engine(
     slices: Slices = {}
     overlap = full_config.pop("tensor_parallel", {}).get("tp_overlap_comm", False)
     if (tensor_ranks := tensor_parallel_size(config)) > 1:
-        slices = split_model(model, weights, tensor_ranks, overlap=overlap, device=device, dtype=dtype)
+        slices = split_model(
+            model,
+            weights,
+            tensor_ranks,
+            overlap=overlap,
+            device=device,
+            dtype=dtype,
+            skip_trainable=skip_trainable,
+        )
     partitions = config["zero_optimization"]["stage"] == 3
     materialize(
         model,

@@ -11,6 +11,10 @@ from transformers import AutoModelForCausalLM
 
 from moe_fragment.export import export
 from moe_fragment.observe import RunLog
+from moe_fragment.planning.cost_model.memory import memory
+from moe_fragment.planning.fleet import Site
+from moe_fragment.train.preflight.dry_run import candidate_of
+from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 from tests.fleet.faults import Drop
 from tests.fleet.finetuning import LORA, finetune_recipe, save_base
 from tests.fleet.moves import Layout, check_resume_across_layouts
@@ -187,3 +191,40 @@ def test_resume_across_layouts(fleets, tmp_path):
         Layout((4, 2), "tensor2-zero2-fp32", spread=True),
     )
     check_resume_across_layouts(fleets, tmp_path, layouts, config=TIED)
+
+
+def held_bytes(rank, recipe):
+    """Return the bytes of this rank's weights, its master weights, and the activations that one step saves."""
+    with runs.run_on(rank, recipe) as run:
+        backend, saved = run.fleet.backend, {}
+        weights = (
+            [*backend.module.parameters(), *backend.split_weights.parameters.values()]
+            if not rank.place.cluster
+            else []
+        )
+
+        def record(tensor):
+            saved[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
+            return tensor
+
+        with torch.autograd.graph.saved_tensors_hooks(record, lambda tensor: tensor):
+            run.step()
+        for weight in weights:
+            saved.pop(weight.untyped_storage().data_ptr(), None)
+        masters = run.fleet._loop.executor.shards.masters()
+        return *(sum(tensor.nbytes for tensor in tensors) for tensors in (weights, masters)), sum(
+            saved.values()
+        )
+
+
+@slow
+def test_dry_run_counts_what_a_rank_holds(fleets, tmp_path):
+    config = {"hidden_size": 128, "head_dim": 32, "num_hidden_layers": 6, "first_k_dense": 1}
+    recipe = with_tensor_parallelism(runs.recipe_for(tmp_path, config=config))
+    weights, masters, activations = map(max, *fleets(2, 1).run(held_bytes, recipe)[0])
+    job = job_from_recipe(runs.load(recipe))
+    site = Site(name="ada", ranks=2, accelerator="cpu", flops=1.0, flops_source="")
+    estimate = memory(job, site, candidate_of(runs.load(recipe), job).of(0), experts_held=3, cluster=0)
+    print(f"MEMORY {estimate.weights / weights:.3f} {estimate.activations / activations:.3f}")
+    assert (estimate.weights, estimate.masters) == pytest.approx((weights, masters), rel=0.01)
+    assert estimate.activations == pytest.approx(activations, rel=0.15)

@@ -33,12 +33,19 @@ class _SubmoduleWeights:
 
 
 def split_model(
-    model: Any, weights: Weights | None, size: int, *, overlap: bool, device: torch.device, dtype: torch.dtype
+    model: Any,
+    weights: Weights | None,
+    size: int,
+    *,
+    overlap: bool,
+    device: torch.device,
+    dtype: torch.dtype,
+    skip_trainable: bool,
 ) -> Slices:
     """Load the projections of a model from `fragment()`, and split them over groups of `size` consecutive ranks.
 
     The slices become unregistered attributes, so that ZeRO does not treat them as replicas. `overlap` is AutoTP's
-    `tp_overlap_comm`. Collective over the cluster.
+    `tp_overlap_comm`, and the other options are those of `materialize`. Collective over the cluster.
     """
     parallel = TensorParallel(dist.get_rank() % size, size, dist.new_subgroups(size)[0])
     autotp.set_autotp_mode(training=True)
@@ -51,7 +58,7 @@ def split_model(
             _split_adapter(linear, dimension, parallel)
             linear, path = linear.base_layer, f"{path}.base_layer"
         source = None if weights is None else _SubmoduleWeights(weights, path)
-        materialize(linear, source, device=device, dtype=dtype)
+        materialize(linear, source, device=device, dtype=dtype, skip_trainable=skip_trainable)
         shapes = {attribute: whole.shape for attribute, whole in linear.named_parameters()}
         layer = (autotp.LinearLayer if dimension == COLUMN else autotp.LinearAllreduce)(
             linear, parallel.group
