@@ -20,7 +20,7 @@ import math
 from collections.abc import Sequence
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.checkpoints import interval_steps, resume_s, save_s
+from moe_fragment.planning.cost_model.checkpoints import interval_steps, pause_s, resume_s, save_s
 from moe_fragment.planning.cost_model.cluster_loss import cluster_loss
 from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
 from moe_fragment.planning.cost_model.memory import Memory
@@ -62,14 +62,18 @@ def policy_goodputs(
 
     Both include the pauses for saving checkpoints.
     """
-    pause_s = save_s(job, fleet, candidate)
-    every = interval_steps(job, fleet, candidate, step_s, pause_s)
-    mean_s = step_s + pause_s / every
+    every = interval_steps(job, fleet, candidate, step_s)
+    mean_s = step_s + pause_s(job, fleet, candidate, step_s) / every
     training = step_s / mean_s
     if not fleet.interruptions_per_hour:
         return training, training
     loading_s = max(resume_s(job, fleet, candidate, index) for index in range(len(fleet.sites)))
-    restart = restart_goodput(fleet, mean_s, every, loading_s + full_transfer_s(job, fleet, candidate))
+    writing_s = min(
+        save_s(job, fleet, candidate), (every - 1) * mean_s
+    )  # until then, a checkpoint is unusable
+    restart = restart_goodput(
+        fleet, mean_s, every, writing_s + loading_s + full_transfer_s(job, fleet, candidate)
+    )
     elastic = restart if len(fleet.sites) == 1 else elastic_goodput(fleet, candidate, mean_s, job, memory)
     return training * restart, training * elastic
 

@@ -1,6 +1,7 @@
 """How often a run saves checkpoints, and how long saving and loading them takes.
 
-The rates are those of one CPU core. Storage is assumed to keep up with all ranks.
+`benchmarks.fault_tolerance.checkpoints` measured the rates on one CPU core. Storage is assumed to keep up with all
+ranks, and host memory to hold their snapshots.
 """
 
 from __future__ import annotations
@@ -17,31 +18,33 @@ from moe_fragment.planning.job import Job
 from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.settings.train import MAX_INTERVAL_S, MAX_OVERHEAD, MIN_INTERVAL_S
 
-SAVE_S = 1 / 0.35e9
-"""Seconds per byte for which a rank blocks to write, flush and hash its files. Measured: 0.3 to 0.4 GB/s."""
-VERIFY_S = 1e-9
-"""Approximate seconds per byte to read and hash a checkpoint."""
-INITIALIZE_S = 9.5e-9
-"""Measured seconds per parameter of random initialization, which also precedes a resume."""
+SNAPSHOT_S = 1 / 3.2e9
+"""Seconds per byte for which a rank blocks to copy its state to host buffers."""
+SAVE_S = 1 / 0.18e9
+"""Seconds per byte that a rank needs to write and hash its file."""
+VERIFY_S = 1 / 0.9e9
+"""Seconds per byte to read and verify a checkpoint."""
 SHORT_RUN_SAVES = 8
 """Checkpoints per run, or between two failures, if that time is too short for the longest default interval."""
 
 
 def save_s(job: Job, fleet: Fleet, candidate: Candidate) -> float:
-    """Return the seconds for which one checkpoint pauses training. The slowest rank of the fleet decides."""
+    """Return the seconds that it takes to write one checkpoint. The slowest rank of the fleet decides."""
     return SAVE_S * max(_checkpoint_bytes(job, fleet, candidate, i)[1] for i in range(len(fleet.sites)))
 
 
-def resume_s(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -> float:
-    """Return the seconds that a restarted cluster needs to load its own checkpoint.
+def pause_s(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> float:
+    """Return the seconds for which a periodic checkpoint pauses training.
 
-    Under ZeRO-3, each rank initializes all of the cluster's parameters and verifies all of its files.
+    Training waits for the snapshot. It also waits for a write that is unfinished one step before the next checkpoint.
     """
-    total, per_rank = _checkpoint_bytes(job, fleet, candidate, cluster)
-    if candidate.zero < 3 or not total:
-        return VERIFY_S * per_rank
-    initialized = 0.0 if job.is_pretrained else _parameters(job, candidate, cluster)
-    return VERIFY_S * total + INITIALIZE_S * initialized
+    write_s, steps = save_s(job, fleet, candidate), interval_steps(job, fleet, candidate, step_s)
+    return write_s * SNAPSHOT_S / SAVE_S + max(0.0, write_s - (steps - 1) * step_s)
+
+
+def resume_s(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -> float:
+    """Return the seconds that a restarted cluster needs to load its own checkpoint. Each rank reads only its part."""
+    return VERIFY_S * _checkpoint_bytes(job, fleet, candidate, cluster)[1]
 
 
 def peer_restore_s(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -> float:
@@ -58,27 +61,24 @@ def peer_restore_s(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -
     return save_s(job, fleet, candidate) + total * byte_s + resume_s(job, fleet, candidate, cluster)
 
 
-def interval_s(job: Job, fleet: Fleet, step_s: float, pause_s: float) -> float | None:
-    """Return the `train.checkpoint_interval` that a plan assumes, or None if the job saves only by step count.
-
-    `pause_s` is the duration of one save.
-    """
+def interval_s(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> float | None:
+    """Return the `train.checkpoint_interval` that a plan assumes, or None if the job saves only by step count."""
     if job.checkpoint_every or job.checkpoint_interval_s is not None:
         return job.checkpoint_interval_s
     run_s = (job.tokens or math.inf) / job.tokens_per_step * step_s
     if rate := fleet.interruptions_per_hour:
         run_s = min(run_s, 3600 / rate)
-    return math.ceil(
-        max(MIN_INTERVAL_S, min(run_s / SHORT_RUN_SAVES, MAX_INTERVAL_S), pause_s / MAX_OVERHEAD)
-    )
+    shortest_s = save_s(job, fleet, candidate) * max(1.0, SNAPSHOT_S / SAVE_S / MAX_OVERHEAD)
+    return math.ceil(max(MIN_INTERVAL_S, min(run_s / SHORT_RUN_SAVES, MAX_INTERVAL_S), shortest_s))
 
 
-def interval_steps(job: Job, fleet: Fleet, candidate: Candidate, step_s: float, pause_s: float) -> int:
-    """Return the number of steps between two checkpoints. `pause_s` is the duration of one save."""
-    seconds = interval_s(job, fleet, step_s, pause_s)
+def interval_steps(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> int:
+    """Return the number of steps between two checkpoints."""
+    seconds = interval_s(job, fleet, candidate, step_s)
     if seconds is None:
         assert job.checkpoint_every is not None
         return job.checkpoint_every
+    seconds = max(seconds, save_s(job, fleet, candidate) + step_s)  # the timer waits for the previous write
     stride = steps_between_votes(candidate)
     steps = math.ceil(max(1, math.ceil(seconds / step_s / stride)) * stride)
     return min(steps, job.checkpoint_every or steps)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from moe_fragment.planning.cost_model.availability import needs_all_clusters
-from moe_fragment.planning.cost_model.checkpoints import interval_steps, peer_restore_s
+from moe_fragment.planning.cost_model.checkpoints import interval_steps, peer_restore_s, save_s
 from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
@@ -291,9 +291,9 @@ def _failures(best: PlanRow) -> Iterator[str]:
 
 
 def _checkpoints(best: PlanRow) -> Iterator[str]:
-    if best.save_s < 1:
+    if save_s(best.job, best.fleet, best.candidate) < 1:
         return
-    steps = interval_steps(best.job, best.fleet, best.candidate, best.prediction.step_s, best.save_s)
+    steps = interval_steps(best.job, best.fleet, best.candidate, best.prediction.step_s)
     interval = format_duration(steps * best.prediction.step_s)
     yield f"The throughput includes a checkpoint pause of {format_duration(best.save_s)} every {interval}"
     if seconds := max(

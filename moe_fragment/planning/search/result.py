@@ -7,7 +7,7 @@ from functools import cached_property
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.availability import needs_all_clusters, policy_goodputs, should_stop_all
-from moe_fragment.planning.cost_model.checkpoints import interval_s, save_s
+from moe_fragment.planning.cost_model.checkpoints import interval_s, pause_s
 from moe_fragment.planning.cost_model.cluster_loss import ClusterLoss, cluster_loss
 from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behind
@@ -72,12 +72,12 @@ class PlanRow:
     @property
     def save_s(self) -> float:
         """The seconds for which one checkpoint pauses training."""
-        return save_s(self.job, self.fleet, self.candidate)
+        return pause_s(self.job, self.fleet, self.candidate, self.prediction.step_s)
 
     @property
     def checkpoint_interval_s(self) -> float | None:
         """The assumed training time between checkpoints, or None if the job saves only by step count."""
-        return interval_s(self.job, self.fleet, self.prediction.step_s, self.save_s)
+        return interval_s(self.job, self.fleet, self.candidate, self.prediction.step_s)
 
     @property
     def min_clusters(self) -> int:

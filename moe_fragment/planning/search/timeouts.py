@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from moe_fragment.planning.cost_model.availability import outer_step_interval
-from moe_fragment.planning.cost_model.checkpoints import peer_restore_s, resume_s, steps_between_votes
+from moe_fragment.planning.cost_model.checkpoints import peer_restore_s, resume_s, save_s, steps_between_votes
 from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.settings.fabric import FabricConfig
@@ -27,7 +27,7 @@ def raised_timeouts(row: PlanRow, fabric: FabricConfig) -> dict[str, str]:
     # A cluster that is MARGIN times slower than predicted falls this far behind between two votes.
     lag_s = (MARGIN - 1) * step_s * steps_between_votes(row.candidate)
     quorum_s = _above(exchange_s, max(fabric.quorum_timeout_s, lag_s))
-    join_s = _above(quorum_s, max(fabric.join_timeout_s, MARGIN * max(row.save_s, full_transfer_s(*plan))))
+    join_s = _above(quorum_s, max(fabric.join_timeout_s, MARGIN * max(save_s(*plan), full_transfer_s(*plan))))
     loading_s = max(max(resume_s(*plan, i), peer_restore_s(*plan, i)) for i in range(len(row.clusters)))
     needed = {"exchange": exchange_s, "quorum": quorum_s, "join": join_s, "load": MARGIN * loading_s}
     return {

@@ -21,7 +21,7 @@ from moe_fragment.planning.cost_model.availability import (
     steps_in_lockstep,
     takes_local_steps,
 )
-from moe_fragment.planning.cost_model.checkpoints import interval_steps, resume_s, save_s
+from moe_fragment.planning.cost_model.checkpoints import interval_steps, pause_s, resume_s, save_s
 from moe_fragment.planning.cost_model.cluster_loss import cluster_loss
 from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
 from moe_fragment.planning.fleet import Fleet
@@ -130,10 +130,13 @@ class _Timeline:
         self._min_clusters = clusters if needs_all_clusters(candidate) else max(1, min_clusters)
         self._next_absence = next_absence
         self._cache: dict[object, tuple[float, float]] = {}
-        memory, pause_s = traffic_of(job, fleet, candidate).memory, save_s(job, fleet, candidate)
+        memory = traffic_of(job, fleet, candidate).memory
         step_s, _ = self._predict_step(tuple(range(clusters)), range(clusters))
-        self._checkpoint_every = interval_steps(job, fleet, candidate, step_s, pause_s)
-        self._saving_s = pause_s / self._checkpoint_every
+        self._checkpoint_every = interval_steps(job, fleet, candidate, step_s)
+        self._writing_steps = min(round(save_s(job, fleet, candidate) / step_s), self._checkpoint_every - 1)
+        """Steps that pass while a checkpoint is written. A failure during that time loses the checkpoint."""
+        self._resumed_step = 0
+        self._saving_s = pause_s(job, fleet, candidate, step_s) / self._checkpoint_every
         """Mean time per step that is spent saving checkpoints."""
         self._halts = [
             cluster_loss(job, fleet, candidate, site, memory).halts_progress for site in range(clusters)
@@ -295,7 +298,9 @@ class _Timeline:
 
         `tokens` is the number of tokens per training step.
         """
-        repeated = self._steps % self._checkpoint_every
+        written = self._steps - self._writing_steps
+        self._resumed_step = max(self._resumed_step, written - written % self._checkpoint_every)
+        repeated = self._steps - self._resumed_step
         self._steps -= repeated
         self._tokens -= repeated * tokens
 

@@ -9,7 +9,7 @@ import pytest
 
 from moe_fragment.planning import Job, predict, simulate
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.checkpoints import interval_steps, peer_restore_s, resume_s
+from moe_fragment.planning.cost_model.checkpoints import interval_steps, pause_s, peer_restore_s, resume_s
 from moe_fragment.planning.search.recipe_writer import write_recipe
 from moe_fragment.planning.search.result import PlanRow, make_row
 from moe_fragment.planning.search.timeouts import raised_timeouts
@@ -35,29 +35,31 @@ def diloco(topology: Topology, **changes: Any) -> PlanRow:
 
 def test_costs_of_a_611_gb_checkpoint() -> None:
     row = diloco(two_sites(), checkpoint_every=60)
-    assert row.save_s == pytest.approx(611 / 32 / 0.35, rel=0.01)
-    assert resume_s(row.job, row.fleet, row.candidate, 0) == pytest.approx(611 + 30.5 * 9.5, rel=0.01)
+    assert row.save_s == pytest.approx(611 / 32 / 3.2, rel=0.01)
+    assert resume_s(row.job, row.fleet, row.candidate, 0) == pytest.approx(611 / 32 / 0.9, rel=0.01)
     one_rail_s = 611e9 / row.fleet.paths[1, 0].rail_bytes_per_s
     assert peer_restore_s(row.job, row.fleet, row.candidate, 0) == pytest.approx(
-        55 + 611 + one_rail_s + 901, rel=0.01
+        106 + 611 / 0.9 + one_rail_s + 21, rel=0.01
     )
     assert row.tokens_per_s == pytest.approx(60 * 512 * 4096 / (60 * row.prediction.step_s + row.save_s))
 
 
 @pytest.mark.parametrize(
-    ("changes", "pause_s", "steps"),
+    ("changes", "steps", "paused_s"),
     [
-        ({}, 1, 600),
-        ({}, 60, 1200),
-        ({"tokens": 480 * 512 * 4096}, 1, 60),
-        ({"checkpoint_every": 7}, 60, 7),
-        ({"checkpoint_interval_s": 40}, 60, 60),  # at the next outer step
-        ({"checkpoint_interval_s": 40, "checkpoint_every": 7}, 60, 7),
+        ({}, 600, 6),
+        ({"tokens": 1440 * 512 * 4096}, 180, 6),
+        ({"tokens": 480 * 512 * 4096}, 120, 6),  # 20 times the pause
+        ({"checkpoint_every": 7}, 7, 106),
+        ({"checkpoint_interval_s": 40}, 120, 6),  # at the first outer step after the write
+        ({"checkpoint_interval_s": 40, "checkpoint_every": 7}, 7, 106),
     ],
 )
-def test_interval_with_steps_of_one_second(changes: dict[str, Any], pause_s: float, steps: int) -> None:
+def test_interval_with_steps_of_one_second(changes: dict[str, Any], steps: int, paused_s: float) -> None:
+    """The snapshot takes 6 s, and the write 106 s."""
     row = diloco(two_sites(), **changes)
-    assert interval_steps(row.job, row.fleet, row.candidate, 1.0, pause_s) == steps
+    assert interval_steps(row.job, row.fleet, row.candidate, 1.0) == steps
+    assert pause_s(row.job, row.fleet, row.candidate, 1.0) == pytest.approx(paused_s, rel=0.01)
 
 
 def test_formula_and_simulation_charge_the_same() -> None:
@@ -69,10 +71,10 @@ def test_formula_and_simulation_charge_the_same() -> None:
 
 
 def test_written_recipe_outlasts_the_predicted_waits(tmp_path: Path) -> None:
-    topology = two_sites("1 Gbit/s")
+    topology = two_sites("500 Mbit/s")
     row = diloco(topology)
     written = Recipe.load(write_recipe(row, topology, tmp_path / "planned.yaml"))
-    assert written.train.checkpoint_interval_s == pytest.approx(20 * row.save_s, abs=1)
+    assert written.train.checkpoint_interval_s == row.checkpoint_interval_s == 600
     assert written.fabric.exchange_timeout_s > 30.5 * 32  # one fp32 sync
     assert written.fabric.quorum_timeout_s > 30 * row.prediction.step_s
     assert written.fabric.load_timeout_s > peer_restore_s(row.job, row.fleet, row.candidate, 0) > 7200
