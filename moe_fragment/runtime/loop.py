@@ -26,7 +26,6 @@ from moe_fragment.fault_tolerance.failover import Failover
 from moe_fragment.launch.preemption import AFTER_OUTER_STEP, NOW, STAY, PreemptionNotice
 from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED
 from moe_fragment.run_directory import (
-    checkpoint_path,
     pop_restart_request,
     request_restart,
     saved_steps,
@@ -37,6 +36,7 @@ from moe_fragment.runtime.lr_control import LearningRateControl
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport, StepTotals
 from moe_fragment.runtime.outer_steps import OuterSteps
 from moe_fragment.runtime.recovery_policy import ContinuePolicy, RollbackPolicy
+from moe_fragment.runtime.save_tracker import SaveTracker
 from moe_fragment.runtime.setup import build_replica_policy
 from moe_fragment.runtime.step import BatchSource, Ranges, Step
 from moe_fragment.runtime.topology_change import TopologyChanges
@@ -70,12 +70,13 @@ class TrainLoop:
         lr_schedule: Any,
         backup: ExpertBackup | None,
     ) -> None:
-        self.fleet, self.executor, self.state, self._data, self._backup = fleet, executor, state, data, backup
+        self.fleet, self.executor, self.state, self._data = fleet, executor, state, data
         self._config, self._fabric, self._rank = fleet.config, fleet.fabric, fleet.rank
         self._lr = LearningRateControl(lr_schedule, executor.shards)
         self.checkpointer = Checkpointer(
             fleet.directory, fleet.fabric, state, keep=fleet.config.train.keep_checkpoints
         )
+        self.saves = SaveTracker(fleet, self.checkpointer.writer, backup)
         self.progress = Progress()
         self.merge_failures = OuterStepFailures(fleet.config.fabric.max_retries)
         self.policy = RollbackPolicy(self) if state.info.pipeline_layers else ContinuePolicy(self)
@@ -84,8 +85,6 @@ class TrainLoop:
         self.outer = OuterSteps(fleet, executor, self.replicas, self.policy.admit)
         self.save_requested = self.has_open_step = self._is_running = False
         self._skipped_in_a_row = 0
-        self._paused_s = 0.0
-        """The time for which the latest checkpoint has paused training."""
         self._changes = TopologyChanges(self, data)
         self._route_for_training()
 
@@ -124,7 +123,7 @@ class TrainLoop:
             needs_backup=needs_backup,
         )
         if self.progress.step:
-            self.back_up(self.progress.step)
+            self.saves.back_up(self.progress.step)
 
     def steps(self) -> Iterator[Step]:
         """Yield each remaining training step for the caller to run.
@@ -147,7 +146,7 @@ class TrainLoop:
         except CheckpointError as error:  # a ConfigError would tell the launcher that a restart is futile
             raise FleetError(str(error)) from None
         finally:  # a script that leaves its loop early may go on to read the checkpoint, or destroy the process groups
-            self._wait_for_writer()
+            self.saves.wait()
 
     def warn_if_unsaved(self) -> None:
         """Warn if the user's training loop exited early without a checkpoint of its latest step. Not collective."""
@@ -168,7 +167,7 @@ class TrainLoop:
             self.stop_for_change(can_train=True)
             self.admit()
             # Waiting before the step lets its commit vote prove that all clusters have the previous checkpoint.
-            self.finish_save(wait=self._schedule.is_fixed(self.progress.step + 1))
+            self.saves.finish(wait=self._schedule.is_fixed(self.progress.step + 1))
             self._schedule.before_step(is_saving=self.checkpointer.writer.pending is not None)
             yield from self.attempts()
             is_last = self.progress.step == train.steps
@@ -425,7 +424,7 @@ class TrainLoop:
 
     def save_once(self, *, scheduled: bool) -> None:
         """Return once this cluster has a complete checkpoint of the current step."""
-        self.finish_save()
+        self.saves.finish()
         if not self.is_saved:
             self.save(scheduled=scheduled)
 
@@ -434,56 +433,19 @@ class TrainLoop:
 
         All ranks of this cluster must call this method. Pass `scheduled=True` only if every cluster saves at this step,
         because it allows old checkpoints to be deleted. With `background`, the files are written while training
-        continues, and `finish_save` does the rest.
+        continues, and `saves.finish` does the rest.
 
         Nothing is saved while this cluster is rolling back or rejoining, because its weights do not yet match the step
         counter.
         """
-        self.finish_save()
+        self.saves.finish()
         if not self.policy.has_valid_state or self._rank.cluster_index not in self._fabric.contributing:
             return
         started_s = time.monotonic()
         self.write_checkpoint(scheduled=scheduled, background=background)
-        self._paused_s = time.monotonic() - started_s
-        self._schedule.record_save(self._paused_s)
-        if self.checkpointer.writer.pending is None:
-            self._announce_save(self.progress.step, self._paused_s)
-
-    def finish_save(self, *, wait: bool = True) -> None:
-        """Back up and log the background save once it is complete. Collective over the cluster only.
-
-        Without `wait`, do nothing if the save is still running. Raise `CheckpointError` if it has failed.
-        """
-        if wait:
-            self._wait_for_writer()
-        if (save := self.checkpointer.writer.collect()) is not None:
-            self._announce_save(save.step, save.write_s)
-
-    def log_pending_save(self) -> None:
-        """Wait for the background save and log its outcome, when this rank exits. Not collective."""
-        self._wait_for_writer()
-        writer = self.checkpointer.writer
-        save, writer.pending = writer.pending, None
-        if save is not None and save.error:
-            log.error("%s", save.error)
-        elif save is not None:
-            self._log_save(save.step, save.write_s)
-
-    def _wait_for_writer(self) -> None:
-        if self.checkpointer.writer.pending is not None:
-            started_s = time.monotonic()
-            with self._fabric.busy(self._config.fabric.join_timeout_s):
-                self.checkpointer.wait()
-            self._paused_s += time.monotonic() - started_s
-
-    def _log_save(self, step: int, write_s: float) -> None:
-        self.fleet.log_event("checkpoint", f"saved step {step}", step, took_s=self._paused_s, write_s=write_s)
-
-    def _announce_save(self, step: int, write_s: float) -> None:
-        self.back_up(step)
-        self._log_save(step, write_s)
-        for callback in self.fleet.callbacks:
-            callback.post_checkpoint(checkpoint_path(self.fleet.directory, step))
+        paused_s = time.monotonic() - started_s
+        self._schedule.record_save(paused_s)
+        self.saves.track(self.progress.step, paused_s)
 
     def write_checkpoint(self, *, scheduled: bool, background: bool = False) -> None:
         """Write this cluster's checkpoint files.
@@ -492,11 +454,3 @@ class TrainLoop:
         """
         with self._fabric.busy(self._config.fabric.join_timeout_s):  # peers with faster disks wait
             self.checkpointer.save(self.progress, scheduled=scheduled, background=background)
-
-    def back_up(self, step: int) -> None:
-        """Start copying experts from the checkpoint of `step` to another cluster, if backups are enabled.
-
-        Only the experts that no other cluster holds are copied.
-        """
-        if self._backup is not None:
-            self._backup.saved(checkpoint_path(self.fleet.directory, step))

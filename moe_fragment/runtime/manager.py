@@ -401,7 +401,7 @@ class FleetManager:
                 cleanup.callback(callback.close)
             cleanup.callback(self.callbacks.clear)
             if self._prepared is not None:
-                self._prepared.log_pending_save()
+                self._prepared.saves.close()
 
     def __enter__(self) -> FleetManager:
         return self

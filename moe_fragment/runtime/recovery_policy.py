@@ -245,7 +245,7 @@ class RollbackPolicy(RecoveryPolicy):
             except BrokenChainError:
                 for name in self._lost_stages():
                     self._report_lost(name, "the pipeline waits for it", loop.progress.step)
-                loop.finish_save()
+                loop.saves.finish()
                 if not loop.is_saved:  # a preempted cluster has saved this step too
                     loop.write_checkpoint(scheduled=False)
                 self.has_valid_state = False
@@ -302,7 +302,7 @@ class RollbackPolicy(RecoveryPolicy):
                 "joined", f"the pipeline that paused at step {step} has all its stages again"
             )
             self._report_membership(joined=lost)
-            loop.back_up(loop.progress.step)
+            loop.saves.back_up(loop.progress.step)
 
     def _restore(self) -> Progress:
         """Load the latest checkpoint that every stage of the cross-cluster pipeline has saved."""

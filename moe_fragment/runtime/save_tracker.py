@@ -1,0 +1,79 @@
+"""Follows a checkpoint until it is complete, and only then backs it up, logs it and notifies the callbacks."""
+
+from __future__ import annotations
+
+import logging
+import time
+from typing import TYPE_CHECKING
+
+from moe_fragment.checkpoint.background import BackgroundWriter
+from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
+from moe_fragment.run_directory import checkpoint_path
+
+if TYPE_CHECKING:
+    from moe_fragment.runtime.manager import FleetManager
+
+log = logging.getLogger(__name__)
+
+
+class SaveTracker:
+    """Reports the outcome of a rank's saves on the training thread.
+
+    In the event log, `took_s` is the time for which a save paused training, and `write_s` the time to write it.
+    """
+
+    def __init__(self, fleet: FleetManager, writer: BackgroundWriter, backup: ExpertBackup | None) -> None:
+        self._fleet, self._writer, self._backup = fleet, writer, backup
+        self._paused_s = 0.0
+
+    def track(self, step: int, paused_s: float) -> None:
+        """Follow the save of `step`, which has paused training for `paused_s`. A blocking save is reported at once."""
+        self._paused_s = paused_s
+        if self._writer.pending is None:
+            self._announce(step, paused_s)
+
+    def finish(self, *, wait: bool = True) -> None:
+        """Report the background save once it is complete. Collective over the cluster.
+
+        Without `wait`, do nothing if the save is still running. Raise `CheckpointError` if it has failed.
+        """
+        if wait:
+            self.wait()
+        if (save := self._writer.collect()) is not None:
+            self._announce(save.step, save.write_s)
+
+    def wait(self) -> None:
+        """Wait for the background save, and keep the other clusters from timing out meanwhile. Not collective."""
+        if self._writer.pending is not None:
+            started_s = time.monotonic()
+            with self._fleet.fabric.busy(self._fleet.config.fabric.join_timeout_s):
+                self._writer.wait()
+            self._paused_s += time.monotonic() - started_s
+
+    def close(self) -> None:
+        """Wait for the background save and log its outcome. Not collective.
+
+        `post_checkpoint` hooks do not run, because they may communicate while this rank exits alone.
+        """
+        self.wait()
+        save, self._writer.pending = self._writer.pending, None
+        if save is not None and save.error:
+            log.error("%s", save.error)
+        elif save is not None:
+            self._log(save.step, save.write_s)
+
+    def back_up(self, step: int) -> None:
+        """Start copying the unreplicated experts in the checkpoint of `step` to another cluster, if backups are on."""
+        if self._backup is not None:
+            self._backup.saved(checkpoint_path(self._fleet.directory, step))
+
+    def _log(self, step: int, write_s: float) -> None:
+        self._fleet.log_event(
+            "checkpoint", f"saved step {step}", step, took_s=self._paused_s, write_s=write_s
+        )
+
+    def _announce(self, step: int, write_s: float) -> None:
+        self.back_up(step)
+        self._log(step, write_s)
+        for callback in self._fleet.callbacks:
+            callback.post_checkpoint(checkpoint_path(self._fleet.directory, step))
