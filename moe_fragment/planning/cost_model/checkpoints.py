@@ -50,15 +50,18 @@ def resume_s(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -> floa
 def peer_restore_s(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -> float:
     """Return the seconds for which all clusters pause if `cluster` rejoins without a checkpoint of its own.
 
-    A peer saves a checkpoint. One of its ranks verifies it and sends it over one rail. The cluster then resumes from
-    it. The result is a lower bound, because it omits writing the received files.
+    A peer saves a checkpoint and streams it over all rails. The cluster then resumes from it. Either the network or the
+    receiving gateways limit the transfer. In `benchmarks.fault_tolerance.state_transfer`, they write as fast as a save.
     """
     if len(fleet.sites) == 1:
         return 0.0
     path = fleet.paths[(cluster + 1) % len(fleet.sites), cluster]
-    byte_s = VERIFY_S + 1 / min(path.bytes_per_s, path.rail_bytes_per_s)
-    total, _ = _checkpoint_bytes(job, fleet, candidate, cluster)
-    return save_s(job, fleet, candidate) + total * byte_s + resume_s(job, fleet, candidate, cluster)
+    sent = total = _checkpoint_bytes(job, fleet, candidate, cluster)[0]
+    if total and outer_copies(candidate, cluster):  # the global weights also serve as the local weights
+        sent -= count_synced(job.model, candidate.replicated) * MASTER_BYTES
+    network_s = sent / min(path.bytes_per_s, fleet.rails * path.rail_bytes_per_s)
+    transfer_s = max(network_s, SAVE_S * total / fleet.rails)
+    return save_s(job, fleet, candidate) + transfer_s + resume_s(job, fleet, candidate, cluster)
 
 
 def interval_s(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> float | None:
