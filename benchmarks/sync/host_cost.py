@@ -1,40 +1,56 @@
-"""Host CPU time and peak host memory of DiLoCo's outer steps, per parameter.
+"""Host CPU time and peak host memory of trunk synchronization, per parameter.
 
-Each cluster is one process that runs `ParameterSync` over loopback. Its weights are a flat fp32 vector, and Gaussian
+Each cluster is one process that syncs over loopback. Its weights are a flat fp32 vector, and Gaussian
 noise stands in for training. A round syncs every fragment once, and the tenth round also compares checksums. Every row
 starts new processes, and reports the cluster with the highest cost.
 
-The default sizes need about 8 GB of memory. To measure another commit, copy this file into a checkout of that commit.
+The default sizes need about 8 GB of memory.
 """
 
 from __future__ import annotations
 
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
 import time
 from typing import Any
 
 import torch
 
 from benchmarks import fleet
+from moe_fragment.fabric import OK
 from moe_fragment.sync import (
+    AsynchronousSync,
     CanonicalVector,
     FlatRun,
+    GradientSync,
     OuterSGD,
     ParameterSync,
+    Policy,
     RailVector,
     Rounds,
     SyncConfig,
 )
 
 SETTINGS: dict[str, dict[str, Any]] = {
+    "allreduce": {},
+    "allreduce_bf16": {"codec": "bf16"},
     "diloco": {"strategy": "diloco"},
     "streaming_fp4": {"preset": "streaming_fp4", "fragments": 8},
     "local_sgd_int8": {"strategy": "local_sgd", "codec": "int8"},
+    "diloco_bf16": {"strategy": "diloco", "codec": "bf16"},
+    "diloco_int8": {"strategy": "diloco", "codec": "int8"},
     "diloco_int4": {"strategy": "diloco", "codec": "int4"},
     "streaming_int4_stochastic": {
         "strategy": "streaming_diloco",
         "fragments": 4,
         "codec": {"int4": {"rounding": "stochastic"}},
     },
+    "decoupled_int4": {"strategy": "decoupled", "fragments": 8, "codec": "int4"},
+    "parameter_server_int8": {"strategy": "parameter_server", "codec": "int8"},
     "sparseloco": {"preset": "sparseloco"},
     "pursuit": {
         "strategy": "diloco",
@@ -44,7 +60,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
         "outer": {"learning_rate": 1.0, "momentum": 0.0},
     },
 }
-"""The `sync` sections that the manual recommends."""
+"""The `sync` sections that the manual or the planner recommends."""
 COLUMNS = {
     "setting": "{setting}",
     "parameters": "{millions:g}M",
@@ -52,19 +68,19 @@ COLUMNS = {
     "CPU ns": "{cpu_ns:.1f}",
     "/ copy": "{copies:.1f}",
     "peak bytes": "{peak_bytes:.1f}",
-    "checksum": "{checksum:016x}",
+    "checksum": "{checksum}",
 }
 LEGEND = """  payload bytes   size of one cluster's encoded update, per parameter
   CPU ns          user and system time of all threads, per parameter and round
   / copy          that time relative to copying the weights into preallocated memory
   peak bytes      peak resident memory beyond the weights and gradients, per parameter
-  checksum        of the final global weights; equal for commits that compute the same bits"""
+  checksum        of DiLoCo's final global weights; equal for commits that compute the same bits"""
 _NOISE_ELEMENTS = 100_003
 
 
 def build(
     rank: fleet.Rank, config: SyncConfig, weights: torch.Tensor, gradient: torch.Tensor
-) -> ParameterSync:
+) -> ParameterSync | GradientSync | AsynchronousSync:
     """Build the sync that `config` describes, with fragments of equal size."""
     assert rank.fabric is not None
     vectors = [
@@ -76,6 +92,22 @@ def build(
         for part in weights.tensor_split(config.fragments or 1)
     ]
     outer = OuterSGD(config.outer.learning_rate, config.outer.momentum)
+    if config.strategy == "allreduce":
+        return GradientSync(vectors[0], codec=config.build_codec())
+    if config.strategy in ("decoupled", "parameter_server"):
+        # Steps take no time here. Bounded staleness makes each cluster wait for its replies instead of skipping pushes.
+        quorum = rank.fabric.clusters if config.strategy == "decoupled" else 1
+        merge = "rda" if config.strategy == "decoupled" else "average"
+        client = AsynchronousSync(
+            vectors,
+            Policy(outer, quorum=quorum, grace=0.0, merge=merge, staleness=1),
+            every=config.every,
+            masters=lambda: [weights],
+            publish=lambda: None,
+            codec=config.build_codec(),
+        )
+        client.begin(0)
+        return client
     return ParameterSync(
         vectors,
         Rounds(every=config.every, outer=outer, overlap=config.overlap, mix=config.mix),
@@ -95,7 +127,7 @@ def add_noise(vector: torch.Tensor, deviation: float, seed: int) -> torch.Tensor
     return vector
 
 
-def measure(rank: fleet.Rank, setting: str, size: int, rounds: int) -> dict[str, float]:
+def measure(rank: fleet.Rank, setting: str, size: int, rounds: int) -> dict[str, Any]:
     """Sync `size` parameters `rounds` times, and return this cluster's costs per parameter."""
     config = SyncConfig.model_validate(SETTINGS[setting])
     codec = config.build_codec()
@@ -104,26 +136,46 @@ def measure(rank: fleet.Rank, setting: str, size: int, rounds: int) -> dict[str,
     fleet.forget_peak()
     before_bytes = fleet.held_bytes()
     sync = build(rank, config, weights, gradient)
-    cpu_s = 0.0
-    for first in range(1, rounds * config.every, config.every):
+    began_s, noise_s = time.process_time(), 0.0
+    for first in range(1, rounds * config.every + 1, config.every):
+        noise_s -= time.thread_time()
         add_noise(weights, 1e-3, seed=first * len(fleet.NAMES) + rank.cluster)
-        began_s = time.process_time()
+        noise_s += time.thread_time()
         for step in range(first, first + config.every):
-            sync.after_step(step, 1000 + rank.cluster)
-        cpu_s += (time.process_time() - began_s) / rounds
-    peak_bytes = fleet.peak_bytes() - before_bytes
-    assert all(fragment.merges == rounds for fragment in sync.fragments), "an outer step failed"
-    began_s = time.process_time()
-    for part, fragment in zip(weights.tensor_split(len(sync.fragments)), sync.fragments, strict=True):
-        part.copy_(fragment.outer)
-    copy_s = time.process_time() - began_s
+            if isinstance(sync, GradientSync):
+                with sync.vector.fabric.commit_scope(step) as scope:
+                    sync.reduce([weights])
+                    assert scope.vote().outcome == OK, "an all-reduce failed"
+            else:
+                sync.after_step(step, 1000 + rank.cluster)
+    if isinstance(sync, AsynchronousSync):
+        assert sync.barrier(rounds * config.every), "a push failed"
+    cpu_s = (time.process_time() - began_s - noise_s) / rounds
+    peak_bytes, checksum = fleet.peak_bytes() - before_bytes, ""
+    if isinstance(sync, ParameterSync):
+        assert all(fragment.merges == rounds for fragment in sync.fragments), "an outer step failed"
+        checksum = f"{sync.digest() % 2**64:016x}"
+    began_s = time.thread_time()
+    weights[: size // 2].copy_(weights[size - size // 2 :])
+    copy_s = 2 * (time.thread_time() - began_s)
     return {
         "payload_bytes": codec.bits / 8,
         "cpu_ns": 1e9 * cpu_s / size,
         "copies": cpu_s / copy_s,
         "peak_bytes": peak_bytes / size,
-        "checksum": sync.digest() % 2**64,
+        "checksum": checksum,
     }
+
+
+def measure_commit(commit: str, arguments: list[str]) -> list[dict[str, Any]]:
+    """Run this benchmark with `arguments` on the package of another commit, and return its rows."""
+    with tempfile.TemporaryDirectory() as directory:
+        archive = subprocess.check_output(["git", "archive", commit, "moe_fragment"], cwd=fleet.ROOT)
+        subprocess.run(["tar", "x"], input=archive, cwd=directory, check=True)
+        shutil.copytree(fleet.ROOT / "benchmarks", f"{directory}/benchmarks")
+        command = [sys.executable, "-m", "benchmarks.sync.host_cost", "--json", *arguments]
+        output = subprocess.check_output(command, cwd=directory, env=os.environ | {"PYTHONPATH": directory})
+    return [row | {"setting": f"{row['setting']} at {commit}"} for row in json.loads(output)["rows"]]
 
 
 def main() -> None:
@@ -140,6 +192,7 @@ def main() -> None:
     )
     parser.add_argument("--rounds", type=int, default=12, help="outer steps per fragment (12)")
     parser.add_argument("--clusters", type=int, choices=(2, 3, 4), default=2, help="number of clusters (2)")
+    parser.add_argument("--commit", help="also measure this git commit")
     options = parser.parse_args()
     rows = []
     for setting in SETTINGS if "all" in options.settings else options.settings:
@@ -149,6 +202,11 @@ def main() -> None:
                 costs = group.run(measure, setting, int(millions * 1e6), options.rounds)
             highest = {name: max(cost[name] for cost in costs) for name in costs[0]}
             rows.append({"setting": setting, "millions": millions, **highest})
+            fleet.say(f"host_cost: {highest['cpu_ns']:.1f} ns, {highest['peak_bytes']:.1f} bytes")
+    if options.commit:
+        arguments = ["--settings", *options.settings, "--millions", *map(str, options.millions)]
+        arguments += [f"--rounds={options.rounds}", f"--clusters={options.clusters}"]
+        rows += measure_commit(options.commit, arguments)
     fleet.answer("host_cost", {"rows": rows}, fleet.table(COLUMNS, rows), as_json=options.json)
 
 
