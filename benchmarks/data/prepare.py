@@ -1,9 +1,9 @@
 """Compare `moe-fragment prepare` with bare `tokenizers` batch encoding, at two corpus sizes ten times apart.
 
 The corpus is the built-in one, cut into documents of 4,000 characters and repeated. `prepare` reads a JSONL file,
-hashes it, tokenizes it and writes shards with checksums. The baselines encode texts that are already in memory and
-discard the result. Each competitor runs in a forked process on all available cores. Times include loading the
-tokenizer, and exclude imports.
+hashes it, tokenizes it and writes shards with checksums. The baseline, `encode_batch_fast`, encodes the smaller corpus
+from memory and discards the result. Each competitor runs in a forked process on all available cores. Times include
+loading the tokenizer, and exclude imports.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ DOCUMENT_CHARACTERS = 4000
 BATCH_DOCUMENTS = 1000
 
 
-def run_bare(home: Path, method: str, texts: list[str]) -> int:
-    """Encode `texts` with a batch method of `Tokenizer`. Return the token count, with one EOS per text."""
-    encode = getattr(Tokenizer.from_file(str(home / "tokenizer.json")), method)
+def run_bare(home: Path, texts: list[str]) -> int:
+    """Encode `texts` in batches. Return the token count, with one EOS per text."""
+    encode = Tokenizer.from_file(str(home / "tokenizer.json")).encode_batch_fast
     batches = (texts[first : first + BATCH_DOCUMENTS] for first in range(0, len(texts), BATCH_DOCUMENTS))
     return sum(len(encoding) + 1 for batch in batches for encoding in encode(batch))
 
 
-def run_prepare(home: Path) -> int:
-    """Prepare `corpus.jsonl` with an empty cache, and return the token count."""
+def run_prepare(home: Path, corpus: Path) -> int:
+    """Prepare the JSONL file `corpus` with an empty cache, and return the token count."""
     with tempfile.TemporaryDirectory(dir=home) as scratch:
-        domains = {"web": {"source": "files", "files": str(home / "corpus.jsonl")}}
+        domains = {"web": {"source": "files", "files": str(corpus)}}
         data = {"domains": domains, "tokenizer": str(home), "cache_dir": scratch}
         recipe = Recipe.load("demo", [f"data={json.dumps(data)}"])
         list(prepare_data(recipe, workers=len(os.sched_getaffinity(0)), out=Path(scratch)))
@@ -72,27 +72,32 @@ def measure(run: Callable[[], int]) -> dict[str, float]:
 
 
 def compare(home: Path, texts: list[str], turns: int) -> list[dict[str, Any]]:
-    """Run the competitors alternately on `texts`, and return one table row for each."""
-    with (home / "corpus.jsonl").open("w") as file:
-        file.writelines(json.dumps({TEXT: text}) + "\n" for text in texts)
-    runs = {name: partial(run_bare, home, name, texts) for name in ("encode_batch", "encode_batch_fast")}
-    runs["prepare"] = partial(run_prepare, home)
-    results: dict[str, dict[str, list[float]]] = {name: {} for name in runs}
-    for turn, name in itertools.product(range(turns), runs):
-        fleet.say(f"{name}, {len(texts):,} documents, repetition {turn + 1} of {turns}")
+    """Alternately run both methods on a tenth of `texts`, and `prepare` on all. Return a table row for each."""
+    tenth = texts[: len(texts) // 10]
+    runs = [("encode_batch_fast", partial(run_bare, home, tenth))]
+    for part in (tenth, texts):
+        corpus = home / f"{len(part)}.jsonl"
+        with corpus.open("w") as file:
+            file.writelines(json.dumps({TEXT: text}) + "\n" for text in part)
+        runs.append(("prepare", partial(run_prepare, home, corpus)))
+    results: list[list[dict[str, float]]] = [[] for _ in runs]
+    for turn, (index, (name, run)) in itertools.product(range(turns), enumerate(runs)):
         with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
-            for key, value in pool.submit(measure, runs[name]).result().items():
-                results[name].setdefault(key, []).append(value)
-    ours = results["prepare"]
-    assert all(result["tokens"] == ours["tokens"] for result in results.values())
+            results[index].append(last := pool.submit(measure, run).result())
+        fleet.say(f"{name}, {turn + 1} of {turns}: {last['tokens']:,} tokens in {last['cpu_s']:.1f} CPU-s")
+    assert results[0][0]["tokens"] == results[1][0]["tokens"]
+
+    def speeds(result: list[dict[str, float]], clock: str) -> list[float]:
+        return [one["tokens"] / one[clock] for one in result]
+
     return [
         {
             "method": name,
-            **{key: statistics.median(values) for key, values in result.items()},
-            "cpu_ratio": fleet.median_ratio(result["cpu_s"], ours["cpu_s"]),
-            "wall_ratio": fleet.median_ratio(result["wall_s"], ours["wall_s"]),
+            **{key: statistics.median(one[key] for one in result) for key in result[0]},
+            "cpu_ratio": fleet.median_ratio(speeds(result, "cpu_s"), speeds(results[0], "cpu_s")),
+            "wall_ratio": fleet.median_ratio(speeds(result, "wall_s"), speeds(results[0], "wall_s")),
         }
-        for name, result in results.items()
+        for (name, _), result in zip(runs, results, strict=True)
     ]
 
 
@@ -101,7 +106,7 @@ def main() -> None:
         "prepare",
         __doc__,
         """  peak, MiB      growth of the largest process's resident memory, including memory-mapped text
-  CPU ratio      speed of prepare relative to this method, by CPU time
+  CPU ratio      tokens per CPU-second, relative to the baseline
   wall ratio     the same by wall-clock time; needs an idle machine""",
     )
     parser.add_argument("--tokens", type=float, default=1e8, help="size of the larger corpus (default: 1e8)")
@@ -117,12 +122,10 @@ def main() -> None:
     documents = [corpus[at : at + DOCUMENT_CHARACTERS] for at in range(0, len(corpus), DOCUMENT_CHARACTERS)]
     # Batch encoding here would start the tokenizer's thread pool, which forked processes could then not use.
     mean_tokens = statistics.mean(len(tokenizer.backend_tokenizer.encode(text)) for text in documents[::10])
-    rows = []
+    texts = list(itertools.islice(itertools.cycle(documents), round(options.tokens / mean_tokens)))
     with tempfile.TemporaryDirectory() as home:
         tokenizer.save_pretrained(home)
-        for tokens in (options.tokens / 10, options.tokens):
-            texts = list(itertools.islice(itertools.cycle(documents), round(tokens / mean_tokens)))
-            rows += compare(Path(home), texts, options.turns)
+        rows = compare(Path(home), texts, options.turns)
     columns = {
         "tokens": "{tokens:,.0f}",
         "method": "`{method}`",
