@@ -85,6 +85,7 @@ class Coordinator:
         self._state = MembershipState(clusters, now, grace_s)
         self._names: list[str] = []
         """The cluster list of the connected gateways."""
+        self._published: Message = {}
         self._handshakes = 0
         self._open: set[asyncio.StreamWriter] = set()
         self._handlers: set[asyncio.Task[None]] = set()
@@ -180,6 +181,8 @@ class Coordinator:
                 gateway.last_seen_s = self._now()
                 if "ask" in message:
                     self._handle_request(gateway, message)
+                elif "publish" in message:
+                    self._publish(gateway.cluster, message["publish"])
                 elif "leave" in message:
                     reason, permanent = "it has left", True
                     break
@@ -194,6 +197,10 @@ class Coordinator:
             self._open.discard(writer)
             with contextlib.suppress(OSError):
                 writer.close()
+
+    def _publish(self, cluster: str, value: object) -> None:
+        self._published[cluster] = value
+        self._state.broadcast(cluster, {"published": {cluster: value}})
 
     def _heartbeat(self, gateway: Gateway, message: Message) -> None:
         gateway.is_loading = "loading" in message
@@ -285,7 +292,10 @@ class Coordinator:
         for topic, value, among, kept in hello["said"]:
             self._state.replay(gateway.cluster, topic, value, among, kept=kept)
         late, stops = self._state.is_late_joiner(gateway.cluster), self._state.stop_requested
-        send({"fleet": self._fleet_id, "late": late, "stops": stops, "heartbeat_s": self._heartbeat_s})
+        reply = {"fleet": self._fleet_id, "late": late, "stops": stops, "heartbeat_s": self._heartbeat_s}
+        send({**reply, "published": self._published})
+        if "publish" in hello:
+            self._publish(gateway.cluster, hello["publish"])
         return gateway
 
     async def _authenticate(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Message:

@@ -122,6 +122,9 @@ class Member:
         """The clusters that a requested topology change removes, or None if no change has been requested."""
         self.is_late = False
         """Whether the fleet had already started, or chosen its initial members, when this process connected."""
+        self.published: Mapping[str, Any] = {}
+        """The latest value that has arrived from each cluster's `publish`, by cluster name."""
+        self._publication: Message = {}
         self._last_request = 0
         self._rejection = ""
         self._left = False
@@ -223,6 +226,12 @@ class Member:
         cuts = tuple(map(tuple, reply.get("cuts", ())))
         return Quorum(reply["meeting"], reply["heard"], reply["doors"], reply["gone"], cuts)
 
+    def publish(self, value: Any) -> None:
+        """Send a JSON-serializable value to the other clusters, including those that connect later. Does not wait."""
+        self._publication = {"publish": value}
+        with contextlib.suppress(OSError):  # it is resent after reconnecting
+            self._channel.send(self._publication)
+
     @property
     def is_evicted(self) -> bool:
         """Whether the coordinator has removed this cluster from the fleet or refused to admit it."""
@@ -320,7 +329,7 @@ class Member:
                 "said": self._history,
                 "fleet": self.fleet,
             }
-        channel.send({**self._hello, **state})
+        channel.send({**self._hello, **state, **self._publication})
         # The coordinator may first have to wait for an earlier attempt of this cluster to time out.
         reply = channel.receive(2 * self._heartbeat_s + self._transport.answer_s)
         if reply is None:
@@ -331,6 +340,7 @@ class Member:
         if not self.fleet:
             self.fleet, self.is_late = reply["fleet"], reply["late"]
         self.stop_requested = self.stop_requested or reply["stops"]
+        self.published = {**self.published, **reply.get("published", {})}
         # A manually started coordinator has no recipe, so its timeout may be shorter than ours.
         self._beat_s = min(self._heartbeat_s, reply["heartbeat_s"]) / HEARTBEATS_PER_TIMEOUT
         return channel
@@ -400,6 +410,8 @@ class Member:
                 cancelled = [self._requests.pop(number) for number in joins]
             for request in cancelled:
                 request.reply.set_result({"refused": _STOPPED})
+        elif "published" in message:
+            self.published = {**self.published, **message["published"]}
         elif "retiring" in message:
             self.retiring = message["retiring"]
         elif "waits" in message:

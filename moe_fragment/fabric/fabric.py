@@ -381,6 +381,18 @@ class Fabric(CommitVoter):
         """Broadcast a (host, port) pair from local rank 0 to all ranks of this cluster."""
         return self.cluster_broadcast(address)
 
+    def publish(self, value: Any) -> None:
+        """Send a small JSON-serializable value to the other clusters through the coordinator, without waiting.
+
+        The value replaces this cluster's previous one. Call it only on local rank 0.
+        """
+        if self._member is not None:
+            self._member.client.publish(value)
+
+    def published(self) -> list[Any]:
+        """Return the latest values that have arrived from the clusters' `publish` calls. Local rank 0 only."""
+        return [] if self._member is None else [*self._member.client.published.values()]
+
     def take_coordinator_outages(self, *, ongoing: bool = False) -> list[float]:
         """Return the durations of recent coordinator outages, in seconds.
 

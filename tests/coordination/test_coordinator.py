@@ -474,3 +474,18 @@ def test_unusable_secret_file_is_rejected(
         FleetError, match=f"^MOE_FRAGMENT_SECRET_FILE: cannot read a secret from {path}: {reason}$"
     ):
         Coordinator(1)
+
+
+def test_published_values_reach_peers_and_survive_a_coordinator_restart() -> None:
+    first = Coordinator(2)
+    ada, bob = (member(first, name) for name in ("ada", "bob"))
+    ada.publish("old")
+    ada.publish("new")
+    at_once(lambda: all_gather(ada, "x", 1), lambda: all_gather(bob, "x", 1))
+    assert bob.published == {"ada": "new"}
+    shut_down(first, bob)
+    second = Coordinator(2, port=int(first.address.rpartition(":")[2]))
+    ada.all_gather("reconnected", 1, scale_timeout(30), among=["ada"], lacks="", setting="")
+    bob = member(second, "bob")
+    assert bob.published == {"ada": "new"}
+    shut_down(second, ada, bob)
