@@ -1,7 +1,8 @@
-"""Measure the cost of the first batch for two corpus sizes, with each shuffle and with streaming.
+"""Measure the cost of the first batch for two corpus sizes, with each shuffle, prepared data and streaming.
 
 The shuffles locate 256 samples of one of two clusters. Streaming reads 256 sequences of 4,096 byte tokens from local
-Parquet files of 2.5 million tokens each. Prefetching is turned off, so that it does not count.
+Parquet files of 2.5 million tokens each. Prefetching is turned off, so that it does not count. Prepared text has the
+same tokens. Prepared supervised examples have 16 tokens each. Both use the Feistel shuffle, as large datasets do.
 """
 
 from __future__ import annotations
@@ -20,10 +21,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from benchmarks import fleet
+from moe_fragment.data import mixture
+from moe_fragment.data.domains import Preparation, open_domain
 from moe_fragment.data.feistel_order import FeistelOrder
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.data.sample_order import SampleOrder, Split
 from moe_fragment.data.streaming.reader import StreamReader
+from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.settings.data import DataConfig
 
 BATCH, LENGTH, ROWS, ROW_TOKENS = 256, 4096, 1000, 2500
@@ -38,13 +42,28 @@ def feistel(tokens: int) -> object:
     return [*map(FeistelOrder(SPLIT, "a", "x", tokens // LENGTH, 0, []).index, range(BATCH))]
 
 
-def stream(folder: Path) -> ClusterData:
-    domains = {"x": {"source": "hub", "path": str(folder), "streaming": True}}
-    data = ClusterData(
-        DataConfig(domains=domains, sequence_length=LENGTH, cache_dir=str(folder / ".cache")), ["a"], 0
-    )
+def config_for(folder: Path, **domain: Any) -> DataConfig:
+    return DataConfig(domains={"x": domain}, sequence_length=LENGTH, cache_dir=str(folder / ".cache"))
+
+
+def first_batch(config: DataConfig) -> ClusterData:
+    data = ClusterData(config, ["a"], 0)
     data.sequences(0, BATCH)
     return data
+
+
+def stream(folder: Path) -> ClusterData:
+    return first_batch(config_for(folder, source="hub", path=str(folder), streaming=True))
+
+
+def measure_prepared(method: str, tokens: int, folder: Path, files: str) -> dict[str, Any]:
+    """Prepare the `files` in `folder`, and measure the first batch from the shards."""
+    raw, out = config_for(folder, source="files", files=str(folder / files)), folder / method
+    open_domain(raw, "x", "a", 1, byte_tokenizer(), preparation=Preparation(1, {"files": out}))
+    with mock.patch.object(mixture, "MIN_SEQUENCES", 1):
+        return measure(
+            method, tokens, partial(first_batch, config_for(folder, source="files", files=str(out)))
+        )
 
 
 def measure(method: str, tokens: int, run: Callable[[], object]) -> dict[str, Any]:
@@ -57,7 +76,7 @@ def measure(method: str, tokens: int, run: Callable[[], object]) -> dict[str, An
     peak_bytes = tracemalloc.get_traced_memory()[1] + max(0, pa.total_allocated_bytes() - arrow_bytes)
     tracemalloc.stop()
     for result in results:
-        if isinstance(result, ClusterData):
+        if isinstance(result, ClusterData) and result.streams:
             result.streams["x"].close()
     return {"method": method, "tokens": tokens, "cpu_ms": 1e3 * cpu_s, "memory_mb": peak_bytes / 1e6}
 
@@ -77,6 +96,11 @@ def main() -> None:
                 pq.write_table(table, f"{folder}/train-{file}.parquet")
             stream(Path(folder)).streams["x"].close()  # pays for imports
             rows.append(measure("streaming", files * ROWS * ROW_TOKENS, partial(stream, Path(folder))))
+            rows.append(measure_prepared("prepared text", files * ROWS * ROW_TOKENS, Path(folder), "train-*"))
+            pq.write_table(
+                pa.table({"input_ids": [[*range(16)]] * files * ROWS}), f"{folder}/examples.parquet"
+            )
+            rows.append(measure_prepared("prepared examples", files * ROWS * 16, Path(folder), "examples.*"))
     columns = {
         "method": "{method}",
         "tokens": "{tokens:,}",

@@ -1,4 +1,4 @@
-"""The built-in corpus, and content hashes of datasets.
+"""The built-in corpus, content hashes of datasets, and seeded permutations.
 
 The corpus is text that ships with Python. Its two domains, prose and code, let clusters train on different
 mixtures.
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 from datasets import Dataset
@@ -92,6 +93,14 @@ def _batches(dataset: Dataset) -> Iterator[pa.Table]:
         for batch in dataset.with_format("arrow").iter(batch_size=1000):
             yield batch
             bar.update(len(batch))
+
+
+def permutation(size: int, *seed: Any) -> npt.NDArray[np.int64]:
+    """Return a random permutation of `range(size)`, determined by `seed`.
+
+    The result is the same in all NumPy versions, because it depends only on the raw output of the PCG64 generator.
+    """
+    return np.argsort(np.random.PCG64(int(stable_hash(*seed), 16)).random_raw(size), kind="stable")
 
 
 def stable_hash(*parts: Any) -> str:

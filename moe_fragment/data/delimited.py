@@ -13,6 +13,7 @@ from moe_fragment.data.plain_text import NotText, TextFile
 
 _SEPARATORS = ",;\t|"
 _HEADER_WITHIN_LINES = 30
+_STREAM_TRIAL_ROWS = 1000
 _COLUMN_NAME = re.compile(r"[^\W\d][\w.-]*")
 
 
@@ -74,7 +75,8 @@ def read_cells(
     """
     if not skip_spaces:
         try:
-            for _ in _parse(file, header, skip_spaces=False):
+            rows = _parse(file, header, skip_spaces=False)
+            for _ in itertools.islice(rows, _STREAM_TRIAL_ROWS if file.is_streamed else None):
                 pass
         except NotText:
             skip_spaces = True

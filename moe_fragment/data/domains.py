@@ -12,8 +12,9 @@ from datasets import Dataset
 from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.data.batch import EXAMPLE_START, PADDING
-from moe_fragment.data.corpus import BUILTIN, TEXT, stable_hash
-from moe_fragment.data.examples import Examples, pack, stored_examples
+from moe_fragment.data.corpus import BUILTIN, TEXT
+from moe_fragment.data.example_index import ExampleIndex, stored_index
+from moe_fragment.data.examples import Examples, stored_examples
 from moe_fragment.data.pretokenized import MegatronFiles, PreparedShards, find_pretokenized, selection
 from moe_fragment.data.shard_writer import ShardWriter
 from moe_fragment.data.shared_cache import cache_folder
@@ -93,37 +94,18 @@ class ExampleDomain:
     `parts` is either `[training examples]` or `[training examples, evaluation examples]`.
     """
 
-    def __init__(self, parts: list[Examples], config: DataConfig) -> None:
+    def __init__(self, parts: list[Examples], index: ExampleIndex, config: DataConfig) -> None:
         self._width = config.sequence_length + 1
         self.examples, self._evaluated = parts[0], parts[-1]
-        self.is_templated = any(part.is_templated for part in parts)
-        self.fingerprint = stable_hash([part.fingerprint for part in parts])
-        self._order, self._held_out = self.examples.usable, self._evaluated.usable
-        if len(parts) == 1:  # split by row, because the examples of one conversation overlap
-            rows = self.examples.rows[self._order]
-            distinct = np.unique(rows)
-            trained = rows < distinct[-max(1, round(len(distinct) * config.eval_fraction))]
-            self._order, self._held_out = self._order[trained], self._order[~trained]
-        self._bounds = np.arange(len(self._order) + 1)
-        if config.packing and len(self._order):
-            shuffled = self._order[permutation(len(self._order), config.seed, "packing")]
-            groups = list(pack(self.examples.lengths[shuffled].tolist(), self._width))
-            self._order = shuffled[np.concatenate(groups)]
-            self._bounds = np.cumsum([0, *map(len, groups)])
+        self.is_templated: bool = index.summary["is_templated"]
+        self.fingerprint: str = index.summary["fingerprint"]
+        self._order, self._bounds, self._held_out = index.order, index.bounds, index.held_out
         self.train, self.held_out = len(self._bounds) - 1, len(self._held_out)
         self.shortage = (
-            f"too few examples: {len(self.examples.usable)} examples make {self.train} training sequences"
+            f"too few examples: {index.summary['usable']} examples make {self.train} training sequences"
         )
-        self.statistics: dict[str, Any] = {
-            "format": self.examples.format,
-            "rows": sum(int(part.rows[-1]) + 1 for part in parts),
-            "examples": len(self._order),
-            "sequences": self.train,
-            "tokens": int(self.examples.lengths[self._order].sum()),
-            "held_out": self.held_out,
-            "evaluated": min(self.held_out, config.eval_sequences),
-            "truncated": sum(part.truncated for part in parts),
-            "dropped": sum(len(part.lengths) - len(part.usable) for part in parts),
+        self.statistics: dict[str, Any] = index.summary["statistics"] | {
+            "evaluated": min(self.held_out, config.eval_sequences)
         }
 
     def sequence(self, index: int) -> Sequences:
@@ -183,18 +165,21 @@ def open_domain(
         width = config.sequence_length + 1
         return stored_examples(source, tokenizer, settings.row_format, width, where + suffix, writer)
 
+    domain: TextDomain | ExampleDomain
     try:
-        sources = read_datasets(config, name, cluster, cache)
-        parts = list(map(tokenize, list(config.paths(name, cluster)) or ["builtin"], sources))
+        sources = read_datasets(config, name, cluster, cache, workers)
+        fields = list(config.paths(name, cluster)) or ["builtin"]
+        parts = list(map(tokenize, fields, sources))
+        if tokens := [part for part in parts if isinstance(part, TokenFiles)]:
+            fingerprint = "+".join(part.fingerprint for part in tokens)
+            domain = TextDomain(tokens, fingerprint, config, tokenizer.eos_token_id)
+        else:
+            examples = [part for part in parts if isinstance(part, Examples)]
+            index = stored_index(examples, config, cache, export=fields[0] in out, verify=verify)
+            domain = ExampleDomain(examples, index, config)
     except OSError as error:  # errors of the data files are ConfigErrors already
         location = f"--out or data.cache_dir ({cache})" if out else f"data.cache_dir: {cache}"
         raise ConfigError(f"{location} cannot be used ({error})") from None
-    domain: TextDomain | ExampleDomain
-    if tokens := [part for part in parts if isinstance(part, TokenFiles)]:
-        fingerprint = "+".join(part.fingerprint for part in tokens)
-        domain = TextDomain(tokens, fingerprint, config, tokenizer.eos_token_id)
-    else:
-        domain = ExampleDomain([part for part in parts if isinstance(part, Examples)], config)
     if domain.train < users:
         raise ConfigError(
             f"{where}: {domain.shortage}. Training needs at least {users} sequence(s), one per cluster that reads "
@@ -205,8 +190,8 @@ def open_domain(
     return domain
 
 
-def read_datasets(config: DataConfig, name: str, cluster: str, cache: Path) -> list[Source]:
-    """Load the datasets configured under `data.domains.<name>`.
+def read_datasets(config: DataConfig, name: str, cluster: str, cache: Path, workers: int = 1) -> list[Source]:
+    """Load the datasets configured under `data.domains.<name>`, with up to `workers` processes.
 
     Return `[training dataset]` or `[training dataset, evaluation dataset]`.
     """
@@ -214,13 +199,19 @@ def read_datasets(config: DataConfig, name: str, cluster: str, cache: Path) -> l
     if domain.source == "builtin":
         return [BUILTIN[name]()]
     paths, column, row_format = config.paths(name, cluster), domain.text_column, domain.row_format
-    hub = domain.model_dump(include={"data_files", "revision"})
+    hub: dict[str, Any] = {
+        "data_files": config.data_files(name, cluster),
+        "revision": domain.revision,
+        "workers": workers,
+    }
     datasets = [
         find_pretokenized(config, name, field, path)
         or (
             hub_documents(path, domain.name, domain.split, column, where, cache, row_format=row_format, **hub)
             if field == "path"
-            else file_documents(path, column, where, cache, row_format=row_format, field=field)
+            else file_documents(
+                path, column, where, cache, row_format=row_format, field=field, workers=workers
+            )
         )
         for field, path in paths.items()
     ]
@@ -235,14 +226,6 @@ def is_plain_text(source: Source) -> bool:
     if isinstance(source, PreparedShards):
         return source.manifest.kind == "text"
     return isinstance(source, MegatronFiles) or TEXT in source.column_names
-
-
-def permutation(size: int, *seed: Any) -> npt.NDArray[np.int64]:
-    """Return a random permutation of `range(size)`, determined by `seed`.
-
-    The result is the same in all NumPy versions, because it depends only on the raw output of the PCG64 generator.
-    """
-    return np.argsort(np.random.PCG64(int(stable_hash(*seed), 16)).random_raw(size), kind="stable")
 
 
 def _evenly_spaced(size: int, at_most: int) -> npt.NDArray[np.int64]:

@@ -10,7 +10,7 @@ import contextlib
 import hashlib
 import itertools
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,14 +26,14 @@ from moe_fragment.data.chat import ExampleEncoder, default_template
 from moe_fragment.data.corpus import stable_hash
 from moe_fragment.data.rows import Conversation, RowError, parse_row, without_nulls
 from moe_fragment.data.shard_writer import ShardWriter
-from moe_fragment.data.shards import Manifest, read_table
-from moe_fragment.data.text_source import ROW
+from moe_fragment.data.shards import Manifest, open_table, read_table
+from moe_fragment.data.text_cache import ROW
 from moe_fragment.data.token_cache import storage_key, stored_fingerprint
 from moe_fragment.data.tokenizer import tokenizer_fingerprint
 from moe_fragment.schema import ConfigError
 
 _CACHE_VERSION = 2  # Increment when the same row would give different tokens.
-_WRITE_EXAMPLES = 1000
+_BATCH_EXAMPLES = 1000  # per Arrow record batch. Reading stored shards depends on the value.
 _PACKING_WINDOW = 1000
 _SCHEMA = pa.schema(
     {
@@ -51,36 +51,50 @@ _SCHEMA = pa.schema(
 class Examples:
     """The tokenized examples of a supervised fine-tuning dataset.
 
-    `table` has one row per example, truncated to `width` tokens. See `moe_fragment.data.batch` for the token format.
-    `where` is the recipe field to name in errors.
+    Indexing reads the tokens of one example, in the format of `moe_fragment.data.batch`. An example is empty if none of
+    its tokens has a loss.
+
+    Args:
+        shards: the name of each Arrow file in `directory`, with its number of examples.
+        key: a hash that changes whenever the tokens would.
+        where: the recipe field to name in errors.
+
+    Raises:
+        ValueError: a file is damaged.
     """
 
-    def __init__(self, table: pa.Table, width: int, where: str) -> None:
-        self._tokens = table["tokens"]
-        self.lengths: npt.NDArray[np.int64] = table["length"].to_numpy()
-        """Number of tokens in each example, or 0 if none of its tokens has a loss."""
-        self.rows: npt.NDArray[np.int64] = table["row"].to_numpy()
-        """The dataset row of each example."""
-        self.usable = np.flatnonzero(self.lengths)
-        """Indices of the examples with at least one token that contributes to the loss."""
-        self.truncated = int(table["truncated"].to_numpy().sum())
-        self.is_templated = bool(table["templated"].to_numpy().any())
-        self.format = ", ".join(table["format"].unique().to_pylist())
-        self.fingerprint = hashlib.sha256(table["digest"].to_numpy().tobytes()).hexdigest()[:32]
-        if not len(self.usable):
-            advice = (
-                "raise data.sequence_length"
-                if self.truncated
-                else "check for empty responses or fully masked labels"
-            )
-            raise ConfigError(
-                f"{where}: none of the {len(table)} examples has a token to train on in its first {width} tokens; "
-                f"{advice}"
-            )
+    def __init__(self, directory: Path, shards: Mapping[str, int], key: str, where: str) -> None:
+        self.directory, self.key, self.where = directory, key, where
+        self._paths = [directory / name for name in shards]
+        self._files = [*map(open_table, self._paths)]
+        self._starts = [0, *itertools.accumulate(shards.values())]
 
     def __getitem__(self, index: int) -> npt.NDArray[np.uint32]:
-        tokens: npt.NDArray[np.uint32] = self._tokens[int(index)].values.to_numpy()
+        shard = bisect.bisect_right(self._starts, index) - 1
+        batch, row = divmod(int(index) - self._starts[shard], _BATCH_EXAMPLES)
+        tokens: npt.NDArray[np.uint32] = self._batch(shard, batch)["tokens"][row].values.to_numpy()
         return tokens
+
+    def __iter__(self) -> Iterator[npt.NDArray[np.uint32]]:
+        return (self[index] for index in range(self._starts[-1]))
+
+    def table(self) -> pa.Table:
+        """Return a memory-mapped table with one row per example."""
+        batches = [
+            self._batch(shard, batch)
+            for shard, file in enumerate(self._files)
+            for batch in range(file.num_record_batches)
+        ]
+        return pa.Table.from_batches(batches, _SCHEMA)
+
+    def _batch(self, shard: int, batch: int) -> pa.RecordBatch:
+        try:
+            return self._files[shard].get_batch(batch)
+        except (OSError, ValueError) as error:  # Arrow reports damaged metadata as either
+            raise ConfigError(
+                f"{self.where}: {self._paths[shard]} is damaged ({error}); delete it, and run `moe-fragment prepare` "
+                "on the raw data"
+            ) from None
 
 
 def example_encoding(tokenizer: PreTrainedTokenizerBase, width: int) -> dict[str, Any]:
@@ -110,13 +124,14 @@ def stored_examples(
         settings = [transformers.__version__, encoding["tokenizer"], tokenizer.chat_template]
         key = stable_hash(_CACHE_VERSION, storage_key(dataset), settings, row_format, width)
         with contextlib.suppress(FileNotFoundError, ValueError):
-            return Examples(read_table(writer.cache / f"examples-{key}.arrow"), width, where)
+            single = writer.cache / f"examples-{key}.arrow"
+            return Examples(writer.cache, {single.name: len(read_table(single))}, key, where)
     plain, encoder = dataset.with_format(None), ExampleEncoder(tokenizer)
 
     def write_shard(path: Path, rows: range) -> Iterator[int]:
         records = _records(plain, rows, encoder, row_format, width, where)
         with pa.OSFile(str(path), "wb") as file, pa.ipc.new_file(file, _SCHEMA) as table:
-            while group := list(itertools.islice(records, _WRITE_EXAMPLES)):
+            while group := list(itertools.islice(records, _BATCH_EXAMPLES)):
                 table.write_batch(pa.RecordBatch.from_pylist(group, _SCHEMA))
                 yield group[-1]["row"] + 1 - rows.start
 
@@ -124,7 +139,7 @@ def stored_examples(
     source = stable_hash(_CACHE_VERSION, transformers.__version__, contents, row_format)
     manifest = Manifest(kind="examples", source=source, encoding=encoding)
     directory, complete = writer.write(dataset, manifest, write_shard)
-    return Examples(complete.table(directory), width, where)
+    return Examples(directory, complete.lengths, complete.key, where)
 
 
 def pack(lengths: Sequence[int], width: int) -> Iterator[list[int]]:

@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from moe_fragment.data.delimited import find_header, read_cells
-from moe_fragment.data.plain_text import HEAD_BYTES, NotText, TextFile, check_signature
+from moe_fragment.data.plain_text import HEAD_BYTES, NotText, TextFile, check_signature, file_ending
 from moe_fragment.data.rows import COLUMNS, column_name, detect_format, without_nulls
 
 _BATCH_CHARACTERS = 8_000_000
@@ -45,6 +45,18 @@ def read_texts(file: TextFile, column: str) -> Iterator[pa.Array]:
         yield batch
     if rows and empty:
         raise NotText(f"has no text in the column {column!r}, which is empty in all {rows} rows")
+
+
+def read_lines(file: TextFile) -> Iterator[pa.Array]:
+    """Yield the lines of a text file in batches, without their line breaks. Raises `NotText` on failure."""
+    with file.open_text() as stream:
+        yield from _grouped(line.removesuffix("\n") for line in stream)
+
+
+def has_format(name: str, builder: str) -> bool:
+    """Return whether a file name's extension belongs to a format of the `datasets` library, such as `json`."""
+    endings = {"json": _JSON, "csv": _SEPARATED, "parquet": _BINARY, "arrow": _BINARY, "text": (".txt",)}
+    return file_ending(name) in endings.get(builder, ())
 
 
 def read_rows(file: TextFile) -> Iterator[pa.Array]:

@@ -75,19 +75,18 @@ _READ_ERRORS = (EOFError, OSError, lzma.LZMAError, zlib.error, zipfile.BadZipFil
 
 @dataclass(frozen=True)
 class TextFile:
-    """A file on disk, or a member of a zip archive, to be read as text."""
+    """A local or remote file, or a member of a zip archive, to be read as text."""
 
     name: str
     """The path shown in error messages."""
     opener: Callable[[], IO[bytes]]
+    is_streamed: bool = False
+    """Whether the first rows are needed before the whole file has been read."""
 
     @cached_property
     def ending(self) -> str:
         """The lower-case file extension without compression suffixes, such as `.jsonl`."""
-        endings = [suffix.lower() for suffix in PurePosixPath(self.name).suffixes]
-        while endings and endings[-1] in _COMPRESSED_ENDINGS:
-            endings.pop()
-        return endings[-1] if endings else ""
+        return file_ending(self.name)
 
     @contextmanager
     def open_bytes(self) -> Iterator[IO[bytes]]:
@@ -133,6 +132,14 @@ class TextFile:
                         "in Windows-1252 or Latin-1, 'iconv -f WINDOWS-1252 -t UTF-8' converts it"
                     )
         return "is not UTF-8 text"
+
+
+def file_ending(name: str) -> str:
+    """Return the lower-case extension of a file name without compression suffixes, such as `.jsonl`."""
+    endings = [suffix.lower() for suffix in PurePosixPath(name).suffixes]
+    while endings and endings[-1] in _COMPRESSED_ENDINGS:
+        endings.pop()
+    return endings[-1] if endings else ""
 
 
 def text_files(path: Path) -> Iterator[TextFile]:

@@ -60,7 +60,7 @@ class PreparedShards:
                 return TokenFiles(
                     manifest.arrays(directory), vocabulary_size(tokenizer), self.where, manifest.source
                 )
-            return Examples(manifest.table(directory), width, self.where)
+            return Examples(directory, manifest.lengths, manifest.key, self.where)
 
     def check_settings(self, stored: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
         """Raise `ConfigError` if a setting in `wanted` has another value in `stored`."""

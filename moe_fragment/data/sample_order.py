@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from moe_fragment.data.domains import permutation
+from moe_fragment.data.corpus import permutation
 
 _MAX_PERIOD = 10_000  # a schedule is held in memory: finer weights are rounded
 Indices = npt.NDArray[np.int64]

@@ -23,7 +23,16 @@ from datasets import Dataset
 from filelock import Timeout
 from tqdm import tqdm
 
-from moe_fragment.data.shards import MANIFEST, SHARD_NAME, Manifest, Shard, checksum, locate_array, read_table
+from moe_fragment.data.shards import (
+    MANIFEST,
+    SHARD_NAME,
+    Manifest,
+    Shard,
+    checksum,
+    locate_array,
+    open_table,
+    read_table,
+)
 from moe_fragment.data.shared_cache import get_or_create, write_atomically
 from moe_fragment.data.workers import parallel_map
 from moe_fragment.schema import ConfigError
@@ -31,8 +40,10 @@ from moe_fragment.schema import ConfigError
 _TARGET_SHARDS = 256  # enough to keep the cores of a large host busy
 _MIN_SHARD_BYTES = 1 << 20
 _MAX_SHARD_BYTES = 1 << 28  # of text: a few minutes of work for one core
-_OWN_FILE = re.compile(rf"tokens-[0-9a-f]{{16}}-.*|[0-9a-f]{{32}}\.partial|{re.escape(MANIFEST)}|\..*")
-"""Shards with their locks and temporary files, the manifest, and hidden files that file systems leave behind."""
+_OWN_FILE = re.compile(
+    rf"tokens-[0-9a-f]{{16}}-.*|index-[0-9a-f]{{32}}\.arrow|[0-9a-f]{{32}}\.partial|{re.escape(MANIFEST)}|\..*"
+)
+"""Shards with their locks and temporary files, indexes, the manifest, and the hidden files of file systems."""
 
 WriteShard = Callable[[Path, range], Iterator[int]]
 """Writes the tokens of a range of dataset rows to a file. Regularly yields the number of rows written so far."""
@@ -64,7 +75,8 @@ class ShardWriter:
             if self.out is None and stored.key == manifest.key:
                 stored.check_files(directory)
                 if stored.kind == "examples":
-                    stored.table(directory)
+                    for shard in stored.shards:
+                        open_table(directory / shard.name)
                 return directory, stored
         directory.mkdir(parents=True, exist_ok=True)
         names = sorted(os.listdir(directory))
@@ -126,6 +138,7 @@ class ShardWriter:
             total=plan[-1][1].stop,
             initial=int(rows_done.sum()),
             unit=" rows",
+            unit_scale=True,
             delay=2,
             mininterval=1,
         ) as bar:

@@ -10,6 +10,8 @@ from __future__ import annotations
 import os
 import re
 import zlib
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Literal
 
@@ -97,9 +99,10 @@ class Manifest(BaseModel):
             for shard in self.shards
         ]
 
-    def table(self, directory: Path) -> pa.Table:
-        """Memory-map all shards of supervised examples as one table."""
-        return pa.concat_tables(read_table(directory / shard.name) for shard in self.shards)
+    @property
+    def lengths(self) -> dict[str, int]:
+        """The number of tokens or examples in each shard, by file name."""
+        return {shard.name: shard.length for shard in self.shards}
 
 
 def locate_array(path: Path) -> StoredArray:
@@ -112,13 +115,25 @@ def locate_array(path: Path) -> StoredArray:
     return StoredArray(path, tokens.dtype, tokens.offset, len(tokens))
 
 
+def open_table(path: Path) -> pa.RecordBatchFileReader:
+    """Memory-map an Arrow file without keeping it open. Raise `ValueError` if its footer is damaged."""
+    with pa.memory_map(str(path)) as source, _parsing(path):
+        return pa.ipc.open_file(source.read_buffer())
+
+
 def read_table(path: Path) -> pa.Table:
-    """Memory-map an Arrow file without keeping it open. Raise `ValueError` if it is damaged."""
-    with pa.memory_map(str(path)) as source:
-        try:
-            return pa.ipc.open_file(source).read_all()
-        except (OSError, ValueError) as error:  # Arrow reports damaged metadata as either
-            raise ValueError(f"{path} is damaged ({error})") from None
+    """Memory-map all rows of an Arrow file. Raise `ValueError` if it is damaged."""
+    file = open_table(path)
+    with _parsing(path):
+        return file.read_all()
+
+
+@contextmanager
+def _parsing(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError) as error:  # Arrow reports damaged metadata as either
+        raise ValueError(f"{path} is damaged ({error})") from None
 
 
 def checksum(path: Path, expected: int | None = None) -> int:

@@ -1,9 +1,4 @@
-"""Load user datasets from local files, directories, saved datasets and the Hugging Face Hub.
-
-A corpus may not fit in memory, so the first rank on a host copies local files into one cached Arrow file that all
-ranks memory-map. The cache key covers file names, sizes and timestamps, so changed files are read again. Stale
-entries are not removed; the cache can be deleted between runs.
-"""
+"""Load user datasets from local files, directories, saved datasets and the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -15,7 +10,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import pyarrow as pa
 from datasets import (
     Dataset,
     DatasetDict,
@@ -27,27 +21,25 @@ from datasets import (
 )
 from datasets import config as datasets_config
 from datasets.data_files import DataFilesDict, get_data_patterns
-from tqdm import tqdm
 
-from moe_fragment.data.corpus import TEXT, stable_hash
-from moe_fragment.data.formats import arrow_kinds, missing_text_message, read_columns, read_rows, read_texts
-from moe_fragment.data.plain_text import NotText, text_files
+from moe_fragment.data.corpus import TEXT
+from moe_fragment.data.formats import arrow_kinds, has_format, missing_text_message
 from moe_fragment.data.rows import COLUMNS, column_name, is_supervised
-from moe_fragment.data.shared_cache import get_or_create
+from moe_fragment.data.streaming.s3 import register_s3
+from moe_fragment.data.text_cache import are_supervised, cached_dataset
 from moe_fragment.schema import ConfigError
-
-ROW = "located_row"
-"""Name of the single column of a supervised dataset read from files. It holds JSON `[location, row]`."""
-_CACHE_VERSION = 1  # Increment when the same file would be read differently.
-_DETECTION_FILES = 100
-_BATCH_BYTES = 8_000_000
-_END = b"\xff\xff\xff\xff\0\0\0\0"
-"""The last bytes of an Arrow stream."""
-_NATIVE_FORMATS = ("json", "csv", "text", "parquet", "arrow")  # Read by `formats`, not by `datasets`.
+from moe_fragment.settings.data import FILE_FORMATS
 
 
 def file_documents(
-    pattern: str, text_column: str, where: str, cache: Path, *, row_format: str = "text", field: str = "files"
+    pattern: str,
+    text_column: str,
+    where: str,
+    cache: Path,
+    *,
+    row_format: str = "text",
+    field: str = "files",
+    workers: int = 1,
 ) -> Dataset:
     """Load local files as a dataset, in order of file name.
 
@@ -70,7 +62,7 @@ def file_documents(
             return _select_columns(saved, text_column, f"{where}: {pattern}", row_format)
     except OSError as error:
         raise ConfigError(f"{where}: {pattern!r} cannot be read ({error.strerror or error})") from None
-    return _cached_dataset(_matching_files(pattern, where), text_column, where, cache, row_format)
+    return cached_dataset(_matching_files(pattern, where), text_column, where, cache, row_format, workers)
 
 
 def has_supervised_rows(pattern: str, text_column: str, row_format: str, where: str) -> bool:
@@ -81,24 +73,7 @@ def has_supervised_rows(pattern: str, text_column: str, row_format: str, where: 
     files, path = _matching_files(pattern, where), Path(pattern).expanduser()
     if _is_saved(path):
         files = [file for file in files if file.suffix == ".arrow"]
-    return _are_supervised(files, text_column, row_format, where)
-
-
-def _are_supervised(paths: Sequence[Path], column: str, row_format: str, where: str) -> bool:
-    """Return whether the files hold fine-tuning examples rather than plain text.
-
-    If `row_format` is `auto`, the answer comes from the column names of the first file that has columns.
-    """
-    for path in paths[:_DETECTION_FILES] if row_format == "auto" else ():
-        name = str(path)
-        try:
-            for file in text_files(path):
-                name = file.name
-                if (columns := read_columns(file, column)) is not None:
-                    return is_supervised(columns, column, row_format, where)
-        except NotText as error:
-            raise ConfigError(f"{where}: {name} {error}") from None
-    return is_supervised((), column, row_format, where)
+    return are_supervised(files, text_column, row_format, where)
 
 
 def _matching_files(pattern: str, where: str) -> list[Path]:
@@ -126,6 +101,7 @@ def hub_documents(
     row_format: str = "text",
     data_files: str | Sequence[str] | None = None,
     revision: str | None = None,
+    workers: int = 1,
 ) -> Dataset:
     """Load one split of a Hugging Face dataset.
 
@@ -147,10 +123,10 @@ def hub_documents(
             parts = saved if isinstance(saved, DatasetDict) else {_split_names(split)[0]: saved}
             selected = _select_split(list(parts), parts.__getitem__, split, where)
             return _select_columns(selected, text_column, f"{where}.text_column: {path!r}", row_format)
-        if folder.is_dir() and (files := _split_files(folder.absolute(), name, options)):
+        if files := _split_files(path, name, options):
 
             def read(part: str) -> Dataset:
-                return _cached_dataset(files[part], text_column, f"{where}.path", cache, row_format)
+                return cached_dataset(files[part], text_column, f"{where}.path", cache, row_format, workers)
 
             return _select_split(list(files), read, split, where)
         dataset = load_dataset(str(folder) if folder.is_dir() else path, name, split=split, **options)
@@ -180,7 +156,7 @@ def loading_options(
         if path.startswith(("/", ".", "~")) and not folder.exists():
             raise ConfigError(f"{where}.path: there is no folder {path!r}")
         if revision is not None:
-            if folder.is_dir() or path in _NATIVE_FORMATS:
+            if folder.is_dir() or path in FILE_FORMATS:
                 raise ConfigError(f"{where}.revision: {path!r} is not a hub repository; remove `revision`")
             options["revision"] = revision
         if data_files is not None:
@@ -188,6 +164,7 @@ def loading_options(
                 raise ConfigError(
                     f"{where}.data_files: {path!r} was written by save_to_disk and is loaded whole; remove `data_files`"
                 )
+            register_s3()
             patterns = [data_files] if isinstance(data_files, str) else data_files
             part = "train" if split == "all" else _split_names(split)[0]
             options["data_files"] = {part: [*map(os.path.expanduser, patterns)]}
@@ -212,18 +189,27 @@ def without_credentials(text: str) -> str:
     return re.sub(r"(://[^\s?]*)\?[\w.-]+=[^\s'\"]*", r"\1", text)
 
 
-def _split_files(folder: Path, name: str | None, options: dict[str, Any]) -> dict[str, list[Path]]:
-    """Map each split of a dataset directory, such as `train`, to its files.
+def _split_files(path: str, name: str | None, options: dict[str, Any]) -> dict[str, list[Path]]:
+    """Map each split of a local dataset, such as `train`, to its files.
 
-    The splits are inferred from the file names or from the dataset's README.md. The result is empty if the files have a
-    format that only the `datasets` library can read.
+    The splits are inferred from the file names or from the dataset's README.md. The result is empty if the files are
+    remote, or have a format that only the `datasets` library can read.
     """
-    if name is None and not (folder / "README.md").exists():
+    folder = Path(path).expanduser().absolute()
+    if path in FILE_FORMATS and "data_files" in options:
+        if path == "text" or "://" in str(options["data_files"]):  # `text` means one document per line
+            return {}
+        splits = DataFilesDict.from_patterns(options["data_files"])
+        if not all(has_format(file, path) for files in splits.values() for file in files):
+            return {}
+    elif not folder.is_dir():
+        return {}
+    elif name is None and not (folder / "README.md").exists():
         patterns = options.get("data_files") or get_data_patterns(str(folder))
         splits = DataFilesDict.from_patterns(patterns, base_path=str(folder))
     else:
         builder = load_dataset_builder(str(folder), name, **options)
-        is_native = type(builder).__module__.rpartition(".")[2] in _NATIVE_FORMATS
+        is_native = type(builder).__module__.rpartition(".")[2] in FILE_FORMATS
         splits = builder.config.data_files if is_native else {}
     return {str(split): list(map(Path, files)) for split, files in splits.items()}
 
@@ -252,69 +238,6 @@ def _select_split(names: Sequence[str], read: Callable[[str], Dataset], split: s
 
 def _split_names(split: str) -> list[str]:
     return [part.partition("[")[0].strip() for part in split.split("+")]
-
-
-def _cached_dataset(paths: Sequence[Path], column: str, where: str, cache: Path, row_format: str) -> Dataset:
-    """Load data files as a memory-mapped dataset.
-
-    The first call converts the files into one Arrow file in `cache`. Later calls reuse it while the data files are
-    unchanged.
-    """
-    try:
-        stats = [(str(path.absolute()), path.stat()) for path in paths]
-    except OSError as error:
-        raise ConfigError(f"{where}: {error.filename} cannot be read ({error.strerror})") from None
-    # The ctime cannot be set, so it reveals a replaced file even if the mtime was preserved.
-    states = [(name, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns) for name, stat in stats]
-    copy = cache / f"text-{stable_hash(_CACHE_VERSION, column, row_format, states)}.arrow"
-
-    def make(partial: Path) -> None:
-        supervised = _are_supervised(paths, column, row_format, where)
-        schema = pa.schema({ROW if supervised else TEXT: pa.large_string()})
-        with pa.OSFile(str(partial), "wb") as file, pa.ipc.new_stream(file, schema) as writer:
-            for batch in _batches(paths, None if supervised else column, where):
-                writer.write_batch(pa.record_batch([batch], schema=schema))
-
-    def read(copy: Path) -> Dataset:
-        with copy.open("rb") as file:
-            file.seek(max(0, file.seek(0, os.SEEK_END) - len(_END)))
-            if file.read() != _END:  # Arrow would silently read a truncated stream.
-                raise ValueError("the dataset's cached Arrow file is truncated")
-        try:
-            return Dataset.from_file(str(copy))
-        except OSError as error:
-            if error.errno is not None:
-                raise
-            raise ValueError(str(error)) from None  # Arrow reports corrupt sizes as OSError.
-
-    return get_or_create(copy, make, read)
-
-
-def _batches(paths: Sequence[Path], column: str | None, where: str) -> Iterator[pa.Array]:
-    """Read the files and yield their documents in batches.
-
-    `column` names the text column. If it is None, whole fine-tuning examples are read instead. Small files share a
-    batch to reduce overhead.
-    """
-    waiting: list[pa.Array] = []
-    size = 0
-    with tqdm(desc=f"Reading {where}", unit=" documents", delay=2, mininterval=1) as progress:
-        for path in paths:
-            name = str(path)
-            try:
-                for file in text_files(path):
-                    name = file.name
-                    for texts in read_rows(file) if column is None else read_texts(file, column):
-                        waiting.append(texts)
-                        progress.update(len(texts))
-                        size += texts.nbytes
-                        if size > _BATCH_BYTES:
-                            yield pa.concat_arrays(waiting)
-                            waiting, size = [], 0
-            except NotText as error:
-                raise ConfigError(f"{where}: {name} {error}") from None
-    if waiting:
-        yield pa.concat_arrays(waiting)
 
 
 def _list_files(folder: Path) -> list[Path]:

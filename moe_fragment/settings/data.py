@@ -21,6 +21,8 @@ PATH_FIELDS = ("path", "files", "eval_files")
 """The fields of `DomainConfig` that hold paths, which may differ between clusters."""
 HUB_OPTIONS = ("data_files", "revision", "streaming")
 """The fields of `DomainConfig` that clusters compare through the dataset's fingerprint instead of by value."""
+FILE_FORMATS = ("json", "csv", "text", "parquet", "arrow")
+"""The values of `DomainConfig.path` that name the format of `data_files` instead of a dataset."""
 
 
 def path_exists(pattern: str) -> bool:
@@ -46,7 +48,7 @@ class DomainConfig(Section):
     """Split of a `hub` dataset. Slices such as `train[:1%]` are supported."""
     data_files: str | list[str] | None = None
     """The files of a `hub` dataset that make up the split, as one or more globs. No others are downloaded. With a
-    format such as `parquet` or `json` as `path`, these are absolute paths or URLs, such as `s3://bucket/*.parquet`."""
+    format such as `parquet` or `json` as `path`, these are local paths or URLs, such as `s3://bucket/*.parquet`."""
     revision: Annotated[str, Field(min_length=1)] | None = None
     """Branch, tag or commit of a `hub` dataset. Default: the main branch."""
     streaming: bool = False
@@ -256,6 +258,18 @@ class DataConfig(Section):
             for field, path in given.items()
             if path
         }
+
+    def data_files(self, domain: str, cluster: str) -> list[str] | None:
+        """Return the `data_files` of the dataset named `domain`, with local paths resolved for `cluster`."""
+        if (given := self.domains[domain].data_files) is None:
+            return None
+        patterns = [given] if isinstance(given, str) else given
+        # Otherwise the patterns are relative to the dataset's repository or directory.
+        return (
+            [*map(self.resolve, patterns)]
+            if self.paths(domain, cluster)["path"] in FILE_FORMATS
+            else patterns
+        )
 
     def _resolve_dataset(self, path: str, field: str) -> str:
         resolved = self.resolve(path, is_name=field == "path")

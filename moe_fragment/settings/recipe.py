@@ -79,7 +79,9 @@ class Recipe(FleetConfig):
     def _data_paths(self, data_dir: str | None) -> list[Any]:
         data = self.data.model_copy(update={"data_dir": data_dir})
         paths = [
-            data.paths(name, cluster) for name, readers in self.data_readers().items() for cluster in readers
+            (data.paths(name, cluster), data.data_files(name, cluster))
+            for name, readers in self.data_readers().items()
+            for cluster in readers
         ]
         return [*paths, data.chat_template and data.resolve(data.chat_template)]
 

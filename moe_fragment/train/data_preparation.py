@@ -11,7 +11,7 @@ from moe_fragment.data.domains import ExampleDomain, Preparation, open_domain
 from moe_fragment.data.pretokenized import find_pretokenized
 from moe_fragment.data.tokenizer import recorded_revisions, run_tokenizer
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.data import path_exists
+from moe_fragment.settings.data import FILE_FORMATS, path_exists
 from moe_fragment.settings.recipe import Recipe
 
 
@@ -89,6 +89,8 @@ def _local_readers(recipe: Recipe, name: str, cluster: str | None) -> list[str]:
         on_disk = [
             path for field, path in paths.items() if field != "path" or path.startswith(("/", ".", "~"))
         ]
+        if paths.get("path") in FILE_FORMATS:
+            on_disk += [path for path in recipe.data.data_files(name, reader) or () if "://" not in path]
         if reader in local or all(map(path_exists, on_disk)):
             copies[tuple(paths.values())] = reader
     return list(copies.values())

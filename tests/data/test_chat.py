@@ -213,7 +213,7 @@ def test_token_ids_and_masks_match_trl(case: str, tmp_path: Path) -> None:
     for template in (TEMPLATE, MARKED_TEMPLATE):
         tokenizer, writer = make_tokenizer(template, bos=True), ShardWriter(tmp_path, "data")
         examples = stored_examples(dataset, tokenizer, "auto", width, "data", writer)
-        encoded = [examples[index].tolist() for index in examples.usable]
+        encoded = [tokens.tolist() for tokens in examples if len(tokens)]
         assert expected == [
             (
                 [token & TOKEN_BITS for token in tokens],

@@ -13,7 +13,7 @@ import pytest
 from torch.utils.data import DataLoader
 
 from moe_fragment.data import sample_order
-from moe_fragment.data.domains import permutation
+from moe_fragment.data.corpus import permutation
 from moe_fragment.data.feistel_order import FeistelOrder, permute
 from moe_fragment.data.loader import SeekableLoader
 from moe_fragment.data.sample_order import SampleOrder, Split, unread_sequences

@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import tracemalloc
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import psutil
@@ -16,17 +18,19 @@ import transformers
 from datasets import Dataset
 from filelock import FileLock
 
-from moe_fragment.data import shard_writer, token_cache
+from moe_fragment.data import example_index, examples, shard_writer, text_cache, token_cache
 from moe_fragment.data.corpus import corpus_fingerprint, stable_hash
 from moe_fragment.data.domains import read_datasets
 from moe_fragment.data.shards import MANIFEST, Manifest
 from moe_fragment.data.tokenizer import byte_tokenizer, tokenizer_fingerprint
 from moe_fragment.data.workers import WorkerError, parallel_map
 from moe_fragment.schema import ConfigError
+from moe_fragment.train.data_agreement import open_data
 from moe_fragment.train.data_preparation import prepare_data
 from moe_fragment.train.preflight.data_preview import data_errors, preview
 from tests.data.chats import conversations, make_tokenizer, write_jsonl
 from tests.data.prepared import documents, first_batch_cost, prepare, recipe_with, samples
+from tests.isolated import in_child
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 
@@ -234,3 +238,86 @@ def test_data_files_are_compared_without_being_stored(tmp_path: Path) -> None:
     assert stable_hash(*samples(recipe_with(tmp_path, domain))) == UNSHARDED["text", False, False]
     with pytest.raises(ConfigError, match="was prepared with other data_files"):
         samples(recipe_with(tmp_path, domain | {"data_files": "other.jsonl"}))
+
+
+@pytest.mark.parametrize("kind", ROWS)
+def test_files_are_copied_in_parallel_and_a_kill_keeps_finished_copies(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    for number in range(5):  # the last files are empty
+        write_jsonl(tmp_path / "raw" / f"{number}.jsonl", ROWS[kind][16 * number : 16 * (number + 1)])
+    recipe, batches, parent = (
+        recipe_with(tmp_path, {"files": str(tmp_path / "raw")}),
+        text_cache._batches,
+        os.getpid(),
+    )
+
+    def killed(paths: list[Path], *arguments: Any) -> Iterator[Any]:
+        assert os.getpid() != parent
+        yield from batches(paths, *arguments)
+        if paths[0].stem == "2":  # this worker has finished an earlier file
+            signal.raise_signal(signal.SIGKILL)
+
+    monkeypatch.setattr(text_cache, "_MIN_GROUP_BYTES", 1)
+    with mock.patch.object(text_cache, "_batches", killed), pytest.raises(WorkerError):
+        prepare(recipe, workers=2)
+    finished = {path: path.stat().st_mtime_ns for path in tmp_path.glob("cache/text-*.arrow")}
+    assert finished
+    prepare(recipe, workers=2)
+    assert {path: path.stat().st_mtime_ns for path in finished} == finished
+    assert stable_hash(*samples(recipe)) == UNSHARDED[kind, False, False]
+    assert len([*tmp_path.glob("cache/*.corpus")]) == 1, "training does not hash the text again"
+
+
+def test_a_single_copy_of_many_files_is_still_read(tmp_path: Path) -> None:
+    """The names of older token caches depend on that copy."""
+    raw_files(tmp_path, "chat", eval_files=True)
+    recipe = recipe_with(tmp_path, {"files": str(tmp_path / "raw")})
+    expected = samples(recipe)
+    with mock.patch.multiple(text_cache, _MIN_GROUP_BYTES=1, _batches=None):
+        assert samples(recipe) == expected
+
+
+@pytest.mark.slow
+def test_the_first_batch_costs_the_same_for_ten_times_the_examples(
+    tmp_path: Path, record_property: Any
+) -> None:
+    def cost(recipe: Any) -> tuple[int, int]:
+        """Return the bytes allocated and the number of record batches read."""
+        with mock.patch.object(
+            examples.Examples, "_batch", autospec=True, side_effect=examples.Examples._batch
+        ) as read:
+            open_data(recipe, "ada").sequences(0, 16)
+        tracemalloc.start()
+        open_data(recipe, "ada").sequences(0, 16)
+        return tracemalloc.get_traced_memory()[1], read.call_count
+
+    costs = []
+    for count in (1500, 15_000):
+        rows = [{"input_ids": divmod(number, 200)} for number in range(count)]
+        raw = recipe_with(tmp_path, {"files": write_jsonl(tmp_path / "a.jsonl", rows)})
+        recipe = recipe_with(tmp_path, prepare(raw, tmp_path / str(count)))
+        shutil.rmtree(tmp_path / "cache")
+        with mock.patch("moe_fragment.data.mixture.MIN_SEQUENCES", 100):  # the sample order of large datasets
+            costs.append(in_child(lambda recipe=recipe: cost(recipe)))
+        stored = open_data(recipe, "ada").opened["web"].examples
+        assert [tuple(tokens & 255) for tokens in stored] == [row["input_ids"] for row in rows]
+    record_property("allocated bytes and reads", costs)
+    assert costs[1][0] < 1.1 * costs[0][0]
+    assert costs[1][1] == costs[0][1] == 16
+
+
+def test_the_index_of_examples_follows_the_settings_and_is_verified(tmp_path: Path) -> None:
+    raw = raw_files(tmp_path, "chat")
+    fields = prepare(recipe_with(tmp_path, raw), tmp_path / "out")
+    with mock.patch.object(example_index, "_build", None):
+        expected = samples(recipe_with(tmp_path, fields))
+    for number, data in enumerate([{"packing": True}, {"packing": True, "seed": 1}, {"eval_fraction": 0.5}]):
+        fresh = recipe_with(tmp_path, raw, cache_dir=str(tmp_path / str(number)), **data)
+        assert samples(recipe_with(tmp_path, fields, **data)) == samples(fresh)
+    (index,) = Path(fields["files"]).glob("index-*")
+    index.write_bytes(index.read_bytes().replace(np.arange(5, 9).tobytes(), bytes(32)))
+    with pytest.raises(ConfigError, match=f"{index} is damaged"):
+        prepare(recipe_with(tmp_path, fields))
+    os.truncate(index, 100)
+    assert samples(recipe_with(tmp_path, fields)) == expected

@@ -2,27 +2,32 @@
 
 import contextlib
 import itertools
+import json
 import random
 import tracemalloc
 from unittest import mock
 
+import boto3
 import fsspec
 import numpy as np
 import pyarrow as pa
 import pytest
 import torch
 
-from moe_fragment import ConfigError
+from moe_fragment import ConfigError, Recipe
 from moe_fragment.data.batch import EXAMPLE_START
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.data.streaming import domain, files
+from moe_fragment.data.streaming.index import SeekIndexes
 from moe_fragment.data.streaming.reader import StreamReader
 from moe_fragment.settings.cluster_list import check_change
 from moe_fragment.settings.data import DataConfig
+from moe_fragment.train.data_agreement import open_data
 from moe_fragment.train.data_preparation import prepare_data
 from moe_fragment.train.preflight.data_preview import preview
 from tests.data.chats import conversations, make_tokenizer, write_jsonl
 from tests.data.hub import NEW, OLD, serve_hub, use_hub, write_documents
+from tests.s3 import BUCKET, s3
 from tests.train.runs import load, recipe_for
 
 
@@ -49,7 +54,7 @@ def open_web(tmp_path, monkeypatch, hub):
         config = DataConfig(domains={"web": web, **dict(others)}, **settings)
         result = ClusterData(config, [*clusters], 0, tokenizer=tokenizer)
         for stream in result.streams.values():
-            stream.index_directory = index
+            stream.indexes = SeekIndexes(index)
             stack.callback(stream.close)
         return result
 
@@ -197,6 +202,7 @@ def test_the_next_step_is_prefetched(open_web, tmp_path):
 @pytest.mark.parametrize("ending", ["parquet", "jsonl.gz"])
 def test_a_bucket_that_fails_during_reads(open_web, tmp_path, monkeypatch, caplog, ending):
     write_documents(tmp_path / OLD, 2, 300, ending)
+    monkeypatch.setattr("moe_fragment.data.formats._BATCH_ROWS", 128)  # failures also occur within a file
     bucket, url = fsspec.filesystem("memory"), f"memory://{tmp_path.name}"
     bucket.put(str(tmp_path / OLD), url, recursive=True)
     local = open_web()
@@ -290,3 +296,59 @@ def test_recipes_that_stream(tmp_path, hub):
     recipe["train"]["epochs"] = recipe["train"].pop("steps")
     with pytest.raises(ConfigError, match=r"train\.epochs: .*web is streamed"):
         load(recipe)
+
+
+@pytest.mark.parametrize("streaming", [False, True])
+def test_relative_data_files_are_found_beside_the_recipe(tmp_path, streaming):
+    texts, recipe = write_documents(tmp_path / "corpus", 2, 60), recipe_for(tmp_path)
+    web = {"source": "hub", "path": "parquet", "data_files": "corpus/*.parquet", "streaming": streaming}
+    recipe["data"]["domains"] = {"web": web}
+    (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
+    assert set(texts_of(open_data(Recipe.load(tmp_path / "recipe.yaml"), "ada").evaluation())) < set(texts)
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "options"),
+    [
+        ("a.csv", b"Export\n\nid;text\n1;007\n2;NA\n", ""),
+        ("a.tsv", "id\ttext\n1\t007\n2\tNA\n".encode("utf-16"), ""),
+        ("a.jsonl", b'# export\n{"text": "007", "id": 1}\n{"text": "NA", "id": []}\n', ""),
+        ("a.txt", b"\xef\xbb\xbf007\r\nNA\r\n", ""),
+        ("a.json", b'{"x": [{"text": "no"}], "y": [{"text": "007"}, {"text": "NA"}]}', ", field: y"),
+    ],
+    ids=["title", "utf-16", "comment", "byte-order-mark", "card-option"],
+)
+def test_streamed_texts_are_read_unchanged(open_web, tmp_path, name, content, options):
+    (tmp_path / OLD).mkdir()
+    (tmp_path / OLD / name).write_bytes(content)
+    card = f"---\nconfigs: [{{config_name: default, data_files: {name}{options}}}]\n---\n"
+    (tmp_path / OLD / "README.md").write_text(card)
+    data = open_web(data={"sequence_length": 2, "eval_sequences": 1})
+    assert [*data.streams["web"].files.texts(0, 0)] == ["007", "NA"]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("exact_downloads")
+@pytest.mark.parametrize(("path", "ending"), [("parquet", "parquet"), ("json", "jsonl.gz")])
+def test_an_s3_bucket_gives_the_sequences_of_local_files(
+    open_web, tmp_path, monkeypatch, caplog, path, ending
+):
+    write_documents(tmp_path / OLD, 3, 60, ending)
+    options = {"path": path, "data_files": f"s3://{BUCKET}/web/**/*.{ending}"}
+    with s3(monkeypatch.setenv) as server:
+        for file in (tmp_path / OLD).iterdir():
+            boto3.client("s3").upload_file(file, BUCKET, f"web/en/{file.name}")
+        try:
+            for streaming in (False, True):
+                local, remote = open_web(streaming=streaming), open_web(**options, streaming=streaming)
+                assert remote.fingerprint == local.fingerprint
+                assert torch.equal(remote.sequences(0, 200), local.sequences(0, 200))
+            errors = iter(["ExpiredToken"])
+            server.error_for = lambda request: next(errors, None) if "HTTP_RANGE" in request else None
+            assert torch.equal(remote.sequences(200, 200), local.sequences(200, 200))
+            assert "retrying" in caplog.text
+            server.error_for = lambda _: "AccessDenied"
+            with pytest.raises(ConfigError, match="this host's access"):
+                remote.sequences(900, 1)
+        finally:
+            fsspec.get_filesystem_class("s3").clear_instance_cache()  # Its clients are bound to this server.

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pytest
 from datasets import Dataset, DatasetDict
 
-from moe_fragment.data import text_source
+from moe_fragment.data import text_cache, text_source
 from moe_fragment.data.corpus import TEXT
 from moe_fragment.data.formats import read_texts
 from moe_fragment.data.plain_text import TextFile
@@ -160,7 +160,7 @@ def test_files_are_read_once_and_again_when_they_change(
         reads.append(file.name)
         return read_texts(file, column)
 
-    monkeypatch.setattr(text_source, "read_texts", counted)
+    monkeypatch.setattr(text_cache, "read_texts", counted)
     path = tmp_path / "a.txt"
     for count, text in enumerate(("one", "two"), start=1):
         path.write_text(text)

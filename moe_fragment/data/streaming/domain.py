@@ -14,17 +14,16 @@ from collections import deque
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import closing
 from functools import partial
-from pathlib import Path
 
 import numpy as np
 from transformers import PreTrainedTokenizerBase
 
-from moe_fragment.data.corpus import TEXT, stable_hash
-from moe_fragment.data.domains import Sequences, TextDomain, encode_text, permutation
+from moe_fragment.data.corpus import TEXT, permutation, stable_hash
+from moe_fragment.data.domains import Sequences, TextDomain, encode_text
 from moe_fragment.data.pretokenized import find_pretokenized
 from moe_fragment.data.shared_cache import cache_folder
 from moe_fragment.data.streaming.files import DatasetFiles
-from moe_fragment.data.streaming.index import Cursor, SeekIndex
+from moe_fragment.data.streaming.index import Cursor, SeekIndexes
 from moe_fragment.data.streaming.reader import Blocks, StreamReader, Tokens
 from moe_fragment.data.text_source import file_documents
 from moe_fragment.data.token_cache import token_arrays
@@ -51,7 +50,7 @@ class StreamedDomain:
 
     Attributes:
         settings: everything that determines the training sequences, keyed by a description for error messages.
-        index_directory: where to store the seek indexes that make resuming fast. Set it before the first read.
+        indexes: the seek indexes that make resuming fast. To store them, replace this before the first read.
 
     Raises:
         ConfigError: the data is unreadable, is not plain text, or is too small.
@@ -81,7 +80,9 @@ class StreamedDomain:
                 raise ConfigError(
                     f"{self._where}.{field}: {path} is already tokenized, but streaming needs text; remove `streaming`"
                 )
-        domain = domain.model_copy(update={"revision": revision or domain.revision})
+        domain = domain.model_copy(
+            update={"revision": revision or domain.revision, "data_files": config.data_files(name, cluster)}
+        )
         self.files = DatasetFiles(domain, paths["path"], self._where, cache)
         if "eval_files" in paths:
             documents = file_documents(
@@ -108,14 +109,13 @@ class StreamedDomain:
             "the held-out rows (data.eval_sequences or eval_files)": [self._first_file, self._first_row],
             "the clusters that train on this dataset": [*users],
         }
-        self.index_directory: Path | None = None
+        self.indexes = SeekIndexes(None)
         self._readers: dict[str, StreamReader] = {}
 
     def sequences(self, cluster: str, start: int, count: int) -> Sequences:
         """Return the training sequences of `cluster` from number `start` on, of shape [count, sequence_length + 1]."""
         if cluster not in self._readers:
-            name = f"{stable_hash(self.settings, self._name, cluster)}.index"
-            index = SeekIndex(self.index_directory / name if self.index_directory else None)
+            index = self.indexes.open(self._name, cluster, self.settings)
             self._readers[cluster] = StreamReader(partial(self._blocks, cluster), index, self._where)
         end = self._tokenizer.eos_token_id if self._config.packing else None
         return encode_text(self._readers[cluster].read(start, count), end)

@@ -1,26 +1,39 @@
 """List the files of a streamed dataset, and read their texts from any row, with retries.
 
-`datasets` finds, opens and parses the files. Parquet is parsed here instead, because `datasets` reaches a row only by
-downloading all earlier row groups of its file.
+`datasets` finds and opens the files. Parquet is parsed here, because `datasets` reaches a row only by downloading all
+earlier row groups of its file. JSON, CSV and text go through the readers of local files, because `datasets` infers
+column types, which changes texts such as `NA`. It parses other formats, and those that a dataset card configures.
 """
 
 from __future__ import annotations
 
+import dataclasses
+import gzip
 import logging
 import os
 import re
 import time
-from collections.abc import Generator, Iterator
+from collections.abc import Collection, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pyarrow as pa
 import pyarrow.parquet as pq
-from datasets import load_dataset_builder
+from datasets import BuilderConfig, load_dataset_builder
 from datasets.utils.file_utils import xgetsize, xopen
 
-from moe_fragment.data.corpus import stable_hash
-from moe_fragment.data.formats import arrow_kinds, missing_text_message
+from moe_fragment.data.corpus import TEXT, stable_hash
+from moe_fragment.data.formats import (
+    arrow_kinds,
+    has_format,
+    missing_text_message,
+    read_columns,
+    read_lines,
+    read_texts,
+)
+from moe_fragment.data.plain_text import NotText, TextFile
 from moe_fragment.data.rows import detect_format
 from moe_fragment.data.text_source import error_reason, loading_options, without_credentials
 from moe_fragment.schema import ConfigError
@@ -40,6 +53,17 @@ _HUB_COMMIT = re.compile(r"hf://datasets/[^@]+@([0-9a-f]{40})/")
 def _identity(url: str) -> object:
     """Identify a file's contents without reading it: by its hub commit and path, or else by its name and size."""
     return url if _HUB_COMMIT.match(url) else (os.path.basename(without_credentials(url)), xgetsize(url))
+
+
+def _has_parser_options(config: BuilderConfig) -> bool:
+    """Return whether a dataset card changes how its files are parsed, for example with `column_names`."""
+    general = {"features", *(field.name for field in dataclasses.fields(BuilderConfig))}
+    changed = {
+        field.name: getattr(config, field.name)
+        for field in dataclasses.fields(config)
+        if field.name not in general and getattr(config, field.name) != field.default
+    }
+    return changed not in ({}, {"sep": "\t"})
 
 
 class DatasetFiles:
@@ -67,7 +91,13 @@ class DatasetFiles:
                 )
             self.urls: list[str] = [*splits[split]]
             is_plain_parquet = builder.name == "parquet" and builder.config.filters is None
-            self._dataset = None if is_plain_parquet else builder.as_streaming_dataset(split)
+            self._format: str = builder.name
+            is_plain_text = (
+                (builder.name in ("json", "csv") or (builder.name, self._column) == ("text", TEXT))
+                and not _has_parser_options(builder.config)
+                and all(has_format(without_credentials(url), builder.name) for url in self.urls)
+            )
+            self._dataset = None if is_plain_parquet or is_plain_text else builder.as_streaming_dataset(split)
             if self._dataset is not None and self._dataset.num_shards != len(self.urls):
                 raise ConfigError(
                     f"{where}.streaming: the format {builder.name!r} cannot be read file by file; remove `streaming`"
@@ -117,6 +147,11 @@ class DatasetFiles:
                 yield first, table.column(self._column)
                 first += len(table)
             return
+        if self._format != "parquet":
+            for texts in self._parse_text(file):
+                yield first, texts
+                first += len(texts)
+            return
         with xopen(self.urls[file], "rb") as stream:
             parquet = pq.ParquetFile(stream, buffer_size=_BUFFER_BYTES, pre_buffer=False)
             self._check_column(file, parquet.schema_arrow)
@@ -128,15 +163,30 @@ class DatasetFiles:
                     yield first, batch.column(0)
                     first += len(batch)
 
+    def _parse_text(self, file: int) -> Iterator[pa.Array]:
+        source = TextFile(self._label(file), partial(xopen, self.urls[file], "rb"), is_streamed=True)
+        try:
+            yield from read_lines(source) if self._format == "text" else read_texts(source, self._column)
+        except NotText as error:
+            cause = error.__context__
+            if isinstance(cause, OSError | RuntimeError) and not isinstance(cause, gzip.BadGzipFile):
+                raise cause from None  # It may be transient.
+            with suppress(NotText):
+                self._refuse_examples(file, read_columns(source, self._column) or ())
+            raise ConfigError(f"{self._where}: {source.name} {error}") from None
+
     def _check_column(self, file: int, schema: pa.Schema) -> None:
         kinds = arrow_kinds(schema)
         if kinds.get(self._column) in ("text", "null"):
             return
-        if detected := detect_format(kinds):
+        self._refuse_examples(file, kinds)
+        raise ConfigError(
+            f"{self._where}.text_column: {self._label(file)} has {missing_text_message(self._column, kinds)}"
+        )
+
+    def _refuse_examples(self, file: int, columns: Collection[str]) -> None:
+        if self._column not in columns and (detected := detect_format(columns)):
             raise ConfigError(
                 f"{self._where}.streaming: only plain text can be streamed, but {self._label(file)} has the format "
                 f"'{detected}'; remove `streaming`"
             )
-        raise ConfigError(
-            f"{self._where}.text_column: {self._label(file)} has {missing_text_message(self._column, kinds)}"
-        )

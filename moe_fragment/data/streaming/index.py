@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import json
 import logging
-from bisect import bisect_right, insort
-from collections.abc import Sequence
+import re
+import threading
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from operator import attrgetter
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from moe_fragment.data.corpus import stable_hash
 
 log = logging.getLogger(__name__)
 _SEQUENCE = attrgetter("sequence")
+_FILE_NAME = re.compile(r"[0-9a-f]{32}-[0-9a-f]{32}\.index")
 
 
 class Cursor(NamedTuple):
@@ -40,6 +43,7 @@ class SeekIndex:
 
     def __init__(self, path: Path | None) -> None:
         self._path, self._cursors = path, [Cursor()]
+        self._lock = threading.Lock()  # The prefetch thread adds cursors too.
         for line in path.read_bytes().splitlines() if path and path.exists() else ():
             with suppress(ValueError, TypeError):
                 checksum, fields = json.loads(line)
@@ -49,13 +53,21 @@ class SeekIndex:
 
     def find(self, sequence: int) -> Cursor:
         """Return the last cursor at or before sequence number `sequence`."""
-        return self._cursors[bisect_right(self._cursors, sequence, key=_SEQUENCE) - 1]
+        return self.preceding(sequence)[0]
+
+    def preceding(self, sequence: int) -> list[Cursor]:
+        """Return the last cursor at or before `sequence`, and earlier ones at exponentially growing distances."""
+        with self._lock:
+            count = bisect_right(self._cursors, sequence, key=_SEQUENCE)
+            return [self._cursors[count - 2**power] for power in range(count.bit_length())]
 
     def add(self, cursor: Cursor) -> None:
         """Store a cursor, unless it is already known."""
-        if self.find(cursor.sequence).sequence == cursor.sequence:
-            return
-        insort(self._cursors, cursor, key=_SEQUENCE)
+        with self._lock:
+            count = bisect_right(self._cursors, cursor.sequence, key=_SEQUENCE)
+            if self._cursors[count - 1].sequence == cursor.sequence:
+                return
+            self._cursors.insert(count, cursor)
         if self._path is None:
             return
         try:
@@ -64,3 +76,37 @@ class SeekIndex:
                 file.write("\n" + json.dumps([stable_hash(cursor), cursor]))
         except OSError as error:
             log.warning("%s cannot be written (%s), so resuming may be slower", self._path, error.strerror)
+
+
+class SeekIndexes:
+    """The seek indexes of all clusters' streams. They are stored in `directory`, unless that is None."""
+
+    def __init__(self, directory: Path | None) -> None:
+        self._directory = directory
+        self._indexes = (
+            {path.name: SeekIndex(path) for path in directory.glob("*.index")} if directory else {}
+        )
+
+    def open(self, dataset: str, cluster: str, settings: Mapping[str, object]) -> SeekIndex:
+        """Return the index of a cluster's part of a dataset. `settings` is everything that determines its tokens."""
+        return self._open(f"{stable_hash(dataset, cluster)}-{stable_hash(settings)}.index")
+
+    def export(self, dataset: str, cluster: str, sequence: int) -> dict[str, list[Cursor]]:
+        """Return the cursors with which `cluster` can continue at or before `sequence`, by the index's file name."""
+        prefix = stable_hash(dataset, cluster)
+        return {
+            name: index.preceding(sequence)
+            for name, index in self._indexes.items()
+            if name.startswith(prefix)
+        }
+
+    def merge(self, exported: Mapping[str, Sequence[Sequence[Any]]]) -> None:
+        """Store the cursors that `export` returned on another cluster."""
+        for name in filter(_FILE_NAME.fullmatch, exported):
+            for fields in exported[name]:
+                self._open(name).add(Cursor(*fields))
+
+    def _open(self, name: str) -> SeekIndex:
+        if name not in self._indexes:
+            self._indexes[name] = SeekIndex(self._directory / name if self._directory else None)
+        return self._indexes[name]

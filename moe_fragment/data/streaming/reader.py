@@ -27,7 +27,7 @@ class StreamReader:
 
     def __init__(self, open_at: Callable[[Cursor], Blocks], index: SeekIndex, where: str) -> None:
         self._open_at, self._index, self._where = open_at, index, where
-        # While the prefetch thread runs, only that thread uses the index, `_blocks` and `_end`.
+        # While the prefetch thread runs, only that thread uses `_blocks` and `_end`.
         self._blocks: Blocks | None = None
         self._end = 0
         self._loaded: dict[int, Tokens] = {}

@@ -135,7 +135,7 @@ def _describe(recipe: Recipe, name: str, cluster: str, tokenizer: PreTrainedToke
     if not isinstance(domain, ExampleDomain):
         return {"summary": f"plain text in {domain.train:,} training sequences", "sequences": domain.train}
     example = []
-    first = domain.examples[domain.examples.usable[0]].tolist()
+    first = next(filter(len, domain.examples)).tolist()
     for has_loss, run in itertools.groupby(first, lambda token: not token & NO_LOSS):
         ids = [token & TOKEN_BITS for token in run]
         text = tokenizer.decode(ids, clean_up_tokenization_spaces=False)

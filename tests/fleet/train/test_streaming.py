@@ -13,6 +13,7 @@ from moe_fragment import ConfigError
 from moe_fragment.data.streaming import domain
 from moe_fragment.data.streaming.index import SeekIndex
 from moe_fragment.run_directory import saved_steps
+from moe_fragment.train import streams
 from moe_fragment.train.batches import RecipeBatches
 from tests.data.hub import NEW, OLD, serve_hub, use_hub, write_documents
 from tests.fleet.harness import FleetFailure
@@ -61,6 +62,7 @@ def streaming(rank, port, case, recipe, *arguments, kill_step=None):
         use_hub(port, home / "client"),
         mock.patch.multiple(domain, _BLOCK_TOKENS=5 * 17, _BATCH_CHARACTERS=50),
         mock.patch.object(RecipeBatches, "read", recording),
+        mock.patch.object(streams, "_EXCHANGE_S", 0.0),
         mock.patch.object(SeekIndex, "find", finding),
     ):
         return case(rank, recipe, *arguments), starts[0] if starts else None
@@ -121,11 +123,29 @@ def test_a_branch_stays_pinned_and_a_renamed_stream_is_refused(fleets, tmp_path,
         assert "web: the dataset's name, weight or `streaming` field changed" in error
 
 
+@pytest.mark.parametrize(
+    ("before", "message"),
+    [(False, "reached step 4 without streaming"), (True, "`streaming` field changed")],
+    ids=["enabled", "disabled"],
+)
+def test_switching_streaming_in_mid_run_is_refused(fleets, tmp_path, hub, before, message):
+    fleet, recipe = fleets(2, 1), streaming_recipe(tmp_path)
+    web = recipe["data"]["domains"]["web"]
+    web.update(path=str(tmp_path / OLD), streaming=before)
+    fleet.run(streaming, hub.server_port, train_to, recipe, 4)
+    web["streaming"] = not before
+    for _ in range(2):  # a refused start must not record its settings
+        for (error, _), *_ in fleet.run(streaming, hub.server_port, refused, recipe):
+            assert message in error
+
+
 def test_a_cluster_that_lost_its_disk_continues_exactly(fleets, tmp_path, hub):
     fleet, recipe = fleets(2, 1), streaming_recipe(tmp_path, sections=EVERYWHERE)
     fleet.run(streaming, hub.server_port, train_to, recipe, 4)
     shutil.rmtree(tmp_path / "run" / "bob")
-    assert fleet.run(streaming, hub.server_port, train, recipe) == [[(4, 10), (4, None)], [(4, 0)]]
+    ada, ((step, start),) = fleet.run(streaming, hub.server_port, train, recipe)
+    assert (ada, step) == ([(4, 10), (4, None)], 4)
+    assert start in (5, 10), "ada has bob's position of the last step, or of an earlier one"
     assert documents(tmp_path) == [*range(4, 52)]
 
 
