@@ -133,8 +133,9 @@ def missing_text_message(column: str, kinds: Mapping[str, str]) -> str:
     )
     if detected := detect_format(kinds):
         hint = f"to train on these rows, give them a domain with 'format: {detected}' and no 'text_column'"
-    elif not near:
-        hint += ", and fine-tuning needs messages, conversations, instruction/output, prompt/completion or input_ids"
+    elif not near or near[0] in COLUMNS:  # such as a prompt that lacks its completion
+        hint += " Fine-tuning" if near else ", and fine-tuning"
+        hint += " needs messages, conversations, instruction/output, prompt/completion or input_ids"
     return f"no text under {column!r}, only {listing}; {hint}"
 
 

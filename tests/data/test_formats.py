@@ -159,6 +159,7 @@ CHAT = b'{"id": 1, "messages": [{"role": "user", "content": "hi"}], "summary": "
         ),
         ("a.json", b'[\n{"text": "a"},\n{"text": ["b"]}]', r"entry 2: no text .* 'text' \(a list\)"),
         ("a.json", b'[\n{"text": "a"},\n{"text" "b"}]', r"line 3: not JSON"),
+        ("a.jsonl", b'{"prompt": "Q"}', "only 'prompt' .* Fine-tuning needs .*prompt/completion"),
         ("a.csv", b"id,Text\n1,a\n", "no text under 'text', .*; is it 'text_column: Text'"),
         (
             "a.csv",
