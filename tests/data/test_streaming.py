@@ -335,6 +335,7 @@ def test_an_s3_bucket_gives_the_sequences_of_local_files(
 ):
     write_documents(tmp_path / OLD, 3, 60, ending)
     options = {"path": path, "data_files": f"s3://{BUCKET}/web/**/*.{ending}"}
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")  # Otherwise boto3 hides the failure by retrying.
     with s3(monkeypatch.setenv) as server:
         for file in (tmp_path / OLD).iterdir():
             boto3.client("s3").upload_file(file, BUCKET, f"web/en/{file.name}")
