@@ -22,10 +22,10 @@ from datasets import (
 from datasets import config as datasets_config
 from datasets.data_files import DataFilesDict, get_data_patterns
 
+from moe_fragment.coordination.object_store.s3_files import register_s3
 from moe_fragment.data.corpus import TEXT
 from moe_fragment.data.formats import arrow_kinds, has_format, missing_text_message
 from moe_fragment.data.rows import COLUMNS, column_name, is_supervised
-from moe_fragment.data.streaming.s3 import register_s3
 from moe_fragment.data.text_cache import are_supervised, cached_dataset
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import FILE_FORMATS
