@@ -62,7 +62,8 @@ def serialize_checkpoint(
     header: dict[str, Any] = {"source": checkpoint.digest, "outer_as_weight": not local}
     tensors: dict[str, torch.Tensor] = {}
     if not share[0]:
-        header["manifest"] = fields = manifest.to_json() | {"user_state": {}}
+        fields: dict[str, Any] = manifest.to_json() | {"user_state": {}}
+        header["manifest"] = fields
         for field in ("sizes", "steps", "shapes"):
             fields[field] = {name: value for name, value in fields[field].items() if name in wanted}
         layers = {_layer_of(name) for name in wanted}

@@ -18,9 +18,10 @@ import torch
 
 from moe_fragment.codecs import Codec
 from moe_fragment.codecs.block_format import BlockFormat
+from moe_fragment.codecs.stages.floats import Bf16, Fp16, Fp32
 from moe_fragment.codecs.stages.topk import TopK
 from moe_fragment.fabric.intra_cluster import ClusterGroup
-from moe_fragment.settings.codec_stages import FloatOptions, block_count, packed_bytes
+from moe_fragment.settings.codec_stages import block_count, packed_bytes
 from moe_fragment.sync.canonical import FlatRun
 from moe_fragment.sync.sharded.redistribution import Layouts, Redistribution
 from moe_fragment.sync.sharded.vector import ShardedVector
@@ -37,7 +38,7 @@ def splice_block(codec: Codec) -> int | None:
     values, sparsifier = codec.values, codec.sparsifier
     if not type(values).__module__.startswith("moe_fragment."):  # a custom format may have any layout
         return None
-    if isinstance(values, FloatOptions):
+    if isinstance(values, Fp32 | Bf16 | Fp16):
         block = 8  # eight codes or indices of any width fill whole bytes
     elif isinstance(values, BlockFormat) and (
         values.block or not (codec.sparse or values.needs_whole_blocks)
