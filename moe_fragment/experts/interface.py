@@ -73,12 +73,22 @@ def _routed_experts(
     )
     local_TD = None if path.local_last else compute_local()
     yield_control()
-    sums_MD = cluster_experts(module, *path.dispatch_postprocess(exchange, ticket))
+    rows_MD, slots_MK, weights_MK, work = path.dispatch_postprocess(exchange, ticket)
+    if path.fabric.clusters == 1 and path.delayed_wgrad is None:
+        # No token can arrive, but the kernel would still compute a full-size weight gradient of zeros.
+        sums_MD = _zero_outputs(rows_MD, weights_MK)
+    else:
+        sums_MD = cluster_experts(module, rows_MD, slots_MK, weights_MK, work)
     ticket = path.token_combine(exchange, sums_MD)
     local_TD = compute_local() if local_TD is None else local_TD
     run_overlapped_work()
     yield_control()
     return path.combine_postprocess(dispatch, exchange, ticket, local_TD)
+
+
+def _zero_outputs(hidden_TD: torch.Tensor, weights_TK: torch.Tensor) -> torch.Tensor:
+    """Return zeros that depend on both inputs, so that backward reaches the exchange that delivered them."""
+    return hidden_TD * (0.0 * weights_TK.sum(dim=-1, keepdim=True)).to(hidden_TD.dtype)
 
 
 def with_fetched_experts(
@@ -149,7 +159,7 @@ def experts(
 
     # A cluster or rank without experts still takes part in every exchange, backward included.
     if not module.num_experts:
-        return hidden_TD * (0.0 * weights_TK.sum(dim=-1, keepdim=True)).to(hidden_TD.dtype)
+        return _zero_outputs(hidden_TD, weights_TK)
     held_TK = slots_TK < module.num_experts
     token_P, choice_P = true_at(held_TK, int(held_TK.sum()) if pairs is None else pairs).unbind(1)
     slots_P = slots_TK[token_P, choice_P]
