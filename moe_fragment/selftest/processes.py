@@ -20,11 +20,7 @@ WORKER = "moe_fragment.selftest.worker"
 _POLL_S = 0.2
 _PROGRESS_S = 20.0
 _LOG_LINES = 20
-_ENVIRONMENT = {
-    "HF_HUB_OFFLINE": "1",
-    "PYTHONFAULTHANDLER": "1",
-    "TORCH_ALLOW_TF32_CUBLAS_OVERRIDE": "0",  # some containers enable TF32, which exceeds the fp32 tolerances
-}
+_ENVIRONMENT = {"HF_HUB_OFFLINE": "1", "PYTHONFAULTHANDLER": "1"}
 
 
 class WorkerError(RuntimeError):
@@ -73,6 +69,8 @@ class Workers:
     def _run(self, name: str, launcher: list[str], arguments: list[str], ranks: int) -> None:
         directory = self.directory / name
         variables = environment(secret=self._coordinator.secret if self._coordinator else "") | _ENVIRONMENT
+        # Some containers enable TF32, which would exceed the fp32 tolerances.
+        variables.pop("TORCH_ALLOW_TF32_CUBLAS_OVERRIDE", None)
         command = [*launcher, WORKER, str(directory), *arguments]
         self._started.append(Launcher.run(command, directory, name, ranks, variables))
         self._watched[name] = self._started[-1]
