@@ -132,8 +132,7 @@ class _Rank:
         if self.pid == 0:
             # Set the process name: `ada0`, or `0` if one launcher runs all clusters.
             cluster = command[command.index("--cluster") + 1] if "--cluster" in command else ""
-            (rank,) = (word.partition("=")[2] for word in command if word.startswith("--local_rank="))
-            Path("/proc/self/comm").write_text(f"{cluster}{rank}")
+            Path("/proc/self/comm").write_text(cluster + env["LOCAL_RANK"])
             _run_command([word for word in command[1:] if word != "-u"], env)
 
     def poll(self) -> int | None:
