@@ -147,7 +147,7 @@ _MOVED = {
     "sync.rounds": "sync.diloco_state",
     "sync.served": "sync.async_syncer",
     "sync.syncer": "sync.async_syncer",
-    "sync.vector": "sync.rail_vector",
+    "sync.vector": "sync.sharded.rail_vector",
     "topology.form": "topology.quantities",
     "topology.measured": "topology.measurements",
     "topology.start": "topology.remote_launch",

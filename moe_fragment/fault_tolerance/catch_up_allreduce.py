@@ -27,7 +27,7 @@ from moe_fragment.fabric.rails import Rail
 from moe_fragment.fault_tolerance.catch_up import NO_DONOR, TRANSFER_FAILED, CatchUp
 from moe_fragment.sync.canonical import CanonicalVector
 from moe_fragment.sync.protocol import SyncStrategy
-from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded_state import MOMENTS, is_expert
 
 _FIRST_PARTS, _FIRST_ELEMENTS = 4, 4 * 2**20

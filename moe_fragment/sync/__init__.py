@@ -11,8 +11,8 @@ from moe_fragment.sync.diloco_state import Rounds
 from moe_fragment.sync.divergence_guard import Guard
 from moe_fragment.sync.outer_optimizer import OuterSGD
 from moe_fragment.sync.protocol import SyncStrategy
-from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.report import SyncReport
+from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.state import checksum
 
 Run = FlatRun

@@ -18,7 +18,7 @@ from moe_fragment.codecs.chunks import chunk_buffer, chunks
 from moe_fragment.sync.async_server import SyncerAnswer
 from moe_fragment.sync.error_feedback import settle_residual
 from moe_fragment.sync.norms import SquareNorms, square_norm
-from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.state import (
     FEEDBACK,
     LOST,

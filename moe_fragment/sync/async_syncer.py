@@ -24,7 +24,7 @@ import torch
 
 from moe_fragment.sync.merge import average, radial_directional_average
 from moe_fragment.sync.outer_optimizer import OuterSGD
-from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.state import (
     SERVED,
     SERVED_VELOCITY,

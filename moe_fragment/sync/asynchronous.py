@@ -44,8 +44,8 @@ from moe_fragment.sync.async_reconcile import ReconciledState, reconcile
 from moe_fragment.sync.async_server import SyncerAnswer, SyncerHost, pack_push, unpack_answer
 from moe_fragment.sync.async_syncer import Policy, Push, ServerState, Syncer
 from moe_fragment.sync.error_feedback import relative_residual_norm, settle_residual
-from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.report import SyncReport
+from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.state import Reader, StoredPiece
 
 _MAX_RENDEZVOUS_TRIES = 4

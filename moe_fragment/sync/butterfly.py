@@ -14,8 +14,8 @@ import torch
 from moe_fragment.fabric import FAILED, OK
 from moe_fragment.fabric.collectives import mixing_round
 from moe_fragment.sync.norms import square_norm
-from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.report import SyncReport
+from moe_fragment.sync.sharded.rail_vector import RailVector
 
 
 class MixingSync:

@@ -36,11 +36,11 @@ from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
 from moe_fragment.sync.divergence_guard import Divergence, Guard
 from moe_fragment.sync.error_feedback import relative_residual_norm, settle_residual
 from moe_fragment.sync.fragments import check_overlap
-from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.outer_average import AVERAGE, OuterAverage
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.sharded.compressed_mean import CompressedMean
 from moe_fragment.sync.sharded.exact_sum import ExactSum
-from moe_fragment.sync.sharded.outer_average import AVERAGE, OuterAverage
+from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded.vector import ShardedVector
 from moe_fragment.sync.state import Reader, StoredPiece
 

@@ -7,9 +7,9 @@ from typing import Any, Protocol
 
 import torch
 
-from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.replicas import ReplicaLayout
 from moe_fragment.sync.report import SyncReport
+from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.state import Reader, StoredPiece
 
 Contains = Callable[[str, str], bool]

@@ -13,7 +13,7 @@ import torch
 
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync.canonical import CanonicalVector, FlatRun, clip
-from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded_state import Shard, ShardedState
 
 

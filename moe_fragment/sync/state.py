@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 import torch
 
 from moe_fragment.codecs.chunks import chunk_size, chunks
-from moe_fragment.sync.rail_vector import RailVector
+from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded.vector import ShardedVector
 
 OUTER, VELOCITY = "outer_weight", "outer_velocity"

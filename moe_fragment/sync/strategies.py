@@ -22,9 +22,9 @@ from moe_fragment.sync.divergence_guard import Guard
 from moe_fragment.sync.fragments import max_fragments, split
 from moe_fragment.sync.outer_optimizer import OuterSGD
 from moe_fragment.sync.protocol import Contains, SyncStrategy
-from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.replicas import ReplicaGroup, ReplicaLayout, replica_groups
 from moe_fragment.sync.report import SyncReport
+from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded_state import ShardedState, early_parts
 from moe_fragment.sync.state import Reader, StoredPiece
 

@@ -30,8 +30,8 @@ from moe_fragment.experts.token_dropping import TokenDropper
 from moe_fragment.fabric import OK, Fabric
 from moe_fragment.models.activation_checkpointing import _contexts
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
-from moe_fragment.sync import rail_vector as vector
 from moe_fragment.sync.canonical import CanonicalVector, FlatRun
+from moe_fragment.sync.sharded import rail_vector as vector
 from moe_fragment.sync.sharded import redistribution
 from tests.experts.test_cross_cluster import fragments
 from tests.fabric.pair import together

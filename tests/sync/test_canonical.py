@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from moe_fragment.sync import CanonicalVector, Run
 from moe_fragment.sync.canonical import interval, merge
-from moe_fragment.sync.rail_vector import _check_cover
+from moe_fragment.sync.sharded.rail_vector import _check_cover
 from moe_fragment.sync.sharded.redistribution import overlaps
 
 SIZES = st.dictionaries(st.text("abc.", min_size=1, max_size=4), st.integers(1, 9), min_size=1, max_size=8)

@@ -18,9 +18,9 @@ from moe_fragment.codecs.chunks import chunks
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.sync.error_feedback import EncodedUpdate, settle_residual
 from moe_fragment.sync.merge import DivideBy, decoded_mean
-from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.sharded import payloads
 from moe_fragment.sync.sharded.device import pin, staged
+from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded.vector import Chunk, ShardedVector
 
 ChunkReader = Callable[[Chunk], torch.Tensor]

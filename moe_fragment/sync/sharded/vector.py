@@ -17,8 +17,8 @@ from itertools import chain
 import torch
 
 from moe_fragment.sync.canonical import FlatRun, merge
-from moe_fragment.sync.rail_vector import RailVector
 from moe_fragment.sync.sharded.device import pin
+from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded.redistribution import Layouts, Redistribution, batches, overlaps, view_of
 
 CHUNK_ELEMENTS = 1 << 22

@@ -25,13 +25,13 @@ from moe_fragment.sync import (
     ParameterSync,
     RailVector,
     Rounds,
+    outer_average,
 )
 from moe_fragment.sync.canonical import interval
 from moe_fragment.sync.replicas import ReplicaGroup, ReplicaLayout
 from moe_fragment.sync.sharded import (
     compressed_mean,
     exact_sum,
-    outer_average,
     payloads,
     redistribution,
     vector,
