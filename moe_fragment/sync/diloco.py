@@ -32,10 +32,10 @@ import torch
 
 from moe_fragment.codecs import Codec
 from moe_fragment.fabric import FAILED, OK, CommitScope, Fabric, FleetError
+from moe_fragment.settings.fragments import check_overlap
 from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
 from moe_fragment.sync.divergence_guard import Divergence, Guard
 from moe_fragment.sync.error_feedback import relative_residual_norm, settle_residual
-from moe_fragment.sync.fragments import check_overlap
 from moe_fragment.sync.outer_average import AVERAGE, OuterAverage
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.sharded.compressed_mean import CompressedMean

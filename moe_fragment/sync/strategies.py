@@ -11,6 +11,7 @@ import torch
 from moe_fragment.codecs import Codec
 from moe_fragment.fabric import Fabric
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.fragments import max_fragments, split
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.sync.all_reduce import GradientSync
 from moe_fragment.sync.async_syncer import Policy
@@ -19,7 +20,6 @@ from moe_fragment.sync.butterfly import MixingSync
 from moe_fragment.sync.diloco import ParameterSync
 from moe_fragment.sync.diloco_state import Rounds
 from moe_fragment.sync.divergence_guard import Guard
-from moe_fragment.sync.fragments import max_fragments, split
 from moe_fragment.sync.outer_optimizer import OuterSGD
 from moe_fragment.sync.protocol import Contains, SyncStrategy
 from moe_fragment.sync.replicas import ReplicaGroup, ReplicaLayout, replica_groups

@@ -26,9 +26,9 @@ from moe_fragment.models.router import routers
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.deepspeed import is_bf16
+from moe_fragment.settings.fragments import check_overlap, split
 from moe_fragment.settings.recipe import ModelConfig, Recipe
 from moe_fragment.settings.sync import SyncConfig
-from moe_fragment.sync.fragments import check_overlap, split
 from moe_fragment.topology import Topology
 from moe_fragment.train.base_model import check_same_base, open_base
 

@@ -10,8 +10,8 @@ import torch
 from moe_fragment.codecs import parse_codec
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.wire import Frame, kind_name
+from moe_fragment.settings.fragments import split
 from moe_fragment.sync import CanonicalVector, FlatRun, Guard, OuterSGD, ParameterSync, RailVector, Rounds
-from moe_fragment.sync.fragments import split
 
 SIZES = {"embed": 7, "layers.0.w": 11, "layers.1.w": 5, "layers.2.w": 8, "norm": 1}
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from moe_fragment.schema import ConfigError
-from moe_fragment.sync.fragments import split
+from moe_fragment.settings.fragments import split
 
 
 def model_of(layers: int, layer: int, outside: list[int]) -> dict[str, int]:
