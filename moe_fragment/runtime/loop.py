@@ -424,7 +424,11 @@ class TrainLoop:
 
     def save_once(self, *, scheduled: bool) -> None:
         """Return once this cluster has a complete checkpoint of the current step."""
-        self.saves.finish()
+        try:
+            self.saves.finish()
+        except CheckpointError:  # the disk may have recovered, and this can be the last chance to save
+            self.save(scheduled=False)
+            raise
         if not self.is_saved:
             self.save(scheduled=scheduled)
 

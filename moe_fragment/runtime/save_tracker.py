@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+import sys
 import time
 from typing import TYPE_CHECKING
 
 from moe_fragment.checkpoint.background import BackgroundWriter
+from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.run_directory import checkpoint_path
 
@@ -54,10 +56,15 @@ class SaveTracker:
         """Wait for the background save and log its outcome. Not collective.
 
         `post_checkpoint` hooks do not run, because they may communicate while this rank exits alone.
+
+        Raises:
+            FleetError: the save has failed. If another exception is being handled, the failure is only logged.
         """
         self.wait()
         save, self._writer.pending = self._writer.pending, None
         if save is not None and save.error:
+            if sys.exception() is None:
+                raise FleetError(save.error)
             log.error("%s", save.error)
         elif save is not None:
             self._log(save.step, save.write_s)

@@ -12,6 +12,7 @@ import pytest
 from moe_fragment.checkpoint import format as checkpoint
 from moe_fragment.checkpoint import staging
 from moe_fragment.checkpoint.canonical_state import owned_ranges
+from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.resume import Resume
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import checkpoint_path, partial_path, read_manifest, saved_steps, step_of
@@ -133,6 +134,31 @@ def test_full_disk_stops_training_on_all_ranks(fleets, tmp_path):
         assert "step-00000002: cannot be written ([Errno 28] No space left on device)" in error
     assert [path.name for path in tmp_path.glob("run/*/checkpoints/*")] == ["step-00000001"] * 2
     assert logged_saves(tmp_path / "run", "ada") == [1]
+
+
+def leave_the_loop_during_a_failing_save(rank, recipe, saves):
+    def fill(step, path):
+        if step == 2:
+            until(lambda: run.fleet.progress.step == 3, 60, lambda: "training is blocked")
+            path.symlink_to("/dev/full")
+
+    def loop():
+        for step in run.fleet.steps():
+            with step:
+                step.forward_backward()
+            if run.fleet.progress.step == 3:
+                break
+        if saves:
+            run.fleet.save_checkpoint()
+
+    with pytest.raises(FleetError, match="No space left"), before_writing(fill), run_on(rank, recipe) as run:
+        loop()
+
+
+@pytest.mark.parametrize("saves", [False, True])
+def test_a_failed_write_is_raised_and_does_not_cancel_the_last_save(fleets, tmp_path, saves):
+    fleets(2, 1).run(leave_the_loop_during_a_failing_save, recipe_for(tmp_path, checkpoint_every=2), saves)
+    assert saved_steps(tmp_path / "run/ada") == ([3] if saves else [])
 
 
 def read_per_byte_held(rank, recipe):
