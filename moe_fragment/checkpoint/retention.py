@@ -39,11 +39,14 @@ class ProtectedSteps:
         self._in_flight: int | None = None
         """The step of the last save, for as long as another cluster may still be writing it."""
         self._may_have_failed = False
+        self._before_rejoin: list[int] = []
+        """Steps that were unconfirmed when a cluster restarted. Its later progress does not prove that it has them."""
 
     @property
     def steps(self) -> set[int]:
         """The steps whose checkpoints must not be deleted."""
-        return {step for step in (self.common, *self._unconfirmed, self._in_flight) if step is not None}
+        steps = (self.common, *self._before_rejoin, *self._unconfirmed, self._in_flight)
+        return {step for step in steps if step is not None}
 
     def add(self, step: int, *, background: bool) -> None:
         """Record that all clusters save `step`. With `background`, they train on while they write it."""
@@ -62,11 +65,12 @@ class ProtectedSteps:
         """Record that all clusters have reached `step`, which is this cluster's current step."""
         self._reached = step
         if self._unconfirmed:
-            self.common, self._unconfirmed = self._unconfirmed[-1], []
+            self.common, self._unconfirmed, self._before_rejoin = self._unconfirmed[-1], [], []
 
     def record_rejoin(self) -> None:
         """Record that a cluster was restarted, and may therefore never have finished the last save."""
         self._may_have_failed = True
+        self._before_rejoin, self._unconfirmed = self._unconfirmed or self._before_rejoin, []
 
     def _finish(self) -> None:
         if self._in_flight is None or self._may_have_failed:

@@ -32,3 +32,16 @@ def test_saves_between_outer_steps_keep_the_last_confirmed_step():
     assert protected.steps == {1, 2, 6, 7}
     protected.confirm_step(8)
     assert protected.steps == {6, 7}
+
+
+def test_progress_after_a_rejoin_does_not_confirm_earlier_saves():
+    protected = ProtectedSteps(lockstep=False)
+    protected.common = 10
+    for step in (20, 30):
+        protected.add(step, background=True)
+    protected.record_rejoin()
+    protected.confirm_step(35)
+    assert protected.steps == {10, 20, 30}
+    protected.add(40, background=False)
+    protected.confirm_step(45)
+    assert protected.steps == {40}

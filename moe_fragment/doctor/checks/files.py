@@ -15,6 +15,7 @@ from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import Finding, error, unknown, warning
 from moe_fragment.doctor.registry import check
 from moe_fragment.run_directory import lock_holder, saved_steps
+from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.units import format_size
 
 _MAX_FILES, _MAX_FILES_QUICK = 1000, 50
@@ -80,7 +81,10 @@ def disk(context: CheckContext) -> Iterator[Finding]:
         if train.checkpoints_by_time:
             saves = train.steps
         # An old checkpoint is deleted only after the new one is complete.
-        kept = min(saves, train.keep_checkpoints + 1) if train.steps else train.keep_checkpoints + 1
+        most = train.keep_checkpoints + 1
+        if context.config.script or STRATEGIES[context.config.sync.strategy].has_local_steps:
+            most = max(most, 4)  # older ones stay until the other clusters are known to have saved
+        kept = min(saves, most) if train.steps else most
         saved = len(saved_steps(context.config.run_directory / cluster.name))
         needed += needs["checkpoint"] * max(0, kept - saved)
     if needed > free:
