@@ -29,6 +29,7 @@ from moe_fragment.launch.preflight import CoordinatorProcess
 from moe_fragment.launch.processes import free_port
 from moe_fragment.observe import RunLog
 from moe_fragment.observe.outages import absent_experts, masked_steps, waits
+from moe_fragment.run_directory import saved_steps
 from moe_fragment.settings.fabric import FabricConfig
 
 PATIENCE_S = 180.0
@@ -116,7 +117,8 @@ class PreemptibleFleet:
     def is_ready(self) -> bool:
         """Whether all clusters are training and have saved a checkpoint."""
         newest = [self._steps(name)[-1:] for name in self.names]
-        return all(rows and rows[0]["step"] > SAVE_EVERY for rows in newest)
+        has_saved = all(saved_steps(self._directory / name) for name in self.names)
+        return has_saved and all(rows and rows[0]["step"] > SAVE_EVERY for rows in newest)
 
     def output(self) -> str:
         """Return the tail of each rank's output."""
@@ -167,7 +169,8 @@ class PreemptibleFleet:
             for step in before:  # a rollback may have repeated these steps
                 taken.pop(step, None)
             if goes_back and taken:
-                saved = max(taken) - max(taken) % SAVE_EVERY
+                written = min(max(saved_steps(self._directory / each), default=0) for each in self.names)
+                saved = min(written, max(taken) - max(taken) % SAVE_EVERY)
                 taken = {step: row for step, row in taken.items() if step <= saved}
             for away in (away for away in self._happened if away.cluster == cluster):
                 lost_s, back_s = self._begun_s + away.from_s, self._begun_s + away.until_s

@@ -116,6 +116,7 @@ def assert_trains_the_complete_model(sites, backup):
     """Compare a step of the outage with one process that has the survivors' weights and the replicas' source."""
     survivors = [*sites.commands]
     step = min(sites.train(name, 8)["step"] - 1 for name in survivors) // 5 * 5
+    sites.wait(lambda: all(step in saved_steps(sites.directory(name)) for name in survivors))
     saved = [Checkpoint(checkpoint_path(sites.directory(name), step)) for name in survivors]
     data = [ClusterData(sites.config.data, sites.names, sites.names.index(name)) for name in survivors]
     model = build_model(sites.config.model, data[0].tokenizer).train()
