@@ -94,6 +94,7 @@ class Fabric(CommitVoter):
         self.gateways = gateways
         self.background = ClusterGroup(background)
         """Collectives within this cluster, for one background thread at a time."""
+        self._background_error: Exception | None = None
         self.stage = stage
         self.emulated = emulated
         self._keep: tuple[Any, ...] = ()
@@ -260,9 +261,18 @@ class Fabric(CommitVoter):
             return bool(group.cluster_min(int(succeeded))), result
 
         def start() -> T:
+            if (
+                self._background_error is not None
+            ):  # the other ranks may still be in the failed job's collectives
+                raise self._background_error
             if connected and self._side is not None:
                 self._side.begin_step(step)
-            return job(group, run)
+            try:
+                return job(group, run)
+            except Exception as error:
+                log.error("the background sync of step %d failed: %s", step, error)
+                self._background_error = error
+                raise
 
         transfer = self._submit(start, thread=self._side_thread)
         if connected:

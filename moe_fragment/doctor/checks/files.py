@@ -15,7 +15,6 @@ from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import Finding, error, unknown, warning
 from moe_fragment.doctor.registry import check
 from moe_fragment.run_directory import lock_holder, saved_steps
-from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.units import format_size
 
 _MAX_FILES, _MAX_FILES_QUICK = 1000, 50
@@ -82,7 +81,7 @@ def disk(context: CheckContext) -> Iterator[Finding]:
             saves = train.steps
         # An old checkpoint is deleted only after the new one is complete.
         most = train.keep_checkpoints + 1
-        if context.config.script or STRATEGIES[context.config.sync.strategy].has_local_steps:
+        if context.config.script or context.config.sync.traits.has_local_steps:
             most = max(most, 4)  # older ones stay until the other clusters are known to have saved
         kept = min(saves, most) if train.steps else most
         saved = len(saved_steps(context.config.run_directory / cluster.name))

@@ -346,3 +346,16 @@ def test_rejoining_cluster_receives_the_state_of_all_ranks(fleets: Fleets, newco
     first, second = (ranks[0] for ranks in fleets(*CLUSTERS).run(rejoin, newcomer))
     assert first["outer_velocity"].any()
     assert_equal(first, second)
+
+
+def fail_in_the_background(rank: Rank) -> None:
+    fabric, later = rank.fabric, mock.Mock()
+    with mock.patch.object(fabric, "_background_error", None):  # other tests share the fabric
+        for job in (mock.Mock(side_effect=MemoryError("out of memory")), later):
+            with pytest.raises(MemoryError, match="out of memory"):
+                fabric.in_background(job, 1).wait()
+    later.assert_not_called()
+
+
+def test_no_background_sync_starts_after_one_has_raised(fleets: Fleets) -> None:
+    fleets(*CLUSTERS).run(fail_in_the_background)
