@@ -136,6 +136,7 @@ _MOVED = {
     "sweep.show": "sweep.render",
     "sync.config": "settings.sync",
     "sync.feedback": "sync.error_feedback",
+    "sync.fragments": "settings.fragments",
     "sync.gradient": "sync.all_reduce",
     "sync.guard": "sync.divergence_guard",
     "sync.host": "sync.async_server",
