@@ -16,12 +16,11 @@ from moe_fragment.settings.strategies import STRATEGIES
 PUSH_BYTES, ANSWER_BYTES = 40, 8
 """Header bytes per rail of an asynchronous push and of the server's reply."""
 
-SUM_S, ROUND_S = 6e-9, 29e-9
-"""Single-thread gateway seconds per parameter for a gradient all-reduce and for an outer step. Both were
-measured on two local processes: the first on 8.4 million parameters, the second by `benchmarks.sync.host_cost`."""
+SUM_S, ROUND_S, PUSH_S = 19e-9, 29e-9, 48e-9
+"""Single-thread seconds per parameter for a gradient all-reduce, an outer step, and an asynchronous push with its
+reply. They are fitted to `benchmarks.sync.host_cost`, whose results are in `docs/benchmarks/sync.md`."""
 ENCODE_S, DECODE_S = 7e-9, 3e-9
-"""Extra gateway seconds per parameter to encode and to decode one cluster's update. Fitted like `SUM_S`. An
-outer step of two clusters then takes 42 ns, where `benchmarks.sync.host_cost` measures 31 (int8) to 45 (fp4)."""
+"""Extra seconds per parameter to encode and to decode one cluster's update, from the same fit."""
 
 
 def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
@@ -34,6 +33,8 @@ def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
     if clusters == 1:
         return np.zeros(1)
     per_parameter = SUM_S if candidate.strategy in (*GRADIENT, "pipeline") else ROUND_S
+    if candidate.strategy in ASYNCHRONOUS:
+        per_parameter = PUSH_S
     if bits_per_parameter(candidate.codec) < FP32_BITS:
         contributions = 1 if candidate.strategy in ASYNCHRONOUS else clusters
         per_parameter += ENCODE_S + DECODE_S * contributions
