@@ -1,7 +1,8 @@
 """Host memory that a rank needs to sync the trunk and replicated experts.
 
 All sync state is fp32 and stays on the host. Temporary memory inside a codec is not counted. The ranks are assumed
-to hold equal shares of the synced parameters.
+to hold equal shares of each fragment. Under ZeRO-1 and 2, a rank with only a few layers can hold a larger share, so its
+work buffer may reach 4 bytes per parameter of its shard.
 """
 
 from __future__ import annotations
