@@ -269,7 +269,7 @@ def alter(path: Path, key: str) -> None:
     from moe_fragment.checkpoint import rank_file
 
     file = path / "rank-00000.safetensors"
-    tensors = load_file(file)
+    tensors = {name: tensor.clone() for name, tensor in load_file(file).items()}  # they map the file
     tensors[key] = tensors[key] + 1
     del tensors[rank_file.CHECKSUMS]
     manifest, _ = read_manifest(path)
