@@ -10,12 +10,14 @@ The default sizes need about 8 GB of memory.
 from __future__ import annotations
 
 import json
+import math
 import os
 import shutil
 import subprocess
 import sys
 import tempfile
 import time
+from importlib.util import find_spec
 from typing import Any
 
 import torch
@@ -178,6 +180,17 @@ def measure_commit(commit: str, arguments: list[str]) -> list[dict[str, Any]]:
     return [row | {"setting": f"{row['setting']} at {commit}"} for row in json.loads(output)["rows"]]
 
 
+def measure_hivemind(millions: float, rounds: int, clusters: int) -> list[dict[str, Any]]:
+    """Return one row for each compression of hivemind's averager. Its memory is not measured."""
+    from benchmarks.sync import hivemind_averager
+
+    common = {"millions": millions, "copies": math.nan, "peak_bytes": math.nan, "checksum": ""}
+    return [
+        {"setting": name, **common, **hivemind_averager.measure(name, int(millions * 1e6), rounds, clusters)}
+        for name in hivemind_averager.COMPRESSIONS
+    ]
+
+
 def main() -> None:
     parser = fleet.command_line("host_cost", __doc__, LEGEND)
     parser.add_argument(
@@ -193,7 +206,10 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=12, help="outer steps per fragment (12)")
     parser.add_argument("--clusters", type=int, choices=(2, 3, 4), default=2, help="number of clusters (2)")
     parser.add_argument("--commit", help="also measure this git commit")
+    parser.add_argument("--hivemind", action="store_true", help="also measure hivemind's averager")
     options = parser.parse_args()
+    if options.hivemind and find_spec("hivemind") is None:
+        parser.error("--hivemind needs the hivemind package; run `pip install hivemind`")
     rows = []
     for setting in SETTINGS if "all" in options.settings else options.settings:
         for millions in options.millions:
@@ -207,6 +223,9 @@ def main() -> None:
         arguments = ["--settings", *options.settings, "--millions", *map(str, options.millions)]
         arguments += [f"--rounds={options.rounds}", f"--clusters={options.clusters}"]
         rows += measure_commit(options.commit, arguments)
+    if options.hivemind:
+        for millions in options.millions:
+            rows += measure_hivemind(millions, options.rounds, options.clusters)
     fleet.answer("host_cost", {"rows": rows}, fleet.table(COLUMNS, rows), as_json=options.json)
 
 
