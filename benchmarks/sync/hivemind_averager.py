@@ -1,7 +1,8 @@
 """Host CPU time of hivemind's averager, for `host_cost --hivemind`.
 
 The averager only computes a mean, without a pseudo-gradient or an outer step, and it has no 4-bit format. Its time
-includes its DHT and libp2p processes. TLS is off, so that neither library pays for encryption.
+includes its DHT and libp2p processes. TLS is off, so that neither library pays for encryption. Its 8-bit
+format is omitted, because its rounds fail with the package versions in `constraints.txt`.
 """
 
 from __future__ import annotations
@@ -11,13 +12,10 @@ from contextlib import ExitStack
 import psutil
 import torch
 from hivemind.averaging import DecentralizedAverager
-from hivemind.compression import Float16Compression, Uniform8BitQuantization
+from hivemind.compression import Float16Compression
 from hivemind.dht import DHT
 
-COMPRESSIONS = {
-    "hivemind, fp16": (Float16Compression, 2),
-    "hivemind, 8 bits": (Uniform8BitQuantization, 1),
-}
+COMPRESSIONS = {"hivemind, fp16": (Float16Compression, 2)}
 """Each compression's class and bytes per parameter."""
 _LOOPBACK_ONLY = {
     "host_maddrs": ["/ip4/127.0.0.1/tcp/0"],
@@ -40,14 +38,15 @@ def measure(setting: str, size: int, rounds: int, peers: int) -> dict[str, float
     """Average `size` parameters `rounds` times after a warm-up, and return one peer's mean costs per parameter."""
     compression, payload_bytes = COMPRESSIONS[setting]
     torch.set_num_threads(1)
+    updates = torch.randn(peers, size)
     with ExitStack() as stack:
         averagers, addresses = [], None
-        for peer in range(peers):
+        for update in updates:
             dht = DHT(addresses, start=True, tls=False, startup_timeout=_TIMEOUT_S, **_LOOPBACK_ONLY)
             stack.callback(dht.shutdown)
             addresses = dht.get_visible_maddrs()
             averager = DecentralizedAverager(
-                [torch.randn(size).add_(peer)],
+                [update.clone()],
                 dht,
                 start=True,
                 prefix="host_cost",
@@ -64,5 +63,5 @@ def measure(setting: str, size: int, rounds: int, peers: int) -> dict[str, float
                 step.result(_TIMEOUT_S)
             ends_s.append(_cpu_s())
         with averagers[0].get_tensors() as (mean,):
-            assert abs(mean.mean() - (peers - 1) / 2) < 0.05, "the peers did not average"
+            assert (mean - updates.mean(0)).abs().mean() < 0.05, "the peers did not average"
     return {"payload_bytes": payload_bytes, "cpu_ns": 1e9 * (ends_s[-1] - ends_s[0]) / rounds / peers / size}
