@@ -33,7 +33,10 @@ from moe_fragment.shipped import home, shipped
 from moe_fragment.topology import Topology
 configs = [f"deepspeed={name}" for name in shipped("DeepSpeed configuration") if "pipeline" not in name]
 for config in configs:
-    Recipe.load("demo", [config])
+    if "tensor" in config:  # needs a cluster of two ranks
+        Recipe.load("tensor-parallel", [config.replace("=", ".clusters.alpha=")])
+    else:
+        Recipe.load("demo", [config])
 for name in (*shipped("recipe"), "own"):
     Recipe.load(name, ["deepspeed=zero3-fp32"])
 for name in shipped("topology"):
