@@ -48,7 +48,7 @@ class OuterAverage:
             gradient = None if gradients is None else partial(vector.read, vector.open(gradients))
             self._average(self._fabric, self._fabric.run_collective, seed, gradient)
             return
-        snapshot = None if gradients is None else _reader(vector.collect(gradients))
+        snapshot = None if gradients is None else _reader(vector.collect(gradients, pinned=False))
 
         def job(group: ClusterGroup, run: RunCollective) -> None:
             with background_stream(vector.device):

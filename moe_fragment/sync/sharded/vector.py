@@ -151,9 +151,13 @@ class ShardedVector:
         for span, part in self.parts(buffers, chunk):
             part.copy_(values[span])
 
-    def collect(self, flats: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Copy sharded weights or gradients, `flats`, into a new state buffer. Collective over the cluster."""
-        buffers, state = self.open(flats), self.empty()
+    def collect(self, flats: Sequence[torch.Tensor], *, pinned: bool = True) -> torch.Tensor:
+        """Copy sharded weights or gradients, `flats`, into a new state buffer. Collective over the cluster.
+
+        Pinning is slow, so pass `pinned=False` for a buffer that is used only once.
+        """
+        buffers = self.open(flats)
+        state = self.empty() if pinned else torch.empty(self.size, dtype=self.dtype)
         for chunk in self.chunks:
             for span, part in self.parts(buffers, chunk):
                 state[chunk.span][span].copy_(part)
