@@ -33,8 +33,9 @@ from moe_fragment.shipped import home, shipped
 from moe_fragment.topology import Topology
 configs = [f"deepspeed={name}" for name in shipped("DeepSpeed configuration") if "pipeline" not in name]
 for config in configs:
-    if "tensor" in config:  # needs a cluster of two ranks
-        Recipe.load("tensor-parallel", [config.replace("=", ".clusters.alpha=")])
+    if "tensor" in config:  # needs a cluster of two ranks, and a peer with the same dtype
+        peer = f"deepspeed.config=zero2-{config[-4:]}"
+        Recipe.load("tensor-parallel", [peer, config.replace("=", ".clusters.alpha=")])
     else:
         Recipe.load("demo", [config])
 for name in (*shipped("recipe"), "own"):
