@@ -225,6 +225,7 @@ def gateway(address: str, name: str, heartbeat_s: float, **options: Any) -> tupl
     return election, member
 
 
+@pytest.mark.slow
 def test_new_leader_is_elected_when_the_leader_loses_the_store(tmp_path: Path) -> None:
     """The new leader recovers the membership state and learns that the old leader is lost."""
     address, heartbeat_s = str(tmp_path / "fleet"), scale_timeout(1.0)

@@ -143,6 +143,7 @@ def test_a_lost_message_fails_within_the_timeout() -> None:
     assert re.search(r"exchange \d+ \(\w+\) failed: cluster (ada|bob) sent nothing for", results[0][0])
 
 
+@pytest.mark.slow
 def test_straggler_does_not_fail_the_step() -> None:
     """One cluster starts each step three exchange timeouts late (hivemind#676)."""
 

@@ -17,7 +17,7 @@ from tests.fabric.pair import ends_of, fabrics, together
 from tests.sync.copies import AVERAGE, SIZES, Copy, drop_trunk_messages, read_piece, stored, synced
 
 
-@pytest.mark.parametrize("overlap", [0, 1])
+@pytest.mark.parametrize("overlap", [0, pytest.param(1, marks=pytest.mark.slow)])
 def test_failed_outer_step_keeps_local_weights_and_is_retried(overlap: int) -> None:
     """The outer state, the residual and the token count are preserved, and the retry comes one step later."""
 
@@ -129,6 +129,7 @@ def test_final_sync_applies_remaining_updates_once() -> None:
 
 
 @pytest.mark.parametrize("weights", ["tokens", "equal"])
+@pytest.mark.slow
 def test_final_sync_retries_only_failed_fragments(weights: str) -> None:
     def run(fabric: Fabric) -> Any:
         observed = []
