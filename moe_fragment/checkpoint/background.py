@@ -22,6 +22,7 @@ import torch.distributed as dist
 
 from moe_fragment.checkpoint.staging import StagingBuffers
 from moe_fragment.fabric import Fabric
+from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.run_directory import CheckpointError
 
 
@@ -66,7 +67,7 @@ class BackgroundWriter:
         def run() -> None:
             started_s = time.monotonic()
             try:
-                write(copies, gather=self._gather)
+                write(copies, gather=ClusterGroup(self._group).cluster_gather)
             except CheckpointError as error:
                 save.error = str(error)
             except Exception as error:  # gloo has lost a rank
@@ -78,13 +79,6 @@ class BackgroundWriter:
         self._thread = threading.Thread(target=run, name="checkpoint", daemon=True)
         self._thread.start()
         return ""
-
-    def _gather(self, value: Any) -> list[Any]:
-        if self._group is None:
-            return [value]
-        values: list[Any] = [None] * self._group.size()
-        dist.all_gather_object(values, value, group=self._group)
-        return values
 
     def wait(self) -> None:
         """Block until the write in progress, if any, has succeeded or failed on all ranks. Not collective."""

@@ -23,6 +23,7 @@ from moe_fragment.checkpoint.rank_file import CHUNK_BYTES, RankFileWriter
 from moe_fragment.checkpoint.rng_state import RANDOM_KINDS
 from moe_fragment.checkpoint.safetensors_writer import encode_header
 from moe_fragment.checkpoint.user_state import USER
+from moe_fragment.sync.canonical import interval
 from moe_fragment.sync.sharded_state import MOMENTS
 from moe_fragment.sync.state import FEEDBACK, LOST, OUTER, PUSHED, SERVED, SERVED_VELOCITY
 
@@ -105,9 +106,9 @@ def _ranges(
         for kind in kinds
         if checkpoint.holds(kind, name) and (local or kind != WEIGHT or not checkpoint.holds(OUTER, name))
     ]
-    (index, count), total, start = share, sum(size for *_, size in held), 0
+    (first, last), start = interval(sum(size for *_, size in held), *share), 0
     for kind, name, size in held:
-        low, high = max(start, total * index // count), min(start + size, total * (index + 1) // count)
+        low, high = max(start, first), min(start + size, last)
         if low < high:
             yield kind, name, low - start, high - low
         start += size

@@ -6,7 +6,6 @@ Decoding and summing are elementwise, so the mean has the same bits on any devic
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 
@@ -14,6 +13,7 @@ import torch
 
 from moe_fragment.codecs import Codec, ErrorFeedback, NonFiniteError
 from moe_fragment.codecs.block_format import BlockFormat
+from moe_fragment.codecs.blocks import check_encodable
 from moe_fragment.codecs.chunks import chunks
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.sync.error_feedback import EncodedUpdate, settle_residual
@@ -128,8 +128,7 @@ class CompressedMean:
             extremes = torch.stack(self._load(source, chunk).aminmax()).cpu()
             largest[chunk.rail] = largest[chunk.rail].maximum(extremes.abs().max())
         largest = group.cluster_sum(by_rank).amax(0)
-        if not math.isfinite(largest.max()):
-            raise NonFiniteError("cannot encode a vector that contains NaN or infinity")
+        check_encodable(largest)
         tables, sent = [values.table(value.view(1)) for value in largest], []
         for chunk in own:
             payload = torch.empty(values.payload_bytes(chunk.size), dtype=torch.uint8, device=self._device)
