@@ -295,7 +295,7 @@ def _checkpoints(best: PlanRow) -> Iterator[str]:
         return
     steps = interval_steps(best.job, best.fleet, best.candidate, best.prediction.step_s)
     interval = format_duration(steps * best.prediction.step_s)
-    yield f"The throughput includes a checkpoint pause of {format_duration(best.save_s)} every {interval}"
+    yield f"The throughput includes a checkpoint pause of {format_duration(best.pause_s)} every {interval}"
     if seconds := max(
         peer_restore_s(best.job, best.fleet, best.candidate, i) for i in range(len(best.clusters))
     ):

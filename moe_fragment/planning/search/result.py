@@ -70,7 +70,7 @@ class PlanRow:
         return faster if is_better else self
 
     @property
-    def save_s(self) -> float:
+    def pause_s(self) -> float:
         """The seconds for which one checkpoint pauses training."""
         return pause_s(self.job, self.fleet, self.candidate, self.prediction.step_s)
 

@@ -35,13 +35,13 @@ def diloco(topology: Topology, **changes: Any) -> PlanRow:
 
 def test_costs_of_a_611_gb_checkpoint() -> None:
     row = diloco(two_sites(), checkpoint_every=60)
-    assert row.save_s == pytest.approx(611 / 32 / 3.2, rel=0.01)
+    assert row.pause_s == pytest.approx(611 / 32 / 3.2, rel=0.01)
     assert resume_s(row.job, row.fleet, row.candidate, 0) == pytest.approx(611 / 32 / 0.9, rel=0.01)
     network_s = 16 * 30.5e9 / row.fleet.paths[1, 0].bytes_per_s
     assert peer_restore_s(row.job, row.fleet, row.candidate, 0) == pytest.approx(
         106 + network_s + 21, rel=0.01
     )
-    assert row.tokens_per_s == pytest.approx(60 * 512 * 4096 / (60 * row.prediction.step_s + row.save_s))
+    assert row.tokens_per_s == pytest.approx(60 * 512 * 4096 / (60 * row.prediction.step_s + row.pause_s))
 
 
 def test_gateways_limit_a_restore_over_a_fast_link() -> None:
