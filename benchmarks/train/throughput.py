@@ -38,7 +38,6 @@ class Case:
     layers: int = 2
     sequence: int = 256
     sequences: int = 2
-    dtype: str = "fp32"
     balanced: bool = False
     """Whether expert load is roughly balanced, as after training. An untrained router is skewed."""
 
@@ -157,7 +156,7 @@ def build_fragmented(
         placement = chain.placement(rank.topology.names, **experts)
     else:
         placement = place_experts(rank.topology, policy="replicated" if replicated else "even", **experts)
-    config = load_deepspeed_config(fleet.ROOT / "ds_configs" / f"zero{case.stage}-{case.dtype}.json")
+    config = load_deepspeed_config(fleet.ROOT / "ds_configs" / f"zero{case.stage}-fp32.json")
     engine = build_engine(
         model,
         placement,
@@ -226,7 +225,7 @@ def build_plain(rank: Rank, case: Case, fused: bool) -> int:
     rank.keep["before"] = fleet.held_bytes()
     model = stock_model(case)
     parameters = sum(parameter.numel() for parameter in model.parameters())
-    config = load_deepspeed_config(fleet.ROOT / "ds_configs" / f"zero{case.stage}-{case.dtype}.json")
+    config = load_deepspeed_config(fleet.ROOT / "ds_configs" / f"zero{case.stage}-fp32.json")
     rank.keep["engine"] = build_plain_engine(model, plain_optimizer(model, fused), config, CLIP_NORM)
     fleet.forget_peak()
     return parameters
