@@ -14,6 +14,7 @@ import subprocess
 import sys
 import textwrap
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,6 +38,8 @@ _NOT_TRAINING = "launch: waiting to start the cluster\n"
 _DEBOUNCE_S = 1.0
 """Signals within this many seconds of the first are treated as one, as a shutdown sends both SIGTERM and SIGHUP."""
 _SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+_recent_ports: deque[int] = deque(maxlen=1024)
+"""Ports that `free_port` has returned. Their users may not have bound them yet."""
 
 
 @dataclass
@@ -372,7 +375,10 @@ def free_port() -> int:
     rng = random.SystemRandom()
     for _ in range(100):
         port = rng.randrange(20_000, 32_768)
+        if port in _recent_ports:
+            continue
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("", port))
+            _recent_ports.append(port)
             return port
     raise OSError("no free TCP port was found between 20000 and 32767")

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from moe_fragment.launch.parent_watch import is_alive
-from moe_fragment.launch.processes import Launcher, stop
+from moe_fragment.launch.processes import Launcher, free_port, stop
 from moe_fragment.launch.startup_phases import PHASES, phase_of
 
 LAUNCHER = """
@@ -104,3 +104,7 @@ def test_phase_survives_log_rotation(tmp_path: Path, emptied: bool) -> None:
         log.rename(tmp_path / "log.1")
     assert launcher.started_training
     assert launcher.cause() == ("no room" if emptied else "it ended with code 0")
+
+
+def test_a_port_is_not_handed_out_twice_before_it_is_bound() -> None:
+    assert len({free_port() for _ in range(1000)}) == 1000
