@@ -24,6 +24,14 @@ LONE = {"experts.w#2": 4, "experts.w#3": 4}
 """Experts for which the newcomer has no donor."""
 
 
+def wait_for_chunks(newcomer: DiLoCoCatchUp, count: int) -> None:
+    """Wait until the newcomer has received `count` more chunks, or its transfer pauses."""
+    for _ in range(count):
+        position = newcomer._next
+        while newcomer._next == position and not (newcomer._idle or newcomer._ended):
+            time.sleep(0.001)
+
+
 def train(
     fabric: Fabric,
     shared: dict[int, Any],
@@ -33,6 +41,7 @@ def train(
     overlap: int = 0,
     codec: Any = None,
     corrupt: bool = False,
+    survivors: tuple[int, ...] = (0, 1, LATE),
 ) -> tuple[torch.Tensor, int]:
     """Return the cluster's final global weights and the step at which catch-up completed."""
     late = fabric.cluster == LATE
@@ -47,6 +56,8 @@ def train(
     layout = ReplicaLayout(fabric, shards, [ReplicaGroup(group.among, {}) for group in syncs])
     sync: Any = SimpleNamespace(syncs=syncs, layout=layout)
     catch_up = DiLoCoCatchUp(sync)
+    if late:
+        shared[LATE] = catch_up
     fabric.catching_up = (LATE,)
     generator = torch.Generator().manual_seed(fabric.cluster)
     caught_up_at = -1
@@ -66,6 +77,8 @@ def train(
             catch_up.wait_for_donor(step)
         elif reads:
             time.sleep(0.01)
+            if step > BEFORE and steps > 20:  # a busy machine must not delay the transfer past the run's end
+                wait_for_chunks(shared[LATE], 3)
             for copy in copies:
                 copy.flat += 0.1 * torch.randn(copy.flat.numel(), generator=generator)
         last = step == steps
@@ -83,7 +96,7 @@ def train(
         if caught_up_at < 0 and step > BEFORE and fabric.contributing == fabric.all_clusters:
             caught_up_at = step
     catch_up.finish(steps, retries=1)
-    assert fabric.contributing == fabric.all_clusters
+    assert fabric.contributing == survivors
     return torch.cat(
         [fragment.outer for group in (trunk, experts) for fragment in group.fragments]
     ), caught_up_at
