@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, ClassVar
 import torch
 
 from moe_fragment.codecs.bits import pack, unpack
-from moe_fragment.codecs.blocks import read_floats, write_floats
+from moe_fragment.codecs.blocks import check_finite, read_floats, write_floats
 from moe_fragment.codecs.chunks import chunk_size, chunks
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import Decoder, ValueFormat
@@ -27,6 +27,11 @@ class BlockFormat(ValueFormat):
     """Whether `quantize` computes statistics of each block, and therefore cannot work on a part of a block."""
     if TYPE_CHECKING:
         block: int | None  # each subclass inherits this field from its options
+
+    @property
+    def max_level(self) -> float:
+        """The largest factor by which `dequantize` multiplies a number of the table."""
+        return 1.0
 
     @abstractmethod
     def table(self, values: torch.Tensor) -> torch.Tensor:
@@ -75,6 +80,8 @@ class BlockFormat(ValueFormat):
     def decoder(self, payload: torch.Tensor, size: int, scratch: Scratch) -> Decoder:
         split = len(payload) - packed_bytes(size, self.value_bits)
         table = read_floats(payload[:split], self.table_name).view(block_count(size, self.block) or 1, -1)
+        if self.max_level > 1:
+            check_finite(table * self.max_level, f"corrupt payload: its {self.table_name} are too large")
         packed = payload[split:]
         return lambda span, out: self.dequantize(
             packed[self._bytes(span)], table[self._rows(span)], out, scratch

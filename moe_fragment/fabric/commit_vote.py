@@ -31,6 +31,8 @@ _CHANGE = 128
 """Vote flag: the fleet has been asked to stop for a topology change."""
 _ABSENT = 3
 """The placeholder outcome of a cluster that is not in the quorum."""
+_VALID_CODES = frozenset(code for code in range(2 * _CHANGE) if code % _JOINER != _ABSENT)
+"""Every combination of an outcome and flags that a cluster can send."""
 
 
 class CommitVoter(RendezvousClient):
@@ -187,16 +189,11 @@ class CommitVoter(RendezvousClient):
             received = self._rail.exchange(
                 "verdict", [data] * self.clusters, "control", [data.numel()] * self.clusters
             )
+            received[self.cluster] = data
+            return [_read_vote(part, len(row), name) for part, name in zip(received, self.names, strict=True)]
         except ExchangeError as error:
             self._fail(error, lost=error.lost or outcome == FAILED)
             return None
-        received[self.cluster] = data
-        return [
-            part.clone().view(torch.float64).tolist()
-            if part.numel()
-            else [float(_ABSENT), *[0.0] * (row.numel() - 1)]
-            for part in received
-        ]
 
     def failure_reason(self) -> str | None:
         """Return the message of this step's communication error, or None if there was no error.
@@ -252,6 +249,16 @@ class CommitVoter(RendezvousClient):
     def request_rendezvous(self) -> None:
         """Make all clusters reconnect before the next cross-cluster transfer."""
         self._rendezvous_due = True
+
+
+def _read_vote(message: torch.Tensor, size: int, sender: str) -> list[float]:
+    """Decode a vote of `size` numbers. An empty message stands for a cluster that is not in the quorum."""
+    if not message.numel():
+        return [float(_ABSENT), *[0.0] * (size - 1)]
+    row: list[float] = message.clone().view(torch.float64).tolist()
+    if row[0] not in _VALID_CODES:
+        raise ExchangeError(f"corrupt vote from cluster {sender}: invalid outcome {row[0]:g}")
+    return row
 
 
 class CommitScope:

@@ -16,6 +16,7 @@ tokens between clusters, the rejoining cluster only follows the donor's step cou
 from __future__ import annotations
 
 import logging
+import struct
 import threading
 import time
 from collections.abc import Sequence
@@ -42,6 +43,10 @@ _HEARTBEAT_S = 5.0
 _INITIAL_WAIT_S = 1.0
 """Seconds per replica group that training pauses when a cluster rejoins, so that a small model arrives at once."""
 _MAX_VOTE_TRIES = 4
+_REQUEST = struct.Struct("=4q")
+"""Replica group, fragment, offset and number of elements. A request for no elements asks only for the donor's step."""
+_REPLY = struct.Struct("=2q")
+"""Whether the donor stops sending, and its step. Unless it stops, the requested fp32 values follow."""
 
 
 class DiLoCoCatchUp(CatchUp):
@@ -168,14 +173,18 @@ class DiLoCoCatchUp(CatchUp):
 
     def _start_thread(self, target: Any, mailbox: Mailbox, peer: int) -> None:
         def run() -> None:
-            broken = False
+            broken = True
             try:
                 target(mailbox, peer)
-            except ExchangeError:
-                broken = True
-            with self._changed:
-                self._ended, self._broken = True, broken
-                self._changed.notify_all()
+                broken = False
+            except ExchangeError as error:
+                log.warning("the transfer of weights to a rejoining cluster stopped: %s", error)
+            finally:
+                if broken:  # or the peer would wait for the next message
+                    mailbox.hang_up(peer, "the transfer of weights failed")
+                with self._changed:
+                    self._ended, self._broken = True, broken
+                    self._changed.notify_all()
 
         self._threads.append(threading.Thread(target=run, name=f"catch-up-{peer}", daemon=True))
         self._threads[-1].start()
@@ -256,7 +265,7 @@ class DiLoCoCatchUp(CatchUp):
         """Send a rejoining cluster the chunks of global weights that it requests, until the next outer step."""
         reported_step = -1
         while True:
-            group, index, offset, size = mailbox.receive(cluster).view(torch.int64).tolist()
+            group, index, offset, size = self._read_request(mailbox.receive(cluster))
             with self._changed:
                 if not size:
                     self._mark_idle()
@@ -275,6 +284,17 @@ class DiLoCoCatchUp(CatchUp):
             if stopping:
                 return
 
+    def _read_request(self, message: torch.Tensor) -> tuple[int, int, int, int]:
+        """Decode a request for weights. Raise ExchangeError unless this gateway has the requested elements."""
+        if len(message) != _REQUEST.size:
+            raise ExchangeError(f"corrupt request: expected {_REQUEST.size} bytes, got {len(message)}")
+        group, index, offset, size = _REQUEST.unpack(message.numpy().data)
+        fragments = self._sync.syncs[group].fragments if 0 <= group < self._end else []
+        available = fragments[index].vector.rails.size if 0 <= index < len(fragments) else 0
+        if size and not (0 < size <= _MAX_ELEMENTS and 0 <= offset <= available - size):
+            raise ExchangeError(f"corrupt request: no {size} elements at {group, index, offset}")
+        return group, index, offset, size
+
     def _receive_chunks(self, mailbox: Mailbox, donor: int) -> None:
         """Download the global weights and outer momentum to this rejoining cluster.
 
@@ -286,23 +306,22 @@ class DiLoCoCatchUp(CatchUp):
         wanted = _FIRST_ELEMENTS
         while True:
             group, index, offset = self._next
-            size = 0
+            size = parts = 0
             if group in groups:
                 fragment = self._sync.syncs[group].fragments[index]
-                size = min(wanted, fragment.vector.rails.size - offset)
+                size, parts = min(wanted, fragment.vector.rails.size - offset), len(_parts(fragment))
             else:
                 with self._changed:
                     self._mark_idle()
             began_s = time.monotonic()
             mailbox.send(donor, torch.tensor([group, index, offset, size]).view(torch.uint8))
-            answer = mailbox.receive(donor).view(torch.float32)
-            stopping, step = answer[:4].view(torch.int64).tolist()
+            stopping, step, values = _read_reply(mailbox.receive(donor), parts * size)
             self._advance_step(step)
             if stopping:
                 return
             if group not in groups:
                 continue
-            self._transfer(fragment, offset, answer[4:].view(len(_parts(fragment)), size))
+            self._transfer(fragment, offset, values.view(parts, size))
             sizes = [each.vector.rails.size for each in self._fragments]
             self._show_progress(sum(sizes[: self._fragments.index(fragment)]) + offset + size, sum(sizes))
             wanted = _next_chunk_size(wanted, time.monotonic() - began_s)
@@ -335,6 +354,15 @@ class DiLoCoCatchUp(CatchUp):
 
 def _parts(fragment: DiLoCoFragment) -> list[torch.Tensor]:
     return [fragment.outer] if fragment.velocity is None else [fragment.outer, fragment.velocity]
+
+
+def _read_reply(message: torch.Tensor, elements: int) -> tuple[bool, int, torch.Tensor]:
+    """Decode the reply to a request for `elements` values into (stopping, step, values), or raise ExchangeError."""
+    if len(message) >= _REPLY.size:
+        stopping, step = _REPLY.unpack_from(message.numpy().data)
+        if len(message) == _REPLY.size + (0 if stopping else elements * torch.float32.itemsize):
+            return bool(stopping), step, message[_REPLY.size :].view(torch.float32)
+    raise ExchangeError(f"corrupt reply: {len(message)} bytes do not hold the {elements} requested values")
 
 
 def _next_chunk_size(size: int, took_s: float) -> int:

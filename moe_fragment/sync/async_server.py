@@ -197,6 +197,8 @@ class SyncerHost(SyncerClient):
         index, version, tokens, steps, step_s, read = header
         if index >= len(self._fragments):
             raise ValueError(f"corrupt message: the model has no fragment {index:g}")
+        if version > self._syncer.versions[int(index)]:
+            raise ValueError(f"corrupt message: fragment {index:g} has not reached version {version:g}")
         fragment = self._fragments[int(index)]
         if not tokens:
             delta = torch.zeros(fragment.vector.size, dtype=torch.float32)

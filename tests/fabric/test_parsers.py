@@ -31,6 +31,7 @@ from moe_fragment.replicas import transport as replica_transport
 from moe_fragment.topology.address import check_address, join_address, split_address, split_advertised
 from tests.coordination.credentials import tcp_pair
 from tests.coordination.gateways import member
+from tests.fabric.damaged_bytes import as_tensor, damaged
 from tests.patience import scale_timeout
 
 LIMIT_S = scale_timeout(20.0)
@@ -48,19 +49,6 @@ def mutations(valid: dict) -> st.SearchStrategy[dict]:
     keys = st.sampled_from(sorted(valid))
     replaced = st.builds(lambda key, value: {**valid, key: value}, keys, JSON)
     return replaced | keys.map(lambda key: {name: value for name, value in valid.items() if name != key})
-
-
-def damaged(valid: bytes) -> st.SearchStrategy[bytes]:
-    """Generate `valid` with one byte changed, cut short, or extended."""
-    at = st.integers(0, len(valid) - 1)
-    flipped = st.builds(
-        lambda i, mask: valid[:i] + bytes([valid[i] ^ mask]) + valid[i + 1 :], at, st.integers(1, 255)
-    )
-    return flipped | at.map(lambda i: valid[:i]) | st.binary(min_size=1, max_size=9).map(valid.__add__)
-
-
-def as_tensor(data: bytes) -> torch.Tensor:
-    return torch.tensor([*data], dtype=torch.uint8)
 
 
 @contextlib.contextmanager

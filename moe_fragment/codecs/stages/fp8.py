@@ -32,6 +32,10 @@ class Fp8(BlockFormat, Fp8Options):
 
     rejects_non_finite: ClassVar[bool] = True
 
+    @property
+    def max_level(self) -> float:
+        return _LARGEST
+
     def table(self, values: torch.Tensor) -> torch.Tensor:
         return step_for(block_absmax(values, self.block), _LARGEST)
 

@@ -31,6 +31,10 @@ from moe_fragment.settings.codec_stages import (
 class _Integer(BlockFormat, IntegerOptions):
     rejects_non_finite: ClassVar[bool] = True
 
+    @property
+    def max_level(self) -> float:
+        return self.levels
+
     def table(self, values: torch.Tensor) -> torch.Tensor:
         return step_for(block_absmax(values, self.block), self.levels)
 
