@@ -180,9 +180,10 @@ class StoreClient:
             if self._outage_start_s is not None:
                 return
             self._outage_start_s = began_s
-        log.warning(
-            "a request to object store %s failed and will be retried: %s", self.address, _describe(error)
-        )
+        if not self._closed.is_set():
+            log.warning(
+                "a request to object store %s failed and will be retried: %s", self.address, _describe(error)
+            )
 
     def _record_success(self) -> None:
         """Record a successful request, which ends the current outage for all threads."""
