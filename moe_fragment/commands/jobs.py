@@ -57,7 +57,8 @@ def jobs(
 
     \b
       moe-fragment jobs recipe.yaml --platform skypilot
-      moe-fragment jobs fleet.yaml --platform kubernetes --image registry.example/moe:1 --script train.py -- --lr 3e-4
+      moe-fragment jobs recipe.yaml --platform kubernetes --image me/moe:1
+      moe-fragment jobs fleet.yaml --script train.py -- --lr 3e-4
     """
     from moe_fragment.launch.platforms.jobs import write_jobs
 
