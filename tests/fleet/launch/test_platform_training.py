@@ -69,9 +69,10 @@ def coordinator(home, outcome):
 
 
 def exit_codes(*nodes):
-    codes = [node.wait() for node in nodes]
-    print("\n".join(node.output for node in nodes))
-    return codes
+    try:
+        return [node.wait() for node in nodes]
+    finally:  # a node that times out is often waiting for one that has failed
+        print("\n".join(f"exit code {node.process.poll()}:\n{node.output}" for node in nodes))
 
 
 def wait_until_training(job, name, first_node, *others):
