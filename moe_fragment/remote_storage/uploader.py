@@ -218,7 +218,7 @@ class Uploader:
         upload, newest = self._upload, max(self._candidates(), default=None)
         if upload is None or 2 * upload.sent_bytes < upload.entry.size_bytes:
             self._start(newest)
-        # Requests of a cancelled upload would otherwise leave parts that nobody deletes.
+        # Wait for cancelled uploads too, or their in-flight requests would leave orphaned objects.
         is_idle = self._upload is None and all(cancelled.has_ended for cancelled in self._cancelled)
         if is_idle and self._index.state == "finishing":
             self._index.state, self._is_changed = "closed", True
