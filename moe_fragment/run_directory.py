@@ -24,6 +24,9 @@ from moe_fragment.schema import ConfigError
 MANIFEST = "manifest.json"
 VERSION = 1
 """Version of the checkpoint format."""
+DOWNLOADS = ".downloads"
+"""The folder that holds what a start has downloaded and not yet accepted."""
+UPLOADED_MANIFEST = f"{DOWNLOADS}/latest"
 _CHECKSUM = "blake2b"
 """The manifest field that holds the hash of all other fields. Manifests of early releases lack it."""
 _LOCK = ".lock"
@@ -121,6 +124,18 @@ def read_manifest(checkpoint: Path) -> tuple[dict[str, Any], str]:
     return fields, hashlib.blake2b(text, digest_size=16).hexdigest()
 
 
+def latest_manifest(directory: Path) -> tuple[Path, dict[str, Any]] | None:
+    """Return the location and the fields of a cluster's newest readable manifest, be it on its disk or in the bucket.
+
+    It says how to build the model and open the data. The catalog chooses the step to resume from later.
+    """
+    saved = [checkpoint_path(directory, step) for step in reversed(saved_steps(directory))]
+    for path in (directory / UPLOADED_MANIFEST, *saved):
+        with contextlib.suppress(CheckpointError):  # resuming reports damaged checkpoints
+            return path, read_manifest(path)[0]
+    return None
+
+
 def _hash(fields: dict[str, Any]) -> str:
     """Hash manifest fields. The result depends on their order, which JSON preserves."""
     return hashlib.blake2b(json.dumps(fields).encode(), digest_size=16).hexdigest()
@@ -155,25 +170,6 @@ def stored_clusters(directory: Path) -> list[str]:
                 manifest, _ = read_manifest(checkpoint_path(directory, step))
                 return [*map(str, manifest["placement"]["clusters"])]
     return []
-
-
-def member_directories(run: Path, step: int | None = None) -> list[Path]:
-    """Return the directories of the clusters that belonged to the fleet at `step`.
-
-    `run` has one subdirectory per cluster. Subdirectories without checkpoints are omitted. If `step` is None, the
-    latest membership is used.
-    """
-    directories = sorted(path.parent for path in run.glob("*/checkpoints"))
-    manifests = []
-    for directory in directories:
-        for saved in saved_steps(directory)[-1:] if step is None else [step]:
-            with contextlib.suppress(CheckpointError, KeyError, TypeError):
-                manifest, _ = read_manifest(checkpoint_path(directory, saved))
-                changes = manifest.get("topology_changes", [])
-                # The first checkpoint of a new cluster may be left from a change that was undone.
-                if not changes or changes[-1]["step"] < saved or directory.name in changes[-1]["before"]:
-                    manifests.append((len(changes), saved, manifest["placement"]["clusters"]))
-    return [path for path in directories if not manifests or path.name in max(manifests)[2]]
 
 
 def read_failed_over(run: Path) -> tuple[str, ...]:

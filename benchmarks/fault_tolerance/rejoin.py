@@ -20,7 +20,8 @@ import yaml
 from benchmarks import fleet
 from benchmarks.fault_tolerance.fault_fleets import Run, Setting, running
 from benchmarks.fault_tolerance.fault_kinds import kill_cluster, lose_disk
-from moe_fragment.fault_tolerance.expert_backup import latest_backup
+from moe_fragment.catalog.disk import BACKUPS
+from moe_fragment.run_directory import saved_steps
 
 _CONFIG = {
     "hidden_size": 768,
@@ -70,7 +71,7 @@ def lost_steps(run: Run, *, disk: bool) -> dict[str, Any]:
     begun = run.steps(first)[-1]["step"]
     run.until(lambda: run.steps(first)[-1]["step"] > begun + 2 * _EVERY, "the warm-up steps are done")
     if not disk:
-        run.until(lambda: latest_backup(run.directory / first, second), "the experts are backed up")
+        run.until(lambda: saved_steps(run.directory / first / BACKUPS / second), "the experts are backed up")
     usual_s = statistics.mean(_gaps(run.steps(first)[-2 * _EVERY - 1 :]))
     killed_s = time.time()
     for _ in (kill_cluster if disk else lose_disk)(run, second, random.Random(0)):

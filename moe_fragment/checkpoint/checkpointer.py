@@ -7,17 +7,18 @@ import copy
 import logging
 import re
 from collections.abc import Callable
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from moe_fragment.catalog.first_saves import delete_first_saves
+from moe_fragment.catalog.identity import Identity
 from moe_fragment.checkpoint.background import BackgroundWriter
 from moe_fragment.checkpoint.canonical_state import step_counts
 from moe_fragment.checkpoint.compatibility import check_compatible
-from moe_fragment.checkpoint.first_saves import delete_first_saves
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, Manifest, save
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.retention import ProtectedSteps
@@ -39,6 +40,10 @@ class Checkpointer:
     def __init__(self, directory: Path, fabric: Fabric, state: TrainState, *, keep: int) -> None:
         self.directory, self.fabric, self.state = directory, fabric, state
         self.protected = ProtectedSteps(lockstep=state.lockstep)
+        self.identity = Identity()
+        """The start that this cluster trains in. A resume or a rejoin sets it."""
+        self._participants: set[int] = set()
+        """The clusters that were to write the last scheduled checkpoint."""
         self.restored_steps: dict[str, int] = {}
         """The step from which each registered object was restored, or 0 if it kept its initial state."""
         self.data_split: dict[str, Any] = {}
@@ -83,11 +88,14 @@ class Checkpointer:
         if self.fabric.local_rank == 0 and self._lock is None:
             self._lock = RunLock(self.directory)
 
-    def save(self, progress: Progress, *, scheduled: bool = True, background: bool = False) -> None:
+    def save(
+        self, progress: Progress, *, scheduled: bool = True, background: bool = False, alone: bool = False
+    ) -> None:
         """Write a checkpoint. Collective over the cluster.
 
         Pass `scheduled=False` if the other clusters may not save a checkpoint at this step. No old checkpoints are then
-        deleted, because the fleet may need them to resume from a common step.
+        deleted, because the fleet may need them to resume from a common step. Pass `alone=True` if this cluster stops
+        while the others train on at their own pace.
 
         With `background`, return as soon as the state is copied to host memory; `writer.collect` gives the outcome. If
         the copy does not fit, the checkpoint is written before this method returns.
@@ -96,22 +104,34 @@ class Checkpointer:
             CheckpointError: the checkpoint cannot be written. Earlier ones are untouched.
         """
         self.wait()
+        self._note_losses()
         common = self.protected.common
         if self.fabric.local_rank == 0 and common and common < progress.step and self._is_fleet_complete:
             delete_first_saves(self.directory)  # the fleet has committed a checkpoint
         rank, (manifest, tensors) = self.fabric.local_rank, self._collect(progress)
+        manifest = replace(manifest, saved_alone=alone)
         write = partial(
             save,
             self.directory,
             manifest,
             rank=rank,
             keep=self._keep if scheduled else None,
-            protect=self.protected.steps,
+            confirmed=common or 0,
+            pending=self.protected.steps,
         )
         if not (background and self._start_writer(progress.step, tensors, write)):
             write(tensors, gather=self.fabric.cluster_gather, beside=self._write_tokenizer)
-        if scheduled and self._is_fleet_complete:
+        if scheduled:
+            self._participants = {*self.fabric.contributing}
             self.protected.add(progress.step, background=background)
+
+    def save_temporary(self, directory: Path) -> Path:
+        """Write the current weights as step 0 below another directory. Collective over the cluster."""
+        manifest, tensors = self._collect(Progress())
+        fabric = self.fabric
+        return save(
+            directory, manifest, tensors, rank=fabric.local_rank, gather=fabric.cluster_gather, keep=None
+        )
 
     def wait(self) -> None:
         """Block until no checkpoint is being written in the background. Not collective."""
@@ -154,6 +174,8 @@ class Checkpointer:
             chain=state.info.pipeline_layers,
             base=state.info.base,
             user_state=user_state,
+            identity=self.identity,
+            masked=state.masks_lost_experts and not self._is_fleet_complete,
             peft={} if state.info.base else peft_configs(state.model),
         )
         tensors = rank_tensors(state.shards, state.sync, state.model, rank, first=state.saves_buffers)
@@ -204,13 +226,15 @@ class Checkpointer:
             if step := load(self._registered[name]):
                 self.restored_steps[name] = step
 
-    def validate(self, checkpoint: Checkpoint, *, any_placement: bool = False) -> None:
-        """Check that a checkpoint was saved by this cluster and for this model, or raise `CheckpointError`.
+    def validate(self, checkpoint: Checkpoint, *, as_source: bool = False) -> None:
+        """Check that a checkpoint was saved for this model, or raise `CheckpointError`.
 
-        The assignment of experts to clusters must match too, unless `any_placement` is set.
+        The cluster and the assignment of experts must match too, unless it only supplies parameters (`as_source`).
         """
-        state, placement = self.state, None if any_placement else self.state.placement
-        check_compatible(checkpoint, self._name, placement, state.shards.canonical_sizes, state.info.config)
+        state = self.state
+        cluster = checkpoint.manifest.cluster if as_source else self._name
+        placement = None if as_source else state.placement
+        check_compatible(checkpoint, cluster, placement, state.shards.canonical_sizes, state.info.config)
 
     def _write_tokenizer(self) -> None:
         """Save the tokenizer and generation config, which an export needs."""
@@ -231,15 +255,20 @@ class Checkpointer:
     def _is_fleet_complete(self) -> bool:
         return bool(self.state.info.pipeline_layers) or self.fabric.contributing == self.fabric.all_clusters
 
+    def _note_losses(self) -> None:
+        if not self._participants.issubset(self.fabric.contributing):
+            self._participants.intersection_update(self.fabric.contributing)
+            self.protected.record_rejoin()
+
     def confirm_idle(self, step: int) -> None:
         """Record that no cluster runs training step `step` before its background save has finished."""
-        if self._is_fleet_complete:
-            self.protected.confirm_idle(step)
+        self._note_losses()
+        self.protected.confirm_idle(step)
 
     def confirm_step(self, step: int) -> None:
         """Record that all present clusters have reached `step`, which can allow old checkpoints to be deleted."""
-        if self._is_fleet_complete:
-            self.protected.confirm_step(step)
+        self._note_losses()
+        self.protected.confirm_step(step)
 
     def close(self) -> None:
         """Finish the background save, and release the lock on the run directory."""

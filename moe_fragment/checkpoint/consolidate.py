@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -31,17 +31,19 @@ class _Replica:
 class ConsolidatedModel:
     """Reads one complete model from the checkpoints of all clusters.
 
-    `checkpoints` maps each cluster's name to its checkpoint. All checkpoints must be from the same step.
+    `checkpoints` maps each cluster's name to its checkpoint. These must be from the same step. A checkpoint under
+    a key with a slash supplies only the experts, or pipeline stages, that the checkpoints before it lack.
 
     Under DiLoCo it returns the global weights of the last outer step, which the Streaming DiLoCo paper finds better
     than any single replica. Under gossip averaging it returns the mean of the replicas.
 
     Raises:
-        CheckpointError: the replicas diverged and were not averaged, or an expert is in no checkpoint.
+        CheckpointError: the replicas diverged and were not averaged.
     """
 
     def __init__(self, checkpoints: Mapping[str, Checkpoint]) -> None:
         first = next(iter(checkpoints.values()))
+        members = {name: item for name, item in checkpoints.items() if "/" not in name}
         if first.manifest.sync["ended"] and any(
             fragment["tokens"] for sync in first.manifest.sync["rounds"] for fragment in sync["own"]
         ):
@@ -52,7 +54,7 @@ class ConsolidatedModel:
             )
         served = {
             name: checkpoint
-            for checkpoint in checkpoints.values()
+            for checkpoint in members.values()
             for name in checkpoint.manifest.sizes
             if checkpoint.holds(SERVED, name)
         }
@@ -60,36 +62,30 @@ class ConsolidatedModel:
         self._replicas: dict[str, list[_Replica]] = defaultdict(list)
         for cluster, checkpoint in checkpoints.items():
             for name in checkpoint.manifest.sizes:
-                if (
-                    served.get(name, checkpoint) is checkpoint
-                ):  # the parameter server's weights take precedence
+                is_wanted = cluster in members or name not in self._replicas
+                # The parameter server's weights take precedence.
+                if is_wanted and served.get(name, checkpoint) is checkpoint:
                     kind = next((kind for kind in (SERVED, OUTER) if checkpoint.holds(kind, name)), WEIGHT)
                     self._replicas[name].append(_Replica(cluster, checkpoint, kind))
         self._experts = first.manifest.placement.num_experts
         self._buffers = {
             name: checkpoint.extra(f"buffer|{name}|0")
-            for checkpoint in (checkpoints.values() if first.manifest.chain else [first])
+            for checkpoint in (reversed([*checkpoints.values()]) if first.manifest.chain else [first])
             for name in checkpoint.names("buffer")
         }
+        self.read_unsaved: Callable[[str, Sequence[int], Sequence[int]], torch.Tensor] | None = None
+        """Returns the experts of a parameter that no checkpoint holds, given its name, their ids and their shape."""
         self.outline = self._outline()
         """Every parameter and saved buffer of the model, on the meta device."""
 
     def _outline(self) -> dict[str, torch.Tensor]:
-        held: dict[str, set[int]] = defaultdict(set)
         shapes: dict[str, list[int]] = {}
         for name, replicas in self._replicas.items():
             shape = replicas[0].checkpoint.manifest.shapes[name]
-            parameter, marker, expert = name.partition("#")
+            parameter, marker, _ = name.partition("#")
             if marker:
-                held[parameter].add(int(expert))
                 shape = [self._experts, *shape]
             shapes[parameter] = shape
-        for parameter, experts in held.items():
-            if missing := set(range(self._experts)) - experts:
-                raise CheckpointError(
-                    f"expert {min(missing)} of {parameter} is in no cluster's checkpoint; collect "
-                    "the run directories of all clusters"
-                )
         outline = {name: torch.empty(shape, device="meta") for name, shape in shapes.items()}
         return outline | {
             name: buffer.to("meta") for name, buffer in self._buffers.items() if buffer is not None
@@ -99,7 +95,7 @@ class ConsolidatedModel:
         """Return a buffer, or a parameter in fp32 with all its experts stacked.
 
         Raises:
-            CheckpointError: replicas that must be equal differ, or a file is corrupt.
+            CheckpointError: replicas that must be equal differ, an expert is in no checkpoint, or a file is corrupt.
         """
         buffer = self._buffers.get(name)
         if buffer is not None:
@@ -107,8 +103,19 @@ class ConsolidatedModel:
         if name in self._replicas:
             return self._read(name)
         stack = torch.empty(self.outline[name].shape)
+        unsaved = []
         for expert in range(self._experts):
-            stack[expert] = self._read(expert_name(name, expert))
+            if expert_name(name, expert) in self._replicas:
+                stack[expert] = self._read(expert_name(name, expert))
+            else:
+                unsaved.append(expert)
+        if unsaved:
+            if self.read_unsaved is None:
+                raise CheckpointError(
+                    f"expert {unsaved[0]} of {name} is in no cluster's checkpoint; collect the run directories of "
+                    "all clusters"
+                )
+            stack[unsaved] = self.read_unsaved(name, unsaved, stack.shape[1:]).to(stack.dtype)
         return stack
 
     def _read(self, name: str) -> torch.Tensor:

@@ -11,11 +11,10 @@ write disjoint ranges, from which any other sharding can be assembled.
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 import shutil
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
@@ -23,9 +22,13 @@ from typing import Any
 import torch
 from pydantic import TypeAdapter, ValidationError
 
+from moe_fragment.catalog.identity import Identity
+from moe_fragment.catalog.manifests import IDENTITY
+from moe_fragment.catalog.retention import Retention
+from moe_fragment.catalog.run import publish_listing
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.rank_file import CHUNK_BYTES, RankFile, Tensors, write_rank_file
-from moe_fragment.checkpoint.retention import fsync_path, keep_only, promote_checkpoint
+from moe_fragment.checkpoint.retention import fsync_path, keep_only, promote_checkpoint, prune
 from moe_fragment.placement import Placement, PlacementError
 from moe_fragment.run_directory import (
     MANIFEST,
@@ -40,8 +43,6 @@ from moe_fragment.run_directory import (
 )
 from moe_fragment.run_directory import checkpoint_path as checkpoint_path
 from moe_fragment.schema import explain
-
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -117,6 +118,12 @@ class Manifest:
     """How the data source divides its samples among the clusters. The key is omitted if that is unknown."""
     topology_changes: list[dict[str, Any]] = field(default_factory=list)
     """See `Progress.topology_changes`. The key is omitted if there are none."""
+    identity: Identity | None = None
+    """The run, base model and history. The key is omitted in checkpoints of releases that did not record them."""
+    saved_alone: bool = False
+    """Whether the other clusters were not expected to save this step. The key is omitted if False."""
+    masked: bool = False
+    """Whether the absent clusters' experts were masked. The key is omitted if False."""
 
     def progress(self) -> Progress:
         """Return a copy of the training progress that this checkpoint recorded."""
@@ -137,6 +144,8 @@ class Manifest:
         """Return the manifest as a JSON-serializable dictionary."""
         base = None if self.base is None else asdict(self.base)
         fields = {key: value for key, value in vars(self).items() if value or key not in _OPTIONAL_KEYS}
+        if self.identity is not None:
+            fields["identity"] = IDENTITY.dump_python(self.identity, mode="json")
         return {**fields, "placement": self.placement.to_dict(), "base": base}
 
     @staticmethod
@@ -153,7 +162,7 @@ class Manifest:
         raise CheckpointError(f"{where}: invalid checkpoint manifest: {reason}")
 
 
-_OPTIONAL_KEYS = ("user_state", "data_split", "topology_changes")
+_OPTIONAL_KEYS = ("user_state", "data_split", "topology_changes", "identity", "saved_alone", "masked")
 _FIELDS = TypeAdapter(Manifest)
 
 
@@ -165,12 +174,11 @@ def save(
     rank: int,
     gather: Callable[[Any], list[Any]],
     keep: int | None,
-    protect: Collection[int] = (),
+    confirmed: int = 0,
+    pending: Collection[int] = (),
     beside: Callable[[], None] | None = None,
 ) -> Path:
     """Write a checkpoint and return its path. Collective over the cluster, whose ranks must share a file system.
-
-    If training was rolled back, checkpoints of later steps may still exist. They are deleted and not counted in `keep`.
 
     Args:
         run: the cluster's run directory.
@@ -178,7 +186,8 @@ def save(
         tensors: this rank's tensors by key.
         gather: all-gathers one JSON-serializable object per rank of the cluster.
         keep: the number of checkpoints to retain; None deletes nothing.
-        protect: steps whose checkpoints are never deleted, because the fleet may need to resume from them.
+        confirmed: see `Retention.confirmed`.
+        pending: see `Retention.pending`.
         beside: a callback that writes additional files before this rank's tensors.
 
     Raises:
@@ -193,10 +202,12 @@ def save(
     files = gather(_catch_error(_write_part, partial, f"rank-{rank:05d}.safetensors", tensors, beside))
     failed = next((file["error"] for file in files if "error" in file), None)
     if rank == 0:
+        identity = manifest.identity or Identity()
+        retention = Retention(
+            cluster=manifest.cluster, identity=identity, keep=keep, confirmed=confirmed, pending=pending
+        )
         outcome = (
-            {"error": failed}
-            if failed
-            else _catch_error(_finish, run, partial, manifest, files, keep, protect)
+            {"error": failed} if failed else _catch_error(_finish, run, partial, manifest, files, retention)
         )
         if "error" in outcome:
             shutil.rmtree(partial, ignore_errors=True)
@@ -245,16 +256,14 @@ def _finish(
     partial: Path,
     manifest: Manifest,
     files: list[dict[str, Any]],
-    keep: int | None,
-    protect: Collection[int],
+    retention: Retention,
 ) -> dict[str, Any]:
     _write_manifest(partial, manifest, files)
     promote_checkpoint(run, manifest.step)
-    steps = saved_steps(run)
-    if keep is not None:
-        kept = [step for step in steps if step <= manifest.step][-keep:]
-        steps = [step for step in steps if step in kept or step in protect]
-    keep_only(run, steps)
+    keep_only(run, saved_steps(run))
+    if retention.keep is not None:
+        prune(run, retention)
+    publish_listing(run)
     return {}
 
 
@@ -363,23 +372,3 @@ class Checkpoint:
     def names(self, kind: str) -> list[str]:
         """Return the sorted names of all tensors of one kind, such as `weight` or `buffer`."""
         return sorted(name for stored, name in self._pieces if stored == kind)
-
-
-def first_intact(
-    paths: Iterable[Path], accept: Callable[[Manifest], bool] = lambda _: True
-) -> Checkpoint | None:
-    """Return the first checkpoint that passes verification, and log a warning for each one that fails.
-
-    Checkpoints whose manifest `accept` rejects are skipped before their files are hashed.
-    """
-    for path in paths:
-        try:
-            checkpoint = Checkpoint(path)
-            if not accept(checkpoint.manifest):
-                continue
-            checkpoint.verify()
-        except CheckpointError as error:
-            log.warning("%s", error)
-        else:
-            return checkpoint
-    return None

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from moe_fragment.catalog.parts import Parts, held_parts
 from moe_fragment.checkpoint.format import BaseRecord
 from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.materialize import InitialWeights
@@ -57,6 +58,16 @@ class TrainState:
     """Whether the clusters advance together, voting in every step on whether to apply it."""
     saves_buffers: bool
     """Whether this rank saves the model's buffers. One rank per pipeline stage does."""
+    masks_lost_experts: bool = False
+    """Whether training continues without an absent cluster's experts, rather than with frozen replicas of them."""
+    base_fingerprint: str = ""
+    """See `Identity.base`."""
+    settings_fingerprint: str = ""
+    """See `Identity.settings`."""
+
+    def parts_of(self, clusters: Collection[str]) -> Parts:
+        """Return the experts, or the layers of a cross-cluster pipeline, that any of `clusters` holds."""
+        return held_parts(self.placement, self.info.pipeline_layers, clusters)
 
     @property
     def essential_clusters(self) -> Sequence[int]:

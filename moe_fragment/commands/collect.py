@@ -24,7 +24,7 @@ def collect(
     overrides: Overrides = None,
     step: Annotated[
         int | None,
-        typer.Option(metavar="STEP", help="Checkpoint to copy. Default: the latest common to all clusters."),
+        typer.Option(metavar="STEP", help="Checkpoint to copy. Default: the newest; `status` lists them."),
     ] = None,
     as_json: Json = False,
     quiet: Quiet = False,

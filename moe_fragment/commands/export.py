@@ -35,9 +35,7 @@ def export(
     ],
     step: Annotated[
         int | None,
-        typer.Option(
-            metavar="STEP", help="Checkpoint to export. Default: the latest common to all clusters."
-        ),
+        typer.Option(metavar="STEP", help="Checkpoint to export. Default: the newest; `status` lists them."),
     ] = None,
     dtype: Annotated[
         Dtype,

@@ -22,7 +22,7 @@ def status(
 ) -> None:
     """Show who is training, the step, loss and time left.
 
-    Also shows the throughput, and the age of the newest checkpoint from which all clusters can resume.
+    Also shows the throughput, the step from which the run would resume, and all restorable steps.
 
     \b
       moe-fragment status runs/demo

@@ -11,14 +11,15 @@ import hashlib
 import json
 import shutil
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
-from moe_fragment.run_directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
+from moe_fragment.run_directory import (
+    latest_manifest,
+)
 from moe_fragment.schema import ConfigError, read_text
 from moe_fragment.settings.data import BYTES, DataConfig
 from moe_fragment.settings.fleet import FleetConfig
@@ -66,11 +67,9 @@ def recorded_revisions(config: FleetConfig, model: ModelConfig) -> dict[str, str
     if not model.pretrained:
         return {}
     for cluster in config.fleet().names:
-        directory = config.run_directory / cluster
-        for step in reversed(saved_steps(directory)):
-            with suppress(CheckpointError):  # resuming reports damaged checkpoints
-                base = read_manifest(checkpoint_path(directory, step))[0].get("base")
-                return {base["name"]: base["revision"]} if base else {}
+        if latest := latest_manifest(config.run_directory / cluster):
+            base = latest[1].get("base")
+            return {base["name"]: base["revision"]} if base else {}
     return {}
 
 

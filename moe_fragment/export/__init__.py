@@ -10,29 +10,32 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
 import torch
 
+from moe_fragment.catalog.restore import Plan
+from moe_fragment.catalog.warnings import later_step_warnings, stale_warnings
 from moe_fragment.checkpoint.consolidate import ConsolidatedModel
-from moe_fragment.checkpoint.format import CheckpointError
+from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
 from moe_fragment.export.adapter import write_adapter
 from moe_fragment.export.base import find_base, find_script_base
 from moe_fragment.export.card import write_model_card
-from moe_fragment.export.checkpoints import open_checkpoints, whole_state
+from moe_fragment.export.checkpoints import StoredRun, open_checkpoints, whole_state
 from moe_fragment.export.files import copy_base_files, copy_run_files
 from moe_fragment.export.finetuned import FineTunedModel, write_finetuned
+from moe_fragment.export.initial_experts import UnsavedExperts
 from moe_fragment.export.remote import downloaded_run
 from moe_fragment.export.result import Exported
 from moe_fragment.export.script_runs import is_script_run, unsaved_parameters
 from moe_fragment.export.standalone import write_standalone
 from moe_fragment.models.pretrained.loading import Pretrained
-from moe_fragment.observe.run_warnings import later_step_warnings, run_warnings
+from moe_fragment.observe.run_warnings import newest_logged_save, run_warnings
 from moe_fragment.remote_storage.address import remote_address
-from moe_fragment.run_directory import saved_steps
 
 __all__ = ["Exported", "export", "open_checkpoints", "summary", "whole_state"]
 
@@ -51,7 +54,7 @@ def export(
     Args:
         run: the run directory, with one directory per cluster, or the run's address in remote storage.
         out: the directory to write; it must be empty or absent.
-        step: the step of the checkpoint to export. Default: the latest complete checkpoint.
+        step: the step of the checkpoint to export. Default: the step from which the run would resume.
         dtype: the dtype of the written weights. "auto" uses the dtype of the pretrained base model. For an adapter or
             a model trained from scratch, "auto" means fp32.
         adapter: write only the LoRA adapter, in peft's format.
@@ -68,13 +71,29 @@ def export(
     cast = dtype if isinstance(dtype, torch.dtype) else None
     if address is not None:
         _check_empty(out)
-        with downloaded_run(address, step, out) as (run, step, warnings):
-            exported = export(run, out, step=step, dtype=dtype, adapter=adapter, base=base)
-        exported.warnings[:0] = warnings
-        return exported
-    checkpoints = open_checkpoints(run, step)
+    with (
+        nullcontext(StoredRun.in_directory(run))
+        if address is None
+        else downloaded_run(address, out) as stored
+    ):
+        return stored.read(step, partial(_write, stored, out=out, cast=cast, adapter=adapter, base=base))
+
+
+def _write(
+    stored: StoredRun,
+    plan: Plan,
+    checkpoints: dict[str, Checkpoint],
+    *,
+    out: Path,
+    cast: torch.dtype | None,
+    adapter: bool,
+    base: str | Path | None,
+) -> Exported:
+    assert plan.state is not None
     _check_empty(out)
-    first, joined = next(iter(checkpoints.values())), ConsolidatedModel(checkpoints)
+    run = stored.directory
+    first = next(iter(checkpoints.values()))
+    joined = ConsolidatedModel(checkpoints)
     manifest, cluster_directory = first.manifest, first.path.parent.parent
     if adapter and not manifest.peft and (manifest.base is None or manifest.base.lora is None):
         raise CheckpointError(
@@ -86,6 +105,8 @@ def export(
         pretrained, left_out = find_script_base(manifest, base, unsaved), list[str]()
     else:
         pretrained, left_out = find_base(manifest, base)
+    if plan.state.missing:
+        joined.read_unsaved = UnsavedExperts(manifest, pretrained, cluster_directory).read
     with _remove_on_failure(out):
         copy_run_files(cluster_directory, out)
         if pretrained is None:
@@ -106,9 +127,12 @@ def export(
                 "make sure that the script trained with these same weights"
             )
         exported.warnings.extend(run_warnings(run, manifest.step))
+        exported.warnings.extend(stale_warnings(plan.state))
         write_model_card(exported, manifest, pretrained, cluster_directory)
-    saved = {name: saved_steps(run / name) for name in checkpoints}
-    exported.warnings.extend(later_step_warnings(run, manifest.step, saved))  # not for the card's readers
+    # These are not for the card's readers.
+    exported.warnings.extend(
+        later_step_warnings(stored.catalog, plan, newest_logged_save(run), stored.advice)
+    )
     return exported
 
 

@@ -1,91 +1,106 @@
-"""Opens the checkpoints that all clusters saved at one step."""
+"""Opens the checkpoints of the state that the catalog's plan chooses."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 import torch
 
+from moe_fragment.catalog.pieces import Catalog, Piece
+from moe_fragment.catalog.restore import Plan, Policy, plan_restore
+from moe_fragment.catalog.run import list_run
 from moe_fragment.checkpoint.consolidate import ConsolidatedModel
-from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, Manifest, checkpoint_path, saved_steps
-from moe_fragment.run_directory import member_directories
+from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
+from moe_fragment.remote_storage.record import SyncRecord
+from moe_fragment.run_directory import DamagedError
+
+T = TypeVar("T")
+
+
+@dataclass
+class StoredRun:
+    """A run to export from.
+
+    Attributes:
+        directory: has the logs and the tokenizer, in one subdirectory per cluster.
+        advice: how to get checkpoints that are not in the catalog.
+        fetch: returns the directory of a piece.
+    """
+
+    directory: Path
+    catalog: Catalog
+    advice: str
+    fetch: Callable[[Piece], Path] = lambda piece: Path(piece.path)
+
+    @staticmethod
+    def in_directory(run: Path) -> StoredRun:
+        """List a run directory. Raise `CheckpointError` if it has no checkpoints."""
+        directories = sorted(run.glob("*/"))
+        catalog = list_run(directories)
+        if not catalog.pieces and not catalog.damaged:
+            raise CheckpointError(
+                f"{run}: no checkpoints found; pass the run directory, which has one subdirectory per cluster"
+            )
+        advice = (
+            "Run `moe-fragment collect`, or copy the run directories of all clusters into this directory."
+        )
+        if record := next(filter(None, map(SyncRecord.read, directories)), None):
+            advice = f"Export from {record.address}, or copy the run directories of all clusters into this directory."
+        return StoredRun(run, catalog, advice)
+
+    def read(self, step: int | None, use: Callable[[Plan, dict[str, Checkpoint]], T]) -> T:
+        """Call `use` with the checkpoints of `step`, by default the newest. Plan again whenever one proves damaged."""
+        while True:
+            plan = self._plan(step)
+            assert plan.state is not None
+            pieces = plan.state.pieces
+            checkpoints: dict[str, Checkpoint] = {}
+            try:
+                for number, piece in enumerate(pieces):
+                    is_member = piece is plan.state.members.get(piece.cluster)
+                    name = piece.cluster if is_member else f"{piece.cluster}/{number}"
+                    checkpoints[name] = Checkpoint(self.fetch(piece))
+                return use(plan, checkpoints)
+            except DamagedError as error:
+                named = [
+                    piece
+                    for piece, checkpoint in zip(pieces, checkpoints.values(), strict=False)
+                    if error.damage.startswith(f"{checkpoint.path}/")
+                ]
+                if not (damaged := pieces[len(checkpoints) :] or named):
+                    raise
+                self.catalog = self.catalog.with_damage({damaged[0].key: error.damage})
+
+    def _plan(self, step: int | None) -> Plan:
+        try:
+            plan = plan_restore(self.catalog, policy=Policy(step=step))
+        except CheckpointError as error:
+            raise CheckpointError(f"{self.directory}: {error}") from None
+        if plan.state is None:
+            raise CheckpointError(
+                f"{self.directory}: there is no step that all clusters saved. {self.advice}"
+            )
+        if plan.state.missing and plan.state.unconfirmed:
+            raise CheckpointError(
+                f"{self.directory}: no checkpoints found for {', '.join(plan.state.unconfirmed)}, and the other "
+                f"clusters hold only part of the model. {self.advice}"
+            )
+        return plan
 
 
 def open_checkpoints(run: Path, step: int | None = None) -> dict[str, Checkpoint]:
-    """Open the checkpoints saved at `step` and return them by cluster name.
+    """Open the checkpoints saved at `step`, by default the one that a resume would choose, and return them by cluster.
 
-    By default, use the latest step at which the whole model was saved. This normally requires a checkpoint from every
-    cluster. A cluster that had left the fleet is not required if the other checkpoints contain all trained weights.
+    If experts come from elsewhere, such as an absent cluster's older checkpoint, those sources follow under keys of the
+    form `CLUSTER/NUMBER`.
 
     Raises:
         CheckpointError: a required checkpoint is missing.
     """
-    directories = member_directories(run, step)
-    if not directories:
-        raise CheckpointError(
-            f"{run}: no checkpoints found; pass the run directory, which has one subdirectory per cluster"
-        )
-    steps = {directory.name: saved_steps(directory) for directory in directories}
-    steps = {name: saved for name, saved in steps.items() if saved} or steps
-    holders = {number: _needed_clusters(run, steps, number) for number in set().union(*steps.values())}
-    common = {number for number, names in holders.items() if all(number in steps[name] for name in names)}
-    if not common:
-        raise CheckpointError(
-            f"{run}: there is no step that all clusters saved; saved steps by cluster: {steps}. "
-            "Copy the current run directories of all clusters into this directory"
-        )
-    chosen = max(common) if step is None else step
-    if chosen not in common:
-        raise CheckpointError(
-            f"{run}: step {chosen} was not saved by all clusters; choose from the steps that every cluster saved: "
-            f"{sorted(common)}"
-        )
-    opened = {name: Checkpoint(checkpoint_path(run / name, chosen)) for name in holders[chosen]}
-    for name, checkpoint in opened.items():
-        absent = set(checkpoint.manifest.chain or checkpoint.manifest.placement.clusters) - set(opened)
-        if absent and not _is_complete_without(checkpoint.manifest, absent):
-            raise CheckpointError(
-                f"{run}: no checkpoints found for {', '.join(sorted(absent))}. Cluster {name} holds only part of "
-                "the model; copy the run directories of all clusters into this directory"
-            )
-    return opened
-
-
-def _needed_clusters(run: Path, steps: Mapping[str, Sequence[int]], step: int) -> list[str]:
-    """Return the clusters whose checkpoints are needed to export the model at `step`.
-
-    `steps` lists each cluster's checkpoint steps. A cluster that had left the fleet is not needed if the other
-    checkpoints contain all trained weights.
-    """
-    lacking = {name for name, saved in steps.items() if step not in saved}
-    # The caller reports a damaged checkpoint if it needs this step.
-    with suppress(CheckpointError):
-        manifest = Checkpoint(checkpoint_path(run / max(steps.keys() - lacking), step)).manifest
-        if manifest.chain:  # the layers of absent clusters have been reassigned
-            return [name for name in steps if name not in manifest.absent]
-        if lacking and _is_complete_without(manifest, lacking):
-            return [name for name in steps if name not in lacking]
-    return [*steps]
-
-
-def _is_complete_without(manifest: Manifest, clusters: set[str]) -> bool:
-    """Return whether the model can be exported without checkpoints from `clusters`.
-
-    These clusters must have been absent when the checkpoint was saved. Their experts must also be frozen or have a copy
-    on a remaining cluster.
-    """
-    placement = manifest.placement
-    if manifest.chain or not clusters <= set(manifest.absent):
-        return False
-    layers = [dict(zip(placement.clusters, held, strict=True)) for held in placement.layers.values()]
-    if all(layer[manifest.cluster] for layer in layers) and not any("#" in name for name in manifest.sizes):
-        return True  # this cluster has experts in every layer and saved none, so they are frozen
-    return all(
-        len({expert for name in layer.keys() - clusters for expert in layer[name]}) == placement.num_experts
-        for layer in layers
-    )
+    return StoredRun.in_directory(run).read(step, lambda _, checkpoints: checkpoints)
 
 
 def whole_state(checkpoints: Mapping[str, Checkpoint]) -> dict[str, torch.Tensor]:

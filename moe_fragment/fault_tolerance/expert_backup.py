@@ -1,7 +1,7 @@
 """Backs up a cluster's unreplicated experts on a partner cluster, so that they survive the loss of a disk.
 
 After each checkpoint, a background thread sends these experts over a separate, rate-limited connection. The partner
-stores the newest backup as a partial checkpoint in `copies/CLUSTER` of its run directory, where `PeerRestore` finds it.
+stores the newest backup as a partial checkpoint in `copies/CLUSTER` of its run directory, where the catalog lists it.
 Weights are exact, and optimizer moments are stored in bf16.
 """
 
@@ -19,11 +19,11 @@ from typing import Any
 
 import torch
 
+from moe_fragment.catalog.disk import BACKUPS
 from moe_fragment.checkpoint.format import (
     Checkpoint,
     CheckpointError,
     Manifest,
-    first_intact,
     seal,
 )
 from moe_fragment.checkpoint.retention import keep_only, promote_checkpoint
@@ -38,49 +38,9 @@ from moe_fragment.sync.sharded_state import is_expert
 
 log = logging.getLogger(__name__)
 
-BACKUPS, ARRIVING = "copies", "arriving"
+ARRIVING = "arriving"
 _SOURCE = "source"
 """Name of the file that holds the hash of the checkpoint from which a backup was made."""
-
-
-def latest_backup(
-    directory: Path, cluster: str, *, gone: bool = False, covering: Placement | None = None
-) -> Checkpoint | None:
-    """Return the newest intact backup of `cluster`'s experts in the run directory `directory`.
-
-    Pass `gone=True` if `cluster` has left the fleet. The checkpoints that `cluster` wrote itself are then searched too,
-    provided that they are on this file system. With
-    `covering`, skip backups that lack experts which have since moved to that cluster in the given placement.
-    """
-    return first_intact(
-        backup_paths(directory, cluster, gone=gone),
-        lambda manifest: covering is None or _covers(manifest, covering, cluster),
-    )
-
-
-def backup_paths(directory: Path, cluster: str, *, gone: bool) -> list[Path]:
-    """List the candidates for `latest_backup`, newest first, without verifying them."""
-    directories = [*([directory.parent / cluster] if gone else []), _directory(directory, cluster)]
-    candidates = [(step, root) for root in directories for step in saved_steps(root)]
-    # Ties go to the cluster's own checkpoint, because moving experts rewrites it without changing its step.
-    candidates.sort(key=lambda candidate: -candidate[0])
-    return [checkpoint_path(root, step) for step, root in candidates]
-
-
-def _covers(manifest: Manifest, placement: Placement, cluster: str) -> bool:
-    """Return whether a checkpoint or backup of `cluster` has the experts that `placement` has since pinned to it."""
-    gained = _pinned(placement, cluster) - _pinned(manifest.placement, cluster)
-    return gained <= {locate(name) for name in manifest.sizes if is_expert(name)}
-
-
-def _pinned(placement: Placement, cluster: str) -> set[tuple[int, int]]:
-    """Return the layer index and id of each expert that only `cluster` holds."""
-    return {
-        (layer, expert)
-        for layer in placement.layers
-        for expert in range(placement.num_experts)
-        if [placement.clusters[holder] for holder in placement.holders(layer, expert)] == [cluster]
-    }
 
 
 def _directory(directory: Path, cluster: str) -> Path:

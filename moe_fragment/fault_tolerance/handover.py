@@ -14,14 +14,13 @@ from pathlib import Path
 
 import torch
 
+from moe_fragment.catalog.disk import HANDOVERS
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint
-from moe_fragment.fault_tolerance.expert_backup import ARRIVING, BACKUPS, held_only_by, store_copy
+from moe_fragment.fault_tolerance.expert_backup import ARRIVING, held_only_by, store_copy
 from moe_fragment.fault_tolerance.rail_transfer import EXPECTED_ERRORS, root_cause, transfer
-from moe_fragment.run_directory import checkpoint_path, saved_steps
-
-_HANDOVER = "handover"
+from moe_fragment.run_directory import checkpoint_path
 
 
 def hand_over(
@@ -45,7 +44,7 @@ def hand_over(
             return []
         for number, donor in enumerate(donors):
             name, receiver = fabric.names[donor], staying[number % len(staying)]
-            target = directory / _HANDOVER / name
+            target = directory / HANDOVERS / name
             stores = fabric.local_rank == 0 and fabric.cluster == receiver
             if stores:
                 with fabric.busy(timeout_s):
@@ -76,34 +75,3 @@ def _serialize(
     checkpoint = Checkpoint(checkpoint_path(directory, step))
     names = held_only_by(checkpoint.manifest.placement, retiring, checkpoint.manifest.sizes)
     yield from serialize_checkpoint(checkpoint, names, buffers=False, share=share)
-
-
-def retired_expert_paths(directory: Path, cluster: str, step: int) -> list[Path]:
-    """List the checkpoints on this file system with the experts of `cluster`, which has been removed from the fleet.
-
-    Those saved at `step` come first, and then the others from newest to oldest.
-    """
-    roots = [directory.parent / cluster, directory / _HANDOVER / cluster, directory / BACKUPS / cluster]
-    candidates = [(saved, root) for root in roots for saved in saved_steps(root)]
-    candidates.sort(key=lambda candidate: (candidate[0] != step, -candidate[0]))
-    return [checkpoint_path(root, saved) for saved, root in candidates]
-
-
-def delete_obsolete_copies(directory: Path, clusters: Sequence[str], present: Sequence[str]) -> None:
-    """Delete stored copies of other clusters' experts that are no longer needed.
-
-    Call this only after the run has started successfully.
-
-    Args:
-        clusters: the fleet's current members. All copies from former members are deleted.
-        present: the clusters that are running. If one of them sent a copy in preparation for leaving the fleet, that
-            copy is deleted too.
-    """
-    obsolete = [path for path in (directory / BACKUPS).glob("*") if path.name not in clusters]
-    obsolete += [
-        path
-        for path in (directory / _HANDOVER).glob("*")
-        if path.name in present or path.name not in clusters
-    ]
-    for path in obsolete:
-        shutil.rmtree(path, ignore_errors=True)

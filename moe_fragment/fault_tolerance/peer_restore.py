@@ -2,7 +2,7 @@
 
 This is needed after a lost disk, an outage, or a change of the expert placement or topology. The result is an ordinary
 checkpoint with weights, optimizer state, buffers and sync state, so sender and receiver may be sharded differently.
-Parameters that no peer holds come from the receiver's older checkpoint or from a backup of its experts.
+The catalog's plan says where each parameter comes from.
 
 Under DiLoCo, the restored cluster starts from the global weights. Its count of tokens since the last outer step is
 reset, and so is the codec's error-feedback residual. The exception is a cluster that has its own checkpoint of the same
@@ -10,9 +10,7 @@ step: it keeps its local progress and residual. Every restored cluster keeps its
 to the position for the restored step.
 
 When experts move, one cluster's old checkpoint may hold experts that another cluster needs. Old checkpoints are
-therefore replaced only after all new ones are complete. They are deleted only after all clusters agree to start
-training (`start_agreement.py`). Clusters without an old checkpoint to fall back to finalize their new one last. After
-an interruption, the fleet thus has a full set of either old or new checkpoints.
+therefore deleted only after all clusters have loaded their new ones and agreed to start (`transaction.py`).
 
 The data is streamed over all rails (`rail_transfer.py`). Traffic statistics list it under `heal`.
 """
@@ -20,56 +18,44 @@ The data is streamed over all rails (`rail_transfer.py`). Traffic statistics lis
 from __future__ import annotations
 
 import contextlib
-import logging
 import shutil
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import torch
 
+from moe_fragment.catalog.pieces import Kind
+from moe_fragment.catalog.restore import Plan
 from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import (
     Checkpoint,
     Manifest,
-    checkpoint_path,
     partial_path,
-    saved_steps,
     seal,
 )
 from moe_fragment.checkpoint.rank_file import write_rank_file
-from moe_fragment.checkpoint.retention import promote_checkpoint
 from moe_fragment.checkpoint.user_state import USER
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint
-from moe_fragment.fault_tolerance.donors import Contents, Donation, Inventory, plan_donations
-from moe_fragment.fault_tolerance.expert_backup import BACKUPS, backup_paths
-from moe_fragment.fault_tolerance.handover import retired_expert_paths
+from moe_fragment.fault_tolerance.donors import Donation, plan_donations
 from moe_fragment.fault_tolerance.rail_transfer import EXPECTED_ERRORS, root_cause, transfer
 from moe_fragment.fault_tolerance.topology_change import TopologyChange
 from moe_fragment.placement import Placement
-from moe_fragment.run_directory import step_of
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.sync.saved_state import with_new_expert_groups
 from moe_fragment.sync.strategies import without_local_progress
 
-log = logging.getLogger(__name__)
-
 
 class PeerRestore:
-    """Restores clusters from the checkpoints of their peers.
+    """Writes a checkpoint to the temporary path of each cluster that cannot load one as it is.
 
-    Each cluster in `receivers` gets a new checkpoint of `step`. Peers wait up to `fabric.load_timeout` while a cluster
-    verifies or assembles files. Transfers have no time limit.
+    Peers wait up to `fabric.load_timeout` while a cluster assembles files. Transfers have no time limit.
 
     Args:
-        earlier: this cluster's outdated checkpoint, if it is a receiver. It supplies the experts that no other cluster
-            holds, and the objects that the user registered for checkpointing.
-        is_donor: whether this cluster has a checkpoint of `step` to send. Under asynchronous sync, some clusters may
-            not have saved that step. Ignored on receivers.
+        opened: the pieces of `plan` that this cluster reads, by key.
         change: a change of the fleet's topology to apply to the new checkpoints, if any.
     """
 
@@ -77,24 +63,23 @@ class PeerRestore:
         self,
         config: FleetConfig,
         checkpointer: Checkpointer,
-        step: int,
-        receivers: Sequence[int],
-        earlier: Path | None,
-        *,
-        is_donor: bool,
+        plan: Plan,
+        opened: Mapping[str, Checkpoint],
         change: TopologyChange | None = None,
     ) -> None:
+        assert plan.state is not None
+        self._config = config
+        self._checkpointer = checkpointer
+        self._fabric = checkpointer.fabric
+        self._plan = plan
+        self._opened = opened
         self._change = change
-        self._config, self._checkpointer, self._fabric = config, checkpointer, checkpointer.fabric
-        self._step, self._receivers, self._earlier_path, self._is_donor = step, receivers, earlier, is_donor
-        self._directory, self._partial = checkpointer.directory, partial_path(checkpointer.directory, step)
-        self._is_rank_zero, self._is_receiver = (
-            self._fabric.local_rank == 0,
-            self._fabric.cluster in receivers,
-        )
-        self._earlier: Checkpoint | None = None
-        self._backups: dict[str, Checkpoint] = {}
-        self._checkpoint: Checkpoint | None = None
+        self._step = plan.state.step
+        self._directory = checkpointer.directory
+        self._partial = partial_path(checkpointer.directory, self._step)
+        self._name = self._fabric.names[self._fabric.cluster]
+        self._is_rank_zero = self._fabric.local_rank == 0
+        self._is_receiver = self._name in plan.assignments and not plan.assignments[self._name].is_direct
         self._inboxes: dict[int, Inbox] = {}
         """This rank's part of the incoming data, by position in the list of donations."""
         self.experts_step: int | None = None
@@ -111,20 +96,10 @@ class PeerRestore:
         Raises:
             FleetError: no cluster has a required parameter, or a transfer failed.
         """
-        state, error = self._checkpointer.state, self._open()
-        source, backups = self._earlier or self._checkpoint, self._backups.items()
-        inventory = Inventory(
-            list(state.shards.canonical_sizes),
-            _contents(source) if source else None,
-            {name: _contents(backup) for name, backup in backups},
-        )
-        gathered = self._all_gather("heal", [error, inventory.to_json()])
-        self._raise_root_cause({cluster: message for cluster, (message, _) in gathered.items()})
-        inventories = {cluster: Inventory.from_json(message) for cluster, (_, message) in gathered.items()}
-        if self._change is not None:
-            self._change.check_sources(inventories, self._config.placement.retire_from_backup)
-        chain = bool(state.info.pipeline_layers)
-        donations = plan_donations(self._receivers, inventories, self._step, self._fabric.names, chain=chain)
+        if self._is_receiver and self._is_rank_zero:
+            with self._fabric.busy(self._config.fabric.load_timeout_s):
+                shutil.rmtree(self._partial, ignore_errors=True)
+        donations = self._plan_donations()
         with self._fabric.commit_scope(self._step):
             error = None
             for index, donation in enumerate(donations):
@@ -139,55 +114,48 @@ class PeerRestore:
             if any(errors.values()) and self._is_rank_zero and self._is_receiver:
                 shutil.rmtree(self._partial, ignore_errors=True)
             self._raise_root_cause(errors)
-            self._promote()
-        for donation in sorted(donations, key=lambda donation: -donation.step):
-            if donation.receiver != self._fabric.cluster and donation.step < self._step:
-                self.peer_steps[donation.receiver] = donation.step
-        return self._describe(incoming, "layers" if chain else "experts") if self._is_receiver else ""
+        for donation in sorted(donations, key=lambda donation: -donation.piece.step):
+            if donation.receiver != self._fabric.cluster and donation.piece.step < self._step:
+                self.peer_steps[donation.receiver] = donation.piece.step
+        return self._describe(incoming) if self._is_receiver else ""
 
-    def _promote(self) -> None:
-        """Rename the rebuilt checkpoints from their temporary paths to their final paths.
+    def _plan_donations(self) -> list[Donation]:
+        own = {
+            "needs": [*self._checkpointer.state.shards.canonical_sizes] if self._is_receiver else None,
+            "stored": {key: checkpoint.names(WEIGHT) for key, checkpoint in self._opened.items()},
+        }
+        needs = {}
+        stored = {}
+        for cluster, report in self._all_gather("heal", own).items():
+            stored.update(report["stored"])
+            if report["needs"] is not None:
+                needs[self._fabric.names[cluster]] = report["needs"]
+        return plan_donations(self._plan, self._fabric.names, needs, stored)
 
-        Clusters that are replacing an old checkpoint of the same step rename first, because they can fall back to it
-        after a failure. The other clusters have no such fallback, so they wait until those renames have succeeded.
-        """
-        can_roll_back = self._earlier_path is not None and step_of(self._earlier_path) == self._step
-        for phase in (True, False):
-            error = None
-            if self._is_receiver and can_roll_back is phase:
-                error = self._try_on_rank_zero(promote_checkpoint, self._directory, self._step)
-            self._raise_root_cause(self._all_gather(f"healed {phase}", error))
-
-    def _describe(self, donations: Sequence[Donation], unit: str) -> str:
-        """Return a log message that says which clusters and steps this cluster was restored from.
-
-        `unit` is the message's word for the parts of the model that are divided among clusters: "experts" or "layers".
-        """
-        names, this = self._fabric.names, self._fabric.cluster
-        current = [
-            donation for donation in donations if donation.step == self._step and donation.backup_of is None
-        ]
-        donors = " and ".join(names[donation.donor] for donation in current if donation.donor != this)
-        message = (
-            f"restored step {self._step} from cluster {donors}"
-            if current
-            else f"resumed from step {self._step}"
-        )
-        if current and current[0].donor == this:
+    def _describe(self, donations: Sequence[Donation]) -> str:
+        """Return a log message that says which clusters and steps this cluster was restored from."""
+        assert self._plan.state is not None
+        unit = "layers" if self._checkpointer.state.info.pipeline_layers else "experts"
+        pieces = [donation.piece for donation in donations]
+        current = [piece for piece in pieces if piece.step == self._step and piece.kind is not Kind.BACKUP]
+        stale = [piece for piece in pieces if piece not in current]
+        donors = " and ".join(piece.cluster for piece in current if piece.cluster != self._name)
+        if not current:
+            message = f"resumed from step {self._step}"
+        elif current[0].cluster == self._name:
             message = f"was assigned different {unit} at step {self._step}"
             message += f", some of them from cluster {donors}" if donors else ""
-        retired = self._change.retired if self._change is not None else []
-        current += [item for item in donations if item.step == self._step and item.backup_of in retired]
-        stale = [donation for donation in donations if donation not in current]
+        else:
+            message = f"restored step {self._step} from cluster {donors}"
         if stale:
-            self.experts_step = min(donation.step for donation in stale)
-        elif self._earlier is None:
+            self.experts_step = min(piece.step for piece in stale)
+        elif not any(piece.cluster == self._name for piece in self._plan.state.copies):
             message = f"had no checkpoint and {message}"
-        for donation in stale:
-            owner = donation.backup_of or names[donation.donor]
-            whose = f"its own {unit}" if owner == names[this] else f"the {unit} of {owner}"
-            message += f"; {whose} are from step {donation.step}"
-            message += f" (backup on cluster {names[donation.donor]})" if donation.backup_of else ""
+        for piece in stale:
+            whose = f"its own {unit}" if piece.cluster == self._name else f"the {unit} of {piece.cluster}"
+            message += f"; {whose} are from step {piece.step}"
+            if piece.host not in ("", piece.cluster):
+                message += f" (backup on cluster {piece.host})"
         return message
 
     def _all_gather(self, key: str, value: Any) -> dict[int, Any]:
@@ -219,59 +187,6 @@ class PeerRestore:
         if cause := root_cause(errors):
             raise FleetError(f"cluster {self._fabric.names[cause[0]]} cannot start: {cause[1]}")
 
-    def _open(self) -> str | None:
-        """Open this cluster's checkpoint and its backups of other clusters' experts. Return an error message or None.
-
-        Sources that have an older fallback are verified now. A donor's checkpoint is verified as it is sent.
-        """
-        own: list[Path] = []
-        backups: dict[str, list[Path]] = {}
-        if error := self._try_on_rank_zero(self._find_sources, own, backups):
-            return error
-        own, backups = self._fabric.cluster_broadcast((own, backups))
-        self._earlier = self._first_intact(own)
-        self._backups = {
-            name: found for name, paths in backups.items() if (found := self._first_intact(paths))
-        }
-        return self._try_on_all_ranks(self._open_own)
-
-    def _find_sources(self, own: list[Path], backups: dict[str, list[Path]]) -> None:
-        """Fill in this cluster's older checkpoints and the backups by owner, each in order of preference."""
-        if self._is_receiver:
-            self._checkpointer.lock()
-            shutil.rmtree(self._partial, ignore_errors=True)
-            if self._earlier_path is not None:
-                saved = [checkpoint_path(self._directory, step) for step in saved_steps(self._directory)]
-                own += [path for path in reversed(saved) if path.name <= self._earlier_path.name]
-        for cluster, name in enumerate(self._fabric.names):
-            gone = cluster not in self._fabric.present
-            if cluster in self._receivers or gone:
-                backups[name] = backup_paths(self._directory, name, gone=gone)
-        for name in self._change.retired if self._change is not None else ():
-            backups[name] = retired_expert_paths(self._directory, name, self._step)
-
-    def _first_intact(self, paths: Sequence[Path]) -> Checkpoint | None:
-        """Return the first intact checkpoint. The ranks of this cluster divide the verification among themselves."""
-        opened: dict[Path, Checkpoint] = {}
-
-        def verify(path: Path) -> None:
-            opened[path] = Checkpoint(path)
-            opened[path].verify(self._fabric.local_rank, self._fabric.local_ranks)
-
-        for path in paths:
-            if not (error := self._try_on_all_ranks(verify, path)):
-                return opened[path]
-            if self._is_rank_zero:
-                log.warning("%s", error)
-        return None
-
-    def _open_own(self) -> None:
-        if self._earlier is not None:
-            self._checkpointer.validate(self._earlier, any_placement=True)
-        elif self._is_donor and not self._is_receiver:
-            self._checkpoint = Checkpoint(checkpoint_path(self._directory, self._step))
-            self._checkpointer.validate(self._checkpoint)
-
     def _transfer(self, index: int, donation: Donation) -> str | None:
         """Send the state that one cluster supplies to another; return an error message or None."""
         serialize, timeout_s = partial(self._serialize, donation), self._config.fabric.load_timeout_s
@@ -279,24 +194,21 @@ class PeerRestore:
         return transfer(self._fabric, donation.donor, donation.receiver, serialize, inbox, timeout_s)
 
     def _serialize(self, donation: Donation, share: tuple[int, int]) -> Iterator[torch.Tensor]:
-        owner = donation.backup_of
-        source = self._backups[owner] if owner else self._checkpoint or self._earlier
-        assert source is not None
-        local = donation.first and self._keeps_inner_steps(donation.donor, donation.receiver)
+        source = self._opened[donation.piece.key]
+        local = donation.first and self._keeps_inner_steps(donation)
         return serialize_checkpoint(source, donation.names, buffers=donation.first, local=local, share=share)
 
-    def _keeps_inner_steps(self, donor: int, receiver: int) -> bool:
+    def _keeps_inner_steps(self, donation: Donation) -> bool:
         """Return whether a restored cluster keeps its training progress since the last outer step.
 
-        `receiver` is the cluster being restored, and `donor` is the cluster that supplies the checkpoint. The progress
-        is kept only if they are the same cluster. Under asynchronous sync it is always dropped, because the parameter
-        server may already have received that progress.
+        It does if the trunk comes from its own checkpoint. Under asynchronous sync the progress is always dropped,
+        because the parameter server may already have received it.
         """
-        return donor == receiver and not self._config.sync.is_asynchronous
+        is_own = donation.piece.cluster == self._fabric.names[donation.receiver]
+        return is_own and donation.piece.has_trunk and not self._config.sync.is_asynchronous
 
     def _inbox(self, index: int, donation: Donation) -> Inbox:
-        donor, owner = self._fabric.names[donation.donor], donation.backup_of
-        inbox = Inbox(self._partial, f"{donor}-{owner}" if owner else donor, self._fabric.local_rank)
+        inbox = Inbox(self._partial, f"{donation.piece.cluster}-{index}", self._fabric.local_rank)
         if donation.receiver == self._fabric.cluster:
             self._inboxes[index] = inbox
         return inbox
@@ -314,35 +226,35 @@ class PeerRestore:
         """Write the manifest for the files of all ranks; return an error message or None."""
         written = [file for inbox in self._inboxes.values() for file in inbox.files]
         files = [file for part in self._fabric.cluster_gather(written) for file in part]
-        return self._try_on_rank_zero(self._seal, donations[min(self._inboxes)].donor, files)
+        return self._try_on_rank_zero(self._seal, donations[min(self._inboxes)], files)
 
-    def _seal(self, first_donor: int, files: list[dict[str, Any]]) -> None:
-        manifest = self._merge_manifests(first_donor)
+    def _seal(self, first: Donation, files: list[dict[str, Any]]) -> None:
+        manifest = self._merge_manifests(first)
         if self._change is not None:
             manifest = self._change.apply(manifest)
-        if self._earlier is not None and self._earlier.manifest.user_state:
-            manifest = replace(manifest, user_state=self._earlier.manifest.user_state)
-            files.append(
-                write_rank_file(self._partial / "user_state.safetensors", self._earlier.tensors(USER))
-            )
+        if (piece := self._plan.assignments[self._name].user_state) is not None:
+            earlier = self._opened[piece.key]
+            manifest = replace(manifest, user_state=earlier.manifest.user_state)
+            files.append(write_rank_file(self._partial / "user_state.safetensors", earlier.tensors(USER)))
         seal(self._directory, manifest, files)
 
-    def _merge_manifests(self, donor: int) -> Manifest:
+    def _merge_manifests(self, donation: Donation) -> Manifest:
         """Build the manifest of the restored checkpoint.
 
         The parameters may come from several source checkpoints, whose manifests are merged. The training progress and
-        the sync state are taken from the first source, which is on cluster `donor`.
+        the sync state are taken from the first source, `donation`.
         """
         parts = [self._inboxes[index].manifest() for index in sorted(self._inboxes)]
         state, names, this = self._checkpointer.state, self._fabric.names, self._fabric.cluster
         first, layers = parts[0], state.info.pipeline_layers
         consumed = first.consumed
-        if donor != this:
+        if first.cluster != self._name:
+            donor = names.index(first.cluster) if first.cluster in names else this
             batches = self._config.batches(self._config.fleet())
             consumed = first.progress().position_of(
                 names[this], share=batches[this], own_share=batches[donor]
             )
-        sync = first.sync if self._keeps_inner_steps(donor, this) else without_local_progress(first.sync)
+        sync = first.sync if self._keeps_inner_steps(donation) else without_local_progress(first.sync)
         if _replicated(first.placement) != _replicated(state.placement):
             sync = with_new_expert_groups(sync, len(state.sync.layout.groups) - 1)
         # Parameters that a different optimizer saved start with fresh moments.
@@ -361,12 +273,8 @@ class PeerRestore:
             data_split=self._checkpointer.data_split,
             absent=[name for name in names if name not in layers] if layers else first.absent,
             chain=layers,
+            identity=self._checkpointer.identity,
         )
-
-
-def _contents(checkpoint: Checkpoint) -> Contents:
-    is_backup = checkpoint.path.parent.parent.parent.name == BACKUPS
-    return Contents(checkpoint.manifest.step, frozenset(checkpoint.names(WEIGHT)), is_backup)
 
 
 def _replicated(placement: Placement) -> list[list[tuple[int, int]]]:

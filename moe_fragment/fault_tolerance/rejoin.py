@@ -1,20 +1,27 @@
 """Elastic rejoin: adds a cluster to a fleet that is training.
 
-A cluster with a usable checkpoint of its own joins at once and receives the current weights while the fleet trains.
-Otherwise the running clusters save a checkpoint and wait while the newcomer restores from it.
+A cluster whose own checkpoint has the newest copy of its experts joins at once, and receives the current weights while
+the fleet trains. Otherwise the running clusters save a checkpoint and wait while the newcomer restores from it.
 """
 
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Sequence
 from dataclasses import asdict
+from pathlib import Path
 from typing import Any
 
+from moe_fragment.catalog.disk import write_identity
+from moe_fragment.catalog.manifests import IDENTITY
+from moe_fragment.catalog.ownership import ForeignRunError, check_newcomer, check_ownership
+from moe_fragment.catalog.pieces import Catalog, Listing, Piece
+from moe_fragment.catalog.restore import Plan, describe_staleness, plan_rejoin
+from moe_fragment.catalog.states import find_copies, is_newest_copy
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.progress import Progress
-from moe_fragment.checkpoint.retention import delete_after
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.catch_up import AsyncCatchUp, CatchUp
 from moe_fragment.fault_tolerance.catch_up_allreduce import AllReduceCatchUp
@@ -22,7 +29,7 @@ from moe_fragment.fault_tolerance.catch_up_diloco import DiLoCoCatchUp
 from moe_fragment.fault_tolerance.live_state import pack_buffers, unpack_buffers
 from moe_fragment.fault_tolerance.restore import Restorer, StartListener
 from moe_fragment.fault_tolerance.start_agreement import try_on_cluster
-from moe_fragment.run_directory import checkpoint_path, saved_steps
+from moe_fragment.run_directory import DamagedError, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.sync.protocol import SyncStrategy
@@ -53,7 +60,9 @@ class Rejoin(Restorer):
         self, config: FleetConfig, checkpointer: Checkpointer, listener: StartListener, catch_up: CatchUp
     ) -> None:
         super().__init__(config, checkpointer, listener)
-        self._catch_up, self._name = catch_up, self._clusters[self._fabric.cluster]
+        self._catch_up = catch_up
+        self._bucket_listings: list[Listing] | None = None
+        self._has_initial_weights = True
         self._may_be_ahead = config.sync.is_asynchronous
         """Whether a rejoining cluster's checkpoint may be newer than the step it joins at (asynchronous sync only)."""
         self.newcomers: Sequence[int] = ()
@@ -66,31 +75,33 @@ class Rejoin(Restorer):
 
         Raise `FleetError` if the fleet does not admit this cluster.
         """
-        self._remote.fetch_newest()
         with self._loading():
-            loaded_step = self._preload()
+            loaded = self._preload()
         step, newcomers = self._fabric.join()
         self.newcomers = newcomers
+        self._introduce(newcomers)
+        is_current = loaded is not None and self._has_newest_experts(loaded, step)
+        loaded_step = loaded.step if loaded is not None and is_current else None
         if not self._start_catch_up(step, newcomers, self._progress, loaded_step):
-            self._restore_from_peers(
-                step, newcomers, self._latest_local(None if self._may_be_ahead else step)
-            )
-            self._delete_later_checkpoints(step)
-            self._start_from(step)
+            self._events = []
+            self._start_from(step, self._restore_newcomers(step, newcomers))
             self._seek_to_merged_position()
             return self._progress
-        self._remote.discard_downloads()
+        assert loaded is not None
         self._state.sync.start(step)
         self._seek_to_merged_position()
-        if self._may_be_ahead and self._fabric.cluster_broadcast(max(saved_steps(self._directory))) > step:
-            self._checkpointer.save(self._progress, scheduled=False)
-            self._delete_later_checkpoints(step)
+        if loaded.step <= step:
+            self._arrange(loaded.step, self._storage.path_of(loaded))
+        else:
+            self._arrange(step, None)
+            self._checkpointer.save(self._progress, scheduled=False, alone=True)
         message = f"rejoined after step {step} and catches up while the fleet trains"
         if self._state.placement.is_sole_holder(self._fabric.cluster) and self._trains_experts:
             self._experts_step = loaded_step
             message += f"; its own experts are from step {loaded_step}"
         self._events.append(("healed", message))
         self._listener.post_start(step)
+        self._commit(step)
         self._log_events()
         return self._progress
 
@@ -100,6 +111,10 @@ class Rejoin(Restorer):
         `step` is the last step completed before they join. Raise `FleetError` if the rejoin fails.
         """
         self._checkpointer.protected.record_rejoin()
+        self._bucket_listings = None
+        self._catalog.damage = {}
+        self._opened = {}
+        self._introduce(newcomers)
         if self._start_catch_up(step, newcomers, progress):
             self._log_peer_restores(step)
             return
@@ -108,36 +123,101 @@ class Rejoin(Restorer):
             self._checkpointer.wait()
             if is_donor and step not in saved_steps(self._directory):
                 self._checkpointer.save(progress, scheduled=False)
-        self._restore_from_peers(step, newcomers, is_donor=is_donor)
+        self._restore_newcomers(step, newcomers)
         self._confirm_start()
         self._log_peer_restores(step)
 
-    def _preload(self) -> int | None:
-        """Before joining the fleet, load the newest intact local checkpoint, if any, and return its step.
+    def _introduce(self, newcomers: Sequence[int]) -> None:
+        """Tell the newcomers the fleet's identity, and check that they belong to its run."""
+        is_new = self._fabric.cluster in newcomers
+        own = None if is_new else IDENTITY.dump_python(self._checkpointer.identity, mode="json")
+        reports = self._fabric.gather("identity", [own, self._state.base_fingerprint])
+        identity = IDENTITY.validate_python(next(known for known, _ in reports if known))
+        self._checkpointer.identity = identity
+        self._catalog.gather("checkpoints", lambda: self._bucket_listings)
+        try:
+            for _, base in reports:
+                check_newcomer(self._catalog.catalog, identity, base)
+        except ForeignRunError as error:
+            raise error if is_new else FleetError(str(error)) from None
 
-        Loading it this early means that the running clusters do not have to wait for it.
-        """
-        saved: list[int] = self._fabric.cluster_broadcast(
-            saved_steps(self._directory) if self._catch_up.is_live else []
+    def _has_newest_experts(self, loaded: Piece, step: int) -> bool:
+        running = [
+            self._clusters[cluster] for cluster in self._fabric.present if cluster not in self.newcomers
+        ]
+        pinned = loaded.parts & ~self._state.parts_of(running)
+        return is_newest_copy(self._catalog.catalog, loaded, pinned, self._checkpointer.identity, step)
+
+    def _restore_newcomers(self, step: int, newcomers: Sequence[int]) -> Path | None:
+        self._catalog.gather("new checkpoints", lambda: self._bucket_listings)
+        fleet = self._describe_fleet(newcomers)
+        identity = self._checkpointer.identity
+        return self._prepare_checkpoint(
+            self._settle(lambda catalog: plan_rejoin(catalog, fleet, identity, step))
         )
-        # An interrupted restore leaves initial weights as step 0. A peer may have a backup of trained experts.
-        for step in filter(None, reversed(saved)):
-            events = None
-            try:
-                self._checkpointer.lock()
-                checkpoint = Checkpoint(checkpoint_path(self._directory, step))
-                progress, events = self._checkpointer.load(checkpoint, residuals=False)
-            except (ConfigError, FleetError) as error:  # if none loads, the restore from peers reports why
-                log.warning("%s", error)
-            if self._fabric.cluster_min(int(events is not None)):
-                if refusal := try_on_cluster(self._fabric, self._checkpointer.load_registered):
-                    log.warning("%s", refusal)
-                    continue
-                self._progress = progress
-                self._events += events or []
-                self._state.shards.publish_masters()
-                return step
+
+    def _verify(self, plan: Plan, piece: Piece, path: Path) -> None:
+        """Verify only the sources that have a fallback. A donor's new checkpoint is verified as it is sent."""
+        assert plan.state is not None
+        if piece is not plan.state.members.get(piece.cluster):
+            super()._verify(plan, piece, path)
+
+    def _save_initial_weights(self) -> None:
+        if not self._has_initial_weights and self._state.info.skipped_weights is None:
+            self._arrange(0, None)
+            self._catalog.on_first_rank(lambda: write_identity(self._directory, self._checkpointer.identity))
+            raise FleetError(
+                "none of its checkpoints can be continued; restart it to rejoin with its initial experts"
+            )
+        super()._save_initial_weights()
+
+    def _list_own_storage(self) -> Catalog:
+        self._checkpointer.lock()
+        if self._storage.wait_for_previous_uploads(None):
+            self._bucket_listings = self._storage.list_bucket()
+        catalog = Catalog((*self._storage.list_disks(self._clusters), *(self._bucket_listings or ())))
+        check_ownership(catalog, self._state.base_fingerprint)
+        return catalog
+
+    def _preload(self) -> Piece | None:
+        """Download and load this cluster's newest intact checkpoint, so that the running clusters need not wait."""
+        catalog = self._catalog.on_first_rank(self._list_own_storage)
+        for piece in find_copies(catalog, catalog.latest, sys.maxsize):
+            if piece.cluster != self._name or not piece.has_trunk:
+                continue
+            damage = self._catalog.download(piece)
+            if not damage:
+                if not self._catch_up.is_live or piece.layout != self._describe_fleet([]).layout:
+                    return None
+                is_loaded, damage = self._try_load(piece)
+                if not damage:
+                    return piece if is_loaded else None
+            log.warning("%s", damage)
+            self._catalog.damage[piece.key] = damage
         return None
+
+    def _try_load(self, piece: Piece) -> tuple[bool, str]:
+        """Return whether a checkpoint was loaded, and its damage, if any. Collective over the cluster."""
+        events = None
+        damage = ""
+        self._has_initial_weights = False
+        try:
+            progress, events = self._checkpointer.load(
+                Checkpoint(self._storage.path_of(piece)), residuals=False
+            )
+        except DamagedError as error:
+            damage = error.damage
+        except (ConfigError, FleetError) as error:  # the restore from peers reports why
+            log.warning("%s", error)
+        if not self._fabric.cluster_min(int(events is not None)):
+            return False, max(self._fabric.cluster_gather(damage))
+        if refusal := try_on_cluster(self._fabric, self._checkpointer.load_registered):
+            log.warning("%s", refusal)
+            return False, ""
+        self._progress = progress
+        self._events += events or []
+        self._state.shards.publish_masters()
+        return True, ""
 
     def _start_catch_up(
         self, step: int, newcomers: Sequence[int], progress: Progress, loaded_step: int | None = None
@@ -152,7 +232,7 @@ class Rejoin(Restorer):
         this = self._fabric.cluster
         offer: Any = None
         if this in newcomers:
-            if loaded_step is not None and (loaded_step <= step or self._may_be_ahead):
+            if loaded_step is not None:
                 offer = {"age": step - loaded_step if self._trains_experts else 0}
         elif this == next(cluster for cluster in self._fabric.contributing if cluster not in newcomers):
             offer = {
@@ -172,8 +252,12 @@ class Rejoin(Restorer):
             and self._state.placement.is_sole_holder(cluster)
         }
         if not self._may_be_ahead:
-            ages = {cluster: offers[cluster]["age"] for cluster in newcomers}
-            self.rollback_reason = self._staleness_violation(ages, self._config.fabric.stale_experts)
+            ages = {
+                self._clusters[cluster]: offers[cluster]["age"]
+                for cluster in newcomers
+                if self._state.placement.is_sole_holder(cluster)
+            }
+            self.rollback_reason = describe_staleness(ages, self._config.fabric.stale_experts)
         donor = next(cluster for cluster, value in enumerate(offers) if value and cluster not in newcomers)
         if this in newcomers:
             unpack_buffers(offers[donor]["buffers"], self._state.model)
@@ -189,7 +273,3 @@ class Rejoin(Restorer):
     def _seek_to_merged_position(self) -> None:
         if (positions := self._state.sync.merged_positions()) is not None:
             self._progress.consumed = self._progress.consumed_by[self._name] = positions[self._fabric.cluster]
-
-    def _delete_later_checkpoints(self, step: int) -> None:
-        if self._may_be_ahead and self._fabric.local_rank == 0:
-            delete_after(self._directory, step)

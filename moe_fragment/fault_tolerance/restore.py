@@ -6,7 +6,7 @@ confirm to each other that training can start.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import lru_cache
 from pathlib import Path
@@ -14,16 +14,31 @@ from typing import Any, Protocol
 
 import torch
 
+from moe_fragment.catalog.assignment import Fleet
+from moe_fragment.catalog.disk import SET_ASIDE
+from moe_fragment.catalog.parts import layout_of
+from moe_fragment.catalog.pieces import Catalog, Piece
+from moe_fragment.catalog.restore import Plan, RestoreError
 from moe_fragment.checkpoint.canonical_state import WEIGHT, restore, trunk_checksum
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.fabric import FleetError
+from moe_fragment.fault_tolerance.donors import initial_piece
+from moe_fragment.fault_tolerance.fleet_catalog import FleetCatalog
 from moe_fragment.fault_tolerance.peer_restore import PeerRestore
-from moe_fragment.fault_tolerance.remote_checkpoints import RemoteCheckpoints
-from moe_fragment.fault_tolerance.start_agreement import CheckpointTransaction, try_on_cluster, vote
+from moe_fragment.fault_tolerance.start_agreement import gather_or_raise, try_on_cluster, vote
+from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.fault_tolerance.topology_change import TopologyChange
+from moe_fragment.fault_tolerance.transaction import CheckpointTransaction
 from moe_fragment.observe.layout import PEER_RESTORED
-from moe_fragment.run_directory import checkpoint_path, read_manifest, saved_steps
+from moe_fragment.run_directory import (
+    DOWNLOADS,
+    DamagedError,
+    checkpoint_path,
+    partial_path,
+    read_manifest,
+)
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.sync.state import OUTER
@@ -42,6 +57,9 @@ class StartListener(Protocol):
     def post_start(self, resumed_step: int | None) -> None:
         """Open the run log, after all clusters have accepted the start."""
 
+    def post_commit(self, step: int, catalog: Catalog) -> None:
+        """Begin to upload, once this cluster has recorded the start. `catalog` has the damage that was found."""
+
     def log_event(self, kind: str, message: str, step: int, **fields: Any) -> None:
         """Add an entry to the event log."""
 
@@ -57,7 +75,12 @@ class Restorer:
         self._fabric, self._state = checkpointer.fabric, checkpointer.state
         self._directory, self._clusters = checkpointer.directory, self._fabric.names
         self._trains_experts = bool(self._state.shards.sizes(experts=True))  # frozen experts cannot be stale
-        self._remote = RemoteCheckpoints(config, self._fabric, self._directory)
+        self._name = self._clusters[self._fabric.cluster]
+        self._storage = Storage(self._directory, config.remote_storage_path, config.fabric.join_timeout_s)
+        self._catalog = FleetCatalog(self._fabric, self._storage, config.fabric.load_timeout_s)
+        self._transaction = CheckpointTransaction(self._directory)
+        self._opened: dict[str, Checkpoint] = {}
+        """The pieces that this cluster has verified, by key."""
         self._progress = Progress()
         self._events: list[tuple[str, str]] = []
         """The (kind, message) pairs to log once the run log is open."""
@@ -76,31 +99,46 @@ class Restorer:
         values = dict(zip(self._fabric.present, self._fabric.gather(key, value), strict=True))
         return [values.get(cluster, default) for cluster in self._fabric.all_clusters]
 
-    def _staleness_violation(self, ages: Mapping[int, int], limit: int | None) -> str:
-        """Return an error message if restored experts would be too old, or "" otherwise.
+    def _describe_fleet(self, receivers: Sequence[int]) -> Fleet:
+        """Describe the fleet for a plan that restores the clusters `receivers`. Not collective."""
+        state = self._state
+        names = [self._clusters[cluster] for cluster in receivers]
+        return Fleet(
+            clusters=tuple(self._clusters),
+            needs={name: state.parts_of([name]) for name in names},
+            layout=layout_of(state.placement, state.info.pipeline_layers),
+            base=state.base_fingerprint,
+        )
 
-        `ages` maps a cluster index to the number of steps by which its saved experts lag the fleet. `limit` is the
-        largest allowed lag. It applies only to clusters that hold the only copy of an expert. Not collective.
-        """
-        for cluster, age in ages.items():
-            if limit is not None and age > limit and self._state.placement.is_sole_holder(cluster):
-                return (
-                    f"the unreplicated experts of cluster {self._clusters[cluster]} are {age} steps stale "
-                    f"(fabric.max_expert_staleness: {limit})"
-                )
-        return ""
+    def _settle(self, make_plan: Callable[[Catalog], Plan]) -> Plan:
+        """Return a plan whose pieces are downloaded and intact."""
+        try:
+            return self._catalog.settle(make_plan, self._open)
+        except (
+            RestoreError
+        ) as error:  # not bad input: a restart succeeds once the missing cluster or disk is back
+            raise FleetError(str(error)) from None
 
-    def _latest_local(self, up_to: int | None) -> Path:
-        """Return this cluster's newest checkpoint, no later than step `up_to` if given. Collective over the cluster."""
-        self._remote.fetch_newest(up_to)
-        steps = [step for step in saved_steps(self._directory) if up_to is None or step <= up_to]
-        if not steps:  # the initial weights are the last resort for this cluster's experts
-            self._checkpointer.lock()
-            with self._loading():
-                if not self._progress.step:
-                    self._initialize()
-                self._checkpointer.save(self._progress, scheduled=False)
-        return checkpoint_path(self._directory, max(steps, default=self._progress.step))
+    def _open(self, plan: Plan, piece: Piece, path: Path) -> None:
+        if piece.key in self._opened:
+            return
+        if not path.exists():
+            raise DamagedError(f"{path}: has just been deleted")
+        checkpoint = Checkpoint(path)
+        self._checkpointer.validate(checkpoint, as_source=True)
+        self._verify(plan, piece, path)
+        self._opened[piece.key] = checkpoint
+
+    def _verify(self, plan: Plan, piece: Piece, path: Path) -> None:
+        """Verify this rank's share of a piece. Not collective."""
+        Checkpoint(path).verify(self._fabric.local_rank, self._fabric.local_ranks)
+
+    def _save_initial_weights(self) -> None:
+        """Write the initial weights to a temporary checkpoint, as a source of experts. Collective over the cluster."""
+        with self._loading():
+            self._initialize()
+            path = self._checkpointer.save_temporary(self._directory / DOWNLOADS / "initial")
+        self._opened[initial_piece(self._name).key] = Checkpoint(path)
 
     def _initialize(self) -> None:
         """Load the initial weights if the model was built without them. Collective over the cluster."""
@@ -120,57 +158,68 @@ class Restorer:
         self._fabric.run_on_all_ranks(load, state.sync.state_dict())
         state.shards.publish_masters()
 
-    def _restore_from_peers(
-        self,
-        step: int,
-        receivers: Sequence[int],
-        earlier: Path | None = None,
-        *,
-        is_donor: bool = True,
-        change: TopologyChange | None = None,
-    ) -> None:
-        """Rebuild the checkpoint of `step` on clusters that lack it, using data from the other clusters.
+    def _prepare_checkpoint(self, plan: Plan, change: TopologyChange | None = None) -> Path | None:
+        """Rebuild the checkpoints that no cluster can load as they are, and return the directory of this cluster's.
 
-        An entry about the rebuild is queued for the event log.
-
-        Args:
-            receivers: the indices of the clusters that need the checkpoint.
-            earlier: this cluster's own older checkpoint, if this cluster is a receiver and has one.
-            is_donor: whether this cluster has the checkpoint of `step` and can send from it.
-            change: the change to the run's list of clusters, if clusters are being added or removed.
+        A cluster that only supplies others returns None. An entry about a rebuild is queued for the event log.
         """
-        restore = PeerRestore(
-            self._config, self._checkpointer, step, receivers, earlier, is_donor=is_donor, change=change
-        )
-        if message := restore.run():
-            self._events.append(("healed", message))
-        self._experts_step = restore.experts_step
-        self._peer_steps = restore.peer_steps
+        assert plan.state is not None
+        assignment = plan.assignments.get(self._name)
+        if any(other.initial for other in plan.assignments.values()):
+            is_needed = assignment is not None and assignment.initial
+            gather_or_raise(
+                self._fabric, "initial weights", self._save_initial_weights if is_needed else lambda: None
+            )
+        if not all(other.is_direct for other in plan.assignments.values()):
+            restore = PeerRestore(self._config, self._checkpointer, plan, self._opened, change)
+            if message := restore.run():
+                self._events.append(("healed", message))
+            self._experts_step = restore.experts_step
+            self._peer_steps = restore.peer_steps
+        self._opened = {}
+        if assignment is None:
+            return None
+        if assignment.is_direct:
+            return self._storage.path_of(assignment.sources[0].piece)
+        return partial_path(self._directory, plan.state.step)
 
-    def _start_from(self, step: int | None, rebuild: CheckpointTransaction | None = None) -> Progress:
-        """Load the checkpoint of `step` and return the training progress.
+    def _arrange(self, step: int, checkpoint: Path | None) -> None:
+        """Move `checkpoint` into place, and later ones aside. Collective over the cluster."""
+        catalog = self._catalog.catalog
+        identity = self._checkpointer.identity
+        moved = self._catalog.on_first_rank(
+            lambda: self._transaction.apply(catalog, identity, step, checkpoint)
+        )
+        if moved:
+            steps = ", ".join(str(piece.step) for piece in moved)
+            self._events.append(
+                (SET_ASIDE, f"moved the checkpoint of step {steps} to {self._directory / SET_ASIDE}")
+            )
+
+    def _commit(self, step: int) -> None:
+        """Make the start final on this cluster. Collective over the cluster."""
+        self._catalog.on_first_rank(lambda: self._transaction.commit(self._checkpointer.identity))
+        self._catalog.on_first_rank(self._storage.discard_downloads)
+        self._listener.post_commit(step, self._catalog.catalog)
+
+    def _start_from(self, step: int | None, checkpoint: Path | None) -> Progress:
+        """Load `checkpoint`, which is of `step`, and return the training progress. Both are None for a new run.
 
         After loading, all clusters must confirm that they can start training. Only then is the run log opened.
-
-        Args:
-            step: the step to resume from, or None for a new run.
-            rebuild: the uncommitted write of a checkpoint that was recovered from other clusters, if any.
-                The write is committed once all clusters have confirmed.
         """
         with self._loading():
             if step is None:
                 self._initialize()
-            error = try_on_cluster(self._fabric, self._load_and_check, step)
+            error = try_on_cluster(self._fabric, self._arrange, step or 0, checkpoint)
+            error = error or try_on_cluster(self._fabric, self._load_and_check, step)
         if refusal := self._compare(error, fresh=step is None):
-            if rebuild is not None:
-                rebuild.roll_back()
+            self._catalog.on_first_rank(self._transaction.roll_back)
+            self._fabric.gather("rollback", None)  # a launch ends all clusters as soon as one exits
             raise refusal
         error = try_on_cluster(self._fabric, self._listener.post_start, step)
         if refusal := vote(self._fabric, "log status", error, {}):
             raise refusal
-        if rebuild is not None:
-            rebuild.commit()
-        self._remote.discard_downloads()
+        self._commit(step or 0)
         self._checkpointer.protected.common = step
         self._log_events()
         if step is not None:
@@ -184,7 +233,10 @@ class Restorer:
         Clusters that are already training call this method while the rejoining clusters call `_start_from`. It raises
         if any cluster reports an error or the clusters' replicated state differs.
         """
-        if refusal := self._compare(None) or vote(self._fabric, "log status", None, {}):
+        if refusal := self._compare(None):
+            self._fabric.gather("rollback", None)
+            raise refusal
+        if refusal := vote(self._fabric, "log status", None, {}):
             raise refusal
 
     def _compare(self, error: Exception | None, *, fresh: bool = False) -> Exception | None:
@@ -199,9 +251,8 @@ class Restorer:
             fingerprint["trunk"] = trunk_checksum(self._state.shards, self._fabric)
         return vote(self._fabric, "begin", error, fingerprint)
 
-    def _load(self, step: int) -> tuple[Progress, list[tuple[str, str]]]:
-        """Load this rank's part of the checkpoint of `step`, unless it holds that state already. Not collective."""
-        path = checkpoint_path(self._directory, step)
+    def _load(self, path: Path) -> tuple[Progress, list[tuple[str, str]]]:
+        """Load this rank's part of a checkpoint, unless it holds that state already. Not collective."""
         if self._loaded is None or self._loaded[0] != read_manifest(path)[1]:
             self._loaded, checkpoint = None, Checkpoint(path)
             self._loaded = (checkpoint.digest, *self._checkpointer.load(checkpoint))
@@ -210,12 +261,10 @@ class Restorer:
     def _load_and_check(self, step: int | None) -> None:
         """Load the checkpoint of `step` and check that training can start from it.
 
-        The run directory is locked first. Nothing is loaded if `step` is None. This method is not collective and may
-        raise on a single rank.
+        Nothing is loaded if `step` is None. This method is not collective and may raise on a single rank.
         """
-        self._checkpointer.lock()
         if step is not None:
-            self._progress, events = self._load(step)
+            self._progress, events = self._load(checkpoint_path(self._directory, step))
             self._checkpointer.load_registered()
             self._events += events
         self._listener.check_start(step)

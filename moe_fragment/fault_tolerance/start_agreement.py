@@ -7,12 +7,9 @@ startup made to their checkpoints.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from pathlib import Path
 from typing import Any
 
-from moe_fragment.checkpoint.retention import keep_only, restore_replaced
 from moe_fragment.fabric import Fabric, FleetError
-from moe_fragment.run_directory import saved_steps
 from moe_fragment.schema import ConfigError
 
 
@@ -53,46 +50,21 @@ def vote(fabric: Fabric, key: str, error: Exception | None, state: Mapping[str, 
     return None
 
 
-class CheckpointTransaction:
-    """Commits or rolls back the checkpoint changes made at startup.
+def gather_or_raise(fabric: Fabric, key: str, function: Callable[..., Any], *arguments: Any) -> list[Any]:
+    """All-gather each cluster's result of `function`, which must return or raise on all ranks of a cluster alike.
 
-    At startup, a cluster's checkpoint may be rebuilt from the state of other clusters. `receives` is True on such a
-    cluster. Create the transaction before writing any checkpoint, because it records which ones already exist.
+    If it raises a `ConfigError` or `FleetError` on any cluster, all clusters raise.
     """
-
-    def __init__(self, fabric: Fabric, directory: Path, step: int, *, receives: bool) -> None:
-        self._fabric, self._directory, self._step = fabric, directory, step
-        self._writes = receives and fabric.local_rank == 0
-        self._original_steps = saved_steps(directory)
-
-    def commit(self) -> None:
-        """Keep the checkpoint that was rebuilt from other clusters at startup.
-
-        Deletes the backup of the original checkpoint, so a rollback is no longer possible.
-        """
-        if self._writes:
-            keep_only(self._directory, saved_steps(self._directory))
-
-    def discard_initial_weights(self) -> None:
-        """Delete the temporary checkpoint of this cluster's initial weights.
-
-        A cluster without a checkpoint saves its initial weights as step 0 before it restores state from other clusters.
-        Call this method if that restore fails.
-        """
-        if self._writes and not self._original_steps and saved_steps(self._directory) == [0]:
-            keep_only(self._directory, [])
-
-    def roll_back(self) -> None:
-        """Undo the checkpoint changes made at startup. Collective over the fleet.
-
-        At startup, a cluster's checkpoint may be rebuilt from the state of other clusters. This method first deletes
-        newly added checkpoints, and then restores overwritten ones. Undoing the writes in reverse order lets the next
-        launch recover from an interrupted rollback.
-        """
-        replaced = self._step in self._original_steps
-        if self._writes and not replaced:
-            keep_only(self._directory, self._original_steps)
-        self._fabric.gather("rollback", None)
-        if self._writes and replaced:
-            restore_replaced(self._directory, self._step)
-        self._fabric.gather("completed rollback", None)  # a launch ends all clusters as soon as one exits
+    result = None
+    error = None
+    try:
+        result = function(*arguments)
+    except (ConfigError, FleetError) as caught:
+        error = caught
+    reports = fabric.gather(key, [str(error) if error else None, result])
+    if error is not None:
+        raise error
+    for cluster, (reason, _) in zip(fabric.present, reports, strict=True):
+        if reason is not None:
+            raise FleetError(f"cluster {fabric.names[cluster]} cannot start: {reason}")
+    return [result for _, result in reports]

@@ -78,6 +78,8 @@ WAITING = "waiting"
 MASKED = "masked"
 """Event kind: a warning that experts are masked, with the expected cost. The field `setting` names the recipe
 setting that masks them even without an outage."""
+WENT_BACK = "went_back"
+"""Event kind: a start does not continue from the newest checkpoint."""
 TOPOLOGY_CHANGED = "topology_changed"
 """Event kind: clusters were added to the run or retired from it."""
 WEIGHTS_CHANGED = "weights_changed"

@@ -50,12 +50,12 @@ def _ongoing_outages(log: RunLog, last: int) -> Iterator[str]:
             while first - 1 in missed:
                 first -= 1
             yield (
-                f"Cluster {name} has been absent since step {first:,} of {last:,}, so its experts are stale and an "
-                f"export leaves out all steps after its last checkpoint. {recovery_advice([name])}"
+                f"Cluster {name} has been absent since step {first:,} of {last:,}, so its experts are stale, and an "
+                f"export has them as of its last checkpoint. {recovery_advice([name])}"
             )
     for wait in outages.waits(log):
         if wait.continued_from is None and wait.step >= last:
             yield (
-                f"Training paused after step {wait.step:,} to wait for cluster {' and '.join(wait.clusters)}. An "
-                f"export leaves out all steps after its last checkpoint. {recovery_advice(wait.clusters)}"
+                f"Training paused after step {wait.step:,} to wait for cluster {' and '.join(wait.clusters)}. "
+                f"{recovery_advice(wait.clusters)}"
             )

@@ -1,16 +1,14 @@
 """Warnings that commands print about a run when they finish.
 
-They report experts that missed training steps or that the router could not select. They also report checkpoints that
-are newer than the one that the command used.
+They report experts that missed training steps or that the router could not select.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from moe_fragment.observe.expert_age import read_events, recovery_advice, stale_expert_warnings
+from moe_fragment.observe.expert_age import read_events, stale_expert_warnings
 from moe_fragment.observe.layout import GONE, MASKED, RunLogError
 
 
@@ -33,40 +31,15 @@ def run_warnings(run: Path, step: int | None = None) -> list[str]:
     return stale_expert_warnings(run, max(event["step"] for event in events) if step is None else step)
 
 
-def later_step_warnings(run: Path, step: int, saved: Mapping[str, Sequence[int]]) -> list[str]:
-    """Return a warning if any cluster has a checkpoint newer than `step`.
-
-    The warning tells the user how to obtain the newer checkpoint.
-
-    Args:
-        run: the run directory. Its logs are used to find checkpoints that were saved on other machines.
-        saved: for each cluster, the steps whose checkpoints are available on this machine.
-    """
-    known, logs = {name: set(steps) for name, steps in saved.items()}, read_events(run)
-    for name, steps in known.items():
-        logged: set[int] = set()
-        for event in logs.get(name, ()):
-            if event["kind"] == "resumed":  # later steps were rolled back
-                logged = {number for number in logged if number <= event["step"]}
+def newest_logged_save(run: Path) -> int:
+    """Return the newest step that a cluster has logged as saved and has not rolled back, or 0."""
+    newest = 0
+    for events in read_events(run).values():
+        saved = 0
+        for event in events:
+            if event["kind"] == "resumed":
+                saved = min(saved, event["step"])
             elif event["kind"] == "checkpoint":
-                logged.add(event["step"])
-        steps |= logged
-    latest = max(set().union(*known.values()), default=0)
-    if latest <= step:
-        return []
-    omitted = f"Step {latest:,} is" if latest == step + 1 else f"Steps {step + 1:,} to {latest:,} are"
-    lacking = [name for name, steps in known.items() if latest not in steps]
-    if not lacking:
-        is_here = all(latest in steps for steps in saved.values())
-        advice = (
-            f"Pass --step {latest}"
-            if is_here
-            else "Run `moe-fragment collect`, or copy its checkpoints here,"
-        )
-        return [f"{omitted} left out, although all clusters have saved step {latest:,}. {advice} to get it."]
-    ahead = " and ".join(name for name in known if name not in lacking)
-    return [
-        f"{omitted} left out: cluster {ahead} has saved step {latest:,}, but {' and '.join(lacking)} has not. Repeat "
-        f"this command once all clusters have saved the same step. {recovery_advice(lacking)} Restarting the whole "
-        "fleet may roll these steps back (fabric.max_expert_staleness)."
-    ]
+                saved = event["step"]
+        newest = max(newest, saved)
+    return newest

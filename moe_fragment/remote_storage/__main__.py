@@ -1,23 +1,27 @@
 """The uploader process of a cluster; see `process.py`.
 
-The first line of standard input is the job, and a second line asks for the last upload. If standard input closes, the
-training process has died, and this process exits at once. The reason for a failure is written to standard output.
+The first line of standard input is the job. A second line asks for the last upload, and holds the run's final step or
+`null`. If standard input closes, the training process has died, and this process exits at once. The reason for a
+failure is written to standard output.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import resource
 import signal
 import sys
 import threading
 import time
+from queue import SimpleQueue
 from typing import NoReturn
 
 from moe_fragment.observe.layout import REMOTE_STORAGE
 from moe_fragment.remote_storage.bucket import Bucket
 from moe_fragment.remote_storage.events import report_event
+from moe_fragment.remote_storage.heartbeat import send_heartbeats
 from moe_fragment.remote_storage.process import GAVE_UP
 from moe_fragment.remote_storage.uploader import SupersededError, Uploader, UploadJob
 from moe_fragment.units import format_duration
@@ -32,12 +36,16 @@ def main() -> NoReturn:
         signal.signal(number, signal.SIG_IGN)
     with contextlib.suppress(ValueError, OSError):  # several checkpoints are open, each with a file per rank
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    job, has_ended = UploadJob.model_validate_json(sys.stdin.readline()), threading.Event()
-    threading.Thread(target=_watch_stdin, args=(has_ended,), name="lifeline", daemon=True).start()
-    uploader = Uploader(job, Bucket(job.address, patience_s=0.0))
+    job = UploadJob.model_validate_json(sys.stdin.readline())
+    requests: SimpleQueue[int | None] = SimpleQueue()
+    threading.Thread(target=_watch_stdin, args=(requests,), name="lifeline", daemon=True).start()
+    bucket = Bucket(job.address, patience_s=0.0)
+    arguments = (bucket, job.directory, job.attempt)
+    threading.Thread(target=send_heartbeats, args=arguments, name="heartbeat", daemon=True).start()
+    uploader = Uploader(job, bucket)
     while not uploader.is_closed:
-        if has_ended.is_set():
-            uploader.finish()
+        if not requests.empty():
+            uploader.finish(requests.get())
         try:
             uploader.poll()
         except SupersededError as error:
@@ -53,9 +61,9 @@ def main() -> NoReturn:
     os._exit(0)
 
 
-def _watch_stdin(has_ended: threading.Event) -> None:
-    while sys.stdin.readline():
-        has_ended.set()
+def _watch_stdin(requests: SimpleQueue[int | None]) -> None:
+    while line := sys.stdin.readline():
+        requests.put(json.loads(line))
     os._exit(1)
 
 

@@ -2,6 +2,7 @@
 
     layout.json                                 the layout version, and whether the objects are encrypted
     clusters/CLUSTER/index/ATTEMPT-a, -b        two copies of the cluster's index
+    clusters/CLUSTER/heartbeat                  a sign of life of the cluster's uploader
     clusters/CLUSTER/checkpoints/ID/FILE.PART   the parts of a checkpoint's files
     clusters/CLUSTER/logs/ID                    the parts of the other files
 

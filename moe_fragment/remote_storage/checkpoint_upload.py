@@ -13,9 +13,10 @@ import os
 import secrets
 import threading
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from pathlib import Path
 
+from moe_fragment.catalog.manifests import describe_manifest
 from moe_fragment.remote_storage import index
 from moe_fragment.remote_storage.bucket import (
     Bucket,
@@ -31,10 +32,9 @@ from moe_fragment.run_directory import MANIFEST, checkpoint_path, read_manifest,
 _HOLD_S = 10.0
 """A deleted checkpoint stays open for this long, in case another cluster has just chosen to upload its step."""
 _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.5, 10.0
-Identity = tuple[int, int]
 
 
-def identify(checkpoint: Path) -> Identity:
+def _signature(checkpoint: Path) -> tuple[int, int]:
     """Return a value that changes when a checkpoint is saved again, even with the same content."""
     status = (checkpoint / MANIFEST).stat()
     return status.st_ino, status.st_mtime_ns
@@ -74,6 +74,7 @@ class OpenCheckpoint:
                 saved_at=found[MANIFEST].st_mtime,
                 files={name: status.st_size for name, status in found.items()},
                 part_bytes=index.PART_BYTES,
+                contents=describe_manifest(fields, path),
             )
             self.close = stack.pop_all().close
         self.seen_at_s = time.monotonic()
@@ -89,13 +90,11 @@ class OpenCheckpoint:
 
 
 class LocalCheckpoints:
-    """The checkpoints in a cluster's run directory that are candidates for an upload.
+    """The checkpoints in a cluster's run directory that are candidates for an upload."""
 
-    `rolled_back` has the identities of checkpoints that must not be uploaded unless their step is saved again.
-    """
-
-    def __init__(self, directory: Path, rolled_back: Mapping[int, Identity]) -> None:
-        self._directory, self._identities = directory, {**rolled_back}
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._signatures: dict[int, tuple[int, int]] = {}
         self.ignored: set[str] = set()
         """The digests of the checkpoints that need no upload."""
         self.held: dict[int, OpenCheckpoint] = {}
@@ -104,21 +103,23 @@ class LocalCheckpoints:
 
     def scan(self) -> bool:
         """Open the checkpoints that have appeared, close those that are long gone, and return whether any is new."""
-        identities, has_new, self.unreadable = {}, False, {}
+        signatures = {}
+        has_new = False
+        self.unreadable = {}
         for step in filter(None, saved_steps(self._directory)):  # step 0 holds only the initial weights
             path = checkpoint_path(self._directory, step)
             try:
-                identity = identify(path)
-                if self._identities.get(step) != identity:
+                signature = _signature(path)
+                if self._signatures.get(step) != signature:
                     found = OpenCheckpoint(path)
                     self._release(step)
                     self.held[step], has_new = found, True
-                identities[step] = identity
+                signatures[step] = signature
                 if step in self.held:
                     self.held[step].seen_at_s = time.monotonic()
             except (OSError, ValueError, KeyError, TypeError) as error:
                 self.unreadable[step] = str(error)
-        self._identities = identities
+        self._signatures = signatures
         for step, checkpoint in [*self.held.items()]:
             if checkpoint.entry.digest in self.ignored or time.monotonic() - checkpoint.seen_at_s > _HOLD_S:
                 self._release(step)

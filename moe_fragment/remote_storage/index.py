@@ -11,6 +11,8 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, Field, field_validator
 
+from moe_fragment.catalog.identity import Identity
+from moe_fragment.catalog.pieces import Contents
 from moe_fragment.run_directory import MANIFEST
 from moe_fragment.schema import NAME
 
@@ -40,7 +42,7 @@ class StoredCheckpoint(BaseModel, frozen=True):
     digest: str
     """The hash of the manifest, which identifies the content."""
     lineage: str
-    """A hash of the placement and the topology changes. Checkpoints of a step fit together only if it is equal."""
+    """A hash of the placement and the topology changes. Only releases that do not know `contents` read it."""
     participants: list[Name]
     """The clusters that trained in this step."""
     data: str
@@ -50,6 +52,10 @@ class StoredCheckpoint(BaseModel, frozen=True):
     files: dict[Name, Size]
     """The size of each file in bytes."""
     part_bytes: int = Field(gt=0, lt=2**31)
+    contents: Contents | None = None
+    """The summary of the manifest for the catalog."""
+    damage: str = ""
+    """What a start has found to be wrong with this upload."""
 
     @field_validator("files")
     @classmethod
@@ -86,9 +92,24 @@ class ClusterIndex(BaseModel):
     independent: bool = False
     """Whether the clusters save at different steps, as asynchronous ones do on a timer."""
     checkpoints: list[StoredCheckpoint] = []
-    """The complete uploads, oldest first."""
+    """The complete uploads of the current history, oldest first."""
+    set_aside: list[StoredCheckpoint] = []
+    """The complete uploads that were rolled back or found damaged."""
     uploading: StoredCheckpoint | None = None
     files: dict[RunFileName, list[LogPart]] = {}
+    identity: Identity | None = None
+    """The start that this attempt belongs to."""
+    script: str = ""
+    """A hash of this cluster's training script and its arguments, if it has one."""
+    final_step: int | None = None
+    """The step at which this attempt has finished the run, once its last upload is complete."""
+    lost_step: int | None = None
+    """See `Listing.lost_step`."""
+
+    @property
+    def stored(self) -> list[StoredCheckpoint]:
+        """All complete uploads."""
+        return [*self.checkpoints, *self.set_aside]
 
     @property
     def newest_step(self) -> int:

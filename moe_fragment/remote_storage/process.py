@@ -7,16 +7,14 @@ in Python. The process needs nothing from training but the start and the end: it
 from __future__ import annotations
 
 import contextlib
+import json
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 from moe_fragment.coordination.secret import user_secret
-from moe_fragment.remote_storage.checkpoint_upload import identify
 from moe_fragment.remote_storage.record import SyncRecord
 from moe_fragment.remote_storage.uploader import UploadJob
-from moe_fragment.run_directory import checkpoint_path, saved_steps
 from moe_fragment.units import format_duration
 
 GAVE_UP = 3
@@ -24,30 +22,10 @@ GAVE_UP = 3
 
 
 class UploadProcess:
-    """The uploader of one attempt. See `UploadJob` for the arguments."""
+    """The uploader of one attempt. The numbers of the attempts in `job` are filled in."""
 
-    def __init__(
-        self,
-        address: str,
-        directory: Path,
-        resumed_step: int,
-        *,
-        keep: int,
-        independent: bool,
-        patience_s: float,
-    ) -> None:
-        later = [step for step in saved_steps(directory) if step > resumed_step]
-        self._job = UploadJob(
-            address=address,
-            cluster=directory.name,
-            directory=directory.absolute(),
-            attempt=0,
-            resumed_step=resumed_step,
-            rolled_back={step: identify(checkpoint_path(directory, step)) for step in later},
-            keep=keep,
-            independent=independent,
-            patience_s=patience_s,
-        )
+    def __init__(self, job: UploadJob) -> None:
+        self._job = job
         self._process = self._start()
 
     def _start(self) -> subprocess.Popen[bytes]:
@@ -56,6 +34,7 @@ class UploadProcess:
         # The record has the latest attempt in the bucket. The clock orders attempts that start during an outage.
         record.attempt = job.attempt = max(time.time_ns(), record.attempt + 1, job.attempt + 1)
         record.is_finishing, record.encrypted = False, bool(user_secret())
+        record.own_attempt = job.attempt
         job.seen_attempt = record.seen_attempt
         with contextlib.suppress(OSError):  # the disk is full
             record.write(job.directory)
@@ -71,9 +50,12 @@ class UploadProcess:
             self._job.resumed_step = step
             self._process = self._start()
 
-    def finish(self, limit_s: float | None = None) -> str:
-        """Wait for the upload of the newest checkpoint and the logs. Return why it failed, or an empty string."""
-        _send(self._process, "finish")
+    def finish(self, limit_s: float | None = None, final_step: int | None = None) -> str:
+        """Wait for the upload of the newest checkpoint and the logs. Return why it failed, or an empty string.
+
+        `final_step` is the last step of the run, if the run is complete.
+        """
+        _send(self._process, json.dumps(final_step))
         try:
             code = self._process.wait(limit_s)
         except subprocess.TimeoutExpired:

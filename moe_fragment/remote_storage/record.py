@@ -6,8 +6,9 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from moe_fragment.catalog.pieces import Catalog
+from moe_fragment.catalog.restore import plan_restore
 from moe_fragment.remote_storage.index import ClusterIndex
-from moe_fragment.remote_storage.selection import Indexes, newest_safe
 from moe_fragment.run_directory import CheckpointError, checkpoint_path, read_manifest
 
 _FILE = "remote_storage.json"
@@ -21,6 +22,8 @@ class SyncRecord(BaseModel):
     """The attempt whose files the directory has. If the bucket has a later one, the cluster has run elsewhere since."""
     seen_attempt: int = 0
     """The attempt of the last index that this cluster has read or written. It lags after a start during an outage."""
+    own_attempt: int = 0
+    """The last attempt that ran in this directory. It has ended if the directory is not locked."""
     encrypted: bool = False
     is_finishing: bool = False
     """Whether training has ended, and the last upload has not."""
@@ -28,17 +31,19 @@ class SyncRecord(BaseModel):
     """The step of the cluster's newest checkpoint in the bucket."""
     uploaded_digest: str = ""
     """The digest of that checkpoint."""
-    data: str | None = None
-    """The data fingerprint of that checkpoint."""
     safe_step: int | None = None
-    """The newest step that all clusters had uploaded."""
+    """The step from which the run would resume after the loss of all disks."""
     safe_at: float | None = None
     """Unix time at which that step was saved."""
 
     @staticmethod
-    def of(address: str, index: ClusterIndex, indexes: Indexes, *, encrypted: bool) -> SyncRecord:
-        """Summarize a cluster's `index`, given the `indexes` of all clusters."""
-        safe, newest = newest_safe(indexes), next(reversed(index.checkpoints), None)
+    def of(address: str, index: ClusterIndex, catalog: Catalog, *, encrypted: bool) -> SyncRecord:
+        """Summarize a cluster's `index`, given the `catalog` of the bucket."""
+        newest = next(reversed(index.checkpoints), None)
+        try:
+            safe = plan_restore(catalog).state
+        except CheckpointError:
+            safe = None
         return SyncRecord(
             address=address,
             attempt=index.attempt,
@@ -47,7 +52,6 @@ class SyncRecord(BaseModel):
             uploaded_step=index.newest_step,
             is_finishing=index.state == "finishing",
             uploaded_digest=newest.digest if newest else "",
-            data=newest.data if newest else None,
             safe_step=safe.step if safe else None,
             safe_at=safe.saved_at if safe else None,
         )

@@ -1,20 +1,27 @@
 """Checks access to the bucket at a cluster's start, and restores its files other than checkpoints.
 
-The checkpoint comes later, once the clusters have agreed on a step (`fault_tolerance/remote_checkpoints.py`).
+The checkpoint comes later, once the clusters have agreed on a step (`fault_tolerance/resume.py`).
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import shutil
+from dataclasses import replace
 from pathlib import Path
 
+from moe_fragment.catalog.disk import list_directory
+from moe_fragment.catalog.ownership import check_ownership
+from moe_fragment.catalog.pieces import Catalog, Listing
 from moe_fragment.observe.layout import SCHEMA_FILE
 from moe_fragment.remote_storage.bucket import Bucket, DamagedObjectError, OutageError, RemoteStorageError
+from moe_fragment.remote_storage.checkpoint_download import download_files
 from moe_fragment.remote_storage.index import ClusterIndex, LogPart
+from moe_fragment.remote_storage.listing import BucketLister
 from moe_fragment.remote_storage.record import SyncRecord
 from moe_fragment.remote_storage.run_files import LAUNCHER_LOG, download_file, is_run_file, writing_order
-from moe_fragment.run_directory import RunLock, saved_steps
+from moe_fragment.run_directory import MANIFEST, UPLOADED_MANIFEST, RunLock, saved_steps
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +34,7 @@ def restore_run_files(address: str, directory: Path) -> None:
     A cluster that has used the bucket before and has its newest checkpoint on disk starts during an outage too.
 
     Raises:
+        ForeignRunError: the directory and the bucket belong to different runs.
         RemoteStorageError: access is denied, or the secret does not fit.
         OutageError: the store does not answer.
     """
@@ -36,6 +44,8 @@ def restore_run_files(address: str, directory: Path) -> None:
         bucket.check_access(cluster)
         bucket.check_layout()
         indexes = bucket.read_indexes()
+        catalog = BucketLister(bucket).catalog(indexes)
+        check_ownership(Catalog((list_own_directory(directory, address), *catalog.listings)))
         if (index := indexes.get(cluster)) is None:
             return
         with contextlib.ExitStack() as stack:
@@ -45,8 +55,10 @@ def restore_run_files(address: str, directory: Path) -> None:
                 SyncRecord(address=address).write(directory)  # an interrupted download is repeated
                 bucket.patience_s = _DOWNLOAD_PATIENCE_S
                 _download(bucket, index, directory)
-            seen = SyncRecord.of(address, index, indexes, encrypted=bucket.is_encrypted)
+            _download_manifest(bucket, index, directory)
+            seen = SyncRecord.of(address, index, catalog, encrypted=bucket.is_encrypted)
             seen.attempt, seen.is_finishing = max(index.attempt, record.attempt if record else 0), False
+            seen.own_attempt = record.own_attempt if record else 0
             seen.write(directory)
     except OutageError as error:
         if not can_start_offline(address, directory):
@@ -58,11 +70,29 @@ def restore_run_files(address: str, directory: Path) -> None:
         raise RemoteStorageError(f"{directory}: cannot be restored from {address} ({error})") from None
 
 
+def list_own_directory(directory: Path, address: str | None) -> Listing:
+    """List a cluster's run directory, and note whether it has used the bucket at `address`."""
+    record = None if address is None else SyncRecord.read(directory, address)
+    return replace(list_directory(directory), has_used_bucket=record is not None)
+
+
 def can_start_offline(address: str, directory: Path) -> bool:
     """Return whether a cluster may start without knowing what the bucket holds."""
     record = SyncRecord.read(directory, address)
     newest = max(saved_steps(directory), default=0)
     return record is not None and record.attempt > 0 and newest >= max(record.uploaded_step, 1)
+
+
+def _download_manifest(bucket: Bucket, index: ClusterIndex, directory: Path) -> None:
+    """Download the newest manifest for `latest_manifest`, because the model is built before a step is chosen."""
+    folder = directory / UPLOADED_MANIFEST
+    shutil.rmtree(folder, ignore_errors=True)
+    newest = max(saved_steps(directory), default=0)
+    for entry in reversed(index.checkpoints):
+        if entry.step > newest:
+            with contextlib.suppress(DamagedObjectError):  # reported if the step is chosen
+                sum(download_files(bucket, index.cluster, entry, folder, [MANIFEST]))
+                return
 
 
 def _download(bucket: Bucket, index: ClusterIndex, directory: Path) -> None:

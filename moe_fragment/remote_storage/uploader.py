@@ -17,6 +17,9 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from moe_fragment.catalog.identity import Identity
+from moe_fragment.catalog.pieces import Catalog
+from moe_fragment.catalog.retention import Retention, deletable
 from moe_fragment.observe.layout import REMOTE_STORAGE, UPLOADED
 from moe_fragment.remote_storage.bucket import (
     Bucket,
@@ -25,12 +28,13 @@ from moe_fragment.remote_storage.bucket import (
     checkpoints_folder,
     logs_folder,
 )
-from moe_fragment.remote_storage.checkpoint_upload import CheckpointUpload, Identity, LocalCheckpoints
+from moe_fragment.remote_storage.checkpoint_upload import CheckpointUpload, LocalCheckpoints
 from moe_fragment.remote_storage.events import report_event
 from moe_fragment.remote_storage.index import ClusterIndex, StoredCheckpoint
+from moe_fragment.remote_storage.listing import BucketLister
 from moe_fragment.remote_storage.record import SyncRecord
 from moe_fragment.remote_storage.run_files import RunFileUploader
-from moe_fragment.remote_storage.selection import next_upload, retained
+from moe_fragment.remote_storage.upload_order import next_upload
 from moe_fragment.units import format_duration, format_size
 
 SYNC_S = 30.0
@@ -49,13 +53,18 @@ class UploadJob(BaseModel):
     address: str
     cluster: str
     directory: Path
-    attempt: int
+    attempt: int = 0
     seen_attempt: int = 0
     """See `SyncRecord.seen_attempt`."""
     resumed_step: int
-    """The step from which the attempt trains. Later checkpoints in the bucket have been rolled back."""
-    rolled_back: dict[int, Identity] = {}
-    """The later checkpoints that are still on the disk."""
+    """The step from which the attempt trains."""
+    identity: Identity
+    damaged: dict[str, str] = {}
+    """What is wrong with the uploads that the start has found damaged, by their IDs."""
+    script: str = ""
+    """See `ClusterIndex.script`."""
+    lost_step: int | None = None
+    """See `Listing.lost_step`."""
     keep: int
     independent: bool = False
     """See `ClusterIndex.independent`."""
@@ -64,7 +73,7 @@ class UploadJob(BaseModel):
 
 
 class SupersededError(RuntimeError):
-    """The bucket has later work of the cluster than this attempt."""
+    """The bucket has later work of the cluster than this attempt, or belongs to another run."""
 
 
 class Uploader:
@@ -73,9 +82,17 @@ class Uploader:
     def __init__(self, job: UploadJob, bucket: Bucket) -> None:
         self._job, self._bucket = job, bucket
         self._index = ClusterIndex(
-            run=bucket.run, cluster=job.cluster, attempt=job.attempt, independent=job.independent
+            run=bucket.run,
+            cluster=job.cluster,
+            attempt=job.attempt,
+            independent=job.independent,
+            identity=job.identity,
+            script=job.script,
+            lost_step=job.lost_step,
         )
-        self._local = LocalCheckpoints(job.directory, job.rolled_back)
+        self._lister = BucketLister(bucket)
+        self._final_step: int | None = None
+        self._local = LocalCheckpoints(job.directory)
         self._files = RunFileUploader(bucket, job.cluster, job.directory)
         self._upload: CheckpointUpload | None = None
         self._cancelled: list[CheckpointUpload] = []
@@ -83,6 +100,8 @@ class Uploader:
         self._heard_s: dict[str, float] = {}
         """When each other cluster's index last changed."""
         self._published_parts: set[str] = set()
+        self._unannounced: list[tuple[StoredCheckpoint, float]] = []
+        """The complete uploads that no published index lists yet, each with its duration."""
         self._reported_steps: set[int] = set()
         self._has_inherited = self._is_changed = self._has_reported_outage = False
         self._sync_due_s = self._poll_due_s = self._report_due_s = -math.inf
@@ -104,9 +123,13 @@ class Uploader:
         """Whether the last upload has gone without progress for too long."""
         return self._index.state != "training" and time.monotonic() - self._progress_s > self._job.patience_s
 
-    def finish(self) -> None:
-        """Announce that training has ended. The newest checkpoint is then uploaded without waiting for any cluster."""
+    def finish(self, final_step: int | None = None) -> None:
+        """Announce that training has ended. The newest checkpoint is then uploaded without waiting for any cluster.
+
+        `final_step` is the last step of the run, if the run is complete.
+        """
         if self._index.state == "training":
+            self._final_step = final_step
             self._index.state, self._is_changed = "finishing", True
             self._progress_s = time.monotonic()
             self._report_due_s = self._progress_s + _REPORT_S / 4
@@ -162,6 +185,7 @@ class Uploader:
         job, index = self._job, self._index
         self._bucket.write_layout()
         self._check_current()
+        self._read_peers()
         for is_claimed in (False, True):
             if previous := self._bucket.read_index(job.cluster, before=job.attempt):
                 if previous.attempt > job.seen_attempt and previous.newest_step > job.resumed_step:
@@ -169,7 +193,7 @@ class Uploader:
                         f"{job.address} has step {previous.newest_step} of cluster {job.cluster}, which this start "
                         "did not see, so nothing is uploaded; restart all clusters to resume from there"
                     )
-                index.checkpoints = [item for item in previous.checkpoints if item.step <= job.resumed_step]
+                self._inherit_checkpoints(previous)
                 index.files = {
                     name: parts for name, parts in previous.files.items() if (job.directory / name).exists()
                 }
@@ -184,6 +208,22 @@ class Uploader:
                 self._start(unfinished.step)
         self._has_inherited = self._is_changed = True
 
+    def _inherit_checkpoints(self, previous: ClusterIndex) -> None:
+        """Take over all uploads, and set aside those that this attempt does not continue."""
+        job = self._job
+        self._index.checkpoints = []
+        self._index.set_aside = []
+        for entry in sorted(previous.stored, key=lambda entry: entry.step):
+            piece = self._lister.piece(previous, entry)
+            damage = job.damaged.get(entry.id, piece.damage)
+            is_continued = entry.step <= job.resumed_step and job.identity.includes(
+                piece.identity, entry.step
+            )
+            if is_continued and not damage:
+                self._index.checkpoints.append(entry)
+            else:
+                self._index.set_aside.append(entry.model_copy(update={"damage": damage}))
+
     def _candidates(self) -> list[int]:
         """Return the steps on the disk that are worth uploading."""
         self._local.release_before(self._index.target_step)
@@ -194,6 +234,11 @@ class Uploader:
     def _read_peers(self) -> None:
         now_s = time.monotonic()
         indexes = self._bucket.read_indexes()
+        if any(index.identity and index.identity.run != self._job.identity.run for index in indexes.values()):
+            raise SupersededError(
+                f"{self._job.address} belongs to another run, so nothing is uploaded; give every run its own name "
+                "or train.remote_storage"
+            )
         indexes.pop(self._job.cluster, None)
         for name, index in indexes.items():
             if name not in self._peers or self._peers[name].updated_at != index.updated_at:
@@ -209,6 +254,7 @@ class Uploader:
             index
             for name, index in self._peers.items()
             if name in present
+            and index.identity == self._job.identity
             and index.state == "training"
             and time.monotonic() - self._heard_s[name] < SILENT_S
         ]
@@ -224,6 +270,7 @@ class Uploader:
             self._index.state, self._is_changed = "closed", True
             if (lost := max(self._local.unreadable, default=0)) > self._index.newest_step:
                 self.error = _unreadable(lost, self._local.unreadable[lost])
+            self._index.final_step = None if self.error else self._final_step
 
     def _start(self, step: int | None) -> None:
         if step is None or (self._upload is not None and self._upload.entry.step == step):
@@ -244,12 +291,8 @@ class Uploader:
         self._set_uploading(None)
         self._local.ignored.add(entry.digest)
         if upload.is_complete:
-            others = [
-                item for item in index.checkpoints if (item.step, item.lineage) != (entry.step, entry.lineage)
-            ]
-            index.checkpoints = [*others, entry]
-            fields = {"size_bytes": entry.size_bytes, "took_s": took_s}
-            report_event(self._job.directory, UPLOADED, f"uploaded step {entry.step}", entry.step, **fields)
+            index.checkpoints.append(entry)
+            self._unannounced.append((entry, took_s))
         else:
             self.error = _unreadable(entry.step, upload.error)
             self._log(f"warning: {self.error}, so it is not uploaded")
@@ -263,23 +306,39 @@ class Uploader:
         """Upload the logs, write the index, and delete the objects that it does not need."""
         job, bucket, index = self._job, self._bucket, self._index
         self._files.upload(index.files)
-        indexes = {**self._peers, job.cluster: index}
-        index.checkpoints, index.updated_at = retained(job.cluster, indexes, job.keep), time.time()
+        self._apply_retention()
+        index.updated_at = time.time()
         bucket.write_index(index)
-        if (
-            self._is_changed
-        ):  # of two clusters that publish a step at once, at least one thus sees that it is safe
+        for entry, took_s in self._unannounced:
+            fields = {"size_bytes": entry.size_bytes, "took_s": took_s}
+            report_event(job.directory, UPLOADED, f"uploaded step {entry.step}", entry.step, **fields)
+        self._unannounced = []
+        # Of two clusters that publish a step at once, at least one thus sees that it is complete.
+        if self._is_changed:
             self._read_peers()
-            indexes = {**self._peers, job.cluster: index}
+        record = SyncRecord.of(job.address, index, self._catalog(), encrypted=bucket.is_encrypted)
+        record.own_attempt = job.attempt
         with contextlib.suppress(OSError):  # the disk is full
-            SyncRecord.of(job.address, index, indexes, encrypted=bucket.is_encrypted).write(job.directory)
+            record.write(job.directory)
         self._delete_unused()
         self._is_changed, self._sync_due_s = False, time.monotonic() + SYNC_S
+
+    def _catalog(self) -> Catalog:
+        return self._lister.catalog({**self._peers, self._job.cluster: self._index})
+
+    def _apply_retention(self) -> None:
+        job = self._job
+        index = self._index
+        pending = [peer.uploading.step for peer in self._peers.values() if peer.uploading is not None]
+        policy = Retention(cluster=job.cluster, identity=job.identity, keep=job.keep, pending=pending)
+        unneeded = {piece.path for piece in deletable(self._catalog(), policy)}
+        index.checkpoints = [entry for entry in index.checkpoints if entry.id not in unneeded]
+        index.set_aside = [entry for entry in index.set_aside if entry.id not in unneeded]
 
     def _delete_unused(self) -> None:
         bucket, cluster, index = self._bucket, self._job.cluster, self._index
         uploads, logs = checkpoints_folder(cluster), logs_folder(cluster)
-        needed = {checkpoint.id for checkpoint in (*index.checkpoints, index.uploading) if checkpoint}
+        needed = {checkpoint.id for checkpoint in (*index.stored, index.uploading) if checkpoint}
         parts = {part.id for parts in index.files.values() for part in parts}
         # A reader may still be working through the previous index.
         readable, self._published_parts = parts | self._published_parts, parts

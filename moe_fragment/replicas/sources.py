@@ -1,4 +1,4 @@
-"""Finds and loads the stored weights of an absent cluster's experts: its backup, its checkpoint or the base model."""
+"""Finds and loads the stored weights of an absent cluster's experts: in the catalog, or in the base model."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from moe_fragment.catalog.parts import held_parts
 from moe_fragment.checkpoint.canonical_state import WEIGHT
+from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.progress import Progress
-from moe_fragment.checkpoint.train_state import ModelInfo
-from moe_fragment.fault_tolerance.expert_backup import latest_backup
+from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.models.moe_layers import locate
 from moe_fragment.replicas.store import ReplicaStore
 from moe_fragment.run_directory import saved_steps
@@ -22,24 +23,30 @@ from moe_fragment.sync.sharded_state import expert_name
 class Source:
     """The location from which one cluster's expert weights can be loaded.
 
-    `path` is a checkpoint directory. None selects the weights that the model had before training.
+    `paths` are checkpoint directories. Without any, it is the weights that the model had before training.
     """
 
     step: int = 0
     """The step of the oldest weights, which is 0 if the base model must supply some experts."""
-    path: Path | None = None
+    paths: tuple[Path, ...] = ()
 
 
 class ReplicaSources:
     """Loads replicas of other clusters' experts from backups, checkpoints or the initial weights.
 
-    The weights are written to `store`. `directory` is this cluster's run directory. `shares` holds each cluster's batch
-    size in sequences. It identifies clusters that read no data but still train experts on other clusters' tokens.
+    The weights are written to `store`. `shares` holds each cluster's batch size in sequences. It identifies
+    clusters that read no data but still train experts on other clusters' tokens.
     """
 
-    def __init__(self, store: ReplicaStore, directory: Path, info: ModelInfo, shares: Sequence[int]) -> None:
-        self._store, self._fabric, self._directory = store, store.fabric, directory
-        self._initial, self._shares = info.initial_experts, shares
+    def __init__(
+        self, store: ReplicaStore, storage: Storage, checkpointer: Checkpointer, shares: Sequence[int]
+    ) -> None:
+        self._store = store
+        self._fabric = store.fabric
+        self._storage = storage
+        self._checkpointer = checkpointer
+        self._initial = checkpointer.state.info.initial_experts
+        self._shares = shares
         self.trains_experts = any(self._fabric.cluster_gather(bool(store.trainable)))
 
     @property
@@ -58,22 +65,30 @@ class ReplicaSources:
         )
 
     def _find(self, cluster: int, progress: Progress) -> Source | None:
-        name, directory = self._fabric.names[cluster], self._directory
-        if self.trains_experts and (
-            backup := latest_backup(directory, name, gone=True, covering=self._store.placement)
-        ):
-            return Source(backup.manifest.step, backup.path)
+        names = self._fabric.names
+        name = names[cluster]
+        paths: tuple[Path, ...] = ()
+        if self.trains_experts:
+            present = [names[other] for other in self._fabric.present if other != cluster]
+            placement = self._store.placement
+            parts = held_parts(placement, {}, [name]) & ~held_parts(placement, {}, present)
+            identity = self._checkpointer.identity
+            found, missing = self._storage.find_experts(
+                parts, identity, progress.step, present, download=True
+            )
+            paths = tuple(path for _, path in found)
+            if found and not missing:
+                return Source(min(piece.step for piece, _ in found), paths)
         if self._initial is None or not self._initial.is_available:
             return None
         if not self.trains_experts:
             return Source()
         if self.is_pretrained:  # the base model supplies the experts that an older backup lacks
-            backup = latest_backup(directory, name, gone=True)
-            return Source(0, backup.path if backup else None)
+            return Source(0, paths)
         # Random initial weights are usable only if the owner has nothing better to return with. An owner that has read
         # no data has trained experts too if it only serves its peers' tokens, or got them in a topology change.
         is_trained = progress.consumed_by.get(name) or not self._shares[cluster] or progress.topology_changes
-        return None if is_trained and any(saved_steps(directory)) else Source()
+        return None if is_trained and any(saved_steps(self._storage.directory)) else Source()
 
     def describe(self, step: int) -> str:
         """Name the weights of `step` for a log message, for example "the weights of step 5".
@@ -94,7 +109,7 @@ class ReplicaSources:
             ConfigError: a source is damaged or lacks an expert.
         """
         store = self._store
-        opened = {cluster: Checkpoint(source.path) for cluster, source in sources.items() if source.path}
+        opened = {cluster: [*map(Checkpoint, source.paths)] for cluster, source in sources.items()}
         for stack, spec in store.specs.items():
             initial = []
             for expert in store.held(stack):
@@ -102,7 +117,10 @@ class ReplicaSources:
                     continue
                 owners = store.placement.holders(*locate(name))
                 saved = [
-                    opened[owner] for owner in owners if owner in opened and opened[owner].holds(WEIGHT, name)
+                    checkpoint
+                    for owner in owners
+                    for checkpoint in opened.get(owner, ())
+                    if checkpoint.holds(WEIGHT, name)
                 ]
                 if saved:
                     newest = max(saved, key=lambda checkpoint: checkpoint.manifest.step)

@@ -80,11 +80,12 @@ class TrainLoop:
         self.progress = Progress()
         self.merge_failures = OuterStepFailures(fleet.config.fabric.max_retries)
         self.policy = RollbackPolicy(self) if state.info.pipeline_layers else ContinuePolicy(self)
-        self.replicas = build_replica_policy(fleet, state, self.policy.report)
+        self.replicas = build_replica_policy(fleet, self.checkpointer, self.policy.report)
         self.logger = RunLogger(fleet, executor, self.replicas)
         self.outer = OuterSteps(fleet, executor, self.replicas, self.policy.admit)
         self.save_requested = self.has_open_step = self._is_running = False
         self._skipped_in_a_row = 0
+        self._has_left = False
         self._changes = TopologyChanges(self, data)
         self._route_for_training()
 
@@ -113,15 +114,7 @@ class TrainLoop:
             cleanup.callback(self._preemption.end)
             pop_restart_request(fleet.directory)  # clears the restart request of the previous attempt
             fabric.is_preempted = lambda: self._preemption.read() != STAY
-        needs_backup = config.chain is not None or not self.state.info.frozen_experts
-        self._failover = Failover(
-            config,
-            fabric,
-            self.state.essential_clusters,
-            fleet.directory,
-            self.state.placement if config.chain is None else None,
-            needs_backup=needs_backup,
-        )
+        self._failover = Failover(config, self.checkpointer)
         if self.progress.step:
             self.saves.back_up(self.progress.step)
 
@@ -137,6 +130,7 @@ class TrainLoop:
             self.fleet.world.watchdog.peers = []  # from here on, a rank that exits has not failed
         except FleetError:
             self._is_running = False
+            self._has_left = True
             self.fleet.world.watchdog.exit_if_evicted(None)  # saving may take long
             try:
                 self.save_once(scheduled=False)
@@ -373,10 +367,11 @@ class TrainLoop:
             self._stop("stopped", f"stopped after step {step}, as requested")
         if self._should_leave():
             self.fleet.world.watchdog.exit_if_evicted(None)  # saving may take long
+            self._has_left = True
             self._fabric.leave()  # first, so that the peers train on while this cluster saves
             self.save_once(scheduled=False)
             self._stop("left", f"left after step {step}, as requested")
-        if lost := self._failover.agreed():
+        if lost := self._failover.agreed(step):
             if self._rank.is_first:
                 write_failed_over(self.fleet.directory, [*self._config.placement.adopted, *lost])
             part = "experts" if self._config.chain is None else "layers"
@@ -418,6 +413,12 @@ class TrainLoop:
         raise TrainingStopped(0)
 
     @property
+    def is_finished(self) -> bool:
+        """Whether training has ended for good, once the caller has left `steps`. A script may do so at any step."""
+        is_at_end = self.progress.step == self._config.train.steps or self._config.script is not None
+        return self._is_running and is_at_end
+
+    @property
     def is_saved(self) -> bool:
         """Whether this cluster has a checkpoint of the current step."""
         return self.progress.step in saved_steps(self.fleet.directory)
@@ -456,5 +457,7 @@ class TrainLoop:
 
         `scheduled` means that all clusters save this same step, which makes it safe to delete old checkpoints.
         """
+        is_timed = self._config.saves_independently and self.progress.step < self._config.train.steps
+        alone = is_timed or (self._has_left and not self.executor.lockstep)
         with self._fabric.busy(self._config.fabric.join_timeout_s):  # peers with faster disks wait
-            self.checkpointer.save(self.progress, scheduled=scheduled, background=background)
+            self.checkpointer.save(self.progress, scheduled=scheduled, background=background, alone=alone)

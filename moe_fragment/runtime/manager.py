@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 
 from moe_fragment.backends.base import Backend
 from moe_fragment.callbacks.base import Callback
+from moe_fragment.catalog.manifests import pretrained_base
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.train_state import ModelInfo
 from moe_fragment.checkpoint.user_state import Stateful
@@ -22,6 +23,7 @@ from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.watchdog import Peer
 from moe_fragment.launch.startup_phases import announce_phase
 from moe_fragment.models.fragment import fragment
+from moe_fragment.models.frozen_fingerprint import FrozenFingerprint
 from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.placement import place_model
 from moe_fragment.models.router import routers
@@ -98,6 +100,8 @@ class FleetManager:
         self._early_events: list[tuple[str, str, dict[str, Any]]] | None = []
         self._prepared: TrainLoop | None = None
         self._initial_experts: InitialExperts | None = None
+        self._frozen: FrozenFingerprint | None = None
+        self._settings_fingerprint = config.fingerprint()
         self._loading, self._cleanup = ExitStack(), ExitStack()
         self._uploads = Uploads(self)
         self._cleanup.callback(self._uploads.finish)  # runs last
@@ -163,6 +167,7 @@ class FleetManager:
             )
         placement = place_model(model, self.config, self.topology)
         self._initial_experts = InitialExperts.of_loaded(model, keep=experts.exchange == "replicas")
+        self._frozen = FrozenFingerprint(model)
         return fragment(model, placement, self.fabric, rows=ROW_LEVELS[experts.rows])
 
     def prepare(
@@ -234,6 +239,11 @@ class FleetManager:
             train_state = build_state(
                 self, executor, info, tokenizer, "" if source is None else source.fingerprint
             )
+        train_state = replace(
+            train_state,
+            base_fingerprint=self._base_fingerprint(info),
+            settings_fingerprint=self._settings_fingerprint,
+        )
         self._prepared = TrainLoop(
             self, executor, train_state, source, lr_scheduler or backend.lr_scheduler, self._backup
         )
@@ -249,6 +259,11 @@ class FleetManager:
             write_total_steps(self.directory, steps)
         if not self.config.train.only_measure:
             announce_phase("taking the first step")
+
+    def _base_fingerprint(self, info: ModelInfo) -> str:
+        if info.base is not None:
+            return pretrained_base(info.base.fingerprint)
+        return self._frozen.compute() if self._frozen is not None else ""
 
     def _seekable(self, loader: DataLoader[Any], shard: bool, seed: int | None) -> SeekableLoader:
         shares = self.config.batches(self.topology)
@@ -393,7 +408,6 @@ class FleetManager:
     def _start_callbacks(self, resumed_step: int | None) -> None:
         for callback in self.callbacks:
             callback.post_start(resumed_step)
-        self._uploads.start(resumed_step or 0)
         events, self._early_events = self._early_events or [], None
         for kind, message, fields in events:
             self.log_event(kind, message, resumed_step or 0, **fields)

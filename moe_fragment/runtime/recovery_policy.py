@@ -9,16 +9,17 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from moe_fragment.backends.base import BrokenChainError
+from moe_fragment.catalog.pieces import Catalog
 from moe_fragment.checkpoint.progress import Progress
-from moe_fragment.checkpoint.retention import delete_after
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.rejoin import Rejoin
-from moe_fragment.fault_tolerance.resume import PipelineResume, Resume
+from moe_fragment.fault_tolerance.resume import Resume
 from moe_fragment.observe.layout import GONE, WAITING
 from moe_fragment.run_directory import read_failed_over, write_failed_over
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.runtime.step import Step
 from moe_fragment.settings.fleet import split_batch
+from moe_fragment.units import format_duration
 
 if TYPE_CHECKING:
     from moe_fragment.runtime.loop import TrainLoop
@@ -102,6 +103,20 @@ class RecoveryPolicy(ABC):
         self._present = self._fabric.present
         self._loop.merge_failures.reset()
 
+    @property
+    def _wait_limit_s(self) -> float:
+        """How long training waits for a lost cluster: enough for a replacement to arrive and load the model."""
+        fabric = self._fleet.config.fabric
+        return fabric.join_timeout_s + fabric.load_timeout_s + (fabric.adopt_after_s or 0.0)
+
+    def _check_wait(self, started_s: float, absent: str) -> None:
+        """Raise `FleetError` once the wait for the `absent` clusters is over. Collective over the cluster."""
+        if self._fabric.cluster_min(int(time.monotonic() - started_s > self._wait_limit_s)):
+            raise FleetError(
+                f"cluster {absent} has not returned within {format_duration(self._wait_limit_s)} "
+                "(fabric.join_timeout plus fabric.load_timeout); restart all clusters to resume"
+            )
+
     def _report_lost(self, name: str, consequence: str, step: int) -> None:
         cause = self._fabric.lost_clusters.get(name, "it missed the rendezvous")
         state, experts = self._loop.state, self._fleet.config.experts
@@ -116,7 +131,7 @@ class RecoveryPolicy(ABC):
             f"cluster {name} is gone ({cause}); {consequence}",
             step,
             cluster=name,
-            masked=has_lost_experts and (experts.exchange == "local" or experts.on_cluster_loss == "mask"),
+            masked=has_lost_experts and experts.masks_lost_experts,
             stale=has_lost_experts and not state.info.frozen_experts,
         )
         self._report_membership(lost=[name])
@@ -125,7 +140,7 @@ class RecoveryPolicy(ABC):
         for callback in self._fleet.callbacks:
             callback.on_membership_change(list(joined), list(lost))
 
-    # The next three methods implement `restore.StartListener`.
+    # The next four methods implement `restore.StartListener`.
 
     def check_start(self, resumed_step: int | None) -> None:
         for callback in self._fleet.callbacks:
@@ -133,6 +148,9 @@ class RecoveryPolicy(ABC):
 
     def post_start(self, resumed_step: int | None) -> None:
         self._fleet._start_callbacks(resumed_step)
+
+    def post_commit(self, step: int, catalog: Catalog) -> None:
+        self._fleet._uploads.start(step, self._loop.checkpointer.identity, catalog)
 
     def log_event(self, kind: str, message: str, step: int, **fields: Any) -> None:
         self._fleet.log_event(kind, message, step, **fields)
@@ -153,6 +171,7 @@ class ContinuePolicy(RecoveryPolicy):
     def wait_for_experts(self) -> None:
         loop, fabric, step, logged = self._loop, self._fabric, self._loop.progress.step, ""
         loop.replicas.update(loop.progress)
+        started_s = time.monotonic()
         while problem := loop.replicas.problem:
             self.record_lost_clusters(step, "training waits for it")
             if not logged:
@@ -164,6 +183,7 @@ class ContinuePolicy(RecoveryPolicy):
                 message := f"saved step {step} and waiting for cluster {absent}, because {problem}"
             ) != logged:
                 self._fleet.log_event(WAITING, logged := message)
+            self._check_wait(started_s, absent)
             time.sleep(_POLL_S)
             with fabric.commit_scope(step) as scope:
                 scope.vote()
@@ -284,7 +304,9 @@ class RollbackPolicy(RecoveryPolicy):
 
     def _wait_and_roll_back(self) -> None:
         loop, step, lost = self._loop, self._loop.progress.step, self._lost_stages()
+        started_s = time.monotonic()
         while self._lost_stages():
+            self._check_wait(started_s, " and ".join(self._lost_stages()))
             time.sleep(_POLL_S)
             with self._fabric.commit_scope(step) as scope:
                 scope.vote()
@@ -307,7 +329,9 @@ class RollbackPolicy(RecoveryPolicy):
     def _restore(self) -> Progress:
         """Load the latest checkpoint that every stage of the cross-cluster pipeline has saved."""
         fleet, state = self._fleet, self._loop.state
-        progress = PipelineResume(fleet.config, self._loop.checkpointer, self).run()
+        progress = Resume(fleet.config, self._loop.checkpointer, self).run(
+            has_trained=self._loop.progress.step > 0
+        )
         # Layers from an older backup come with an older data position.
         positions = self._fabric.gather("read", progress.consumed_by)
         progress.consumed_by = {
@@ -317,7 +341,6 @@ class RollbackPolicy(RecoveryPolicy):
         }
         progress.consumed = progress.consumed_by.get(fleet.rank.cluster, progress.consumed)
         if fleet.rank.is_first:
-            delete_after(fleet.directory, progress.step)
             idle = [name for name in self._fabric.names if name not in state.info.pipeline_layers]
             if idle != [*read_failed_over(fleet.directory)]:
                 write_failed_over(fleet.directory, idle)

@@ -9,12 +9,15 @@ from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
+from moe_fragment.catalog.identity import Identity
+from moe_fragment.catalog.pieces import Catalog, Kind
 from moe_fragment.coordination import SECRET, SECRET_FILE, FleetError
 from moe_fragment.coordination.secret import user_secret
 from moe_fragment.observe.layout import REMOTE_STORAGE
 from moe_fragment.remote_storage.events import report_event
 from moe_fragment.remote_storage.process import UploadProcess
 from moe_fragment.remote_storage.restore import restore_run_files
+from moe_fragment.remote_storage.uploader import UploadJob
 from moe_fragment.run_directory import RunLock, is_restart_requested, read_change_stop
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
@@ -49,7 +52,7 @@ class Uploads:
         self._fleet = fleet
         self._process: UploadProcess | None = None
 
-    def start(self, step: int) -> None:
+    def start(self, step: int, identity: Identity, catalog: Catalog) -> None:
         """Start uploading, once the fleet has accepted that this cluster trains from `step`."""
         fleet, config = self._fleet, self._fleet.config
         if config.remote_storage_path is None or not fleet.rank.is_first:
@@ -62,14 +65,19 @@ class Uploads:
                 f"access can read or replace them. To protect a new run, set {SECRET} or {SECRET_FILE}"
             )
             report_event(fleet.directory, REMOTE_STORAGE, message, step)
-        self._process = UploadProcess(
-            config.remote_storage_path,
-            fleet.directory,
-            step,
+        job = UploadJob(
+            address=config.remote_storage_path,
+            cluster=fleet.rank.cluster,
+            directory=fleet.directory.absolute(),
+            resumed_step=step,
+            identity=identity,
+            damaged={piece.path: piece.damage for piece in catalog.damaged if piece.kind is Kind.BUCKET},
+            script=config.script_fingerprint(),
             keep=config.train.keep_checkpoints,
             independent=config.saves_independently,
             patience_s=config.fabric.join_timeout_s,
         )
+        self._process = UploadProcess(job)
 
     def check(self) -> None:
         """Replace an uploader that has died."""
@@ -97,7 +105,8 @@ class Uploads:
             with contextlib.suppress(ConfigError):
                 stack.callback(RunLock(directory).release)
             grace_s = fleet.topology.clusters[fleet.rank.cluster_index].grace_period_s
-            reason = process.finish(grace_s if is_interim else None)
+            final_step = fleet.progress.step if fleet._loop.is_finished and not is_interim else None
+            reason = process.finish(grace_s if is_interim else None, final_step)
         if reason:
             message = (
                 f"the last upload to {fleet.config.remote_storage_path} is incomplete ({reason}). The checkpoint is "

@@ -13,8 +13,10 @@ from moe_fragment.backends import wrap
 from moe_fragment.backends.base import Backend
 from moe_fragment.backends.expert_kernel import select_kernel
 from moe_fragment.callbacks.base import Callback
+from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
 from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.models.placement import split_group_warning
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers
 from moe_fragment.observe.layout import MASKED
@@ -156,7 +158,7 @@ def build_executor(
     return executor
 
 
-def build_replica_policy(fleet: FleetManager, state: TrainState, report: Report) -> ReplicaPolicy:
+def build_replica_policy(fleet: FleetManager, checkpointer: Checkpointer, report: Report) -> ReplicaPolicy:
     """Build the policy for using frozen copies of other clusters' experts.
 
     Depending on the settings, the copies are used always, only while a cluster is lost, or never. Collective over the
@@ -165,10 +167,12 @@ def build_replica_policy(fleet: FleetManager, state: TrainState, report: Report)
     Warns if a pretrained model is restricted to each cluster's own experts, because that harms its quality.
     """
     config, experts = fleet.config, fleet.config.experts
+    state = checkpointer.state
     if config.chain is not None or state.placement.is_fully_replicated:
         return ReplicaPolicy()
     store = ReplicaStore(state.shards.engine, fleet.fabric, experts.replica_quantization, fleet.rank.stages)
-    sources = ReplicaSources(store, fleet.directory, state.info, config.batches(fleet.topology))
+    storage = Storage(fleet.directory, config.remote_storage_path)
+    sources = ReplicaSources(store, storage, checkpointer, config.batches(fleet.topology))
     if experts.local_routing_setting and sources.is_pretrained:
         fleet.log_event(
             MASKED,
@@ -197,5 +201,6 @@ def build_state(
         tokenizer=tokenizer,
         data_fingerprint=data_fingerprint,
         lockstep=executor.lockstep,
+        masks_lost_experts=fleet.config.experts.masks_lost_experts,
         saves_buffers=fleet.rank.replica == 0 and fleet.rank.rank % fleet.rank.tensor_parallel_size == 0,
     )

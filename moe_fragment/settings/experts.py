@@ -149,6 +149,11 @@ class ExpertsConfig(RecipeSection):
         return self
 
     @property
+    def masks_lost_experts(self) -> bool:
+        """Whether training continues without a lost cluster's experts, rather than with frozen replicas of them."""
+        return self.exchange == "local" or self.on_cluster_loss == "mask"
+
+    @property
     def uses_remote_experts(self) -> bool:
         """Whether forward and backward passes communicate with other clusters to use their experts.
 

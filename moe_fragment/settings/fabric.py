@@ -57,8 +57,8 @@ class FabricConfig(RecipeSection):
     """Minimum number of clusters to start with after `join_timeout`; the rest join later. Default: all."""
     stale_experts: int | None = Field(default=None, ge=0)
     """Maximum number of steps by which a rejoining cluster's expert weights may lag behind the run. Beyond that, all
-    clusters roll back to their latest common checkpoint. Default: unlimited during training; on resume, 10 % of the
-    completed steps, at most 200."""
+    clusters roll back to their latest common checkpoint. Default: unlimited. If the experts were masked meanwhile, a
+    resume allows 10 % of the completed steps, at most 200."""
     adopt_after_s: Duration | None = Field(default=None, alias="adopt_after")
     """Time after losing a cluster until the survivors save, restart and take over its experts. They need an expert
     backup or access to its run directory, unless all routed experts are frozen. Default: never."""

@@ -13,6 +13,7 @@ from typing import Any, ClassVar, Self
 
 from pydantic import Field, PrivateAttr, ValidationError, field_validator, model_validator
 
+from moe_fragment.catalog.parts import short_hash
 from moe_fragment.placement import Placement, PlacementError, fail_over, place_experts
 from moe_fragment.schema import (
     NAME,
@@ -443,6 +444,16 @@ class FleetConfig(RecipeSection):
                 facts[f"recipe {section}"] = value
         facts["recipe topology"] = [list(topology.names), list(topology.sizes), topology.num_rails]
         return facts
+
+    def fingerprint(self) -> str:
+        """Return a hash of the settings that must be equal on all clusters."""
+        return short_hash(self.facts())
+
+    def script_fingerprint(self) -> str:
+        """Return a hash of the training script and its arguments, or an empty string if there is no such file."""
+        if self.script is None or not Path(self.script).is_file():
+            return ""
+        return short_hash([Path(self.script).read_bytes().hex(), self.script_args])
 
     def dump(self) -> str:
         """Return the user's settings as YAML, without filling in defaults.

@@ -123,8 +123,11 @@ class TrainConfig(RecipeSection):
     """Training time between checkpoints. Without this and `checkpoint_every`, the interval grows from 15 s to 10 min,
     and is stretched so that saving takes at most 5 % of the time."""
     keep_checkpoints: Count = 2
-    """Number of checkpoints to retain. The latest one common to all clusters is always kept. The default leaves a
-    spare, because a crash can damage the newest."""
+    """Number of checkpoints to retain, besides those that a resume may need. The default leaves a spare, because a
+    crash can damage the newest."""
+    resume_step: int | None = Field(default=None, ge=1)
+    """Roll back to this step, one of those that `moe-fragment status` lists, and set newer checkpoints aside. A restart
+    with the same settings continues from there instead of rolling back again. Default: the newest step."""
     remote_storage: str | None = Field(default=None, min_length=1)
     """Upload checkpoints and logs to the folder `name` below this `s3://bucket/prefix`, absolute path or fsspec URL,
     and resume from there if a disk is lost. They are encrypted if the fleet's secret is provided."""

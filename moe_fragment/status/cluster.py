@@ -2,30 +2,22 @@
 
 from __future__ import annotations
 
-import contextlib
-from dataclasses import dataclass
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from moe_fragment.catalog.disk import read_identity
+from moe_fragment.catalog.identity import Identity
+from moe_fragment.catalog.pieces import Kind, Listing, Piece
 from moe_fragment.observe.follow import read_tail
 from moe_fragment.observe.layout import ABSENT, EVALUATIONS_FILE, EVENTS_FILE, GONE, METRICS_FILE, WAITING
-from moe_fragment.run_directory import MANIFEST, checkpoint_path, read_manifest, saved_steps
+from moe_fragment.run_directory import final_path
 
 TAIL_BYTES = 1 << 18
 """Read from the end of each log. This covers about 200 steps, over which speeds are averaged."""
 _SHORTEST_S, _LARGEST = 1e-9, 1e18
 _NUMBERS = ("time", "step", "resume_step", "tokens", "loss", "step_s")
 Row = dict[str, Any]
-
-
-@dataclass(frozen=True)
-class Save:
-    """A checkpoint on a cluster's disk."""
-
-    step: int
-    time: float
-    absent: frozenset[str]
-    """The clusters that need no checkpoint of this step."""
 
 
 class ClusterTail:
@@ -98,25 +90,28 @@ class ClusterTail:
             (row for row in reversed(rows) if "resume_step" not in row and row["step"] <= self.step), None
         )
 
-    def saves(self) -> list[Save]:
-        """Return the cluster's checkpoints. If only its logs are here, return those that it has logged."""
-        saves: list[Save] = []
-        if not (self.directory / "checkpoints").is_dir():
-            for event in self.events:
-                if event.get("kind") == "resumed":
-                    saves = [save for save in saves if save.step <= event["step"]]
-                elif event.get("kind") == "checkpoint":
-                    absent = self.rows.get(event["step"], {}).get(ABSENT) or ()
-                    saves.append(Save(event["step"], event["time"], frozenset(map(str, absent))))
-            return saves
-        for step in saved_steps(self.directory):
-            path = checkpoint_path(self.directory, step)
-            with contextlib.suppress(OSError, ValueError, KeyError, TypeError):  # damaged, or just deleted
-                fields, _ = read_manifest(path)
-                if all((path / file["name"]).stat().st_size == file["bytes"] for file in fields["files"]):
-                    absent = frozenset(fields.get("absent", ()))
-                    saves.append(Save(step, (path / MANIFEST).stat().st_mtime, absent))
-        return saves
+    def logged_listing(self, clusters: Sequence[str]) -> Listing:
+        """List the last two checkpoints that the cluster has logged, for a copy of logs that came without a listing."""
+        name = self.directory.name
+        pieces: list[Piece] = []
+        for event in self.events:
+            step = event["step"]
+            if event.get("kind") == "resumed":
+                pieces = [piece for piece in pieces if piece.step <= step]
+            elif event.get("kind") == "checkpoint":
+                piece = Piece(
+                    cluster=name,
+                    step=step,
+                    identity=read_identity(self.directory) or Identity(),
+                    clusters=tuple(clusters),
+                    absent=tuple(map(str, self.rows.get(step, {}).get(ABSENT) or ())),
+                    kind=Kind.DISK,
+                    host=name,
+                    path=str(final_path(self.directory, step)),
+                    saved_at=event["time"],
+                )
+                pieces.append(piece)
+        return Listing(cluster=name, location=str(self.directory), pieces=tuple(pieces[-2:]))
 
 
 def _read(directory: Path, file: str) -> list[Row]:

@@ -8,10 +8,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from moe_fragment.catalog.pieces import Catalog
+from moe_fragment.catalog.restore import plan_restore, restorable_states
+from moe_fragment.catalog.states import State
 from moe_fragment.observe.follow import is_waiting
 from moe_fragment.observe.layout import SCHEMA_FILE, RunLogError, Schema
 from moe_fragment.remote_storage.address import remote_address
-from moe_fragment.run_directory import is_script_finished, lock_holder, read_total_steps
+from moe_fragment.run_directory import CheckpointError, is_script_finished, lock_holder, read_total_steps
 from moe_fragment.schema import load_json, load_yaml
 from moe_fragment.settings.spelling import to_internal
 from moe_fragment.status.cluster import ClusterTail
@@ -27,8 +30,10 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
     * `state`: `starting`, `training`, `waiting` (for a lost cluster), `uploading`, `stopped` or `finished`.
     * `step` (the latest that all present clusters have logged), `step_age_s`, `total_steps`, `time_left_s`.
     * `loss`, `tokens_per_s`, and `evaluation` with its `step` and `loss`.
-    * `checkpoint`: the `step` and `age_s` of the newest checkpoint that all clusters of its step have. `unconfirmed`
-      lists the clusters whose directories are not here to show that.
+    * `checkpoint`: the `step` and `age_s` of the checkpoint that a resume or an export would choose. `unconfirmed`
+      lists the clusters whose directories are not here to show that. If the run cannot resume, `problem` says why.
+    * `restorable`: the same for every step that can be requested. `stale_experts` maps a cluster to the older step of
+      its experts, and `rolled_back` says whether the run has given the step up.
     * `remote_storage`: its `address`, whether it is `encrypted`, and the same for its newest `checkpoint`.
     * `clusters`: for each, `name`, `state` (as above, or `absent`), `present`, `step`, `step_age_s`, `loss`,
       `tokens_per_s` and `checkpoint_step`. A cluster without a log here has only what the other clusters know.
@@ -55,8 +60,10 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
         absent |= {name for name in idle if logs[name].step != total}
     present = [log for name, log in logs.items() if name not in absent] or [newest]
     step = min(log.step for log in present)
-    checkpoint = source.checkpoint(logs, recipe)
-    has_final = bool(total) and step == total and checkpoint is not None and checkpoint[0] == total
+    catalog = source.catalog(logs, schema.clusters)
+    checkpoints = _describe_checkpoints(catalog, now)
+    checkpoint = checkpoints["checkpoint"]
+    has_final = bool(total) and step == total and checkpoint is not None and checkpoint["step"] == total
     is_finished = has_final or all(is_script_finished(log.directory) for log in present)
     state = next(
         (name for name in RUNNING if name in states.values()), "finished" if is_finished else "stopped"
@@ -80,11 +87,12 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
             "step_age_s": log and _age_s(log.last.get("time"), now),
             "loss": log and _loss([log], log.step),
             "tokens_per_s": log and log.tokens_per_s,
-            "checkpoint_step": source.newest_step(name),
+            "checkpoint_step": _newest_step(catalog, name),
         }
 
     remote = source.remote_storage()
-    unseen = [] if address else [name for name in schema.clusters if name not in {*logs, *absent}]
+    if remote is not None:
+        remote["checkpoint"] = checkpoint if address else _aged(remote["checkpoint"], now, [])
     return _EMPTY | {
         "run": source.name,
         "location": source.location,
@@ -97,8 +105,8 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
         "loss": _loss(present, step),
         "tokens_per_s": sum(log.tokens_per_s or 0.0 for log in present) or None,
         "evaluation": evaluation and {"step": evaluation["step"], "loss": evaluation.get("loss")},
-        "checkpoint": _aged(checkpoint, now, unseen),
-        "remote_storage": remote and {**remote, "checkpoint": _aged(remote["checkpoint"], now, [])},
+        **checkpoints,
+        "remote_storage": remote,
         "clusters": [describe(name) for name in schema.clusters],
     }
 
@@ -107,9 +115,35 @@ _EMPTY: dict[str, Any] = {
     **dict.fromkeys(
         ("run", "location", "emulated", "state", "step", "step_age_s", "total_steps", "time_left_s")
     ),
-    **dict.fromkeys(("loss", "tokens_per_s", "evaluation", "checkpoint", "remote_storage")),
+    **dict.fromkeys(("loss", "tokens_per_s", "evaluation", "checkpoint", "problem", "remote_storage")),
+    "restorable": [],
     "clusters": [],
 }
+
+
+def _describe_checkpoints(catalog: Catalog, now: float) -> dict[str, Any]:
+    def describe(state: State) -> dict[str, Any]:
+        return {"step": state.step, "age_s": _age_s(state.saved_at, now), "unconfirmed": state.unconfirmed}
+
+    try:
+        chosen = plan_restore(catalog).state
+    except CheckpointError as error:
+        return {"checkpoint": None, "problem": str(error), "restorable": []}
+    restorable = [
+        describe(state)
+        | {
+            "stale_experts": state.stale,
+            "rolled_back": not catalog.latest.includes(state.trunk.identity, state.step),
+        }
+        for state in restorable_states(catalog)
+        if state.step
+    ]
+    return {"checkpoint": chosen and describe(chosen), "restorable": restorable}
+
+
+def _newest_step(catalog: Catalog, cluster: str) -> int | None:
+    own = [piece for piece in catalog.pieces if piece.cluster == cluster and piece.has_trunk]
+    return max((piece.step for piece in own if not piece.is_set_aside), default=None)
 
 
 def _state(source: Source, log: ClusterTail, now: float, total: int | None) -> str:

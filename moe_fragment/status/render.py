@@ -56,6 +56,19 @@ def _facts(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         label = "safe checkpoint" if remote["address"] == status["location"] else "uploaded"
         protection = "" if remote["encrypted"] else " (NOT ENCRYPTED)"
         yield label, f"{_checkpoint(remote['checkpoint'])}, in {remote['address']}{protection}"
+    if status.get("problem"):
+        yield "cannot resume", status["problem"]
+    for number, entry in enumerate(reversed(status.get("restorable", []))):
+        yield "" if number else "restorable", _restorable(entry)
+
+
+def _restorable(entry: Mapping[str, Any]) -> str:
+    notes = ["set aside"] if entry["rolled_back"] else []
+    for cluster, step in entry["stale_experts"].items():
+        notes.append(
+            f"{cluster}'s experts are from step {step:,}" if step else f"{cluster}'s experts are untrained"
+        )
+    return f"{entry['step']:,} ({'; '.join(notes)})" if notes else f"{entry['step']:,}"
 
 
 def _checkpoint(checkpoint: Mapping[str, Any] | None) -> str:

@@ -2,27 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
+from moe_fragment.catalog.pieces import Catalog
+from moe_fragment.catalog.run import list_run
 from moe_fragment.observe.follow import is_waiting
 from moe_fragment.observe.layout import SCHEMA_FILE, RunLogError
+from moe_fragment.remote_storage.listing import BucketLister
 from moe_fragment.remote_storage.mirror import Mirror, open_run
 from moe_fragment.remote_storage.record import SyncRecord
-from moe_fragment.remote_storage.selection import newest_safe
 from moe_fragment.remote_storage.uploader import SILENT_S
 from moe_fragment.run_directory import has_lock_file, lock_holder, lock_status
-from moe_fragment.settings.sync import SyncConfig
-from moe_fragment.status.cluster import TAIL_BYTES, ClusterTail, Save
+from moe_fragment.status.cluster import TAIL_BYTES, ClusterTail
 
 RUNNING = ("waiting", "training", "uploading", "starting")
 """The states of a cluster that has processes. The first that any cluster is in is the fleet's state."""
 _SILENT_S, _SILENT_STEPS = 60.0, 10
 """A copied log counts as stopped once it has not grown for this many seconds and this many steps."""
 _FILES = ("schema.json", "recipe.yaml", "data.json", "total_steps")
-Checkpoint = tuple[int, float]
-"""A step, and the Unix time at which it was saved."""
 
 
 class Source(Protocol):
@@ -38,14 +37,11 @@ class Source(Protocol):
     def state(self, log: ClusterTail, now: float) -> str:
         """Return `starting`, `training`, `uploading` or `stopped`."""
 
-    def checkpoint(self, logs: Mapping[str, ClusterTail], recipe: Mapping[str, Any]) -> Checkpoint | None:
-        """Return the newest checkpoint that all clusters of its step have."""
-
-    def newest_step(self, cluster: str) -> int | None:
-        """Return the step of a cluster's newest checkpoint. Call `checkpoint` first."""
+    def catalog(self, logs: Mapping[str, ClusterTail], clusters: Sequence[str]) -> Catalog:
+        """Return the catalog of the run, given the logs that are here and the names of all its clusters."""
 
     def remote_storage(self) -> dict[str, Any] | None:
-        """Return the `address` of remote storage, whether it is `encrypted`, and its newest safe `checkpoint`."""
+        """Return the `address` of remote storage, whether it is `encrypted`, and the `checkpoint` last seen there."""
 
 
 class DirectorySource:
@@ -59,7 +55,6 @@ class DirectorySource:
         self.name, self.location = self._run.name, str(path)
         self.directories = [path.resolve()] if is_cluster else sorted(path.glob("*/"))
         self.knows_processes = any(map(has_lock_file, (self._run, *self.directories)))
-        self._saves: dict[str, list[Save]] = {}
 
     def state(self, log: ClusterTail, now: float) -> str:
         record, has_launcher = SyncRecord.read(log.directory), lock_holder(self._run) is not None
@@ -75,26 +70,11 @@ class DirectorySource:
         # While other clusters train, the caller reports this one as absent.
         return "starting" if has_launcher and lock_status(self._run) != "ending" else "stopped"
 
-    def checkpoint(self, logs: Mapping[str, ClusterTail], recipe: Mapping[str, Any]) -> Checkpoint | None:
-        self._saves = saves = {name: log.saves() for name, log in logs.items()}
-        steps = {name: {save.step for save in saved} for name, saved in saves.items()}
-        everything = [save for saved in saves.values() for save in saved]
-        if everything and _saves_independently(recipe):
-            latest = max(everything, key=lambda save: save.time)
-            needed = [saved[-1:] for name, saved in saves.items() if name not in latest.absent]
-            oldest = min(
-                (save for saved in needed for save in saved), key=lambda save: save.time, default=None
-            )
-            return (oldest.step, oldest.time) if oldest and all(needed) else None
-        safe = [
-            (save.step, save.time)
-            for save in everything
-            if all(save.step in steps[name] for name in steps.keys() - save.absent)
-        ]
-        return max(safe, default=None)
-
-    def newest_step(self, cluster: str) -> int | None:
-        return max((save.step for save in self._saves.get(cluster, ())), default=None)
+    def catalog(self, logs: Mapping[str, ClusterTail], clusters: Sequence[str]) -> Catalog:
+        catalog = list_run(self.directories, with_remote=True)
+        logged = [log.logged_listing(clusters) for name, log in logs.items() if not catalog.is_known(name)]
+        listings = (*catalog.listings, *logged)
+        return Catalog(listings, frozenset(listing.cluster for listing in listings))
 
     def remote_storage(self) -> dict[str, Any] | None:
         records = [record for record in map(SyncRecord.read, self.directories) if record is not None]
@@ -117,8 +97,8 @@ class RemoteSource:
         mirror.update()
         self.name, self.location, self._is_encrypted = bucket.run, bucket.address, bucket.is_encrypted
         self.directories = [mirror.directory / name for name in mirror.indexes]
-        self._indexes, safe = mirror.indexes, newest_safe(mirror.indexes)
-        self._checkpoint = None if safe is None else (safe.step, safe.saved_at)
+        self._indexes = mirror.indexes
+        self._catalog = BucketLister(bucket).catalog(mirror.indexes)
 
     def state(self, log: ClusterTail, now: float) -> str:
         index = self._indexes[log.directory.name]
@@ -126,21 +106,8 @@ class RemoteSource:
             return "stopped"
         return "uploading" if index.state == "finishing" else "training"
 
-    def checkpoint(self, logs: Mapping[str, ClusterTail], recipe: Mapping[str, Any]) -> Checkpoint | None:
-        return self._checkpoint
-
-    def newest_step(self, cluster: str) -> int | None:
-        return (self._indexes[cluster].newest_step or None) if cluster in self._indexes else None
+    def catalog(self, logs: Mapping[str, ClusterTail], clusters: Sequence[str]) -> Catalog:
+        return self._catalog
 
     def remote_storage(self) -> dict[str, Any] | None:
-        return {"address": self.location, "encrypted": self._is_encrypted, "checkpoint": self._checkpoint}
-
-
-def _saves_independently(recipe: Mapping[str, Any]) -> bool:
-    """Evaluate `FleetConfig.saves_independently` without validating a whole recipe, whose files may be elsewhere."""
-    try:
-        train = recipe.get("train") or {}
-        is_timed = train.get("checkpoint_every") is None or "checkpoint_interval" in train
-        return is_timed and SyncConfig.model_validate(recipe.get("sync") or {}).is_asynchronous
-    except (ValueError, AttributeError):
-        return False
+        return {"address": self.location, "encrypted": self._is_encrypted}

@@ -16,7 +16,7 @@ from moe_fragment.models.load_balancing import balancing_method
 from moe_fragment.models.materialize import AdaptedWeights, InitialWeights
 from moe_fragment.models.placement import experts_of, place_model
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers, select_trainable
-from moe_fragment.run_directory import saved_steps
+from moe_fragment.run_directory import latest_manifest
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.recipe import Recipe
@@ -55,7 +55,8 @@ def build_backend(
             if rank.cluster_index == partition.members[0]:
                 for message in filter(None, (partition.outline(topology.names), warning)):
                     log_event("chain", message)
-        resumes = fabric.cluster_broadcast(any(saved_steps(recipe.run_directory / rank.cluster)))
+        latest = latest_manifest(recipe.run_directory / rank.cluster) if rank.is_first else None
+        resumes = fabric.cluster_broadcast(bool(latest and latest[1].get("step")))
         hidden_size = model.config.get_text_config(decoder=True).hidden_size
         deepspeed_config = recipe.deepspeed_config(rank.cluster, hidden_size)
         dtype = torch.bfloat16 if is_bf16(deepspeed_config) else torch.float32

@@ -13,7 +13,10 @@ from typing import Any
 
 from moe_fragment.checkpoint.format import BaseRecord, Manifest
 from moe_fragment.models.pretrained.loading import Pretrained
-from moe_fragment.run_directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
+from moe_fragment.run_directory import (
+    CheckpointError,
+    latest_manifest,
+)
 from moe_fragment.settings.model import ModelConfig
 from moe_fragment.settings.recipe import Recipe
 
@@ -106,9 +109,7 @@ def _settings(lora: dict[str, Any] | None, freeze: list[str]) -> dict[str, Any]:
 def _latest_manifests(recipe: Recipe) -> Iterator[tuple[Path, Manifest]]:
     """Yield the latest readable checkpoint manifest of each cluster whose run directory is on this host."""
     for cluster in recipe.fleet().names:
-        directory = recipe.run_directory / cluster
-        for step in reversed(saved_steps(directory)):
-            path = checkpoint_path(directory, step)
+        if latest := latest_manifest(recipe.run_directory / cluster):
+            path, fields = latest
             with suppress(CheckpointError):  # resuming reports damaged checkpoints
-                yield path, Manifest.from_json(read_manifest(path)[0], str(path))
-                break
+                yield path, Manifest.from_json(fields, str(path))

@@ -6,7 +6,6 @@ these values, so a cluster that joins later derives the same number of steps.
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -16,8 +15,9 @@ from moe_fragment.data.mixture import BOS_MARK, FEISTEL_MARK, ClusterData
 from moe_fragment.data.tokenizer import bos_prefix, recorded_revisions, run_tokenizer
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.packing import isolates_examples
-from moe_fragment.remote_storage.record import SyncRecord
-from moe_fragment.run_directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
+from moe_fragment.run_directory import (
+    latest_manifest,
+)
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DomainRecord
 from moe_fragment.settings.epochs import (
@@ -165,9 +165,5 @@ def _saved_fingerprint(recipe: Recipe, cluster: str) -> str | None:
     """Return the data fingerprint in the cluster's latest checkpoint, or None if there is no checkpoint."""
     replay = recipe.train.replay
     directory = recipe.run_directory.with_name(replay.of if replay else recipe.name) / cluster
-    for step in reversed(saved_steps(directory)):
-        with contextlib.suppress(CheckpointError):  # resuming skips a damaged checkpoint too
-            manifest, _ = read_manifest(checkpoint_path(directory, step))
-            return str(manifest.get("data"))
-    record = SyncRecord.read(directory, recipe.remote_storage_path) if recipe.remote_storage_path else None
-    return record.data if record else None  # a checkpoint is downloaded only after the data is opened
+    latest = latest_manifest(directory)
+    return str(latest[1].get("data")) if latest else None

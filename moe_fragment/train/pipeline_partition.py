@@ -26,14 +26,14 @@ from moe_fragment.backends.deepspeed.pipeline.cross_cluster_partition import (
     to_pipeline_layers,
 )
 from moe_fragment.backends.deepspeed.pipeline.layer_costs import Cost, measure_costs
-from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.checkpoint.format import Manifest
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.models.materialize import Weights
 from moe_fragment.models.placement import experts_of
 from moe_fragment.placement import place_experts
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE
 from moe_fragment.planning.pipeline_partition import link_warmup, minimax_partition, warmup_counts
-from moe_fragment.run_directory import CheckpointError, checkpoint_path, saved_steps
+from moe_fragment.run_directory import CheckpointError, latest_manifest
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.recipe import Recipe
@@ -112,9 +112,11 @@ def _profile_cluster(model: Any, weights: Weights | None, recipe: Recipe, cluste
 
 
 def _saved_partition(directory: Path) -> tuple[int, Mapping[str, int]] | None:
-    for step in reversed(saved_steps(directory)):
+    if latest := latest_manifest(directory):
+        path, fields = latest
         with contextlib.suppress(CheckpointError):  # resuming reports damaged checkpoints
-            return step, Checkpoint(checkpoint_path(directory, step)).manifest.chain
+            manifest = Manifest.from_json(fields, str(path))
+            return manifest.step, manifest.chain
     return None
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 
+from moe_fragment.catalog.disk import list_directory
 from moe_fragment.checkpoint.format import (
     Checkpoint,
     CheckpointError,
@@ -18,8 +19,6 @@ from moe_fragment.checkpoint.format import (
     Manifest,
     save,
 )
-from moe_fragment.fault_tolerance.expert_backup import latest_backup
-from moe_fragment.fault_tolerance.lineage import _describe
 from moe_fragment.placement import Placement
 from moe_fragment.run_directory import checkpoint_path, is_final_checkpoint, saved_steps
 from tests.damage import DAMAGES, damage, unpickle_markers
@@ -154,7 +153,7 @@ def test_corrupt_file_is_named_and_never_executed(tmp_path: Path, file: str, how
         "zeros",
         "huge numbers",
     )  # sizes are as they were
-    assert _describe(tmp_path, 2).absent == []
+    assert [piece.absent for piece in list_directory(tmp_path).pieces] in ([], [()])
     assert not unpickle_markers(tmp_path)
 
 
@@ -182,27 +181,3 @@ def test_renamed_checkpoint_is_rejected(tmp_path: Path) -> None:
         match="step-00000004/manifest.json: records step 2, but the directory is named for another step; ",
     ):
         Checkpoint(checkpoint_path(tmp_path, 4))
-
-
-@pytest.mark.parametrize("how", DAMAGES)
-def test_newest_intact_backup_is_used(tmp_path: Path, how: str, caplog: pytest.LogCaptureFixture) -> None:
-    copies = tmp_path / "copies" / "ada"
-    assert latest_backup(tmp_path, "ada") is None
-    write(copies, 2, 2.0)
-    write(copies, 4, 4.0)
-    damage(checkpoint_path(copies, 4) / "rank-00000.safetensors", how)
-    found = latest_backup(tmp_path, "ada")
-    assert found is not None
-    assert found.manifest.step == 2
-    assert f"{checkpoint_path(copies, 4)}/rank-00000.safetensors: " in caplog.text
-    damage(checkpoint_path(copies, 2) / "manifest.json", how)
-    assert latest_backup(tmp_path, "ada") is None
-    assert not unpickle_markers(tmp_path)
-
-
-def test_lost_clusters_run_directory_serves_as_a_backup(tmp_path: Path) -> None:
-    write(tmp_path / "ada", 2, 2.0)
-    write(tmp_path / "ada", 4, 4.0)
-    write(tmp_path / "bob" / "copies" / "ada", 3, 3.0)
-    found = [latest_backup(tmp_path / "bob", "ada", gone=gone) for gone in (False, True)]
-    assert [copy.manifest.step for copy in found if copy] == [3, 4]

@@ -1,4 +1,4 @@
-"""An export during an outage takes the latest step that it can assemble, and names the saved steps that it omits."""
+"""An export during an outage takes the newest trunk, and says how old the absent cluster's experts are."""
 
 from __future__ import annotations
 
@@ -57,11 +57,10 @@ def log_event(cluster: str, kind: str, step: int, **fields: int) -> None:
 
 
 @both_formats
-def test_steps_of_the_survivor_are_named(flags: str) -> None:
+def test_steps_of_the_survivor_are_exported(flags: str) -> None:
     write_run()
     line = last_line(f"export outage --out out {flags}")
-    assert "Steps 101 to 740 are left out: cluster alpha has saved step 740, but beta has not" in line
-    assert "placement.failed_over=[beta]" in line
+    assert "The experts of cluster beta are from step 100, 640 steps older than the rest" in line
 
 
 @both_formats
@@ -75,7 +74,7 @@ def test_remote_checkpoints_are_known_from_the_logs() -> None:
     write_run()
     shutil.rmtree(checkpoint_path(RUN / "alpha", 740))
     log_event("alpha", "checkpoint", 740)
-    assert "but beta has not" in export(RUN, "one").warnings[-1]
+    assert "Steps 101 to 740 are left out" in export(RUN, "one").warnings[-1]
     log_event("beta", "checkpoint", 740)
     assert "moe-fragment collect" in export(RUN, "two").warnings[-1]
     for cluster in ("alpha", "beta"):

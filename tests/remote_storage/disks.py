@@ -8,11 +8,17 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from moe_fragment.catalog.manifests import IDENTITY
+from moe_fragment.catalog.pieces import Contents
+from moe_fragment.catalog.restore import plan_restore
 from moe_fragment.observe import RunWriter
+from moe_fragment.placement import Placement
 from moe_fragment.remote_storage.bucket import Bucket
 from moe_fragment.remote_storage.index import ClusterIndex, StoredCheckpoint
+from moe_fragment.remote_storage.listing import BucketLister
 from moe_fragment.remote_storage.uploader import Uploader, UploadJob
 from moe_fragment.run_directory import MANIFEST, final_path, partial_path, write_manifest
+from tests.catalog.builders import FIRST, piece
 from tests.patience import scale_timeout
 
 PASSWORD = "correct horse battery staple"
@@ -29,9 +35,22 @@ def save(
     partial.mkdir(parents=True)
     (partial / WEIGHTS).write_bytes(content)
     files = [{"name": WEIGHTS, "bytes": size_bytes}]
-    write_manifest(
-        partial, {"step": step, "files": files, "placement": {"clusters": [*clusters]}, "data": "", **fields}
+    placement = Placement(
+        clusters=tuple(clusters),
+        num_experts=len(clusters),
+        layers={0: [[index] for index in range(len(clusters))]},
     )
+    defaults = {
+        "step": step,
+        "cluster": directory.name,
+        "files": files,
+        "placement": placement.to_dict(),
+        "sizes": {f"layers.0.experts#{clusters.index(directory.name)}": 1},
+        "data": "",
+        "sync": {},
+        "identity": IDENTITY.dump_python(FIRST, mode="json"),
+    }
+    write_manifest(partial, defaults | fields)
     partial.rename(final_path(directory, step))
     return content
 
@@ -49,7 +68,13 @@ def log_step(writer: RunWriter, step: int, absent: Sequence[str] = (), **scalars
 
 def job_for(address: str, directory: Path, attempt: int = 1, **fields: Any) -> UploadJob:
     """Return the job of an attempt that has seen all earlier ones."""
-    defaults = {"seen_attempt": attempt - 1, "resumed_step": 0, "keep": 2, "patience_s": 3600.0}
+    defaults = {
+        "seen_attempt": attempt - 1,
+        "resumed_step": 0,
+        "keep": 2,
+        "identity": FIRST,
+        "patience_s": 3600.0,
+    }
     return UploadJob(
         address=address,
         cluster=directory.name,
@@ -89,13 +114,23 @@ def stored_steps(address: str, cluster: str = "ada") -> list[int]:
     return [checkpoint.step for checkpoint in index.checkpoints] if index else []
 
 
-def entry(step: int, participants: Sequence[str] = CLUSTERS, lineage: str = "") -> StoredCheckpoint:
+def safe_step(address: str) -> int:
+    """Return the step from which the run would resume without its disks."""
+    bucket = Bucket(address)
+    state = plan_restore(BucketLister(bucket).catalog(bucket.read_indexes())).state
+    return state.step if state else 0
+
+
+def entry(cluster: str, step: int, participants: Sequence[str] = CLUSTERS) -> StoredCheckpoint:
     """Return the index entry of a checkpoint."""
+    described = piece(cluster, step, clusters=tuple(participants))
+    contents = Contents(**{name: getattr(described, name) for name in Contents.__dataclass_fields__})
     return StoredCheckpoint(
-        id=f"step-{step}-{lineage}",
+        id=f"step-{step}",
         step=step,
         digest="",
-        lineage=lineage,
+        lineage="",
+        contents=contents,
         participants=[*participants],
         data="",
         saved_at=step,
@@ -106,7 +141,7 @@ def entry(step: int, participants: Sequence[str] = CLUSTERS, lineage: str = "") 
 
 def index_of(cluster: str, *checkpoints: int | StoredCheckpoint, **fields: Any) -> ClusterIndex:
     """Return an index with checkpoints, which may be given as steps."""
-    entries = [entry(item) if isinstance(item, int) else item for item in checkpoints]
+    entries = [entry(cluster, item) if isinstance(item, int) else item for item in checkpoints]
     return ClusterIndex(run="run", cluster=cluster, attempt=1, checkpoints=entries, **fields)
 
 

@@ -7,22 +7,27 @@ import json
 import tempfile
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from pydantic import ValidationError
 
+from moe_fragment.catalog.restore import plan_restore
+from moe_fragment.catalog.retention import Retention, deletable
 from moe_fragment.coordination import SECRET
 from moe_fragment.coordination.secret import generate_secret
 from moe_fragment.remote_storage.address import LAYOUT_FILE, remote_address
 from moe_fragment.remote_storage.bucket import Bucket, DamagedObjectError, RemoteStorageError
 from moe_fragment.remote_storage.index import ClusterIndex
+from moe_fragment.remote_storage.listing import BucketLister
 from moe_fragment.remote_storage.mirror import Mirror, open_run
 from moe_fragment.remote_storage.record import SyncRecord
 from moe_fragment.remote_storage.restore import restore_run_files
-from moe_fragment.remote_storage.selection import newest_safe, retained, usable_checkpoints
+from moe_fragment.run_directory import CheckpointError
 from moe_fragment.schema import ConfigError
+from tests.catalog.builders import FIRST
 from tests.remote_storage.disks import PASSWORD, finish, flip_byte, index_of, save, uploader_for
 from tests.train.runs import load, recipe_for
 
@@ -160,9 +165,13 @@ def test_index_with_any_field_is_refused_or_usable(data: st.DataObject) -> None:
     except ValidationError:
         return
     indexes = {"ada": index, "bob": index_of("bob", 1)}
-    newest_safe(indexes)
-    assert all(checkpoint in index.checkpoints for checkpoint in retained("ada", indexes, 1))
-    for checkpoint in usable_checkpoints("ada", indexes, bucket_only=True).values():
+    if all(checkpoint.contents for checkpoint in index.stored):  # otherwise, the manifest is read instead
+        catalog = BucketLister(Mock()).catalog(indexes)
+        with contextlib.suppress(CheckpointError):
+            plan_restore(catalog)
+        unneeded = deletable(catalog, Retention(cluster="ada", identity=FIRST, keep=1))
+        assert {piece.path for piece in unneeded} <= {checkpoint.id for checkpoint in index.stored}
+    for checkpoint in index.stored:
         for file, size_bytes in checkpoint.files.items():
             assert sum(checkpoint.part_size(file, number) for number in checkpoint.parts(file)) == size_bytes
 

@@ -11,8 +11,10 @@ import sys
 import tempfile
 import threading
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from hypothesis import given, settings
@@ -23,7 +25,6 @@ from moe_fragment.coordination.object_store.filesystem import SharedDirectory
 from moe_fragment.remote_storage import bucket as bucket_module
 from moe_fragment.remote_storage.bucket import Bucket, OutageError, RemoteStorageError, log_part
 from moe_fragment.remote_storage.checkpoint_download import download_files
-from moe_fragment.remote_storage.checkpoint_upload import identify
 from moe_fragment.remote_storage.index import LogPart
 from moe_fragment.remote_storage.process import UploadProcess
 from moe_fragment.remote_storage.record import SyncRecord, is_uploaded
@@ -31,6 +32,7 @@ from moe_fragment.remote_storage.restore import restore_run_files
 from moe_fragment.remote_storage.run_files import RunFileUploader, download_file
 from moe_fragment.remote_storage.uploader import SupersededError
 from moe_fragment.run_directory import final_path
+from tests.catalog.builders import FIRST, restarted
 from tests.fleet.commands import until
 from tests.patience import scale_timeout
 from tests.remote_storage.disks import (
@@ -40,6 +42,7 @@ from tests.remote_storage.disks import (
     flip_byte,
     job_for,
     poll_until,
+    safe_step,
     save,
     stored_steps,
     uploader_for,
@@ -158,12 +161,35 @@ def test_next_attempt_sends_only_the_missing_parts(address: str, ada: Path, faul
     assert download(address) == {1: weights}
 
 
-def test_rolled_back_steps_are_withdrawn(address: str, ada: Path) -> None:
+def test_rolled_back_steps_are_set_aside(address: str, ada: Path) -> None:
     for step in (1, 2):
         save(ada, step)
         finish(uploader_for(address, ada, step, resumed_step=step - 1))
-    finish(uploader_for(address, ada, 3, resumed_step=1, rolled_back={2: identify(final_path(ada, 2))}))
+    keep_only(ada, [1])
+    finish(uploader_for(address, ada, 3, resumed_step=1, identity=restarted(FIRST, 1, rollbacks=1)))
     assert stored_steps(address) == [1]
+    assert safe_step(address) == 1
+    assert [entry.step for entry in Bucket(address).read_indexes()["ada"].set_aside] == [2]
+    assert len(uploads(address)) == 2
+
+
+def test_upload_is_logged_only_once_it_is_visible(address: str, ada: Path) -> None:
+    save(ada, 1)
+    visible = []
+    with mock.patch("moe_fragment.remote_storage.uploader.report_event") as report:
+        report.side_effect = lambda *_, **__: visible.append(stored_steps(address))
+        finish(uploader_for(address, ada))
+    assert visible == [[1]]
+
+
+def test_uploader_of_another_run_writes_nothing(address: str, ada: Path, faults: Faults) -> None:
+    save(ada, 1)
+    finish(uploader_for(address, ada))
+    faults.budget = 0
+    foreign = uploader_for(address, ada, 2, identity=replace(FIRST, run="other"))
+    with pytest.raises(SupersededError, match="belongs to another run"):
+        foreign.poll()
+    foreign.close()
 
 
 def test_earlier_attempt_cannot_harm_its_replacement(address: str, ada: Path, tmp_path: Path) -> None:
@@ -301,13 +327,13 @@ def test_kill_during_an_upload_leaves_no_visible_checkpoint(ada: Path, server: S
     assert download(address) == {1: saved[1]}
 
     restore_run_files(address, ada)
-    assert UploadProcess(address, ada, 2, keep=2, independent=False, patience_s=3600.0).finish() == ""
+    assert UploadProcess(job_for(address, ada, resumed_step=2)).finish() == ""
     assert download(address) == saved
 
 
 @pytest.mark.slow
 def test_dead_uploader_is_replaced(address: str, ada: Path) -> None:
-    process = UploadProcess(address, ada, 0, keep=2, independent=False, patience_s=3600.0)
+    process = UploadProcess(job_for(address, ada))
     process._process.kill()
     process._process.wait()
     weights = save(ada, 1)
@@ -321,5 +347,5 @@ def test_dead_uploader_is_replaced(address: str, ada: Path) -> None:
 def test_last_upload_gives_up_with_the_reason(ada: Path, server: S3) -> None:
     save(ada, 1)
     server.refuses_until_s = math.inf
-    reason = UploadProcess(f"s3://{BUCKET}/run", ada, 0, keep=2, independent=False, patience_s=1.0).finish()
+    reason = UploadProcess(job_for(f"s3://{BUCKET}/run", ada, patience_s=1.0)).finish()
     assert reason.startswith(f"no progress for 1 s: s3://{BUCKET}/run is unavailable")

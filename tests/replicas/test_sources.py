@@ -1,19 +1,25 @@
 """Which stored weights cluster bob uses for the lost cluster ada, and how many replicas it has room for."""
 
+from contextlib import nullcontext
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
 import torch
 
+from moe_fragment.catalog.identity import Identity
+from moe_fragment.catalog.parts import held_parts
 from moe_fragment.checkpoint.format import Manifest, save
 from moe_fragment.checkpoint.progress import Progress
-from moe_fragment.fault_tolerance.expert_backup import latest_backup
+from moe_fragment.checkpoint.train_state import ModelInfo
 from moe_fragment.fault_tolerance.failover import Failover
+from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.placement import Placement
 from moe_fragment.replicas.sources import ReplicaSources, Source
 from moe_fragment.replicas.store import ReplicaStore
 from moe_fragment.settings.replica_formats import FAILOVER_MEMORY_FRACTION
+from tests.damage import DAMAGES, damage, unpickle_markers
 
 STACK = "model.layers.0.mlp.experts.down_proj"
 THREE = Placement(clusters=("cyd", "ada", "bob"), num_experts=3, layers={0: [[2], [0], [1]]})
@@ -21,19 +27,20 @@ TWO = Placement(clusters=("ada", "bob"), num_experts=3, layers={0: [[0, 2], [1]]
 BACKUP = "bob/copies/ada"
 
 
-def write(directory, placement):
-    """Save step 4 of the cluster after which `directory` is named."""
+def write(directory, placement, step=4):
+    """Save a step of the cluster after which `directory` is named."""
     experts = placement.experts_of(0, placement.clusters.index(directory.name))
     sizes = {f"{STACK}#{expert}": 1 for expert in experts}
-    manifest = Manifest(4, directory.name, 4, "", placement, {}, sizes, {}, {}, {})
+    manifest = Manifest(step, directory.name, 4, "", placement, {}, sizes, {}, {}, {})
     tensors = {f"weight|{name}|0": torch.ones(1) for name in sizes}
-    return save(directory, manifest, tensors, rank=0, gather=lambda value: [value], keep=1)
+    return save(directory, manifest, tensors, rank=0, gather=lambda value: [value], keep=None)
 
 
 def fabric_of(placement):
     return SimpleNamespace(
         names=placement.clusters,
         present=(placement.clusters.index("bob"),),
+        busy=nullcontext,
         local_rank=0,
         local_ranks=1,
         failover_requested=False,
@@ -48,26 +55,37 @@ def find(home, placement=TWO, *, is_pretrained=False, consumed=4, share=1, chang
     store = Mock(fabric=fabric_of(placement), placement=placement, trainable={STACK})
     info = Mock(initial_experts=Mock(is_available=True, is_pretrained=is_pretrained))
     progress = Progress(4, consumed_by={"ada": consumed}, topology_changes=[*changes])
-    sources = ReplicaSources(store, home / "bob", info, [share, 1, 1])
+    sources = ReplicaSources(
+        store, Storage(home / "bob"), Mock(state=Mock(info=info), identity=Identity()), [share, 1, 1]
+    )
     return sources.find(placement.clusters.index("ada"), progress)
 
 
 def test_backup_without_moved_experts_needs_a_pretrained_model(tmp_path):
     backup = write(tmp_path / BACKUP, THREE)
     assert find(tmp_path) is None
-    assert find(tmp_path, is_pretrained=True) == Source(0, backup)
+    assert find(tmp_path, is_pretrained=True) == Source(0, (backup,))
 
 
 def test_backup_stays_usable_if_its_owner_only_gave_up_experts(tmp_path):
     backup = write(tmp_path / BACKUP, TWO)
-    assert find(tmp_path, THREE) == Source(4, backup)
+    assert find(tmp_path, THREE) == Source(4, (backup,))
 
 
 def test_rewritten_checkpoint_is_preferred_to_a_backup_of_the_same_step(tmp_path):
     write(tmp_path / BACKUP, THREE)
     checkpoint = write(tmp_path / "ada", TWO)
-    assert find(tmp_path) == Source(4, checkpoint)
-    assert latest_backup(tmp_path / "bob", "ada", gone=True).path == checkpoint
+    assert find(tmp_path) == Source(4, (checkpoint,))
+
+
+@pytest.mark.parametrize("how", DAMAGES)
+def test_newest_intact_backup_is_used(tmp_path, how):
+    older = write(tmp_path / BACKUP, TWO, step=2)
+    damage(write(tmp_path / BACKUP, TWO) / "rank-00000.safetensors", how)
+    assert find(tmp_path) == Source(2, (older,))
+    damage(older / "manifest.json", how)
+    assert find(tmp_path) is None
+    assert not unpickle_markers(tmp_path)
 
 
 def test_random_weights_never_replace_trained_experts_of_an_owner_that_read_no_data(tmp_path):
@@ -80,7 +98,9 @@ def test_random_weights_never_replace_trained_experts_of_an_owner_that_read_no_d
 def test_permanent_failover_needs_a_backup_of_all_experts(tmp_path, saved, is_ready):
     write(tmp_path / BACKUP, saved)
     fabric = fabric_of(TWO)
-    Failover(Mock(fabric=Mock(adopt_after_s=0)), fabric, [0, 1], tmp_path / "bob", TWO).agreed()
+    state = Mock(essential_clusters=[0, 1], info=ModelInfo(config={}), parts_of=partial(held_parts, TWO, {}))
+    checkpointer = Mock(fabric=fabric, directory=tmp_path / "bob", state=state, identity=Identity())
+    Failover(Mock(fabric=Mock(adopt_after_s=0), remote_storage_path=None), checkpointer).agreed(4)
     assert fabric.can_fail_over() == is_ready
 
 

@@ -276,14 +276,14 @@ def heal_on_a_full_disk(rank: Rank, recipe: dict[str, Any]) -> str:
 
 def moved_halfway(rank: Rank, recipe: dict[str, Any]) -> str:
     """Move experts, and fail the last cluster just before its new checkpoint replaces the old one."""
-    from moe_fragment.fault_tolerance import peer_restore as heal
+    from moe_fragment.fault_tolerance.transaction import CheckpointTransaction
 
     def die(*_: Any) -> None:
         raise OSError(5, "Input/output error")
 
-    if rank.place.cluster == 0:
-        return refused(rank, recipe)
-    with mock.patch.object(heal, "promote_checkpoint", die):
+    # The first cluster keeps its new checkpoint, as if it had been killed.
+    fault = ("apply", die) if rank.place.cluster else ("roll_back", lambda _: None)
+    with mock.patch.object(CheckpointTransaction, *fault):
         return refused(rank, recipe)
 
 

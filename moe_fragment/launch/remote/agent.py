@@ -21,6 +21,8 @@ import time
 from pathlib import Path
 from typing import IO, Any
 
+from moe_fragment.catalog.disk import list_directory
+from moe_fragment.catalog.run import LISTING
 from moe_fragment.coordination import SECRET, SECRET_FILE, Coordinator, FleetError
 from moe_fragment.coordination.network import address_in, address_towards
 from moe_fragment.coordination.tls_socket import TLS
@@ -36,7 +38,7 @@ from moe_fragment.launch.processes import (
 from moe_fragment.launch.remote.connection import READY
 from moe_fragment.launch.remote.file_sync import Sender, has_token, inventory, log_files, result_files
 from moe_fragment.launch.remote.slurm import run_jobs
-from moe_fragment.run_directory import RunLock, make_directory, saved_steps
+from moe_fragment.run_directory import RunLock, make_directory
 from moe_fragment.schema import ConfigError, parse_yaml
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
@@ -103,16 +105,18 @@ def _use_credentials(request: dict[str, Any]) -> None:
 
 
 def send_results(request: dict[str, Any], output: IO[bytes]) -> None:
-    """Send a cluster's logs and one of its checkpoints to `output`, for `moe-fragment collect`.
+    """Send a cluster's logs and some of its checkpoints to `output`, for `moe-fragment collect`.
 
-    First write the step numbers that have a checkpoint, then read the chosen step number from stdin.
+    First write the directory's listing, then read the paths of the chosen pieces from stdin.
     """
     directory = Path(request["directory"]).expanduser()
-    output.write(json.dumps(saved_steps(directory)).encode() + b"\n")
+    output.write(LISTING.dump_json(list_directory(directory)) + b"\n")
     output.flush()
-    step = int(_read_line())
+    chosen = [*map(Path, json.loads(_read_line()))]
     is_shared = has_token(directory, request["token"])
-    sender = Sender(directory, lambda _: [] if is_shared else result_files(directory, step), request["held"])
+    sender = Sender(
+        directory, lambda _: [] if is_shared else result_files(directory, chosen), request["held"]
+    )
     output.write(b"%d\n" % sender.missing_bytes())
     for chunk, data in sender.new_chunks():
         output.write(chunk.encode() + data)

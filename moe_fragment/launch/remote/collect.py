@@ -10,87 +10,92 @@ from typing import Any
 
 from tqdm import tqdm
 
+from moe_fragment.catalog.disk import list_directory
+from moe_fragment.catalog.pieces import Catalog
+from moe_fragment.catalog.restore import Policy, plan_restore
+from moe_fragment.catalog.run import LISTING
+from moe_fragment.catalog.warnings import later_step_warnings, stale_warnings
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.remote.agent import COPY, LOG
 from moe_fragment.launch.remote.connection import AgentConnection
 from moe_fragment.launch.remote.file_sync import all_files, inventory, receive, write, write_token
-from moe_fragment.observe.follow import Follower
-from moe_fragment.observe.run_warnings import later_step_warnings, run_warnings
-from moe_fragment.run_directory import read_failed_over, saved_steps
-from moe_fragment.schema import ConfigError
+from moe_fragment.observe.run_warnings import run_warnings
+from moe_fragment.run_directory import make_directory
 from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.topology import Cluster
 
 
 def collect(config: FleetConfig, *, step: int | None = None, quiet: bool = False) -> dict[str, Any]:
-    """Copy the remote clusters' logs and their checkpoint of `step` into the local run directory.
+    """Copy the remote clusters' logs, and what an export of `step` needs, into the local run directory.
 
-    `step` defaults to the latest one that all clusters have saved. Existing data is not sent again, so an interrupted
-    transfer resumes.
+    `step` defaults to the one from which the run would resume. Existing data is not sent again, so an interrupted
+    transfer resumes. A cluster that was absent from that step may be unreachable if its experts are stored elsewhere.
 
     Returns:
         a dict of `run_dir`, `step` (0 if there is no common checkpoint), `bytes` (the amount copied), `clusters` (the
         names of those copied from) and `warnings`.
 
     Raises:
-        ConfigError: a cluster has no checkpoint of `step`.
-        LaunchError: a cluster is unreachable.
+        ConfigError: `step` cannot be restored.
+        LaunchError: a cluster that is needed is unreachable.
     """
-    run, topology = config.run_directory, config.fleet()
-    skipped = _replaced_clusters(config) if step is None else set()
-    clusters = [cluster for cluster in topology.clusters if cluster.name not in skipped]
-    remote = {cluster.name: cluster for cluster in clusters if not cluster.is_local}
-    local = {cluster.name: saved_steps(run / cluster.name) for cluster in clusters if cluster.is_local}
+    run = config.run_directory
+    clusters = config.fleet().clusters
+    remote = [cluster for cluster in clusters if not cluster.is_local]
+    listings = [list_directory(run / cluster.name) for cluster in clusters if cluster.is_local]
+    connections: dict[str, AgentConnection] = {}
+    unreachable: dict[str, LaunchError] = {}
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(max(1, len(remote))) as threads:
-
-        def connect(name: str) -> tuple[AgentConnection, list[int]]:
-            directory = run / name
-            request = {
-                "do": COPY,
-                "directory": f"{config.out}/{config.name}/{name}",
-                "token": write_token(directory),
-                "held": inventory(directory, all_files),
-            }
-            connection = AgentConnection(remote[name], request)
-            return connection, json.loads(connection.stdout.readline())
-
-        replies = dict(zip(remote, threads.map(connect, remote), strict=True))
-        connections = {name: stack.enter_context(connection) for name, (connection, _) in replies.items()}
-        saved = local | {name: steps for name, (_, steps) in replies.items()}
-        if step is None:
-            step = max(set.intersection(*map(set, saved.values())), default=0)
-        elif lacking := [name for name, steps in saved.items() if step not in steps]:
-            raise ConfigError(
-                f"no checkpoint of step {step} was found on {' and '.join(lacking)}; steps saved on {lacking[0]}: "
-                f"{', '.join(map(str, saved[lacking[0]])) or 'none'}"
+        attempts = {cluster.name: threads.submit(_connect, config, cluster) for cluster in remote}
+        for name, attempt in attempts.items():
+            try:
+                connections[name] = stack.enter_context(attempt.result())
+            except LaunchError as error:
+                unreachable[name] = error
+        listings += [
+            LISTING.validate_json(connection.stdout.readline()) for connection in connections.values()
+        ]
+        catalog = Catalog(tuple(listings), frozenset(listing.cluster for listing in listings))
+        plan = plan_restore(catalog, policy=Policy(step=step))
+        for name, failure in unreachable.items():
+            if plan.state is None or name in plan.state.unconfirmed:
+                raise failure
+        pieces = plan.state.pieces if plan.state else []
+        for name, connection in connections.items():
+            connection.send(
+                json.dumps([piece.path for piece in pieces if piece.host == name]).encode() + b"\n"
             )
-        for connection in connections.values():
-            connection.send(b"%d\n" % step)
+            make_directory(
+                run / name / "checkpoints"
+            )  # tells an export that this cluster has nothing else to offer
         total = sum(int(connection.stdout.readline()) for connection in connections.values())
         with tqdm(desc="collecting", total=total, unit="B", unit_scale=True, disable=quiet or None) as bar:
             sizes = list(threads.map(lambda name: _download(connections[name], run / name, bar), connections))
-    warnings = [*run_warnings(run, step), *later_step_warnings(run, step, saved)]
+    step = plan.state.step if plan.state else 0
+    warnings = [*map(str, unreachable.values()), *run_warnings(run, step)]
+    if plan.state is not None:
+        warnings += stale_warnings(plan.state)
+    warnings += later_step_warnings(
+        catalog, plan, 0, "Repeat this command once all clusters have saved the same step."
+    )
     return {
         "run_dir": str(run),
         "step": step,
         "bytes": sum(sizes),
-        "clusters": [*remote],
+        "clusters": [*connections],
         "warnings": warnings,
     }
 
 
-def _replaced_clusters(config: FleetConfig) -> set[str]:
-    """Return the names of the clusters that have left the run and been replaced.
-
-    A cluster is replaced when the remaining clusters take over its experts. Its checkpoint is then not needed to export
-    the model.
-    """
-    run, names = config.run_directory, config.fleet().names
-    failed_over = {
-        *config.placement.adopted,
-        *(lost for name in names for lost in read_failed_over(run / name)),
+def _connect(config: FleetConfig, cluster: Cluster) -> AgentConnection:
+    directory = config.run_directory / cluster.name
+    request = {
+        "do": COPY,
+        "directory": f"{config.out}/{config.name}/{cluster.name}",
+        "token": write_token(directory),
+        "held": inventory(directory, all_files),
     }
-    status = Follower(run, names, 0.0).latest_status()
-    return failed_over.intersection(status.missing if status else ())
+    return AgentConnection(cluster, request)
 
 
 def _download(connection: AgentConnection, directory: Path, bar: tqdm) -> int:

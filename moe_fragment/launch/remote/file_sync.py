@@ -16,7 +16,7 @@ from pathlib import Path, PurePosixPath
 from typing import IO
 
 from moe_fragment.observe.layout import METRICS_FILE
-from moe_fragment.run_directory import MANIFEST, checkpoint_path, make_directory
+from moe_fragment.run_directory import MANIFEST, make_directory
 from moe_fragment.schema import ConfigError
 
 _CHUNK_BYTES = 1 << 20
@@ -103,9 +103,9 @@ def has_token(directory: Path, token: str) -> bool:
         return False
 
 
-def result_files(directory: Path, step: int) -> list[Path]:
-    """List the files that `export` and `report` need: the logs, the tokenizer and the checkpoint of `step`, if any."""
-    folders = (directory / "tokenizer", checkpoint_path(directory, step))
+def result_files(directory: Path, checkpoints: Iterable[Path]) -> list[Path]:
+    """List the files that `export` and `report` need: the logs, the tokenizer and `checkpoints`."""
+    folders = (directory / "tokenizer", *checkpoints)
     inside = [path for folder in folders for path in folder.rglob("[!.]*") if path.is_file()]
     return _in_order([*log_files(directory), *inside])
 

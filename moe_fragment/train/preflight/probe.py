@@ -14,7 +14,9 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.import_speedup import heavy_imports
-from moe_fragment.run_directory import CheckpointError, checkpoint_path, read_manifest, saved_steps
+from moe_fragment.run_directory import (
+    latest_manifest,
+)
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 
@@ -114,14 +116,9 @@ def _manifests(recipe: Recipe, clusters: Sequence[str]) -> Iterator[tuple[Path, 
     """
     for name in clusters:
         run = recipe.run_directory / name
-        for step in reversed(saved_steps(run)):
-            try:
-                manifest, _ = read_manifest(checkpoint_path(run, step))
-            except CheckpointError:
-                continue
-            if {"model", "cluster"} <= manifest.keys():
-                yield run, manifest
-                break
+        latest = latest_manifest(run)
+        if latest and {"model", "cluster"} <= latest[1].keys():
+            yield run, latest[1]
 
 
 def _probe_trainer() -> str:

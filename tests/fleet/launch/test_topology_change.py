@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 import yaml
 
-from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import saved_steps
+from tests.backups import latest_backup
 from tests.fleet.commands import Command, address_of, no_leaked_processes
 from tests.fleet.launch.test_launch import losses
 from tests.fleet.recovery.test_cluster_loss import events

@@ -15,8 +15,8 @@ import pytest
 import torch
 
 from moe_fragment.checkpoint.format import Checkpoint
-from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.run_directory import checkpoint_path, saved_steps
+from tests.backups import latest_backup
 from tests.damage import DAMAGES, damage
 from tests.fleet.commands import RUN_S, Command, no_leaked_processes, processes_in, until
 from tests.fleet.launch.test_launch import losses, write

@@ -13,7 +13,6 @@ from unittest import mock
 import pytest
 import yaml
 
-from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.launch import launch
 from moe_fragment.launch.join import join
 from moe_fragment.observe import print_report, report
@@ -26,6 +25,7 @@ from moe_fragment.run_directory import (
 )
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.cluster_list import check_cluster_list
+from tests.backups import latest_backup
 from tests.fleet.commands import Command, no_leaked_processes
 from tests.fleet.finetuning import finetune_recipe, save_base
 from tests.fleet.harness import Fleets, Rank

@@ -13,9 +13,9 @@ import pytest
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.diagnosis import diagnose
 from moe_fragment.export import export
-from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.observe import STEP_DISCARDED, report
 from moe_fragment.run_directory import checkpoint_path, saved_steps
+from tests.backups import latest_backup
 from tests.fleet.commands import RUN_S, Command, address_of, no_leaked_processes, processes_in, until
 from tests.fleet.launch.test_launch import losses, write
 from tests.fleet.recovery.test_cluster_loss import events

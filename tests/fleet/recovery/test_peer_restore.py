@@ -10,8 +10,6 @@ from typing import Any
 import pytest
 import torch
 
-from moe_fragment.fabric import FleetError
-from moe_fragment.fault_tolerance.donors import Contents, Inventory, plan_donations
 from moe_fragment.observe import RunLog
 from moe_fragment.placement import Placement
 from moe_fragment.planning.placement import propose
@@ -299,38 +297,3 @@ def test_clusters_stopped_at_different_steps(fleets: Fleets, tmp_path: Path) -> 
             if path.name != f"step-{stopped:08d}":
                 shutil.rmtree(path)
     assert fleets(2, 1).run(train, attempt) == [[4, 4], [4]]
-
-
-def test_donor_selection() -> None:
-    holds = {0: ["a", "x"], 1: ["a", "y"], 2: ["a", "x", "y"], 3: ["a", "y"]}
-
-    def planned(receivers: list[int], **known: dict[int, Any]) -> list[tuple[Any, ...]]:
-        keeps = known.get("keeps", {})
-        stocks = {
-            cluster: Inventory(
-                needs,
-                known.get("has", {}).get(cluster)
-                or (None if cluster in receivers else Contents(9, frozenset(needs))),
-                keeps.get(cluster, {}),
-            )
-            for cluster, needs in holds.items()
-        }
-        stocks = {cluster: Inventory.from_json(stock.to_json()) for cluster, stock in stocks.items()}
-        return [
-            (transfer.receiver, transfer.donor, "".join(transfer.names), transfer.step, transfer.backup_of)
-            for transfer in plan_donations(receivers, stocks, 9, "pqrs")
-        ]
-
-    assert planned([2]) == [(2, 3, "ay", 9, None), (2, 0, "x", 9, None)]
-    assert planned([0, 1]) == [(0, 2, "ax", 9, None), (1, 2, "ay", 9, None)]
-    with pytest.raises(FleetError, match=r"cluster p has no checkpoint, and 1 .*\(the first is x\)"):
-        planned([0, 2])
-    copy = {1: {"p": Contents(7, frozenset("x"))}}
-    assert planned([0, 2], keeps=copy)[:2] == [(0, 1, "a", 9, None), (0, 1, "x", 7, "p")]
-    own = {0: Contents(8, frozenset("ax")), 2: Contents(9, frozenset("ax"))}
-    assert planned([0, 2], keeps=copy, has=own) == [
-        (0, 1, "a", 9, None),
-        (0, 2, "x", 9, None),
-        (2, 2, "ax", 9, None),
-        (2, 3, "y", 9, None),
-    ]

@@ -15,8 +15,8 @@ import yaml
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.diagnosis import diagnose
 from moe_fragment.export import export
-from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.run_directory import checkpoint_path, read_failed_over, saved_steps
+from tests.backups import latest_backup
 from tests.fleet.commands import Command, address_of, no_leaked_processes, start_single_rank
 from tests.fleet.launch.test_launch import losses
 from tests.fleet.recovery.test_cluster_loss import LIMIT_S, events, signal_cluster, wait_for

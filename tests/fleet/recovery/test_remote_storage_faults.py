@@ -18,7 +18,6 @@ from safetensors.torch import load_file
 from moe_fragment.coordination import SECRET
 from moe_fragment.observe import RunLog
 from moe_fragment.remote_storage.bucket import Bucket
-from moe_fragment.remote_storage.selection import newest_safe
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from moe_fragment.status import fleet_status
 from tests import seaweedfs
@@ -29,6 +28,7 @@ from tests.fleet.recovery.test_join import join, wait
 from tests.fleet.recovery.test_remote_storage import CONSTANT, assert_same_state
 from tests.fleet.train.test_examples import launch
 from tests.patience import limits
+from tests.remote_storage import disks
 from tests.remote_storage.disks import PASSWORD
 from tests.s3 import BUCKET, S3, s3
 
@@ -74,8 +74,7 @@ def recipe(home: Path, name: str, **fields: Any) -> Path:
 
 
 def safe_step(name: str = "run") -> int:
-    safe = newest_safe(Bucket(f"{STORE}/{name}").read_indexes())
-    return safe.step if safe else 0
+    return disks.safe_step(f"{STORE}/{name}")
 
 
 def trained_steps(home: Path, cluster: str = "bob") -> int:

@@ -10,10 +10,10 @@ import yaml
 
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.data.mixture import ClusterData
-from moe_fragment.fault_tolerance.expert_backup import latest_backup
 from moe_fragment.models.loss import Batch, micro_batch_losses
 from moe_fragment.run_directory import checkpoint_path, saved_steps
 from moe_fragment.train.model_builder import build_model
+from tests.backups import latest_backup
 from tests.fleet.commands import (
     Command,
     address_of,

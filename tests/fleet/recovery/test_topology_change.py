@@ -170,8 +170,8 @@ def test_a_run_grows_and_shrinks(fleets: Fleets, tmp_path: Path, mode: str) -> N
 @pytest.mark.parametrize("mode", ["all-reduce", "diloco"])
 def test_kills_during_either_change_lose_nothing(fleets: Fleets, tmp_path: Path, mode: str) -> None:
     """Until a change commits, the previous topology still resumes. Each kill also ends all other clusters."""
-    run, promote = Run(fleets, tmp_path, mode), "peer_restore.promote_checkpoint"
-    commit, load = "start_agreement.CheckpointTransaction.commit", "restore.Restorer._load_and_check"
+    run, promote = Run(fleets, tmp_path, mode), "transaction.CheckpointTransaction.apply"
+    commit, load = "transaction.CheckpointTransaction.commit", "restore.Restorer._load_and_check"
     run.train(2, 5)
     expected = run.state()
     run.kill(3, "bob", promote)

@@ -67,7 +67,11 @@ def test_manifest_is_sent_after_the_checkpoint_files(tmp_path: Path) -> None:
         (checkpoint / "manifest.json").write_text("{}")
         (checkpoint / "rank-00000.safetensors").write_bytes(bytes(3_000_000))
     there.mkdir()
-    sender = Sender(here, lambda directory: result_files(directory, 2), inventory(there, all_files))
+    sender = Sender(
+        here,
+        lambda directory: result_files(directory, [directory / "checkpoints/step-00000002"]),
+        inventory(there, all_files),
+    )
     assert sender.missing_bytes() == 3_000_002
     pieces = [chunk for chunk, _ in sender.new_chunks()]
     assert [Path(chunk.file).name for chunk in pieces] == ["rank-00000.safetensors"] * 3 + ["manifest.json"]

@@ -6,12 +6,20 @@ from pathlib import Path
 
 import pytest
 
-from moe_fragment.checkpoint.first_saves import FirstSaves, read_first_saves, record_save, write_first_saves
-from moe_fragment.fault_tolerance.fresh_start import is_uncommitted
-from moe_fragment.fault_tolerance.lineage import SavedStep
+from moe_fragment.catalog.first_saves import FirstSaves, read_first_saves, record_save, write_first_saves
+from moe_fragment.catalog.pieces import Kind
+from moe_fragment.catalog.restore import RestoreError, plan_restore
+from tests.catalog.builders import both, catalog_of, piece
 
-FIRST = SavedStep(3, ["ada", "bob"])
 SAVED, UNSAVED = FirstSaves("start", [3]), FirstSaves("start", [])
+
+
+def starts_over(pieces, ada=SAVED, bob=UNSAVED) -> bool:
+    catalog = catalog_of(*pieces, known=["ada", "bob"], ada={"first_saves": ada}, bob={"first_saves": bob})
+    try:
+        return plan_restore(catalog).state is None
+    except RestoreError:
+        return False
 
 
 @pytest.mark.parametrize(
@@ -25,20 +33,24 @@ SAVED, UNSAVED = FirstSaves("start", [3]), FirstSaves("start", [])
     ],
 )
 def test_records_decide(ada: FirstSaves | None, bob: FirstSaves | None, expected: bool) -> None:
-    assert is_uncommitted({"ada": [FIRST], "bob": []}, {"ada": ada, "bob": bob}) is expected
+    assert starts_over([piece("ada", 3)], ada, bob) is expected
 
 
 @pytest.mark.parametrize(
-    "saved",
+    "pieces",
     [
-        pytest.param({"ada": [FIRST], "bob": [FIRST]}, id="saved but not recorded"),
-        pytest.param({"ada": [FIRST, SavedStep(6, ["ada", "bob"], ["bob"])], "bob": []}, id="ada trained on"),
-        pytest.param({"ada": [SavedStep(3)], "bob": []}, id="damaged manifest"),
-        pytest.param({"ada": [SavedStep(3, ["ada", "bob", "cyd"])], "bob": []}, id="cyd is not connected"),
+        pytest.param(both(3), id="saved but not recorded"),
+        pytest.param([piece("ada", 3), piece("ada", 6, ["bob"])], id="ada trained on"),
+        pytest.param([piece("ada", 3, damage="bad")], id="damaged"),
+        pytest.param([piece("ada", 3, clusters=("ada", "bob", "cyd"))], id="cyd is not connected"),
     ],
 )
-def test_checkpoints_that_may_be_committed_are_kept(saved: dict[str, list[SavedStep]]) -> None:
-    assert not is_uncommitted(saved, {"ada": SAVED, "bob": UNSAVED})
+def test_checkpoints_that_may_be_committed_are_kept(pieces) -> None:
+    assert not starts_over(pieces)
+
+
+def test_run_starts_over_if_a_replaced_cluster_never_uploaded() -> None:
+    assert starts_over([piece("ada", 3), piece("ada", 3, kind=Kind.BUCKET)], bob=None)
 
 
 def test_a_record_that_cannot_be_updated_is_deleted(tmp_path: Path) -> None:

@@ -1,0 +1,121 @@
+"""Decides which pieces may be deleted, on a disk and in the bucket alike.
+
+A cluster deletes only from its own locations, and may not see the others. It keeps:
+
+1. Its newest `keep` checkpoints, and what the newest `keep` restorable steps need of it.
+2. What it contributes to steps that other clusters may still be saving or uploading.
+3. Its last steps with each cluster that is now absent, to which a rollback would return.
+4. Checkpoints off the current history, until the run has saved a later step on all clusters. Those that the latest
+   rollback gave up stay until the next rollback.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+
+from moe_fragment.catalog.identity import Identity
+from moe_fragment.catalog.pieces import Catalog, Kind, Piece
+from moe_fragment.catalog.restore import newest_state
+from moe_fragment.catalog.states import State, find_states
+
+
+@dataclass(frozen=True, kw_only=True)
+class Retention:
+    """What a training cluster knows beyond the catalog."""
+
+    cluster: str
+    identity: Identity
+    """The start that the cluster trains in."""
+    keep: int | None
+    """The number of steps to keep. None keeps all, and frees only redundant copies."""
+    confirmed: int = 0
+    """The newest step that all its participants are known to have saved."""
+    pending: Collection[int] = ()
+    """Further steps that the fleet may have to resume from."""
+
+
+def deletable(catalog: Catalog, policy: Retention) -> list[Piece]:
+    """Return the cluster's checkpoints, and the copies that it stores, that no restore needs."""
+    identity = policy.identity
+    states = _newest_states(catalog, policy)
+    confirmed = max([policy.confirmed, *(state.step for state in states if not state.lacking)])
+    own = [piece for piece in catalog.pieces if piece.has_trunk and piece.cluster == policy.cluster]
+    current = [piece for piece in own if identity.includes(piece.identity, piece.step)]
+    abandoned = [piece for piece in own if not identity.includes(piece.identity, piece.step)]
+    abandoned = [piece for piece in abandoned if piece.step >= confirmed or _is_rolled_back(piece, identity)]
+    kept = [*abandoned, *_kept_checkpoints(current, policy)]
+    # An abandoned history has more steps than the current one if a start could not see it.
+    for state in filter(None, [*states, newest_state(find_states(catalog))]):
+        kept += _needed_by(state)
+    keys = {piece.key for piece in kept}
+    unneeded = [piece for piece in own if piece.key not in keys]
+    unneeded += [
+        piece
+        for piece in catalog.damaged
+        if piece.has_trunk and piece.cluster == policy.cluster and piece.step < confirmed
+    ]
+    if states:
+        copies = [piece for piece in catalog.pieces if piece.host == policy.cluster and piece.key not in keys]
+        unneeded += [piece for piece in copies if _is_obsolete_copy(piece, states[0], policy)]
+    return unneeded
+
+
+def _newest_states(catalog: Catalog, policy: Retention) -> list[State]:
+    """Return the newest `keep` states of the current history, and the newest one that no cluster lacks."""
+    states: list[State] = []
+    steps: set[int] = set()
+    complete_steps: set[int] = set()
+    for state in find_states(catalog, lambda piece: policy.identity.includes(piece.identity, piece.step)):
+        if not state.is_restorable or state.is_unfinished or state.step in complete_steps:
+            continue
+        is_complete = set(state.lacking) <= set(state.unconfirmed)
+        if policy.keep is None or len(steps) < policy.keep or is_complete:
+            states.append(state)
+            steps.add(state.step)
+        if is_complete:
+            complete_steps.add(state.step)
+        if len(complete_steps) == policy.keep:
+            break
+    return states
+
+
+def _needed_by(state: State) -> Iterator[Piece]:
+    yield from state.members.values()
+    for source in state.sources:
+        # A participant whose disk is out of sight has newer copies of the parts that it trains.
+        if not state.unconfirmed or source.parts & ~state.trunk.trained:
+            yield source.piece
+
+
+def _kept_checkpoints(current: list[Piece], policy: Retention) -> Iterator[Piece]:
+    """Yield the checkpoints that the cluster keeps whatever the other clusters have stored."""
+    versions = sorted(
+        current, key=lambda piece: (piece.step, not piece.is_set_aside, piece.identity.number, piece.saved_at)
+    )
+    newest_first = [*reversed({piece.step: piece for piece in versions}.values())]
+    in_place = [piece for piece in newest_first if not piece.is_set_aside]
+    yield from newest_first[: policy.keep]
+    yield from in_place[: policy.keep]
+    for step in (policy.confirmed, *policy.pending, policy.identity.rollback_step or -1):
+        yield from [piece for piece in newest_first if piece.step <= step][:1]
+    for name in in_place[0].absent if in_place else ():
+        # The absent cluster may have died before it had saved the last of these steps.
+        yield from [piece for piece in newest_first if name in piece.participants][:2]
+
+
+def _is_rolled_back(piece: Piece, identity: Identity) -> bool:
+    return piece.identity.rollbacks == identity.rollbacks - 1 or piece.identity.rollbacks > identity.rollbacks
+
+
+def _is_obsolete_copy(piece: Piece, newest: State, policy: Retention) -> bool:
+    """Return whether another cluster's experts have been redistributed, or it has trained on after a handover."""
+    if piece.has_trunk or piece.step > policy.confirmed:
+        return False
+    if piece.cluster not in newest.trunk.clusters:
+        return True
+    return (
+        piece.kind is Kind.HANDOVER
+        and piece.step < policy.confirmed
+        and piece.cluster not in newest.trunk.absent
+    )

@@ -1,0 +1,52 @@
+"""Supplies the experts of a cluster that left before it had saved them. The fleet trained on their initial weights."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from pathlib import Path
+
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM
+
+from moe_fragment.checkpoint.format import CheckpointError, Manifest
+from moe_fragment.export.script_runs import canonical_name, is_script_run
+from moe_fragment.models.initial_experts import InitialExperts
+from moe_fragment.models.meta_init import DeferredInit, DeferredWeights
+from moe_fragment.models.pretrained.loading import Pretrained
+from moe_fragment.schema import load_yaml
+from moe_fragment.settings.model import ModelConfig
+
+
+class UnsavedExperts:
+    """Reads initial expert weights from the `base` model, or else repeats the recipe's seeded initialization."""
+
+    def __init__(self, manifest: Manifest, base: Pretrained | None, cluster_directory: Path) -> None:
+        self._manifest = manifest
+        self._base = base
+        self._directory = cluster_directory
+
+    def read(self, name: str, experts: Sequence[int], shape: Sequence[int]) -> torch.Tensor:
+        """Return the stacked initial values of the parameter `name` for `experts`, each of `shape`."""
+        if "lora_" in name:  # an untrained adapter changes nothing
+            return torch.zeros(len(experts), *shape)
+        return self._initial.read(canonical_name(name), experts)
+
+    @cached_property
+    def _initial(self) -> InitialExperts:
+        if self._base is not None:
+            weights = self._base.open_weights()
+            return InitialExperts(weights.model, weights, is_pretrained=True, keep=False)
+        if self._manifest.model.get("_name_or_path") or is_script_run(self._directory):
+            raise CheckpointError(
+                f"cluster {' and '.join(self._manifest.absent)} never saved its experts, and their initial weights "
+                "are not available. Pass the model that training started from with --base, or resume the run with "
+                "all clusters"
+            )
+        settings = ModelConfig.model_validate(load_yaml(self._directory / "recipe.yaml").get("model", {}))
+        with torch.random.fork_rng(devices=[]):
+            torch.manual_seed(settings.seed)
+            with DeferredInit() as deferred:
+                config = AutoConfig.for_model(**self._manifest.model)
+                model = AutoModelForCausalLM.from_config(config, dtype=torch.float32)
+        return InitialExperts(model, DeferredWeights(model, deferred), is_pretrained=False)
