@@ -14,7 +14,7 @@ ARG TORCH=torch==2.13.0
 COPY constraints.txt /tmp/constraints.txt
 RUN pip install --constraint /tmp/constraints.txt "$TORCH"
 
-ARG EXTRAS=s3
+ARG EXTRAS=s3,gcs,azure
 COPY . /tmp/source
 RUN pip install --constraint /tmp/constraints.txt "$TORCH" "/tmp/source[$EXTRAS]" \
     && rm -rf /tmp/source

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from moe_fragment.coordination import SECRET
+from moe_fragment.coordination.object_store.drivers import storage_extras
 from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
 from moe_fragment.settings.data import BYTES, path_exists
 from moe_fragment.settings.fleet import FleetConfig
@@ -26,6 +27,15 @@ EXIT_S = 5
 """Time beyond the grace period for `join` itself to exit."""
 _S3_KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _S3_OPTIONS = ("AWS_SESSION_TOKEN", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_DEFAULT_REGION")
+_AZURE_OPTIONS = (
+    "AZURE_STORAGE_CONNECTION_STRING",
+    "AZURE_STORAGE_ACCOUNT_NAME",
+    "AZURE_STORAGE_ACCOUNT_KEY",
+    "AZURE_STORAGE_SAS_TOKEN",
+    "AZURE_STORAGE_TENANT_ID",
+    "AZURE_STORAGE_CLIENT_ID",
+    "AZURE_STORAGE_CLIENT_SECRET",
+)
 
 
 @dataclass(frozen=True)
@@ -83,6 +93,8 @@ class Deployment:
         if "s3" in self.extras:
             required += _S3_KEYS
             optional = [*_S3_OPTIONS, *optional]
+        if "azure" in self.extras:
+            optional = [*_AZURE_OPTIONS, *optional]
         if "wandb" in self.extras:
             required.append("WANDB_API_KEY")
         return [*required, *(name for name in optional if os.environ.get(name))]
@@ -92,12 +104,11 @@ class Deployment:
         """The optional dependencies of the package that the run needs."""
         train = self.config.train
         used = {
-            "s3": "s3://" in self.recipe or "s3a://" in self.recipe,
             "tensorboard": train.tensorboard,
             "wandb": train.trackers.wandb is not None,
             "prometheus": train.trackers.prometheus is not None,
         }
-        return [name for name, is_used in used.items() if is_used]
+        return storage_extras(self.recipe) + [name for name, is_used in used.items() if is_used]
 
     def join_arguments(self, cluster: Cluster, out: str | None = None) -> list[str]:
         """Return the arguments that follow `moe-fragment join RECIPE`. `out` replaces the recipe's field."""

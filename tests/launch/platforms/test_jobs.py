@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import tarfile
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -91,6 +92,24 @@ def test_platform_option_turns_hosts_into_nodes():
     resources = task()["resources"]
     assert (resources["infra"], resources["accelerators"]) == ("aws/us-east-1", "H100:4")
     assert (resources["ports"], task("bob")["resources"]["ports"]) == (["30000-30001"], ["29410-29411"])
+
+
+@pytest.mark.parametrize(
+    ("overrides", "extras"),
+    [
+        (["train.remote_storage=gs://bucket/runs"], "gcs"),
+        (["train.remote_storage=abfs://container/runs"], "azure"),
+        ([*BUCKET, "train.remote_storage=az://container/runs"], "azure,s3"),
+    ],
+)
+def test_jobs_install_the_drivers_of_their_buckets(monkeypatch, overrides, extras):
+    monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", "dummy")
+    outcome = write(*overrides, platform="skypilot")
+    assert f"'.[{extras}]'" in task()["setup"]
+    assert ("AZURE_STORAGE_CONNECTION_STRING" in outcome["secrets"]) == ("azure" in extras)
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    in_image = re.search(r"ARG EXTRAS=(.*)", (ROOT / "Dockerfile").read_text())[1]
+    assert set(extras.split(",")) <= set(declared) & set(in_image.split(","))
 
 
 def test_cluster_without_a_platform_gets_a_join_command():
