@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, ClassVar
+from unittest import mock
 
 import fsspec
 import numpy as np
@@ -330,3 +331,12 @@ def test_missing_credentials_error_has_a_hint(server: S3, monkeypatch: pytest.Mo
     monkeypatch.delenv("AWS_ACCESS_KEY_ID")
     with pytest.raises(StoreError, match="there are no credentials for S3; run `aws configure`"):
         open_store(f"s3://{BUCKET}/x")
+
+
+@pytest.mark.parametrize(("scheme", "extra"), [("gs", "gcs"), ("abfs", "azure")])
+def test_missing_driver_error_names_the_extra(scheme: str, extra: str) -> None:
+    with (
+        mock.patch("fsspec.core.url_to_fs", side_effect=ImportError("no driver")),
+        pytest.raises(StoreError, match=rf"pip install 'moe_fragment\[{extra}\]'"),
+    ):
+        open_store(f"{scheme}://{BUCKET}/x")
