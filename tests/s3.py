@@ -18,6 +18,11 @@ from typing import Any
 BUCKET = "fleets"
 ACCESS_KEY, SECRET_KEY = "nobody", "nothing"
 _LISTED = re.compile(rb"<Contents>.*?<Key>(.*?)</Key>.*?</Contents>", re.DOTALL)
+_STATUSES = {
+    "ExpiredToken": "400 Bad Request",
+    "TooManyRequests": "429 Too Many Requests",
+    "SlowDown": "503 Service Unavailable",
+}
 _SHUT = b"<Error><Code>ServiceUnavailable</Code><Message>Please try again.</Message></Error>"
 
 
@@ -65,7 +70,7 @@ class S3:
             self.refused += 1
             environ["wsgi.input"].read(int(environ.get("CONTENT_LENGTH") or 0))
             error = f"<Error><Code>{code}</Code><Message>Refused.</Message></Error>"
-            status = "400 Bad Request" if code == "ExpiredToken" else "403 Forbidden"
+            status = _STATUSES.get(code, "403 Forbidden")
             if code == "AccessDenied" and environ.get("QUERY_STRING") == "delete":  # reported per key
                 status, error = "200 OK", f"<DeleteResult>{error}</DeleteResult>"
             start(status, [("Content-Type", "application/xml")])
@@ -104,6 +109,28 @@ class S3:
         self._server.shutdown()
         self._thread.join()
         self._server.server_close()
+
+
+def limit_writes_per_key() -> Callable[[dict[str, Any]], str | None]:
+    """Return an `error_for` that allows one write or deletion per second and key, after Cloudflare R2's limit.
+
+    The second starts at the first repeated write, so that a slow machine meets the limit too.
+    """
+    written: set[str] = set()
+    refused_at_s: dict[str, float] = {}
+
+    def error_for(request: dict[str, Any]) -> str | None:
+        if request["REQUEST_METHOD"] not in ("PUT", "DELETE"):
+            return None
+        key = request["PATH_INFO"]
+        now_s = time.monotonic()
+        if key in written and now_s - refused_at_s.setdefault(key, now_s) < 1.0:
+            return "TooManyRequests"
+        written.add(key)
+        refused_at_s.pop(key, None)
+        return None
+
+    return error_for
 
 
 def client_environment(url: str) -> dict[str, str]:

@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.coordination.connect import is_fleet_training
@@ -56,6 +57,8 @@ class LeaderElection:
         clusters: the number of clusters in the fleet, or 0 for an observer that never becomes leader.
         heartbeat_timeout_s: how long a process may be silent before it is considered lost.
         refusal_timeout_s: how long the store may refuse a request before this transport fails.
+        startup_timeout_s: how long an outage may last before this transport fails, until `finish_startup` is called.
+            By default, an observer waits for 15 s, and any other process without a limit.
 
     Raises:
         FleetError: the store cannot be used.
@@ -70,16 +73,21 @@ class LeaderElection:
         clusters: int,
         heartbeat_timeout_s: float,
         refusal_timeout_s: float = REFUSAL_TIMEOUT_S,
+        startup_timeout_s: float | None = None,
     ) -> None:
         self.address, self.answer_s = address, heartbeat_timeout_s
         self._clusters = clusters
+        if startup_timeout_s is None:
+            startup_timeout_s = math.inf if clusters else _QUERY_TIMEOUT_S
         try:
-            self._client = StoreClient(address, fleet_secret(), refusal_timeout_s)
+            self._client = StoreClient(
+                address, fleet_secret(), refusal_timeout_s, outage_timeout_s=startup_timeout_s
+            )
             if clusters:  # this host's credentials may differ from those that the launcher checked
                 self._client.check_access()
             else:
                 self._client.names(_TERMS)
-        except StoreError as error:
+        except (StoreError, ConnectionError) as error:
             raise FleetError(f"fabric.object_store: {error}") from None
         self.endpoint = StoreEndpoint(self._client, heartbeat_timeout_s)
         self._first_tried_s: dict[int, float] = {}
@@ -91,9 +99,13 @@ class LeaderElection:
     def failure(self) -> str:
         """The error that made this process give up on the object store, or an empty string.
 
-        The process stops retrying when the store has denied its requests for too long.
+        The process stops retrying when the store has denied its requests for too long, or is unavailable at startup.
         """
         return self._client.failure
+
+    def finish_startup(self) -> None:
+        """Retry requests throughout any later outage. The fleet's timeouts limit the waits of a member."""
+        self._client.outage_timeout_s = math.inf
 
     def now(self) -> float:
         """Return the time in seconds on the monotonic clock used for heartbeat timeouts.
@@ -206,17 +218,25 @@ def _closing(client: StoreClient) -> Iterator[StoreClient]:
         client.close()
 
 
-def check_store(address: str) -> None:
+def check_store(
+    address: str, timeout_s: float = _STORE_TIMEOUT_S, report: Callable[[str], object] = log.warning
+) -> None:
     """Check before launch that the object-store folder at `address` can carry a fleet's messages.
 
+    An outage is waited out for `timeout_s`, with progress messages to `report`.
+
     Raises:
-        ConfigError: the store is inaccessible, does not respond, or lacks atomic create-if-absent.
+        ConfigError: the store does not exist, denies access, or lacks atomic create-if-absent.
+        FleetError: the store is unavailable. A later attempt may succeed.
     """
     try:
-        with _closing(StoreClient(address, fleet_secret())) as client:
-            client.check_access()
-    except (StoreError, ConnectionError) as error:
+        StoreClient(address, fleet_secret(), outage_timeout_s=timeout_s, report=report).check_access()
+    except StoreError as error:
         raise ConfigError(f"fabric.object_store: {error}") from None
+    except ConnectionError as error:
+        raise FleetError(
+            f"fabric.object_store: {error}; check the address and this host's network, or try again later"
+        ) from None
 
 
 def clear_store(address: str) -> None:
@@ -231,11 +251,13 @@ def clear_store(address: str) -> None:
 def is_fleet_training_in_store(address: str, heartbeat_timeout_s: float) -> bool:
     """Return whether a running fleet uses the object-store folder at `address`, so that a cluster can rejoin it.
 
-    Raises `FleetError` if the fleet's coordinator does not respond.
+    Raises `FleetError` if the store or the fleet's coordinator does not respond.
     """
     election = LeaderElection(address, clusters=0, heartbeat_timeout_s=heartbeat_timeout_s)
     try:
         return election.has_leader and is_fleet_training(election, _QUERY_TIMEOUT_S)
+    except ConnectionError as error:
+        raise FleetError(f"fabric.object_store: {error}") from None
     finally:
         election.close()
 

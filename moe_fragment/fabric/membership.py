@@ -91,6 +91,7 @@ class Membership:
                 clusters=len(names),
                 heartbeat_timeout_s=config.heartbeat_timeout_s,
                 refusal_timeout_s=config.quorum_timeout_s,
+                startup_timeout_s=config.join_timeout_s,
             )
             source, advertised = self._election.endpoint, self._election.endpoint.address
         else:
@@ -119,6 +120,8 @@ class Membership:
             self._listener.close()
             self.close()
             raise
+        if self._election is not None:
+            self._election.finish_startup()
 
     def connect(self, quorum: Quorum) -> dict[int, dict[int, Link]]:
         """Open links to the other clusters in `quorum`, the group of clusters that will train together.

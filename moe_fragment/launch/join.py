@@ -82,9 +82,10 @@ def join(
 
     Raises:
         ConfigError: the config, hosts, run directory or object store are unusable, or the cluster is already running.
-        FleetError: the coordinator does not respond.
+        FleetError: the coordinator or the object store does not respond.
         LaunchError: the cluster failed and is not restarted, or it exceeded the grace period.
-        ClusterLeftError: on SkyPilot or Kubernetes, the cluster left before the run was complete.
+        ClusterLeftError: on SkyPilot or Kubernetes, the cluster left before the run was complete, or the object store
+            does not respond.
         KeyboardInterrupt: the cluster left after Ctrl-C, or a second signal arrived.
     """
     config = load_config(recipe_path, overrides)
@@ -148,7 +149,9 @@ def _supervise(
     """Check this host, then run the cluster's ranks with `arguments` until they have finished or left."""
     cluster, directory = spec.name, config.run_directory / spec.name
     check_cluster_list(config)
-    wait_for_previous_fleet(config, cluster, address, (lambda _: None) if quiet else write_log)
+    report: Callable[[str], object] = (lambda _: None) if quiet else write_log
+    _wait_for_store(config, spec, report)
+    wait_for_previous_fleet(config, cluster, address, report)
     if spec.is_on_platform:
         wait_for_unlock(directory)
     RunLock(directory).release()  # fail now if it is already running, before writing to its log
@@ -180,6 +183,7 @@ def _supervise(
             while supervisor.run(start_cluster, shutdown):
                 mark_not_training(directory)
                 supervisor.wait_for_fleet_exit()
+                _wait_for_store(config, spec, progress.note if progress else report)
         except ConfigError:
             if had_recipe_file and not recipe_path.exists():
                 # Not bad input: a remote launch keeps the recipe in the run directory, and rewrites it when it retries.
@@ -197,6 +201,18 @@ def _supervise(
                 raise ClusterLeftError(f"cluster {cluster} left before the run was complete; {saved}")
         elif shutdown.number == signal.SIGINT:
             raise KeyboardInterrupt
+
+
+def _wait_for_store(config: FleetConfig, spec: Cluster, report: Callable[[str], object]) -> None:
+    """Check the fleet's object store, if it has one, and wait out an outage for up to `fabric.join_timeout`."""
+    if config.object_store_path is None:
+        return
+    try:
+        check_store(config.object_store_path, config.fabric.join_timeout_s, report)
+    except FleetError as error:
+        if spec.is_on_platform:
+            raise ClusterLeftError(f"{error}; this job restarts") from None
+        raise
 
 
 class _ClusterSupervisor:
@@ -247,9 +263,7 @@ class _ClusterSupervisor:
         """
         config, name = self._config, self._cluster
         shutdown.install()
-        if is_store(self._address):
-            check_store(self._address)
-        else:
+        if not is_store(self._address):
             if self._progress is not None:
                 self._progress.wait(f"connecting to the coordinator at {self._address}")
             is_fleet_training(self._address, config.fabric.exchange_timeout_s)  # raises if unreachable

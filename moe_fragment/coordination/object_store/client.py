@@ -7,6 +7,7 @@ forge a message, or to substitute one object for another.
 from __future__ import annotations
 
 import logging
+import math
 import secrets
 import threading
 import time
@@ -28,25 +29,39 @@ _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.2, 5.0
 _REFUSALS = (StoreError, PermissionError, NotADirectoryError, FileNotFoundError)
 """Errors that last until somebody intervenes, for example by renewing the credentials."""
 REFUSAL_TIMEOUT_S = 600.0
+_REPORT_S = 30.0
+"""The interval between progress messages while a request waits for `outage_timeout_s`."""
 T = TypeVar("T")
 
 
 class ClosedError(ConnectionError):
-    """Raised when a request is abandoned because the client was closed or the store denied access for too long."""
+    """Raised when a request is abandoned because the client was closed or has given up on the store."""
 
 
 class StoreClient:
     """Thread-safe access to the fleet's folder at `address`.
 
-    Requests are retried throughout an outage. If the store keeps denying one (because credentials expired, for example)
-    for `refusal_timeout_s`, the client gives up: it sets `failure`, and all requests raise `ClosedError`.
+    A request is retried for `outage_timeout_s` during an outage, and for `refusal_timeout_s` if the store denies it
+    (because credentials expired, for example). The client then gives up: it sets `failure`, and all requests raise
+    `ClosedError`. `report` receives the messages about retries.
 
     Raises:
         StoreError: the store does not exist, or denies the first request.
     """
 
-    def __init__(self, address: str, secret: str, refusal_timeout_s: float = REFUSAL_TIMEOUT_S) -> None:
+    def __init__(
+        self,
+        address: str,
+        secret: str,
+        refusal_timeout_s: float = REFUSAL_TIMEOUT_S,
+        *,
+        outage_timeout_s: float = math.inf,
+        report: Callable[[str], object] = log.warning,
+    ) -> None:
         self.address = address.rstrip("/")
+        self.outage_timeout_s = outage_timeout_s
+        self._report = report
+        self._reported_at_s = -math.inf
         self.failure = ""
         """Why the client has given up on the store; empty if it has not."""
         self._refusal_timeout_s = refusal_timeout_s
@@ -140,6 +155,7 @@ class StoreClient:
     def _retry(self, request: Callable[[], T]) -> T:
         wait_s = _FIRST_WAIT_S
         refused_at_s: float | None = None
+        first_began_s = time.monotonic()
         while not self.failure:
             began_s = time.monotonic()
             try:
@@ -149,7 +165,10 @@ class StoreClient:
                     refused_at_s = refused_at_s or time.monotonic()
                     self._check_refusal(error, time.monotonic() - refused_at_s)
                 self._record_failure(began_s, error)
-                if self._closed.wait(wait_s) and not self.failure:
+                waited_s = time.monotonic() - first_began_s
+                self._check_outage(error, waited_s)
+                remaining_s = max(0.0, self.outage_timeout_s - waited_s)
+                if self._closed.wait(min(wait_s, remaining_s)) and not self.failure:
                     raise ClosedError(
                         f"object store {self.address} does not answer: {_describe(error)}"
                     ) from None
@@ -175,14 +194,32 @@ class StoreClient:
             )
             self._closed.set()
 
+    def _check_outage(self, error: Exception, waited_s: float) -> None:
+        """Report on a request that has been failing for `waited_s` seconds, and give up at `outage_timeout_s`."""
+        timeout_s = self.outage_timeout_s
+        if math.isinf(timeout_s) or self._closed.is_set():
+            return
+        if waited_s >= timeout_s:
+            self.failure = (
+                f"{self.address} has been unavailable for {format_duration(timeout_s)}: {_describe(error)}"
+            )
+            self._closed.set()
+        elif time.monotonic() - self._reported_at_s >= _REPORT_S:
+            self._reported_at_s = time.monotonic()
+            self._report(
+                f"waiting for object store {self.address} ({format_duration(waited_s)} of "
+                f"{format_duration(timeout_s)}): {_describe(error)}"
+            )
+
     def _record_failure(self, began_s: float, error: Exception) -> None:
         with self._lock:
             if self._outage_start_s is not None:
                 return
             self._outage_start_s = began_s
+            self._reported_at_s = time.monotonic()
         if not self._closed.is_set():
-            log.warning(
-                "a request to object store %s failed and will be retried: %s", self.address, _describe(error)
+            self._report(
+                f"a request to object store {self.address} failed and will be retried: {_describe(error)}"
             )
 
     def _record_success(self) -> None:
