@@ -13,10 +13,12 @@ import pytest
 
 from moe_fragment.coordination import FleetError, LeaderElection, check_store, clear_store
 from moe_fragment.coordination.object_store import StoreClient
+from moe_fragment.remote_storage.bucket import Bucket, OutageError
+from moe_fragment.remote_storage.index import ClusterIndex
 from moe_fragment.schema import ConfigError
 from tests.coordination.test_object_store import gateway
 from tests.patience import scale_timeout
-from tests.s3 import BUCKET, S3, s3
+from tests.s3 import BUCKET, S3, limit_writes_per_key, s3
 
 pytestmark = pytest.mark.slow
 
@@ -146,3 +148,24 @@ def test_checksums_are_sent_only_on_request(
     monkeypatch.setenv("AWS_REQUEST_CHECKSUM_CALCULATION", "when_supported")
     with pytest.raises(ConfigError, match="cannot write objects"):
         check_store(address)
+
+
+def test_repeated_writes_survive_a_rate_limit_per_key(server: S3, address: str) -> None:
+    """The uploader repeats no single request, and rewrites both copies of its index."""
+    server.error_for = limit_writes_per_key()
+    bucket = Bucket(address, patience_s=0.0)
+    for updated_at in (1.0, 2.0):
+        index = ClusterIndex(run=bucket.run, cluster="ada", attempt=1, updated_at=updated_at)
+        bucket.write_index(index)
+        assert bucket.read_index("ada") == index
+    assert server.refused >= 2
+
+
+def test_lasting_rate_limit_is_an_outage(server: S3, address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("moe_fragment.coordination.object_store.s3._THROTTLED_WAITS_S", (0.0, 0.0))
+    server.error_for = lambda _: "TooManyRequests" if server.refused < 8 else None
+    with pytest.raises(OutageError, match="TooManyRequests"):
+        Bucket(address, patience_s=0.0).write("a/1", b"one")
+    client = StoreClient(address, "secret")
+    client.write("a/1", b"other")
+    assert client.read("a/1") == b"other"

@@ -12,7 +12,7 @@ from moe_fragment.doctor.checks import storage
 from moe_fragment.doctor.context import CheckContext
 from moe_fragment.remote_storage.bucket import Bucket
 from moe_fragment.remote_storage.index import ClusterIndex
-from tests.s3 import BUCKET, s3
+from tests.s3 import BUCKET, limit_writes_per_key, s3
 from tests.train.runs import load
 
 FIELDS = pytest.mark.parametrize("field", ["train.remote_storage", "fabric.object_store"])
@@ -84,3 +84,12 @@ def test_only_the_first_host_of_a_cluster_needs_remote_storage(bed, server):
     bed.patch.setattr(CheckContext, "host_index", lambda *_: 1)
     assert findings(configure(bed, "train.remote_storage", "s3://absent/runs"), clusters=["ada"]) == []
     assert not server.requests
+
+
+@pytest.mark.slow
+@FIELDS
+def test_one_write_per_second_and_key(bed, server, field):
+    server.error_for = limit_writes_per_key()
+    assert findings(configure(bed, field)) == []
+    assert server.refused
+    assert boto3.client("s3").list_objects_v2(Bucket=BUCKET)["KeyCount"] == 0

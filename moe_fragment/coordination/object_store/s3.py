@@ -6,10 +6,12 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
 from typing import Any
 
+from moe_fragment.coordination.object_store.errors import http_status, is_denial
 from moe_fragment.coordination.object_store.store import StoreError
 
 _CONNECTIONS = 32
@@ -17,6 +19,8 @@ _TIMEOUT_S = 20.0
 """The connect and read timeout of an S3 request."""
 _RELOAD_S = 5.0
 """The minimum interval between two lookups of the credentials while requests are refused."""
+_THROTTLED_WAITS_S = (1.0, 2.0)
+"""The delays before repeating a write after HTTP 429. Cloudflare R2 allows one write per second to each key."""
 _CHECKSUM_DEFAULTS = {
     name: (name, f"AWS_{name.upper()}", "when_required", None)
     for name in ("request_checksum_calculation", "response_checksum_validation")
@@ -77,14 +81,12 @@ class S3Store:
 
     def write(self, name: str, data: bytes | bytearray) -> None:
         with self._translate_errors():
-            self._client.put_object(Bucket=self._bucket, Key=self._prefix + name, Body=data)
+            self._modify(self._client.put_object, name, Body=data)
 
     def create(self, name: str, data: bytes | bytearray) -> bool:
         with self._translate_errors():
             try:
-                self._client.put_object(
-                    Bucket=self._bucket, Key=self._prefix + name, Body=data, IfNoneMatch="*"
-                )
+                self._modify(self._client.put_object, name, Body=data, IfNoneMatch="*")
             except Exception as error:
                 if _code(error) in _ALREADY_EXISTS:
                     return False
@@ -94,7 +96,7 @@ class S3Store:
     def remove(self, names: Sequence[str]) -> None:
         with self._translate_errors():
             for name in names:
-                self._client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
+                self._modify(self._client.delete_object, name)
 
     def clear(self, folder: str) -> None:
         # Bulk deletion requires a checksum that several services reject, and reports refusals inside HTTP 200.
@@ -112,6 +114,17 @@ class S3Store:
         else:  # executors accept no work in atexit handlers
             self.remove(names)
 
+    def _modify(self, request: Callable[..., object], name: str, **arguments: object) -> None:
+        """Write or delete an object. Wait out a rate limit on its key, which callers would take for an outage."""
+        for wait_s in (*_THROTTLED_WAITS_S, None):
+            try:
+                request(Bucket=self._bucket, Key=self._prefix + name, **arguments)
+                return
+            except Exception as error:
+                if wait_s is None or http_status(error) != HTTPStatus.TOO_MANY_REQUESTS:
+                    raise
+                time.sleep(wait_s)
+
     @contextlib.contextmanager
     def _translate_errors(self) -> Iterator[None]:
         """Raise StoreError for permanent failures such as denied access, and ConnectionError for all others."""
@@ -127,8 +140,7 @@ class S3Store:
         except (
             Exception
         ) as error:  # botocore does not wrap all of urllib3's errors, such as TLS errors in a body
-            status = _response(error).get("ResponseMetadata", {}).get("HTTPStatusCode")
-            if _code(error) not in _PERMANENT_ERRORS and status not in (401, 403):
+            if _code(error) not in _PERMANENT_ERRORS and not is_denial(error):
                 raise ConnectionError(str(error)) from None
             self._reload_credentials()
             raise StoreError(f"s3://{self._bucket}: {_PERMANENT_ERRORS.get(_code(error), error)}") from None

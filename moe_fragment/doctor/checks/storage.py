@@ -12,7 +12,14 @@ from moe_fragment.remote_storage.bucket import Bucket, OutageError, RemoteStorag
 from moe_fragment.remote_storage.restore import can_start_offline
 
 _FIX_ACCESS = "correct the address, or this host's credentials and secret"
-_FIX_OUTAGE = "check the address, AWS_ENDPOINT_URL, and that this host may connect to the store"
+_FIX_OUTAGE = (
+    "check the address, the endpoint (AWS_ENDPOINT_URL for S3), and that this host may connect to the store"
+)
+
+
+def _patience_s(context: CheckContext) -> float:
+    """Return how long to retry a request, so that a single failure is not reported as an outage."""
+    return min(1.0, context.timeout_s / 4)
 
 
 @check()
@@ -25,7 +32,7 @@ def remote_storage(context: CheckContext) -> Iterator[Finding]:
     if not names:
         return
     try:
-        bucket = Bucket(address, patience_s=min(1.0, context.timeout_s / 4))
+        bucket = Bucket(address, patience_s=_patience_s(context))
         bucket.check_access(names[0])
         bucket.check_layout()
         bucket.read_indexes()
@@ -46,8 +53,7 @@ def object_store(context: CheckContext) -> Iterator[Finding]:
     ):
         return
     try:
-        client = StoreClient(address, "")
-        client.close()  # reports an outage instead of retrying
+        client = StoreClient(address, "", outage_timeout_s=_patience_s(context), report=lambda _: None)
         client.check_access()
     except StoreError as failure:
         yield error(f"fabric.object_store: {failure}", _FIX_ACCESS)
