@@ -13,7 +13,7 @@ PIECES ?= $(shell $(PYTHON) -m tests.pieces)
 # Further arguments for pytest.
 ARGS ?=
 DOCS_PORT ?= 8000
-# Installs SeaweedFS: micromamba, mamba or conda.
+# Installs the storage servers for tests: micromamba, mamba or conda.
 CONDA ?= micromamba
 
 READY := $(VENV)/.ready
@@ -30,6 +30,9 @@ INSTALL := $(if $(filter uv,$(INSTALLER)),$(UV),$(PIP))
 PYTEST := $(VENV)/bin/python -m pytest --dist loadgroup --no-loadscope-reorder --durations=20
 WORKERS ?= 2
 BUILD_DOCS := zensical build --clean --strict
+CONDA_CREATE := $(CONDA) create --yes --quiet --override-channels -c conda-forge
+REQUIRE_CONDA = @command -v $(CONDA) > /dev/null || \
+	{ echo "make: $(CONDA) is not installed; add CONDA=conda, or put $(@F) on PATH" >&2; exit 1; }
 # An interrupted pip leaves packages that count as installed but lack their commands.
 FORGET_UNFINISHED := @for each in $(VENV)/lib/python3*/site-packages/*.dist-info; do \
 	[ -e "$$each/INSTALLER" ] || rm -rf "$$each"; done
@@ -38,7 +41,7 @@ export PATH := $(abspath $(VENV))/bin:$(PATH)
 # Containers often set this variable, which makes every process recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup seaweedfs demo notebooks docs docs-serve test test-all check pytest format lock clean
+.PHONY: help setup seaweedfs emulators demo notebooks docs docs-serve test test-all check pytest format lock clean
 .DEFAULT_GOAL := help
 
 help:
@@ -47,6 +50,7 @@ help:
 	@echo "make test-all   run the checks and every test; PIECES='...' selects from: $(PIECES)"
 	@echo "make setup      create $(VENV) with everything that development needs in it"
 	@echo "make seaweedfs  install an S3 server from conda-forge into $(VENV); without it, test-all skips its tests"
+	@echo "make emulators  likewise for the emulators of Azure Blob Storage (from npm) and Google Cloud Storage"
 	@echo "make notebooks  set up, then open JupyterLab on the notebooks"
 	@echo "make check      ruff, mypy, import-linter, codespell, and a strict build of the manual"
 	@echo "make docs       regenerate the reference pages and build the manual into site/"
@@ -80,10 +84,24 @@ $(REFERENCE): $(WHOLE)
 seaweedfs: $(VENV)/bin/weed
 
 $(VENV)/bin/weed: | $(READY)
-	@command -v $(CONDA) > /dev/null || \
-		{ echo "make: $(CONDA) is not installed; say make seaweedfs CONDA=conda, or put weed on PATH" >&2; exit 1; }
-	$(CONDA) create --yes --quiet --prefix $(abspath $(VENV))/seaweedfs --override-channels -c conda-forge seaweedfs=4.18
+	$(REQUIRE_CONDA)
+	$(CONDA_CREATE) --prefix $(abspath $(VENV))/seaweedfs seaweedfs=4.18
 	ln -sf ../seaweedfs/bin/weed $@
+
+emulators: $(VENV)/bin/azurite-blob $(VENV)/bin/gcp-storage-emulator
+
+# Azurite needs a newer Node.js than many distributions have, so a wrapper starts it with its own.
+$(VENV)/bin/azurite-blob: AZURITE := $(abspath $(VENV))/azurite
+$(VENV)/bin/azurite-blob: | $(READY)
+	$(REQUIRE_CONDA)
+	$(CONDA_CREATE) --prefix $(AZURITE) 'nodejs>=22'
+	PATH="$(AZURITE)/bin:$$PATH" npm install --global --prefix $(AZURITE) --ignore-scripts --no-audit --no-fund \
+		--loglevel error azurite@3.37.0
+	printf '#!/bin/sh\nexec $(AZURITE)/bin/node $(AZURITE)/bin/azurite-blob "$$@"\n' > $@
+	chmod +x $@
+
+$(VENV)/bin/gcp-storage-emulator: | $(READY)
+	$(PIP) 'gcp-storage-emulator==2026.7.19'
 
 # The demo exits with make, even if make is killed, so that it cannot block the next run.
 demo: $(READY)

@@ -21,6 +21,8 @@ from tests.warm import warm
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("DS_ACCELERATOR", "cpu")
 os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+os.environ["NO_GCE_CHECK"] = "true"
+os.environ["GCSFS_NO_TELEMETRY"] = "true"
 
 # No time limits: the first example pays for lazy imports, and the machine may be busy with a fleet.
 hypothesis.settings.register_profile(
