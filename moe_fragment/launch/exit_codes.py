@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from http import HTTPStatus
 
+from moe_fragment.coordination.object_store.errors import is_outage
 from moe_fragment.launch.restart_policy import BAD_INPUT
 
 
 def input_error_code(error: BaseException) -> int:
     """Return the exit code for a rank that failed to load its input with `error`.
 
-    The code is 1 for a network or Hugging Face Hub outage, which a restart may fix, and otherwise 2 (invalid input).
+    The code is 1 for a network, bucket or Hub outage, which a restart may fix, and otherwise 2 (invalid input).
     """
     from huggingface_hub.errors import HfHubHTTPError, XetDownloadError
     from huggingface_hub.utils import httpx
@@ -25,6 +26,6 @@ def input_error_code(error: BaseException) -> int:
             is_busy = cause.response.status_code in (HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_REQUESTS)
             if is_busy or cause.response.is_server_error:
                 return 1
-        elif isinstance(cause, (httpx.TransportError, XetDownloadError, ConnectionError, TimeoutError)):
+        elif isinstance(cause, (httpx.TransportError, XetDownloadError)) or is_outage(cause):
             return 1
     return BAD_INPUT

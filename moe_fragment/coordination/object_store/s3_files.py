@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from http import HTTPStatus
 from importlib.util import find_spec
 from typing import Any
 
 import fsspec
+
+from moe_fragment.coordination.object_store.errors import http_status
 
 
 def register_s3() -> None:
@@ -53,11 +56,19 @@ class S3Files(fsspec.AbstractFileSystem):
         bucket, key = self._split(path)
         if key:
             with suppress(FileNotFoundError), self._as_os_errors():
-                head = self._client.head_object(Bucket=bucket, Key=key)
+                head = self._head(bucket, key)
                 return _file(bucket, key, head["ContentLength"], head["ETag"])
             if not self.ls(path):
                 raise FileNotFoundError(f"s3://{bucket}/{key} does not exist")
         return _directory(bucket, key)
+
+    def exists(self, path: str, **_: Any) -> bool:
+        # The base class reports every error, such as an outage, as a missing file.
+        try:
+            self.info(path)
+        except FileNotFoundError:
+            return False
+        return True
 
     def cat_file(self, path: str, start: int | None = None, end: int | None = None, **_: Any) -> bytes:
         bucket, key = self._split(path)
@@ -69,6 +80,15 @@ class S3Files(fsspec.AbstractFileSystem):
             response = self._client.get_object(Bucket=bucket, Key=key, Range=f"bytes={start}-{end - 1}")
             return bytes(response["Body"].read())
 
+    def _head(self, bucket: str, key: str) -> Any:
+        try:
+            return self._client.head_object(Bucket=bucket, Key=key)
+        except self._client.exceptions.ClientError as error:
+            if http_status(error) in (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN):
+                # A response to HEAD has no body. A GET fails with the reason, such as an expired token.
+                self._client.get_object(Bucket=bucket, Key=key, Range="bytes=0-0")["Body"].close()
+            raise
+
     def _split(self, path: str) -> tuple[str, str]:
         bucket, _, key = self._strip_protocol(path).partition("/")
         return bucket, key
@@ -79,7 +99,7 @@ class S3Files(fsspec.AbstractFileSystem):
             yield
         except self._client.exceptions.ClientError as error:
             status = error.response["ResponseMetadata"]["HTTPStatusCode"]
-            raise {403: PermissionError, 404: FileNotFoundError}.get(status, OSError)(str(error)) from None
+            raise {403: PermissionError, 404: FileNotFoundError}.get(status, OSError)(str(error)) from error
 
 
 def _file(bucket: str, key: str, size_bytes: int, etag: str) -> dict[str, Any]:

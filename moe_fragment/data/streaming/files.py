@@ -17,14 +17,17 @@ from collections.abc import Collection, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from http import HTTPStatus
 from pathlib import Path
 from typing import IO
 
+import fsspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 from datasets import BuilderConfig, DatasetBuilder, load_dataset_builder
 from datasets.utils.file_utils import is_local_path, xgetsize, xopen
 
+from moe_fragment.coordination.object_store.errors import http_status, is_outage
 from moe_fragment.data.corpus import TEXT, stable_hash
 from moe_fragment.data.formats import (
     arrow_kinds,
@@ -36,7 +39,7 @@ from moe_fragment.data.formats import (
 )
 from moe_fragment.data.plain_text import NotText, TextFile, file_ending, unpacked
 from moe_fragment.data.rows import detect_format
-from moe_fragment.data.streaming.listing import list_bucket
+from moe_fragment.data.streaming.listing import LISTING_THREADS, is_remote, list_bucket
 from moe_fragment.data.text_source import directory_files, error_reason, loading_options, without_credentials
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import FILE_FORMATS, DomainConfig
@@ -44,11 +47,10 @@ from moe_fragment.settings.data import FILE_FORMATS, DomainConfig
 log = logging.getLogger(__name__)
 
 _BATCH_ROWS = 128
-_LISTING_THREADS = 16  # The size of a remote file that no glob has listed takes one round trip.
 _BUFFER_BYTES = 1 << 20
 _FIRST_DELAY_S, _MAX_DELAY_S, _RETRY_S = 1.0, 30.0, 600.0
 # File systems share no base class for transient errors, and the HTTP one reports an outage as FileNotFoundError.
-_PERMANENT_ERRORS = (ValueError, TypeError, LookupError, ImportError, NotImplementedError, PermissionError)
+_PERMANENT_ERRORS = (ValueError, TypeError, LookupError, ImportError, NotImplementedError)
 _ENDINGS = {"json": ".json", "csv": ".csv", "text": ".txt", "parquet": ".parquet"}
 _HUB_COMMIT = re.compile(r"hf://datasets/[^@]+@([0-9a-f]{40})/")
 
@@ -60,11 +62,36 @@ def _identity(url: str, size_bytes: int | None = None) -> object:
     return os.path.basename(without_credentials(url)), xgetsize(url) if size_bytes is None else size_bytes
 
 
-def _is_permanent(error: Exception, url: str) -> bool:
+def _is_permanent(error: Exception, url: str, *, is_reloaded: bool) -> bool:
     """Return whether reading the file `url` again would raise `error` again."""
+    if isinstance(error, PermissionError) or http_status(error) == HTTPStatus.FORBIDDEN:
+        return is_reloaded or not is_remote(url)  # a retry may find renewed credentials
     # Decompressors raise OSError too, but a failure of a mounted file system has an errno.
     is_damaged = is_local_path(url) and getattr(error, "errno", None) is None
     return is_damaged or isinstance(error, _PERMANENT_ERRORS)
+
+
+def _reload_credentials(url: str) -> None:
+    """Discard the cached file systems of a remote `url`, because each has read its credentials only once."""
+    protocol = url.rpartition("::")[2].partition("://")[0]
+    fsspec.get_filesystem_class(protocol).clear_instance_cache()
+
+
+class _Backoff:
+    """The growing delays between the retries of one operation."""
+
+    def __init__(self) -> None:
+        self._delay_s = _FIRST_DELAY_S
+        self._deadline_s = time.monotonic() + _RETRY_S
+
+    @property
+    def is_exhausted(self) -> bool:
+        return time.monotonic() >= self._deadline_s
+
+    def wait(self, problem: str) -> None:
+        log.warning("%s; retrying in %g s", problem, self._delay_s)
+        time.sleep(self._delay_s)
+        self._delay_s = min(2 * self._delay_s, _MAX_DELAY_S)
 
 
 def _has_parser_options(config: BuilderConfig) -> bool:
@@ -108,11 +135,27 @@ class DatasetFiles:
         fingerprint: a hash of the file names, and of the commit or else the file sizes.
 
     Raises:
-        ConfigError: the files cannot be listed.
+        ConfigError: the files cannot be listed. An outage of a bucket or HTTP server is first retried for ten minutes.
     """
 
     def __init__(self, config: DomainConfig, path: str, where: str, cache: Path) -> None:
-        self._column, self._where, split = config.text_column, where, config.split
+        self._column = config.text_column
+        self._where = where
+        patterns = [config.data_files] if isinstance(config.data_files, str) else config.data_files
+        has_remote_files = any(map(is_remote, patterns or ()))
+        backoff = _Backoff()
+        while True:
+            try:
+                self._list_files(config, path, cache)
+                return
+            except ConfigError as error:
+                if not has_remote_files or not is_outage(error) or backoff.is_exhausted:
+                    raise
+                backoff.wait(str(error))
+
+    def _list_files(self, config: DomainConfig, path: str, cache: Path) -> None:
+        where = self._where
+        split = config.split
         self._format: str | None = None  # None: each file's extension decides
         self._dataset, builder = None, None
         sizes_bytes: dict[str, int] = {}
@@ -139,7 +182,7 @@ class DatasetFiles:
                         f"{where}.streaming: the format {builder.name!r} cannot be read file by file; remove "
                         "`streaming`"
                     )
-            with ThreadPoolExecutor(_LISTING_THREADS) as pool:
+            with ThreadPoolExecutor(LISTING_THREADS) as pool:
                 names = [*pool.map(_identity, self.urls, map(sizes_bytes.get, self.urls))]
         match = _HUB_COMMIT.match(self.urls[0])
         self.commit = match[1] if builder and builder.repo_id and match else None
@@ -163,7 +206,10 @@ class DatasetFiles:
         Raises:
             ConfigError: the file is malformed, or reading has failed for ten minutes.
         """
-        failed_row, delay_s, deadline_s = -1, 0.0, 0.0
+        url = self.urls[file]
+        failed_row = -1
+        is_reloaded = False
+        backoff = _Backoff()
         while True:
             try:
                 for first, texts in self._batches(file, row):
@@ -175,13 +221,16 @@ class DatasetFiles:
                 raise
             except Exception as error:
                 if row != failed_row:
-                    failed_row, delay_s, deadline_s = row, _FIRST_DELAY_S, time.monotonic() + _RETRY_S
+                    failed_row = row
+                    is_reloaded = False
+                    backoff = _Backoff()
                 problem = f"{self._where}: {self._label(file)} cannot be read at row {row + 1} ({error_reason(error)})"
-                if _is_permanent(error, self.urls[file]) or time.monotonic() >= deadline_s:
+                if _is_permanent(error, url, is_reloaded=is_reloaded) or backoff.is_exhausted:
                     raise ConfigError(f"{problem}; check the file and this host's access to it") from error
-                log.warning("%s; retrying in %g s", problem, delay_s)
-                time.sleep(delay_s)
-                delay_s = min(2 * delay_s, _MAX_DELAY_S)
+                backoff.wait(problem)
+                is_reloaded = is_remote(url) and not is_outage(error)
+                if is_reloaded:
+                    _reload_credentials(url)
 
     def _label(self, file: int) -> str:
         return without_credentials(self.urls[file])
@@ -233,7 +282,7 @@ class DatasetFiles:
                     raise
         except NotText as error:
             if cause := _transient_cause(error):
-                raise cause from None
+                raise cause from cause.__cause__
             raise ConfigError(f"{self._where}: {source.name} {error}") from None
 
     def _check_column(self, file: int, schema: pa.Schema) -> None:
