@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import shutil
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from moe_fragment.coordination import is_fleet_training_in_store
+from moe_fragment.coordination import SECRET, is_fleet_training_in_store
 from moe_fragment.coordination.object_store import open_store
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import saved_steps
 from moe_fragment.runtime.process_group import free_port
+from tests.emulators import Emulator, azurite, gcs
 from tests.fleet.commands import PRETRAIN, Command, no_leaked_processes, start_single_rank
 from tests.fleet.launch.test_launch import losses, write
 from tests.fleet.recovery.test_cluster_loss import events, signal_cluster
@@ -96,6 +99,29 @@ def test_directory_and_bucket_match_direct_links(
         else:
             assert of_store[steps] == pytest.approx(of_rails[steps], abs=0.3)
         assert open_store(str(places[place])).names(place) == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(LIMIT_S)
+@pytest.mark.parametrize("start_emulator", [azurite, gcs])
+def test_run_trains_and_exports_through_azure_and_gcs(
+    home: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    start_emulator: Callable[[], AbstractContextManager[Emulator]],
+) -> None:
+    """One bucket carries the messages and the checkpoints."""
+    monkeypatch.setenv(SECRET, "0123456789abcdef" * 2)
+    with start_emulator() as emulator:
+        storage = f"{emulator.bucket}/runs"
+        path = recipe(home, "cloud", f"{emulator.bucket}/messages", DILOCO, {}, remote_storage=storage)
+        clusters = [Command(home, "moe-fragment", "join", path, name) for name in ("ada", "bob")]
+        for command in clusters:
+            assert command.wait() == 0, command.output
+        assert len(losses(home, "cloud")["bob"]) == STEPS
+        shutil.rmtree(home / "cloud")
+        export = Command(home, "moe-fragment", "export", f"{storage}/cloud", "--out", home / "model")
+        assert export.wait() == 0, export.output
+        assert f"step {STEPS}" in export.output
 
 
 @pytest.mark.timeout(LIMIT_S)
