@@ -42,6 +42,18 @@ Handshake = Generator[bytes | int, bytes, None]
 def fleet_secret() -> str:
     """Read the shared secret from the environment. If none is set, return "": anyone can then join the fleet.
 
+    A secret is the same in a file and in a variable: surrounding whitespace, a byte order mark and the style of line
+    endings are ignored.
+
+    Raises:
+        FleetError: the secret file is unreadable or empty.
+    """
+    return _normalize(raw_secret())
+
+
+def raw_secret() -> str:
+    """Return the secret to pass to other processes. A variable is returned unchanged, for `legacy_secrets`.
+
     Raises:
         FleetError: the secret file is unreadable or empty.
     """
@@ -57,6 +69,20 @@ def fleet_secret() -> str:
     if not secret:
         raise FleetError(f"{SECRET_FILE}: cannot read a secret from {path}: {reason}")
     return secret
+
+
+def legacy_secrets(secret: str) -> list[str]:
+    """Return the forms of `secret` that may have encrypted objects of layout version 1, which kept its whitespace."""
+    forms = [secret, f"{secret}\n", f"{secret}\r\n"]
+    variable = os.environ.get(SECRET, "")
+    if variable not in forms and _normalize(variable) == secret:
+        forms.append(variable)
+    return forms
+
+
+def _normalize(secret: str) -> str:
+    text = secret.removeprefix("\N{BYTE ORDER MARK}").replace("\r\n", "\n").replace("\r", "\n")
+    return text.strip() or secret  # a blank secret must not turn encryption off
 
 
 def generate_secret() -> str:

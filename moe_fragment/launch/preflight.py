@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from moe_fragment.coordination.secret import fleet_secret, generate_secret
+from moe_fragment.coordination.secret import generate_secret, raw_secret
 from moe_fragment.launch.processes import environment, free_port
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fabric import FabricConfig
@@ -108,7 +108,7 @@ class CoordinatorProcess:
         else:  # a fresh folder, so that no cluster has to detect that an earlier attempt has ended
             self.address = endpoint = f"{store}/{secrets.token_hex(8)}"
         self._grace_s = _GRACE_S if store is None else _STORE_GRACE_S
-        self.secret = fleet_secret() or generate_secret()
+        self.secret = raw_secret() or generate_secret()
         """The shared secret with which the fleet's ranks authenticate."""
         program = ["moe_fragment.coordination"]
         if remote_cluster is not None:

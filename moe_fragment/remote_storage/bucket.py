@@ -33,8 +33,10 @@ from moe_fragment.schema import NAME, ConfigError
 
 log = logging.getLogger(__name__)
 
-VERSION = 1
+VERSION = 2
 """Version of the layout. It is independent of the versions of the checkpoint and log formats."""
+_READABLE_VERSIONS = (1, VERSION)
+"""Version 1 encrypts all objects with one key. A folder that was upgraded from it holds objects of both kinds."""
 PATIENCE_S = 15.0
 """By default, a request is retried for this long before the store counts as unreachable."""
 _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.2, 10.0
@@ -94,21 +96,24 @@ class Bucket:
 
     def check_layout(self) -> bool:
         """Return whether a run is stored here. Raise `RemoteStorageError` if this process cannot read its layout."""
+        return self._read_layout_version() is not None
+
+    def _read_layout_version(self) -> int | None:
         data = self._request(lambda: self._store.read(LAYOUT_FILE))
         if data is None:
-            return False
+            return None
         try:
             layout = json.loads(data)
             version = layout["version"]
-            is_encrypted = layout["encrypted"] if version == VERSION else None
+            is_encrypted = layout["encrypted"] if version in _READABLE_VERSIONS else None
         except (ValueError, KeyError, TypeError, RecursionError):
             raise RemoteStorageError(
                 f"{self.address}/{LAYOUT_FILE} is damaged; delete it, and the next start of the run rewrites it"
             ) from None
-        if version != VERSION:
+        if version not in _READABLE_VERSIONS:
             raise RemoteStorageError(
-                f"{self.address} has layout version {version!r}, but this package reads version {VERSION}; use the "
-                "moe_fragment release that wrote it"
+                f"{self.address} has layout version {version!r}, but this package reads versions up to {VERSION}; "
+                "use the moe_fragment release that wrote it"
             )
         if is_encrypted and not self.is_encrypted:
             raise RemoteStorageError(f"{self.address} is encrypted; provide the run's secret in {_VARIABLES}")
@@ -117,13 +122,20 @@ class Bucket:
                 f"{self.address} is not encrypted, so the secret cannot show who wrote it. If the run had no secret, "
                 f"unset {SECRET} and {SECRET_FILE} to read it, or set train.remote_storage to a new location"
             )
-        return True
+        return int(version)
 
     def write_layout(self) -> None:
-        """Mark this folder as a run, unless it is marked already."""
-        if not self.check_layout():
-            data = json.dumps({"version": VERSION, "encrypted": self.is_encrypted}).encode()
-            self._request(lambda: self._store.write(LAYOUT_FILE, data))
+        """Mark this folder as a run of the current layout version. Call this before writing the run's objects.
+
+        An earlier release then reports the version, instead of taking the new objects for damaged ones.
+        """
+        version = self._read_layout_version()
+        if version == VERSION:
+            return
+        if version is not None:
+            self.read_indexes()  # raises if the secret is wrong, which must change nothing
+        data = json.dumps({"version": VERSION, "encrypted": self.is_encrypted}).encode()
+        self._request(lambda: self._store.write(LAYOUT_FILE, data))
 
     def runs_below(self) -> list[str]:
         """Return the names of the runs that are stored directly below this address."""

@@ -119,7 +119,7 @@ class StoreClient:
     def create(self, name: str, content: bytes) -> bool:
         """Create an object if it does not exist, and return whether this call created it."""
         data = self._cipher.encrypt(name, content)
-        # If the response to a successful request was lost, the retry recognizes our own object by its nonce.
+        # If the response to a successful request was lost, the retry recognizes our own object by its salt.
         return self._retry(lambda: self._store.create(name, data)) or (
             self._retry(lambda: self._store.read(name)) == data
         )

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from moe_fragment.coordination import fleet_secret
+from moe_fragment.coordination.secret import raw_secret
 from moe_fragment.coordination.tls_socket import TLS
 from moe_fragment.launch.parent_watch import LAUNCH_PID, exit_with_parent
 from moe_fragment.launch.preflight import LaunchError
@@ -42,7 +42,7 @@ def supervise(config: FleetConfig, cluster: str, coordinator: str) -> int:
         "relative_script": config.script and os.path.relpath(config.script),
         "cluster": cluster,
         "coordinator": coordinator,
-        "secret": fleet_secret(),
+        "secret": raw_secret(),
         "tls": os.environ.get(TLS, ""),
         "token": write_token(directory),
         "notice_s": spec.grace_period_s,
