@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import select
 import socket
 import ssl
@@ -24,7 +25,12 @@ TLS_REQUIRED = b"moe_fragment requires TLS"
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
+KEY_LIMIT_BYTES = 1 << 38
+"""The most that a connection sends: 2^24 full records, where RFC 8446, section 5.5 allows an AES-GCM key 2^24.5."""
+
 _RECORD_BYTES = 1 << 14
+_RECORD_OVERHEAD_BYTES = 32
+"""A record's content type and authentication tag use up to two more AES blocks."""
 _SEND_BYTES = 1 << 20
 """The most that one call encrypts, which bounds how long the receiving thread waits for the lock."""
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNSUPPORTED_PROTOCOL", "TLSV1_ALERT_PROTOCOL_VERSION")
@@ -44,6 +50,9 @@ class TlsSocket:
     * After `BlockingIOError`, the next send must start with the same bytes.
     * `poll` does not see the rest of a partly read record. Read with the sizes that were sent, or 16 KiB at least.
 
+    The connection ends before it has sent `KEY_LIMIT_BYTES`. Links between gateways move to a new connection long
+    before that, and the coordinator's clients reconnect.
+
     `untrusted` is the error message for a certificate that the other end does not trust.
     """
 
@@ -51,6 +60,9 @@ class TlsSocket:
         self, connection: socket.socket, context: ssl.SSLContext, *, connecting: bool, untrusted: str
     ) -> None:
         self.family, self._timeout_s = connection.family, connection.gettimeout()
+        self.server_address: tuple[str, int] | None = connection.getpeername()[:2] if connecting else None
+        """The host and port that this end has connected to, or None if it has accepted the connection."""
+        self._key_usage_bytes = 0
         # Otherwise the first message after the handshake would wait for a delayed ACK.
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.setblocking(False)
@@ -73,7 +85,15 @@ class TlsSocket:
         self._timeout_s = None if blocks else 0.0
 
     def send(self, data: Buffer) -> int:
-        return self._call(self._tls.write, memoryview(data)[:_SEND_BYTES]) if len(data) else 0
+        part = memoryview(data)[:_SEND_BYTES]
+        if not part:
+            return 0
+        if self._key_usage_bytes + _key_usage_bytes(len(part)) > KEY_LIMIT_BYTES:
+            self.shutdown(socket.SHUT_RDWR)
+            raise ConnectionAbortedError(errno.ECONNABORTED, "the TLS key has reached its usage limit")
+        count = self._call(self._tls.write, part)
+        self._key_usage_bytes += _key_usage_bytes(count)
+        return count
 
     def sendmsg(self, buffers: Iterable[Buffer]) -> int:
         """Send from the first buffer only, so that no record spans two of them."""
@@ -171,6 +191,10 @@ class TlsSocket:
                         socket.socket.send(self._tls, TLS_REQUIRED.ljust(64))
                 return AuthenticationError(f"the peer does not use TLS 1.3; {TLS_MISMATCH}")
         return ConnectionAbortedError(errno.EBADMSG, f"data was modified in transit (TLS: {detail})")
+
+
+def _key_usage_bytes(size_bytes: int) -> int:
+    return size_bytes + math.ceil(size_bytes / _RECORD_BYTES) * _RECORD_OVERHEAD_BYTES
 
 
 Connection: TypeAlias = socket.socket | TlsSocket

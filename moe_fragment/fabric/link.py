@@ -20,7 +20,9 @@ import torch
 
 from moe_fragment.coordination.activity import Activity
 from moe_fragment.coordination.protocol import hang_up, is_unreachable
-from moe_fragment.coordination.tls_socket import Connection
+from moe_fragment.coordination.tls_socket import Connection, TlsSocket
+from moe_fragment.fabric.listener import ConnectionId, Listener
+from moe_fragment.fabric.rekeying import ConnectionSequence
 from moe_fragment.fabric.wire import CLOSE, FRAME_BYTES, Frame
 
 _MAX_REASON_BYTES = 1000
@@ -57,11 +59,27 @@ class _Stream:
         self.outgoing: deque[memoryview] = deque()
         self.unfilled = memoryview(b"")
 
+    @property
+    def sender(self) -> Connection:
+        """The connection that sends the next byte."""
+        return self.connection
+
+    @property
+    def receiver(self) -> Connection:
+        """The connection that receives the next byte."""
+        return self.connection
+
+    def _send(self) -> int:
+        return self.connection.sendmsg(self.outgoing)
+
+    def _receive(self) -> int:
+        return self.connection.recv_into(self.unfilled)
+
     def write(self) -> bool:
         """Send without blocking, and return whether the queue is empty. Raise OSError if the connection broke."""
         try:
             while self.outgoing:
-                sent = self.connection.sendmsg(self.outgoing)
+                sent = self._send()
                 while self.outgoing and sent >= len(self.outgoing[0]):
                     sent -= len(self.outgoing.popleft())
                 if sent:
@@ -74,13 +92,59 @@ class _Stream:
         """Receive without blocking, and return whether the buffer is full. Raise OSError if the connection ended."""
         try:
             while len(self.unfilled):
-                count = self.connection.recv_into(self.unfilled)
+                count = self._receive()
                 if not count:
                     raise BrokenPipeError(errno.EPIPE, "closed")
                 self.unfilled = self.unfilled[count:]
         except BlockingIOError:
             return False
         return True
+
+    def hang_up(self) -> None:
+        hang_up(self.connection)
+
+    def close(self) -> None:
+        self.hang_up()
+        self.connection.close()
+
+
+class _RekeyedStream(_Stream):
+    """A TLS stream whose two directions move to new connections independently. The first connection stays open."""
+
+    def __init__(
+        self, first: TlsSocket, listener: Listener, first_id: ConnectionId, timeout_s: float
+    ) -> None:
+        super().__init__(first)
+        self._senders = ConnectionSequence(listener, first, first_id, sends=True, timeout_s=timeout_s)
+        self._receivers = ConnectionSequence(listener, first, first_id, sends=False, timeout_s=timeout_s)
+
+    @property
+    def sender(self) -> Connection:
+        return self._senders.current
+
+    @property
+    def receiver(self) -> Connection:
+        return self._receivers.current
+
+    def _send(self) -> int:
+        count = self._senders.current.send(self.outgoing[0][: self._senders.left_bytes])
+        self._senders.advance(count)
+        return count
+
+    def _receive(self) -> int:
+        count = self._receivers.current.recv_into(self.unfilled[: self._receivers.left_bytes])
+        self._receivers.advance(count)
+        return count
+
+    def hang_up(self) -> None:
+        self._senders.hang_up()
+        self._receivers.hang_up()
+        super().hang_up()
+
+    def close(self) -> None:
+        super().close()
+        self._senders.close()
+        self._receivers.close()
 
 
 class Link:
@@ -109,6 +173,18 @@ class Link:
         self.head_at_s = self.complete_at_s = 0.0
         """The monotonic times at which the latest message's header and last byte were received."""
 
+    def enable_rekeying(self, listener: Listener, ids: Sequence[ConnectionId], timeout_s: float) -> None:
+        """Renew the keys of the TLS connections, which `listener` has established under `ids`.
+
+        Both ends must call this before the first message. The link fails if a renewal takes more than `timeout_s`.
+        """
+        for index, first_id in enumerate(ids):
+            connection = self._streams[index].connection
+            if isinstance(connection, TlsSocket):
+                self._streams[index] = _RekeyedStream(connection, listener, first_id, timeout_s)
+        self._first = self._streams[0]
+        self._first.unfilled = memoryview(self._head)
+
     def took_s(self, frame: Frame) -> float:
         """Return the seconds from the first byte of the latest received message to its delivery.
 
@@ -119,20 +195,30 @@ class Link:
     def poll_events(self, *, sends: bool, receives: bool) -> Iterator[tuple[int, int]]:
         """Yield (file descriptor, poll event mask) for each connection. The mask is 0 if nothing is pending."""
         for stream in self._streams:
-            events = select.POLLOUT * (sends and bool(stream.outgoing))
-            yield stream.connection.fileno(), events | select.POLLIN * (receives and bool(stream.unfilled))
+            sender = stream.sender
+            receiver = stream.receiver
+            send_events = select.POLLOUT * (sends and bool(stream.outgoing))
+            receive_events = select.POLLIN * (receives and bool(stream.unfilled))
+            if sender is receiver:
+                yield sender.fileno(), send_events | receive_events
+            else:
+                yield sender.fileno(), send_events
+                yield receiver.fileno(), receive_events
 
     @property
     def is_open(self) -> bool:
         """Whether neither side is known to have closed the link. Checking does not consume received data."""
         poll = select.poll()
-        for stream in self._streams:
-            poll.register(stream.connection, select.POLLRDHUP)
+        for connection in self._current_connections():
+            poll.register(connection, select.POLLRDHUP)
         return not poll.poll(0)
+
+    def _current_connections(self) -> set[Connection]:
+        return {connection for stream in self._streams for connection in (stream.sender, stream.receiver)}
 
     def check_reachable(self) -> None:
         """Raise LinkError if the peer's host has stopped acknowledging TCP packets."""
-        if any(is_unreachable(stream.connection, self._heartbeat_s) for stream in self._streams):
+        if any(is_unreachable(connection, self._heartbeat_s) for connection in self._current_connections()):
             reason = f"cluster {self.name} cannot be reached: its host does not answer"
             raise LinkError(reason, silent=self.name)
 
@@ -212,7 +298,7 @@ class Link:
         The reason is a short string, so a single `recv` is enough.
         """
         try:
-            text = self._first.connection.recv(min(frame.size, _MAX_REASON_BYTES))
+            text = self._first.receiver.recv(min(frame.size, _MAX_REASON_BYTES))
             reason = text.decode(errors="replace")
         except OSError:
             reason = f"cluster {self.name} closed the link"
@@ -231,7 +317,7 @@ class Link:
         """Shut down the link, so that any thread using it fails with `reason`. Thread-safe."""
         self._reason = self._reason or reason
         for stream in self._streams:
-            hang_up(stream.connection)
+            stream.hang_up()
 
     def close(self, reason: str = "", *, lost: bool = False) -> None:
         """Close the link.
@@ -241,11 +327,11 @@ class Link:
         """
         if reason and not self._first.outgoing:
             text = reason.encode()[:_MAX_REASON_BYTES]
+            self._first.outgoing.append(memoryview(Frame(0, int(lost), CLOSE, len(text)).encode() + text))
             with contextlib.suppress(OSError):
-                self._first.connection.send(Frame(0, int(lost), CLOSE, len(text)).encode() + text)
+                self._first.write()
         for stream in self._streams:
-            hang_up(stream.connection)
-            stream.connection.close()
+            stream.close()
 
 
 def accept_any_frame(*_: object) -> None:
@@ -280,14 +366,18 @@ def move(
     awaited = {*receiving}
     poll = select.poll()
     waiting: dict[int, Link] = {}
+    watched: dict[Link, list[int]] = {}
 
     def watch(link: Link) -> None:
+        for fd in watched.get(link, ()):  # rekeying may have replaced its connections
+            poll.unregister(fd)
+            del waiting[fd]
+        watched[link] = []
         for fd, events in link.poll_events(sends=link in unsent, receives=link in awaited):
             if events:
                 poll.register(fd, events)
                 waiting[fd] = link
-            elif waiting.pop(fd, None) is not None:
-                poll.unregister(fd)
+                watched[link].append(fd)
 
     for link in unsent | awaited:
         watch(link)

@@ -7,6 +7,8 @@ the other connects in reverse, so a link works if either end is reachable. Each 
 2. The listener says which gateway it is, because a private address may lead to another one at the caller's site.
 3. The caller sends the connection's id.
 4. The cluster with the higher index confirms one connection per id, and closes the others. So both ends agree.
+
+A successor, which renews the keys of a connection (see `rekeying`), skips step 4, because only one end dials it.
 """
 
 from __future__ import annotations
@@ -50,6 +52,21 @@ _REVERSE_AFTER_S, _REVERSE_TIMEOUT_S = 1.0, 10.0
 
 ConnectionId = tuple[int, int, int]
 """The quorum id, the slot, and the peer's cluster index."""
+_SLOTS = 1 << 12
+"""The number of slots for the connections of a rendezvous. The higher slots are for their successors."""
+_SUCCESSORS = 1 << 19
+"""The numbers of successors wrap around here, so that their slots fit into 32 bits."""
+
+
+def successor_id(first: ConnectionId, number: int) -> ConnectionId:
+    """Return the id of a successor of the connection `first`."""
+    quorum_id, slot, peer = first
+    assert slot < _SLOTS
+    return quorum_id, slot + _SLOTS * (1 + number % _SUCCESSORS), peer
+
+
+def _is_successor(key: ConnectionId) -> bool:
+    return key[1] >= _SLOTS
 
 
 class PeerUnreachableError(FleetError):
@@ -141,7 +158,8 @@ class Listener:
                 enable_keepalive(connection, self._heartbeat_s)
             finally:
                 self._handshakes.release()
-            self._await_confirmation(connection, key[2])
+            if not _is_successor(key):
+                self._await_confirmation(connection, key[2])
         except (OSError, struct.error, FleetError) as error:
             connection.close()
             if isinstance(error, AuthenticationError | FleetError):
@@ -155,7 +173,7 @@ class Listener:
 
     def _deliver(self, key: ConnectionId, connection: Connection) -> None:
         with self._changed:
-            if self._closed or key[0] == self._finished_quorum:
+            if self._closed or (key[0] == self._finished_quorum and not _is_successor(key)):
                 connection.close()
                 return
             if (earlier := self._ready.pop(key, None)) is not None:
@@ -207,8 +225,7 @@ class Listener:
                 self._finished_quorum = quorum_id
                 for dialer in (dialer for peer in peers for dialer in peer.dialers):
                     dialer.cancel()
-                for key in [key for key in self._ready if key[0] <= quorum_id]:
-                    self._ready.pop(key).close()
+                self._close_unused(quorum_id)
         if failed := [peer for peer in peers if peer.error]:
             for connection in (connection for peer in peers for connection in peer.connections.values()):
                 connection.close()
@@ -217,6 +234,12 @@ class Listener:
                 [peer.index for peer in failed if not self._is_absent(peer.index, quorum_id)],
             )
         return {peer.index: peer.connections for peer in peers}
+
+    def _close_unused(self, quorum_id: int) -> None:
+        """Close the connections that no link will take, now that the setup for `quorum_id` has ended."""
+        for key in [*self._ready]:
+            if key[0] < quorum_id or (key[0] == quorum_id and not _is_successor(key)):
+                self._ready.pop(key).close()
 
     def _advance(self, peer: _Peer, quorum_id: int) -> bool:
         """Take the ready connections of `peer`, and call it when that is due. Return whether its setup has ended."""
@@ -255,13 +278,7 @@ class Listener:
             return self._credentials.wrap(connection, connecting=True)
 
         def introduce(connection: Connection, slot: int) -> None:
-            authenticate(connection, self._credentials.secret, connecting=True)
-            if not (gateway := read_exactly(connection, _GATEWAY_ID.size)):
-                raise ConnectionError("the peer closed the connection")
-            if _GATEWAY_ID.unpack(gateway) != (peer.index, self._rail):
-                raise AuthenticationError("another gateway of this fleet answers there")
-            connection.sendall(_CONNECTION_ID.pack(quorum_id, slot, self._cluster))
-            enable_keepalive(connection, self._heartbeat_s)
+            self._introduce(connection, (quorum_id, slot, peer.index))
 
         def deliver(connection: Connection, slot: int) -> None:
             if peer.index > self._cluster:
@@ -271,6 +288,37 @@ class Listener:
         return Dialer(
             peer.slots, connect, introduce, lambda link: self._await_confirmation(link, peer.index), deliver
         )
+
+    def _introduce(self, connection: Connection, key: ConnectionId) -> None:
+        quorum_id, slot, peer = key
+        authenticate(connection, self._credentials.secret, connecting=True)
+        if not (gateway := read_exactly(connection, _GATEWAY_ID.size)):
+            raise ConnectionError("the peer closed the connection")
+        if _GATEWAY_ID.unpack(gateway) != (peer, self._rail):
+            raise AuthenticationError("another gateway of this fleet answers there")
+        connection.sendall(_CONNECTION_ID.pack(quorum_id, slot, self._cluster))
+        enable_keepalive(connection, self._heartbeat_s)
+
+    def dial_successor(self, key: ConnectionId, address: tuple[str, int]) -> Dialer:
+        """Open the successor `key` in the background. Both ends then get it from `take_successor`."""
+
+        def connect() -> Connection:
+            connection = socket.create_connection(address, self._handshake_timeout_s)
+            return self._credentials.wrap(connection, connecting=True)
+
+        return Dialer(
+            [key[1]],
+            connect,
+            introduce=lambda connection, _: self._introduce(connection, key),
+            confirm=lambda _: None,
+            deliver=lambda connection, _: self._deliver(key, connection),
+        )
+
+    def take_successor(self, key: ConnectionId, timeout_s: float) -> Connection | None:
+        """Hand over the successor `key`, or return None if it is not established within `timeout_s`."""
+        with self._changed:
+            self._changed.wait_for(lambda: key in self._ready, timeout_s)
+            return self._ready.pop(key, None)
 
     def mark_absent(self, peer: int, reason: str, quorum_id: int) -> None:
         """Stop waiting for `peer` to connect after rendezvous number `quorum_id`. Thread-safe."""

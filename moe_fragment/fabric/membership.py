@@ -15,6 +15,7 @@ from moe_fragment.coordination.network import is_loopback
 from moe_fragment.coordination.object_store import StoreEndpoint, is_store
 from moe_fragment.coordination.secret import NO_SECRET, SECRET_HINT
 from moe_fragment.coordination.tls import Credentials
+from moe_fragment.coordination.tls_socket import Connection
 from moe_fragment.fabric.gateway_address import open_gateway_port
 from moe_fragment.fabric.link import Link
 from moe_fragment.fabric.listener import Listener, PeerUnreachableError
@@ -142,32 +143,15 @@ class Membership:
         wanted = {
             peer: [kind for kind in self._kinds if kind != BACKUP or peer in near] for peer in addresses
         }
-        # Stream s of a link uses connection slot `kind + _LINK_KINDS * s`.
-        connections = self._listener.connect(
-            quorum.number,
-            addresses,
-            {
-                peer: [
-                    kind + _LINK_KINDS * stream
-                    for kind in kinds
-                    for stream in range(self._num_streams(peer, kind))
-                ]
-                for peer, kinds in wanted.items()
-            },
-            self._config.exchange_timeout_s,
-            suspects,
-        )
+        slots = {
+            peer: [slot for kind in kinds for slot in self._slots(peer, kind)]
+            for peer, kinds in wanted.items()
+        }
+        timeout_s = self._config.exchange_timeout_s
+        connections = self._listener.connect(quorum.number, addresses, slots, timeout_s, suspects)
         links = {
             kind: {
-                peer: (NcclLink if self._nccl and kind == MAIN else Link)(
-                    by_slot[kind],
-                    self._names[peer],
-                    self._config.heartbeat_timeout_s,
-                    [
-                        by_slot[kind + _LINK_KINDS * stream]
-                        for stream in range(1, self._num_streams(peer, kind))
-                    ],
-                )
+                peer: self._build_link(quorum.number, peer, kind, by_slot)
                 for peer, by_slot in connections.items()
                 if kind in by_slot
             }
@@ -176,6 +160,19 @@ class Membership:
         if self._nccl is not None:
             self._negotiate_nccl(self._nccl, links)
         return links
+
+    def _slots(self, peer: int, kind: int) -> list[int]:
+        """Return the connection slot of each stream of a link."""
+        return [kind + _LINK_KINDS * stream for stream in range(self._num_streams(peer, kind))]
+
+    def _build_link(self, quorum_id: int, peer: int, kind: int, by_slot: dict[int, Connection]) -> Link:
+        slots = self._slots(peer, kind)
+        first, *extra = (by_slot[slot] for slot in slots)
+        link_class = NcclLink if self._nccl and kind == MAIN else Link
+        link = link_class(first, self._names[peer], self._config.heartbeat_timeout_s, extra)
+        ids = [(quorum_id, slot, peer) for slot in slots]
+        link.enable_rekeying(self._listener, ids, self._config.exchange_timeout_s)
+        return link
 
     def _negotiate_nccl(self, nccl: Nccl, links: dict[int, dict[int, Link]]) -> None:
         """Switch the main link to each peer cluster to NCCL, if the peer supports NCCL.
