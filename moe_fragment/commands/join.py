@@ -75,6 +75,7 @@ def join(
     """
     from moe_fragment.launch.join import join as start
     from moe_fragment.launch.preemption import LEFT, ClusterLeftError
+    from moe_fragment.launch.replacement import REPLACED, ClusterReplacedError
     from moe_fragment.launch.startup_phases import write_log
     from moe_fragment.observe.run_warnings import run_warnings
     from moe_fragment.run_directory import read_change_stop
@@ -93,6 +94,9 @@ def join(
     except ClusterLeftError as error:
         write_log(f"moe-fragment: {error}")
         raise typer.Exit(LEFT) from None
+    except ClusterReplacedError as error:
+        write_log(f"moe-fragment: {error}")
+        raise typer.Exit(REPLACED) from None
     outcome["warnings"] = run_warnings(Path(outcome["run_dir"]))
     if as_json:
         print_json(outcome)

@@ -5,17 +5,10 @@ When run as a program, its arguments are the coordinator's address and the names
 
 from __future__ import annotations
 
-import contextlib
 import sys
 from collections.abc import Sequence
 
-from moe_fragment.coordination.connect import TcpTransport, Transport
-from moe_fragment.coordination.leader_election import LeaderElection
-from moe_fragment.coordination.object_store import is_store
-from moe_fragment.coordination.protocol import FleetError, MessageSocket
-from moe_fragment.coordination.secret import AuthenticationError, authenticate, fleet_secret
-
-_STORE_TIMEOUT_S = 15.0
+from moe_fragment.coordination.query import ask_coordinator
 
 
 def running_clusters(address: str, *, change_to: Sequence[str] = ()) -> list[str] | None:
@@ -26,20 +19,8 @@ def running_clusters(address: str, *, change_to: Sequence[str] = ()) -> list[str
     Passing a different list of clusters as `change_to` also stops the fleet. All clusters save a checkpoint at the same
     step and exit. Clusters that are not in the new list hand over their experts before they exit.
     """
-    with contextlib.suppress(OSError, FleetError, AuthenticationError), contextlib.ExitStack() as stack:
-        transport: Transport
-        if is_store(address):
-            election = LeaderElection(address, clusters=0, heartbeat_timeout_s=_STORE_TIMEOUT_S)
-            transport = stack.enter_context(contextlib.closing(election))
-        else:
-            transport = TcpTransport(address)
-        connection = stack.enter_context(contextlib.closing(transport.connect(transport.answer_s)))
-        authenticate(connection, fleet_secret(), connecting=True)
-        channel = stack.enter_context(contextlib.closing(MessageSocket(connection)))
-        channel.send({"change_to": [*change_to]})
-        if (reply := channel.receive(transport.answer_s)) is not None:
-            return [*reply["clusters"]]
-    return None
+    reply = ask_coordinator(address, {"change_to": [*change_to]})
+    return None if reply is None else [*reply["clusters"]]
 
 
 if __name__ == "__main__":

@@ -293,6 +293,15 @@ class Coordinator:
                 )
             send({"clusters": connected})
             return None
+        if "other_than" in hello:
+            send(
+                {
+                    "is_running": await self._has_other_instance(
+                        str(hello["cluster"]), str(hello["other_than"])
+                    )
+                }
+            )
+            return None
         gateway = Gateway(
             str(hello["cluster"]), int(hello["rail"]), str(hello["life"]), _addresses(hello, origin), send
         )
@@ -352,6 +361,20 @@ class Coordinator:
             if holder.last_seen_s > started_s:
                 return True
             holder.is_loading = False  # the new attempt only waits for the regular time-out
+            await asyncio.sleep(_TICK_S)
+        return False
+
+    async def _has_other_instance(self, cluster: str, instance: str) -> bool:
+        """Return whether an attempt that `instance` did not start is running `cluster`.
+
+        Unlike a registration, this question never shortens the time-out of a gateway that is loading.
+        """
+        started_s = self._now()
+        while (holder := self._state.other_attempt(cluster, instance)) is not None:
+            if holder.attempt.startswith(instance):
+                return False
+            if holder.is_loading or holder.last_seen_s > started_s:
+                return True
             await asyncio.sleep(_TICK_S)
         return False
 

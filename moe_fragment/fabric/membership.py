@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import socket
 import uuid
 from collections.abc import Callable, Sequence
@@ -11,6 +12,7 @@ from typing import Any
 
 from moe_fragment.coordination import FleetError, LeaderElection, Member, Quorum
 from moe_fragment.coordination.activity import Activity
+from moe_fragment.coordination.instance import INSTANCE
 from moe_fragment.coordination.network import is_loopback
 from moe_fragment.coordination.object_store import StoreEndpoint, is_store
 from moe_fragment.coordination.secret import NO_SECRET, SECRET_HINT
@@ -232,7 +234,7 @@ def backup_partners(cluster: int, present: Sequence[int]) -> list[int]:
 
 def new_attempt_id() -> str:
     """Return a unique id that distinguishes this launch of a cluster from earlier ones."""
-    return uuid.uuid4().hex
+    return os.environ.get(INSTANCE, "") + uuid.uuid4().hex
 
 
 def join_fleet(

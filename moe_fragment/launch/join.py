@@ -30,7 +30,6 @@ from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import (
     Launcher,
     ShutdownHandler,
-    environment,
     mark_not_training,
     rank_arguments,
     stop,
@@ -38,6 +37,7 @@ from moe_fragment.launch.processes import (
     termination_signals_blocked,
 )
 from moe_fragment.launch.progress import ProgressLine
+from moe_fragment.launch.replacement import Instance
 from moe_fragment.launch.restart_policy import BAD_INPUT, RestartPolicy
 from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.launch.topology_change import wait_for_previous_fleet
@@ -85,6 +85,7 @@ def join(
         FleetError: the coordinator does not respond.
         LaunchError: the cluster failed and is not restarted, or it exceeded the grace period.
         ClusterLeftError: on SkyPilot or Kubernetes, the cluster left before the run was complete.
+        ClusterReplacedError: another launcher has taken over the cluster.
         KeyboardInterrupt: the cluster left after Ctrl-C, or a second signal arrived.
     """
     config = load_config(recipe_path, overrides)
@@ -165,7 +166,8 @@ def _supervise(
         if is_job_step:
             JobStepState(directory).begin()
         with termination_signals_blocked():
-            return Launcher.run([*launcher(), *arguments], directory, cluster, spec.size, environment())
+            variables = supervisor.instance.environment()
+            return Launcher.run([*launcher(), *arguments], directory, cluster, spec.size, variables)
 
     progress = None if quiet else ProgressLine(lambda: total_steps(config, cluster), config.name)
     with (
@@ -225,6 +227,7 @@ class _ClusterSupervisor:
         self._is_on_platform = topology.clusters[topology.index(cluster)].is_on_platform
         self._external_error = ClusterLeftError if self._is_on_platform else LaunchError
         """The type of error for an exit that a preemption or another cluster has caused."""
+        self.instance = Instance(cluster, address, config.fabric.heartbeat_timeout_s)
         self.is_preempted = False
         """Whether Slurm or another node has announced a preemption."""
 
@@ -281,6 +284,7 @@ class _ClusterSupervisor:
                     continue
                 if launcher.process.poll() and launcher is not ended:
                     ended = launcher
+                    self.instance.check_not_replaced(launcher)
                     if (script and script.failed_after_training(launcher)) or not self._is_fleet_running():
                         raise _failure(launcher)
                     mark_not_training(self._directory)

@@ -20,6 +20,7 @@ from moe_fragment.launch.nodes.worker import Worker
 from moe_fragment.launch.preemption import LEFT, ClusterLeftError
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import stop_on_signals
+from moe_fragment.launch.replacement import REPLACED, ClusterReplacedError
 from moe_fragment.launch.restart_policy import BAD_INPUT
 from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.run_directory import lock_holder
@@ -42,6 +43,7 @@ def run_node(
 
     Raises:
         ClusterLeftError: the cluster left before the run was complete.
+        ClusterReplacedError: other nodes have taken over the cluster.
         ConfigError: the secret is missing, or the input is invalid on some node.
         LaunchError: the cluster failed.
     """
@@ -63,6 +65,8 @@ def run_node(
         code = LEFT
     if code == LEFT:
         raise ClusterLeftError(f"node {node.rank} of cluster {cluster.name} left before the run was complete")
+    if code == REPLACED:
+        raise ClusterReplacedError(f"cluster {cluster.name} was replaced, so node {node.rank} exits")
     if code:
         kind = ConfigError if code == BAD_INPUT else LaunchError
         raise kind(f"cluster {cluster.name} failed; the output of node 0 has the reason")
@@ -85,10 +89,16 @@ def _sharing_exit_code(directory: Path, nodes: int) -> Iterator[None]:
     except (ClusterLeftError, KeyboardInterrupt):
         code = LEFT
         raise
+    except ClusterReplacedError:
+        code = REPLACED
+        raise
     except (ValueError, OSError):
         code = BAD_INPUT
         raise
     finally:
         workers = (StateFile(directory, rank, WorkerStatus).read() for rank in range(1, nodes))
-        if sessions := [worker.session for worker in workers if worker is not None]:
+        sessions = [worker.session for worker in workers if worker is not None]
+        # If the replacement uses the same volume, these workers are now its own.
+        is_taken_over = code == REPLACED and lock_holder(directory) is not None
+        if sessions and not is_taken_over:
             StateFile(directory, 0, Order).write(Order(sessions=sessions, exit_code=code))
