@@ -112,6 +112,11 @@ def fibre_delay(distance_km: float) -> float:
     return distance_km * 5 / 1e6
 
 
+def whole_gib(size_bytes: float) -> int:
+    """Convert bytes to GiB, rounding up."""
+    return math.ceil(size_bytes / 2**30)
+
+
 def format_size(size_bytes: float) -> str:
     """Format a size with three significant digits, such as `12.3 MB`. Prefixes are decimal, as for link rates."""
     return _scaled(size_bytes, 1000, ("B", "kB", "MB", "GB", "TB", "PB"))

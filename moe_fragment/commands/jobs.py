@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from moe_fragment.commands import Json, Overrides, print_json, print_warnings, shipped_or_file
 from moe_fragment.commands.script import Script, with_script
+
+if TYPE_CHECKING:
+    from moe_fragment.settings.recipe import Recipe
 
 
 def jobs(
@@ -63,7 +66,13 @@ def jobs(
     from moe_fragment.launch.platforms.jobs import write_jobs
 
     outcome = write_jobs(
-        recipe, with_script(overrides, script), platform=platform, image=image, source=source, out=out
+        recipe,
+        with_script(overrides, script),
+        platform=platform,
+        image=image,
+        source=source,
+        out=out,
+        estimate_disk_bytes=_estimate_disk_bytes,
     )
     if as_json:
         print_json(outcome)
@@ -72,3 +81,10 @@ def jobs(
         for command in outcome["commands"]:
             print(f"  {command}")
     print_warnings(outcome["warnings"])
+
+
+def _estimate_disk_bytes(recipe: Recipe) -> dict[str, float]:
+    """Import torch only if a disk has to be sized."""
+    from moe_fragment.train.preflight.disk_space import estimate_disk_bytes
+
+    return estimate_disk_bytes(recipe)

@@ -82,6 +82,7 @@ class KubernetesJob(Job):
         for mount in container["volumeMounts"]:
             target = str(self._mount(mount["name"], machine))
             words = [word.replace(mount["mountPath"], target) for word in words]
+            variables = {name: value.replace(mount["mountPath"], target) for name, value in variables.items()}
         return Command(directory, *words, cold=True, HOME=str(machine), **variables)
 
     def action_on(self, code: int) -> str:

@@ -14,10 +14,16 @@ from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster
 from moe_fragment.topology.address import GATEWAY_PORT
+from moe_fragment.units import whole_gib
 
 Platform = Literal["skypilot", "kubernetes"]
 VOLUME_PATH = "/mnt/runs"
 """Where a cluster's `volume` is mounted. It replaces the recipe's `out`."""
+CACHE_PATH = f"{VOLUME_PATH}/.cache"
+"""`XDG_CACHE_HOME` of a cluster with a volume, so that downloads and tokenized data outlast a machine."""
+_SCRATCH_GIB = 10
+"""Disk space for logs, compiled kernels and a small dataset."""
+_DISK_MARGIN = 1.1
 CPUS_PER_RANK, MEMORY_GIB_PER_RANK = 1, 4
 """The default resource request. It is a minimum that fits small machines, and no limit."""
 MAX_RESTARTS = 3
@@ -135,6 +141,11 @@ class Deployment:
         cache = config.data.cache_dir if isinstance(config, Recipe) else None
         out = config.out if task and not task.volume else None  # otherwise `VOLUME_PATH` replaces it
         return [path for path in (out, cache) if path]
+
+
+def disk_gib(stored_bytes: float) -> int:
+    """Return the disk space to request for a node that stores `stored_bytes` of models and checkpoints."""
+    return _SCRATCH_GIB + whole_gib(_DISK_MARGIN * stored_bytes)
 
 
 def is_in_working_directory(path: str) -> bool:

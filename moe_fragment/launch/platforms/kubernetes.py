@@ -9,12 +9,14 @@ from typing import Any
 from moe_fragment.coordination import SECRET
 from moe_fragment.launch.nodes.identity import FIRST_NODE
 from moe_fragment.launch.platforms.deployment import (
+    CACHE_PATH,
     CPUS_PER_RANK,
     EXIT_S,
     MAX_RESTARTS,
     MEMORY_GIB_PER_RANK,
     VOLUME_PATH,
     Deployment,
+    disk_gib,
 )
 from moe_fragment.launch.platforms.documents import mapping_at, merge, resource_name
 from moe_fragment.launch.preemption import LEFT
@@ -36,8 +38,12 @@ def secret_name(deployment: Deployment) -> str:
     return resource_name(deployment.config.name)
 
 
-def build_manifest(deployment: Deployment, cluster: Cluster, image: str | None) -> list[dict[str, Any]]:
+def build_manifest(
+    deployment: Deployment, cluster: Cluster, image: str | None, stored_bytes: float = 0.0
+) -> list[dict[str, Any]]:
     """Return the cluster's Kubernetes objects. `image` applies unless the topology names one.
+
+    `stored_bytes` is the size of the models and checkpoints on the disk of a node.
 
     Raises:
         ConfigError: the image or a shared volume is missing, or a field cannot be merged.
@@ -59,6 +65,9 @@ def build_manifest(deployment: Deployment, cluster: Cluster, image: str | None) 
     labels = {"app.kubernetes.io/name": "moe-fragment", "app.kubernetes.io/instance": name}
     metadata = {"name": name, "labels": labels}
     container = _container(deployment, cluster, name, image)
+    container["resources"]["requests"]["ephemeral-storage"] = f"{disk_gib(stored_bytes)}Gi"
+    if job.volume:
+        container["env"].append({"name": "XDG_CACHE_HOME", "value": CACHE_PATH})
     resources = mapping_at(job.container, "resources", f"{field}.container")
     for resource in mapping_at(resources, "limits", f"{field}.container.resources"):
         container["resources"]["requests"].pop(resource, None)  # the request then defaults to the limit

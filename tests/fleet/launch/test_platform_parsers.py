@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from tests.fleet.platforms import SECRET, printed_arguments
-from tests.launch.platforms.test_jobs import BUCKET, kubernetes, skypilot, write
+from tests.launch.platforms.test_jobs import BUCKET, documented_sky_config, kubernetes, skypilot, write
 from tests.launch.platforms.test_jobs import project as project
 
 pytestmark = [
@@ -50,6 +50,21 @@ secrets = {name: value.get_secret_value() for name, value in task.secrets.items(
 loaded = {name: getattr(task, name) for name in ("name", "num_nodes", "run", "setup", "workdir", "file_mounts", "envs")}
 loaded |= {name: getattr(resources, name) for name in ("job_recovery", "hooks", "ports", "use_spot")}
 print(json.dumps({**loaded, "secrets": secrets}))
+"""
+RESTARTED_CODES = """
+from types import SimpleNamespace
+from sky.jobs.recovery_strategy import StrategyExecutor
+
+def is_restarted(code):
+    job = SimpleNamespace(restart_cnt_on_failure=0, runtime_restart_cnt_on_failure=0, **json.loads(sys.argv[1]))
+    return StrategyExecutor.should_restart_on_failure(job, [code])
+
+print([*filter(is_restarted, range(1, 256))])
+"""
+VALIDATE_CONFIG = """
+from sky.utils import common_utils, schemas
+
+common_utils.validate_schema(json.loads(sys.argv[1]), schemas.get_config_schema())
 """
 VALIDATE = """
 import kubernetes_validate, yaml
@@ -120,3 +135,15 @@ def test_manifest_matches_the_schema(is_minimal):
 def test_schema_rejects_an_unknown_field():
     write(ada=kubernetes(pod={"nodeSelectr": {}}))
     assert "nodeSelectr" in run_offline(VALIDATE, "jobs/run/ada.kubernetes.yaml", "1.37").stderr
+
+
+def test_skypilot_rents_new_machines_only_after_a_preemption():
+    write(ada=skypilot())
+    task = yaml.safe_load(Path("jobs/run/ada.skypilot.yaml").read_text())
+    result = run_offline(RESTARTED_CODES, json.dumps(task["resources"]["job_recovery"]))
+    assert result.stdout.splitlines()[-1:] == ["[75]"], result.stderr
+
+
+def test_skypilot_accepts_the_settings_that_keep_credentials_local():
+    result = run_offline(VALIDATE_CONFIG, json.dumps(documented_sky_config()))
+    assert result.returncode == 0, result.stderr

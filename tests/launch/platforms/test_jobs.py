@@ -143,7 +143,10 @@ def test_user_fields_extend_the_pod():
     fields = kubernetes(pod={"hostNetwork": True}, container=container)
     write(ada={**fields, "accelerator": "mi300x", "grace_period": "2 min"})
     (merged,) = pod()["containers"]
-    assert merged["resources"] == {"requests": {"cpu": 2}, "limits": {"amd.com/gpu": 2, "memory": "2Gi"}}
+    assert merged["resources"] == {
+        "requests": {"cpu": 2, "ephemeral-storage": "10Gi"},
+        "limits": {"amd.com/gpu": 2, "memory": "2Gi"},
+    }
     assert [entry["name"] for entry in merged["env"]] == ["MOE_FRAGMENT_SECRET", "A"]
     assert (pod()["dnsPolicy"], pod()["terminationGracePeriodSeconds"]) == ("ClusterFirstWithHostNet", 125)
 
@@ -270,3 +273,39 @@ def test_dockerfile_installs_the_same_source_and_the_tested_torch():
     assert (
         f"\nUSER {pod()['securityContext']['fsGroup']}:{pod()['securityContext']['fsGroup']}\n" in dockerfile
     )
+
+
+def documented_sky_config():
+    guide = (ROOT / "docs/how-to/skypilot.md").read_text()
+    return yaml.safe_load(guide.partition("`~/.sky/config.yaml`:\n\n```yaml\n")[2].partition("```")[0])
+
+
+def test_guide_turns_the_upload_of_cloud_credentials_off():
+    expected = {cloud: {"remote_identity": "NO_UPLOAD"} for cloud in ("aws", "gcp", "azure")}
+    assert documented_sky_config() == expected
+
+
+def run_task(program):
+    """Run the task's commands with the shell code `program` in place of `moe-fragment`."""
+    directory = Path(".moe-fragment/venv/bin").absolute()
+    directory.mkdir(parents=True)
+    (directory / "activate").write_text(f'PATH="{directory}:$PATH"\n')
+    (directory / "moe-fragment").write_text(f"#!/bin/sh\n{program}\n")
+    (directory / "moe-fragment").chmod(0o755)
+    variables = {"HOME": os.getcwd(), "PATH": os.environ["PATH"]}
+    return subprocess.run(
+        [BASH, "-c", task()["run"]], env=variables, capture_output=True, text=True, check=False
+    )
+
+
+@pytest.mark.parametrize(
+    ("codes", "expected"),
+    [([0], 0), ([2], 2), ([3], 3), ([75], 75), ([143], 75), ([1, 137, 0], 0), ([1, 2], 2), ([1] * 4, 1)],
+)
+def test_skypilot_task_retries_only_what_a_retry_may_fix(codes, expected):
+    write(ada=skypilot())
+    Path("codes").write_text("".join(f"{code}\n" for code in [*codes, 99]))
+    result = run_task('code=$(head -n 1 codes); sed -i 1d codes; exit "$code"')
+    assert result.returncode == expected
+    assert Path("codes").read_text() == "99\n"
+    assert task()["resources"]["job_recovery"] == {"recover_on_exit_codes": [75], "max_restarts_on_errors": 0}

@@ -1,0 +1,102 @@
+"""Jobs request a disk that fits the model, and keep their caches on the volume if they have one."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import yaml
+from huggingface_hub import constants
+from typer.testing import CliRunner
+
+from moe_fragment.cli import app
+from tests.launch.platforms.test_jobs import BUCKET, kubernetes, pod, run_task, skypilot, task, write
+from tests.launch.platforms.test_jobs import project as project
+
+QWEN3_30B = {
+    "model_type": "qwen3_moe",
+    "dtype": "bfloat16",
+    "hidden_size": 2048,
+    "num_hidden_layers": 48,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 4,
+    "head_dim": 128,
+    "num_experts": 128,
+    "num_experts_per_tok": 8,
+    "moe_intermediate_size": 768,
+    "vocab_size": 151936,
+}
+PARAMETERS = 30_532_122_624
+EXPERT_PARAMETERS = 48 * 128 * 3 * 2048 * 768
+
+
+@pytest.fixture(autouse=True)
+def hub_cache(tmp_path, monkeypatch):
+    """Only the configuration of the model `owner/large` is available."""
+    repository = tmp_path / "hub/models--owner--large"
+    snapshot = repository / "snapshots" / ("a" * 40)
+    snapshot.mkdir(parents=True)
+    (snapshot / "config.json").write_text(json.dumps(QWEN3_30B))
+    (repository / "refs").mkdir()
+    (repository / "refs/main").write_text(snapshot.name)
+    monkeypatch.setattr(constants, "HF_HUB_CACHE", str(repository.parent))
+
+
+def run_jobs(model, *overrides, ada=None, bob=None):
+    """Run the command for `model`, and return its warnings about disks."""
+    write(ada=ada or kubernetes(), bob=bob or skypilot())
+    path = Path("recipe.yaml")
+    path.write_text(yaml.safe_dump({**yaml.safe_load(path.read_text()), "model": model}))
+    result = CliRunner().invoke(app, ["jobs", str(path), "--json", *overrides], catch_exceptions=False)
+    return [warning for warning in json.loads(result.stdout)["warnings"] if "disk" in warning]
+
+
+def requested_gib():
+    return int(pod()["containers"][0]["resources"]["requests"]["ephemeral-storage"].removesuffix("Gi"))
+
+
+def test_disk_holds_the_model_its_checkpoints_and_backups():
+    assert run_jobs({"pretrained": "owner/large"}, "placement.policy=even") == []
+    checkpoint_bytes = 12 * (PARAMETERS - EXPERT_PARAMETERS / 2)
+    stored_bytes = 2 * PARAMETERS + (3 + 2) * checkpoint_bytes
+    assert requested_gib() == pytest.approx(10 + 1.1 * stored_bytes / 2**30, abs=1)
+    assert task("bob")["resources"]["disk_size"] == requested_gib() + 64
+
+
+@pytest.mark.slow
+def test_lora_needs_little_more_than_the_download():
+    model = {"pretrained": "owner/large", "lora": {"target_modules": ["q_proj"]}}
+    assert run_jobs(model, *BUCKET) == []
+    assert requested_gib() == pytest.approx(10 + 1.1 * 2 * PARAMETERS / 2**30, abs=2)
+    assert "disk_size" not in task("bob")["resources"]
+
+
+def test_model_of_unknown_size_is_reported_until_the_user_sizes_the_disks():
+    model = {"pretrained": "/only/in/the/image"}
+    first, second = run_jobs(model)
+    assert first.endswith("set start.kubernetes.container.resources.requests.ephemeral-storage")
+    assert second.endswith("set start.skypilot.task.resources.disk_size")
+    ada = kubernetes(container={"resources": {"requests": {"ephemeral-storage": "77Gi"}}})
+    assert run_jobs(model, ada=ada, bob=skypilot(task={"resources": {"disk_size": 99}})) == []
+    assert requested_gib() == 77
+    assert task("bob")["resources"]["disk_size"] == 99
+
+
+def test_pod_caches_downloads_on_its_volume():
+    on_volume = kubernetes(volume="runs")
+    assert run_jobs({"pretrained": "owner/large"}, ada=on_volume, bob=on_volume) == []
+    assert requested_gib() == 10
+    variables = {entry["name"]: entry.get("value", "") for entry in pod()["containers"][0]["env"]}
+    code = "from huggingface_hub import constants; print(constants.HF_HUB_CACHE)"
+    cache = subprocess.check_output([sys.executable, "-c", code], env=variables, text=True)
+    assert cache == "/mnt/runs/.cache/huggingface/hub\n"
+
+
+def test_skypilot_task_caches_downloads_but_no_token_on_its_volume():
+    write(ada=skypilot(volume="runs"))
+    result = run_task('echo "$XDG_CACHE_HOME $HF_TOKEN_PATH"')
+    assert result.stdout == f"/mnt/runs/.cache {os.getcwd()}/.cache/huggingface/token\n"
