@@ -296,6 +296,9 @@ class Coordinator:
         gateway = Gateway(
             str(hello["cluster"]), int(hello["rail"]), str(hello["life"]), _addresses(hello, origin), send
         )
+        if dismissal := self._state.dismissal(gateway):
+            send({"refused": dismissal, "dismissed": True})
+            return None
         if await self._is_duplicate(gateway):
             reason = (
                 f"cluster {gateway.cluster} has joined this fleet already: another launcher is running it"
@@ -319,9 +322,12 @@ class Coordinator:
             rails=int(hello["rails"]),
             quorum_id=int(hello["meetings"]),
             members=list(map(str, hello["members"])),
+            reconnects=bool(hello["fleet"]),
         )
         for topic, value, among, kept in hello["said"]:
             self._state.replay(gateway.cluster, topic, value, among, kept=kept)
+        for topic, values in dict(hello.get("results", {})).items():
+            self._state.restore_result(topic, dict(values))
         late, stops = self._state.is_late_joiner(gateway.cluster), self._state.stop_requested
         reply = {"fleet": self._fleet_id, "late": late, "stops": stops, "heartbeat_s": self._heartbeat_s}
         send({**reply, "published": self._published})

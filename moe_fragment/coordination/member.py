@@ -81,6 +81,8 @@ class Member:
         absent: called with (cluster, reason, rendezvous number) when a cluster drops out between a rendezvous and
             connecting to its peers.
         activity: tracks when this gateway and its peers last made progress. Heartbeats carry this information.
+        interrupted: called with the reason when a request fails because a peer is lost, or when this cluster is
+            evicted or dismissed.
 
     Raises:
         FleetError: the coordinator does not respond, or rejects this cluster.
@@ -101,7 +103,9 @@ class Member:
         gone: Callable[[str, str], None],
         absent: Callable[[str, str, int], None] = lambda *_: None,
         activity: Activity | None = None,
+        interrupted: Callable[[str], None] = lambda _: None,
     ) -> None:
+        self._on_interrupted = interrupted
         self._activity = activity or Activity()
         self._transport = TcpTransport(way) if isinstance(way, str) else way
         self.address = self._transport.address
@@ -117,6 +121,7 @@ class Member:
         self._lock = threading.Lock()
         self._requests: dict[int, _Request] = {}
         self._history: list[tuple[str, Any, list[str], bool]] = []
+        self._kept_results: dict[str, dict[str, Any]] = {}
         self._members: list[str] = []
         self._waiting: set[str] = set()
         self.stop_requested = False
@@ -180,6 +185,8 @@ class Member:
             raise self._missing_error(reply, among, lacks, timeout_s, setting)
         values: dict[str, Any] = reply["heard"]
         with self._lock:
+            if kept:
+                self._kept_results = {**self._kept_results, topic: values}
             persistent = [entry for entry in self._history if entry[3]]
             recent = [entry for entry in self._history if not entry[3]][1 - _REPLAYED_GATHERS :]
             self._history = persistent + recent
@@ -305,6 +312,7 @@ class Member:
                 if least == len(self._names)
                 else f"; fewer than {least} clusters remain (fabric.min_clusters)"
             )
+            self._on_interrupted(lost)
             return FleetError(f"{lost}{few}")
         missing = [name for name in among if name not in reply["said"]]
         return FleetError(
@@ -333,6 +341,7 @@ class Member:
                 "meetings": self._quorum_id,
                 "members": self._members,
                 "said": self._history,
+                "results": self._kept_results if self._quorum_id else {},
                 "fleet": self.fleet,
             }
         channel.send({**self._hello, **state, **self._publication})
@@ -342,6 +351,8 @@ class Member:
             raise ConnectionError("the coordinator did not reply to this gateway's registration")
         if "refused" in reply:
             channel.close()
+            if reply.get("dismissed"):
+                self._on_interrupted(reply["refused"])
             raise FleetError(reply["refused"])
         if not self.fleet:
             self.fleet, self.is_late = reply["fleet"], reply["late"]
@@ -430,6 +441,7 @@ class Member:
             if message.get("silent") and not self._transport.detects_exit:
                 self._on_lost(message["absent"], message["why"])
         elif "refused" in message and not self._rejection:  # only the first refusal names the cause
+            self._on_interrupted(message["refused"])
             self._reject(message["refused"])
             self._on_lost(self._cluster, message["refused"])
 

@@ -4,6 +4,14 @@ A cluster is connected while all its gateways are. Membership changes only at a 
 when they lose contact with a peer. Clusters that are lost by then are removed. A cluster that joins a running fleet
 waits for a rendezvous at which all members agree to admit it. A disconnected cluster gets a short grace period to
 reconnect, because only its link to the coordinator may have failed.
+
+A start is a sequence of all-gathers, and a replacement cannot enter it halfway. Three rules keep clusters from waiting
+for each other at different points:
+
+1. Until all clusters have arrived, a lost cluster is awaited like one that has not arrived yet.
+2. After that, a new attempt that finds no fleet to join begins a new start. All earlier attempts are dismissed, and
+   their launchers restart them. Those restarts fall under rule 1, so they dismiss nobody.
+3. A cluster is also dismissed if it asks to join a fleet that has ended, or to start one that is training.
 """
 
 from __future__ import annotations
@@ -66,6 +74,8 @@ class ClusterState:
     """The earliest time at which the cluster may rejoin after an eviction."""
     loss_announced: bool = False
     """Whether the other clusters have been notified that this cluster is lost."""
+    last_gather: Message = field(default_factory=dict)
+    """The reply to this attempt's latest complete all-gather, in case it is lost with the connection."""
 
 
 @dataclass
@@ -118,6 +128,7 @@ class RendezvousRequest:
     """Whether the cluster failed to open its links after the last rendezvous. May be True even if `misses` is empty."""
     announced: bool = False
     """Whether the members have been notified that this cluster is waiting to join."""
+    received_at_s: float = 0.0
 
 
 class MembershipState:
@@ -137,6 +148,10 @@ class MembershipState:
         self._pending: dict[str, RendezvousRequest] = {}
         self._initial_members: frozenset[str] | None = None
         """The initial members, if the fleet starts without some of its clusters."""
+        self._has_started = False
+        """Whether the clusters have stopped waiting for each other to arrive."""
+        self._dismissed: dict[str, str] = {}
+        """The reason for each dismissal, by attempt."""
         self._link_failures: dict[frozenset[str], int] = {}
         """The pairs of clusters that failed to connect, with their number of consecutive failures."""
         self.stop_requested = False
@@ -169,7 +184,13 @@ class MembershipState:
         return next(iter(state.gateways.values()), None)
 
     def register(
-        self, gateway: Gateway, *, rails: int, quorum_id: int = 0, members: Collection[str] = ()
+        self,
+        gateway: Gateway,
+        *,
+        rails: int,
+        quorum_id: int = 0,
+        members: Collection[str] = (),
+        reconnects: bool = False,
     ) -> None:
         """Register a gateway that has connected to the coordinator.
 
@@ -177,15 +198,16 @@ class MembershipState:
         of gateways.
 
         `quorum_id` is the sequence number of the gateway's last rendezvous. `members` lists the clusters at that
-        rendezvous. A restarted coordinator uses both to recover the fleet's membership.
+        rendezvous. A restarted coordinator uses both to recover the fleet's membership. `reconnects` says that the
+        gateway has been registered before, possibly with another coordinator.
         """
         known = self._states.get(gateway.cluster)
         is_new_attempt = not quorum_id and (known is None or known.attempt != gateway.attempt)
-        if is_new_attempt and not any(state.gateways for state in self._states.values()):
-            # The whole fleet was relaunched, so members of the previous launch must not count as lost.
-            self._states, self._topics, self._pending, self._initial_members = {}, {}, {}, None
+        if is_new_attempt and not reconnects and self._needs_new_start(gateway.cluster):
+            self._reset(f"cluster {gateway.cluster} has restarted, so the fleet starts again")
         if quorum_id > self.quorum_id:  # this coordinator was restarted
             self.quorum_id = quorum_id
+            self._has_started = True
             for name in members:
                 # Members that are alive will reconnect shortly.
                 missing = ClusterState(
@@ -197,15 +219,50 @@ class MembershipState:
             state.member = state.member and not state.attempt and bool(quorum_id)
             state.attempt, state.gateways, state.rails = gateway.attempt, {}, rails
             state.lost_at_s, state.loss_announced = None, False
+            state.last_gather = {}
             self._pending.pop(gateway.cluster, None)
             for topic in self._topics.values():
                 topic.requests.pop(gateway.cluster, None)
-                if not topic.kept:
+                if not (topic.kept and self._has_started):
                     topic.submitted.pop(gateway.cluster, None)
         state.gateways[gateway.rail] = gateway
         gateway.last_seen_s = self._now()
         if len(state.gateways) == state.rails:
             state.lost_at_s = None
+
+    def _needs_new_start(self, cluster: str) -> bool:
+        """Return whether a new attempt of `cluster` can neither take part in the current start nor join later."""
+        if not self.addresses:
+            return True
+        if self.is_training or not self._has_started:
+            return False
+        if self._initial_members is None or cluster in self._initial_members:
+            return True
+        has_trained = any(state.member for state in self._states.values())
+        return has_trained or not self._initial_members.isdisjoint(self._lost_clusters())
+
+    def _reset(self, reason: str) -> None:
+        """Forget the previous start, and dismiss the clusters that are still connected."""
+        for name, state in self._states.items():
+            if state.gateways:
+                self._dismiss(name, reason)
+        self._states = {}
+        self._topics = {}
+        self._pending = {}
+        self._initial_members = None
+        self._has_started = False
+
+    def _dismiss(self, cluster: str, reason: str) -> None:
+        """End the current attempt of `cluster`, and ignore its further requests."""
+        state = self._states[cluster]
+        self._dismissed[state.attempt] = reason
+        self._pending.pop(cluster, None)
+        for gateway in state.gateways.values():
+            gateway.send({"refused": reason})
+
+    def dismissal(self, gateway: Gateway) -> str:
+        """Return why the attempt of `gateway` was dismissed, or an empty string if it was not."""
+        return self._dismissed.get(gateway.attempt, "")
 
     def disconnect(self, gateway: Gateway, reason: str, *, permanent: bool = False) -> None:
         """Record that a gateway disconnected. If `permanent`, its cluster is lost without a grace period."""
@@ -294,6 +351,16 @@ class MembershipState:
             least: at startup, the number of clusters that is enough once the timeout expires. 0 requires all.
             spares: at startup, optional clusters that are awaited only briefly.
         """
+        if self.dismissal(request.gateway):
+            return
+        cluster = request.gateway.cluster
+        state = self._states[cluster]
+        if state.last_gather.get("answer") == request.number and state.last_gather["topic"] == topic:
+            request.gateway.send(state.last_gather)
+            return
+        if self.is_training and not state.member and not kept:
+            self._dismiss(cluster, f"the fleet is already training without cluster {cluster}")
+            return
         gather = self._topics.setdefault(topic, AllGather(frozenset(among), kept, least))
         if not (gather.kept and gather.among <= gather.submitted.keys()):
             gather.submitted[request.gateway.cluster] = value
@@ -310,9 +377,19 @@ class MembershipState:
         participants. With `kept`, the result is stored for clusters that join later.
         """
         self._topics.setdefault(topic, AllGather(frozenset(among), kept)).submitted[cluster] = value
+        self._has_started = True
+
+    def restore_result(self, topic: str, values: dict[str, Any]) -> None:
+        """Restore the result of a kept all-gather, including the values of clusters that have since been lost."""
+        gather = self._topics.setdefault(topic, AllGather(frozenset(values), kept=True))
+        gather.among = frozenset(values)
+        gather.submitted = values
 
     def rendezvous(self, entry: RendezvousRequest) -> None:
         """Register a member or a joining cluster for the next rendezvous."""
+        if self.dismissal(entry.request.gateway):
+            return
+        entry.received_at_s = self._now()
         cluster = entry.request.gateway.cluster
         if self.is_training and not self._states[cluster].member and not entry.joins:
             entry.request.gateway.send({"refused": f"cluster {cluster} is no longer a member of the fleet"})
@@ -330,12 +407,22 @@ class MembershipState:
         gone = self._lost_clusters()
         self._announce(gone)
         for name, topic in list(self._topics.items()):
+            awaits_arrivals = topic.kept and not self._has_started
+            if awaits_arrivals:
+                for cluster in gone:
+                    topic.submitted.pop(cluster, None)
+                    topic.requests.pop(cluster, None)
             missing = topic.among - topic.submitted.keys()
+            lost = {cluster: gone[cluster] for cluster in sorted(missing) if cluster in gone}
             if not missing:
+                self._has_started |= topic.kept
+                for cluster, request in topic.requests.items():
+                    reply = {"answer": request.number, "topic": name, "heard": topic.submitted}
+                    self._states[cluster].last_gather = reply
                 self._reply_all(topic.requests, {"heard": topic.submitted})
                 if not topic.kept:
                     del self._topics[name]
-            elif lost := {cluster: gone[cluster] for cluster in sorted(missing) if cluster in gone}:
+            elif lost and not awaits_arrivals:
                 self._reply_all(topic.requests, {"gone": lost})
             elif elsewhere := sorted(
                 name for name in missing if name in self._pending and not self._pending[name].joins
@@ -345,11 +432,23 @@ class MembershipState:
                 )
             elif self._can_start_without(topic, missing):
                 self._initial_members = topic.among = frozenset(topic.submitted)
+                self._has_started = True
                 self._reply_all(topic.requests, {"heard": topic.submitted})
             else:
                 for cluster in self._expired(topic.requests, topic.submitted):
                     del topic.requests[cluster]
+        self._dismiss_stranded_joiners(gone)
         self._try_form_quorum(gone)
+
+    def _dismiss_stranded_joiners(self, gone: Collection[str]) -> None:
+        """Dismiss the clusters that wait for admission if no member is left to admit them."""
+        members = {name for name, state in self._states.items() if state.member}
+        if any(name not in gone for name in members or self._initial_members or ()):
+            return
+        for name, entry in list(self._pending.items()):
+            # A restarted coordinator knows no members until they reconnect.
+            if entry.joins and self._now() - entry.received_at_s > 2 * self._grace_s:
+                self._dismiss(name, f"the fleet ended before it admitted cluster {name}")
 
     def _can_start_without(self, topic: AllGather, missing: Collection[str]) -> bool:
         """Return whether the fleet may start without the `missing` clusters.
@@ -419,6 +518,7 @@ class MembershipState:
             self._fail_rendezvous(gone, members, least)
             return
         self.quorum_id += 1
+        self._has_started = True
         for name, state in self._states.items():
             state.member = name in present
         addresses = {
