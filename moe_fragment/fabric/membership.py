@@ -19,6 +19,7 @@ from moe_fragment.fabric.gateway_address import open_gateway_port
 from moe_fragment.fabric.link import Link
 from moe_fragment.fabric.listener import Listener, PeerUnreachableError
 from moe_fragment.fabric.nccl import Nccl, NcclLink
+from moe_fragment.launch.interruption import announce_interruption
 from moe_fragment.settings.fabric import FabricConfig
 
 log = logging.getLogger(__name__)
@@ -114,6 +115,7 @@ class Membership:
                     names.index(cluster), reason, quorum_id
                 ),
                 activity=activity,
+                interrupted=announce_interruption,
             )
         except BaseException:
             self._listener.close()

@@ -24,6 +24,7 @@ from moe_fragment.fabric.listener import PeerUnreachableError
 from moe_fragment.fabric.membership import BACKUP, MAIN, REPLICA, SIDE, Membership, backup_partners
 from moe_fragment.fabric.rails import ExchangeError, Rail
 from moe_fragment.fabric.transfer import Transfer
+from moe_fragment.launch.interruption import announce_interruption
 
 log = logging.getLogger(__name__)
 
@@ -443,6 +444,7 @@ class RendezvousClient(ClusterGroup):
             self._unreachable = [error.silent]
         error.__cause__ = error.__context__ = None
         log.warning("%s", error)
+        announce_interruption(str(error))
         if self._rail is not None:
             self._rail.drop(str(error), lost=lost)
 

@@ -11,6 +11,7 @@ import contextlib
 import signal
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
@@ -21,6 +22,7 @@ from moe_fragment.coordination.object_store import is_store
 from moe_fragment.doctor import before_start
 from moe_fragment.launch.completion import ScriptAttempt, has_finished, total_steps
 from moe_fragment.launch.hosts import hosts_of, launcher_command_factory, srun_command, uses_srun
+from moe_fragment.launch.interruption import RETRY_NOTE, find_interruption
 from moe_fragment.launch.job_step import ABORTED, PREEMPTED, JobStepState
 from moe_fragment.launch.monitor import RunMonitor
 from moe_fragment.launch.nodes.attempt import attempt_command
@@ -55,6 +57,8 @@ _KILL_S, _MULTINODE_KILL_S = 1.0, 10.0
 """Seconds of the grace period reserved for killing remaining processes, on one host and on several hosts."""
 _SLURM_OUTER_STEP_WAIT_S = 15.0
 """Longest wait for an outer step once Slurm preempts the job. By default, Slurm kills the job 30 s later."""
+_MAX_INTERRUPTIONS = 10
+"""How often a cluster starts again after losing its peers, without saving a newer checkpoint in between."""
 
 
 def join(
@@ -178,8 +182,12 @@ def _supervise(
         had_recipe_file = recipe_path.is_file()
         try:
             while supervisor.run(start_cluster, shutdown):
+                shutdown.install()
+                if shutdown.number:  # the signal arrived while the ranks were failing
+                    break
                 mark_not_training(directory)
-                supervisor.wait_for_fleet_exit()
+                if not supervisor.was_interrupted:
+                    supervisor.wait_for_fleet_exit()
         except ConfigError:
             if had_recipe_file and not recipe_path.exists():
                 # Not bad input: a remote launch keeps the recipe in the run directory, and rewrites it when it retries.
@@ -227,6 +235,10 @@ class _ClusterSupervisor:
         """The type of error for an exit that a preemption or another cluster has caused."""
         self.is_preempted = False
         """Whether Slurm or another node has announced a preemption."""
+        self.was_interrupted = False
+        """Whether the last `run` ended because the cluster lost its peers."""
+        self._interruptions: Counter[int] = Counter()
+        """The number of such ends, by the step of the newest checkpoint at the time."""
 
     @property
     def is_complete(self) -> bool:
@@ -243,9 +255,10 @@ class _ClusterSupervisor:
         """Run the cluster until all its processes have exited.
 
         Return True if the training processes asked for all clusters to be restarted. For example, a cluster needs such
-        a restart to join a pipeline that is already running.
+        a restart to join a pipeline that is already running. Also return True if the cluster `was_interrupted`.
         """
         config, name = self._config, self._cluster
+        self.was_interrupted = False
         shutdown.install()
         if is_store(self._address):
             check_store(self._address)
@@ -281,7 +294,13 @@ class _ClusterSupervisor:
                     continue
                 if launcher.process.poll() and launcher is not ended:
                     ended = launcher
-                    if (script and script.failed_after_training(launcher)) or not self._is_fleet_running():
+                    if script and script.failed_after_training(launcher):
+                        raise _failure(launcher)
+                    is_fleet_running = self._is_fleet_running()
+                    self.was_interrupted = self._retries_interruption(launcher, is_fleet_running)
+                    if self.was_interrupted:
+                        return True
+                    if not is_fleet_running:
                         raise _failure(launcher)
                     mark_not_training(self._directory)
                 if (failed := policy.poll()) is not None:
@@ -305,6 +324,26 @@ class _ClusterSupervisor:
                 f"it; {fix}"
             )
         return False
+
+    def _retries_interruption(self, launcher: Launcher, is_fleet_running: bool) -> bool:
+        """Decide whether a failed cluster starts again because it had lost its peers, and report it if so.
+
+        If it exited instead, the replacement of a preempted peer would wait for it, and a platform would count the
+        exit against its few retries.
+        """
+        reason = find_interruption(launcher.output())
+        if not reason or launcher.process.returncode == BAD_INPUT:
+            return False
+        # `RestartPolicy` restarts a member of a running fleet. Only a platform brings back a fleet that has collapsed.
+        if launcher.started_training and (is_fleet_running or not self._is_on_platform):
+            return False
+        step = max(saved_steps(self._directory), default=0)
+        self._interruptions[step] += 1
+        if self._interruptions[step] > _MAX_INTERRUPTIONS:
+            return False
+        launcher.note(RETRY_NOTE)
+        self._report(f"cluster {self._cluster} starts again: {reason}")
+        return True
 
     def _on_first_signal(self) -> None:
         """On a platform, ignore further signals: a preemption notice and the shutdown that follows each send one."""

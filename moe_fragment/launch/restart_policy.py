@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 
 from moe_fragment.launch.completion import ScriptAttempt
+from moe_fragment.launch.interruption import is_retrying
 from moe_fragment.launch.processes import Launcher
 
 _FIRST_WAIT_S = 1.0
@@ -83,8 +84,8 @@ class RestartPolicy:
                     self._trained.add(launcher.cluster)  # its log may be deleted with its run directory
         if any(launcher.process.poll() == 0 for launcher in self._launchers):
             for launcher in running:
-                if not launcher.started_training:  # the run finished without it, so it would wait in vain
-                    launcher.kill()
+                if not launcher.started_training or is_retrying(launcher.output()):
+                    launcher.kill()  # the run finished without it, so it would wait in vain
             return None
         failed = [launcher for launcher in self._launchers if launcher.process.poll()]
         if (

@@ -1,0 +1,73 @@
+"""`join` starts a cluster again if it failed because it lost its peers. A code snippet stands in for the ranks."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+import yaml
+
+from moe_fragment.coordination import SECRET
+from moe_fragment.launch import LaunchError
+from moe_fragment.launch import join as join_module
+from moe_fragment.launch.interruption import RETRY_NOTE
+from moe_fragment.launch.processes import stop
+from moe_fragment.launch.restart_policy import RestartPolicy
+from moe_fragment.schema import ConfigError
+from tests.fleet.commands import until
+from tests.launch.test_join import TRAINS, run
+from tests.launch.test_join import recipe as recipe
+from tests.launch.test_processes import keep_handlers, start
+from tests.patience import scale_timeout
+
+LOSES_PEER = "print('lost contact: cluster bob is gone')\n"
+
+
+@pytest.fixture(autouse=True)
+def fast_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(join_module, "_POLL_S", 0.01)
+
+
+@pytest.mark.parametrize("trains", [False, True], ids=["start", "rejoin"])
+def test_interrupted_start_is_repeated_but_an_own_failure_is_not(
+    recipe: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], trains: bool
+) -> None:
+    with pytest.raises(LaunchError, match="ended with code 9"):
+        run(recipe, monkeypatch, [f"{LOSES_PEER}exit(1)", "exit(9)"], trains=trains)
+    assert "cluster ada starts again: cluster bob is gone" in capsys.readouterr().err
+
+
+def test_invalid_input_is_not_retried(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(ConfigError):
+        run(recipe, monkeypatch, [f"{LOSES_PEER}exit(2)"])
+
+
+def test_restarts_without_progress_are_limited(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(join_module, "_MAX_INTERRUPTIONS", 1)
+    with pytest.raises(LaunchError, match="ended with code 9"):
+        run(recipe, monkeypatch, [f"{LOSES_PEER}exit(1)", f"{LOSES_PEER}exit(9)"])
+
+
+def test_cluster_on_a_platform_waits_for_a_collapsed_fleet(
+    recipe: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fields = yaml.safe_load(recipe.read_text())
+    fields["topology"]["clusters"][0]["start"] = {"kubernetes": {}}
+    recipe.write_text(yaml.safe_dump(fields))
+    monkeypatch.setenv(SECRET, "the secret of a test fleet")
+    with pytest.raises(LaunchError, match="ended with code 9"):
+        run(recipe, monkeypatch, [f"{TRAINS}{LOSES_PEER}exit(1)", "exit(9)"], trains=False)
+
+
+def test_launch_ends_a_remote_cluster_that_retries_after_the_run(tmp_path: Path) -> None:
+    finished = start(tmp_path / "finished", TRAINS)
+    remote = start(tmp_path / "remote", f"{TRAINS}print({RETRY_NOTE!r}, flush=True); time.sleep(600)")
+    try:
+        finished.process.wait()
+        until(lambda: RETRY_NOTE in remote.output(), 30.0, remote.output)
+        RestartPolicy([finished, remote], lambda _: remote, 1, frozen_s=60.0, report=print).poll()
+        assert remote.process.wait(scale_timeout(30.0)) == -signal.SIGKILL
+    finally:
+        with keep_handlers():
+            stop([remote])
