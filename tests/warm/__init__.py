@@ -22,11 +22,14 @@ from pathlib import Path
 
 
 @functools.cache
-def warm() -> dict[str, str]:
-    """Return the environment variables that enable warm starts. The server exits with this process."""
+def warm(*modules: str) -> dict[str, str]:
+    """Return the environment variables that enable warm starts. The server exits with this process.
+
+    The server imports `modules` after the libraries.
+    """
     address = f"{tempfile.mkdtemp(prefix='warm-')}/server"  # reachable from every network namespace
     server = subprocess.Popen(
-        [sys.executable, "-m", "tests.warm.server", address],
+        [sys.executable, "-m", "tests.warm.server", address, *modules],
         cwd=Path(__file__).parents[2],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,

@@ -1,4 +1,4 @@
-"""The fork server for warm starts: `python -m tests.warm.server ADDRESS`. It exits when stdin closes."""
+"""The fork server for warm starts: `python -m tests.warm.server ADDRESS [MODULE ...]`. It exits when stdin closes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ SETTLED = ("DS_", "HF_", "OMP_", "TORCH", "TRANSFORMERS_")
 """Variables that libraries read on import. A process with different values must start cold."""
 
 
-def main(address: str) -> None:
+def main(address: str, *modules: str) -> None:
     """Preload the libraries, then fork a process for each request."""
     settled = _settled(os.environ)  # the imports set more variables
     listener = socket.socket(socket.AF_UNIX)
@@ -36,7 +36,7 @@ def main(address: str) -> None:
     sys.stdout.write("ready\n")
     sys.stdout.flush()
     with heavy_imports():
-        for name in PRELOAD:
+        for name in (*PRELOAD, *modules):
             importlib.import_module(name)
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap the supervisors automatically
     while True:
@@ -146,4 +146,4 @@ class _Rank:
 _Popen = subprocess.Popen
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main(*sys.argv[1:])
