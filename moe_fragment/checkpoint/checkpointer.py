@@ -124,6 +124,8 @@ class Checkpointer:
         if scheduled:
             self._participants = {*self.fabric.contributing}
             self.protected.add(progress.step, background=background)
+        else:
+            self.protected.add_uncertain(progress.step)
 
     def save_temporary(self, directory: Path) -> Path:
         """Write the current weights as step 0 below another directory. Collective over the cluster."""

@@ -25,6 +25,9 @@ from moe_fragment.run_directory import (
     step_of,
 )
 
+_MAX_UNCERTAIN_STEPS = 4
+"""Bounds the disk space in use if a cluster is lost or rejoins in every checkpoint interval."""
+
 
 class ProtectedSteps:
     """Tracks which of a cluster's saves the other clusters have completed too, as an input to `deletable`.
@@ -36,30 +39,35 @@ class ProtectedSteps:
     def __init__(self, *, lockstep: bool) -> None:
         self.common: int | None = None
         """The newest step that all its participants are known to have saved."""
-        self._lockstep, self._reached = lockstep, 0
+        self._lockstep = lockstep
+        self._reached = 0
         self._unconfirmed: list[int] = []
         """The first and last step after `common` that a cluster has saved if it has got as far as this one."""
         self._in_flight: int | None = None
         """The step of the last save, for as long as another cluster may still be writing it."""
-        self._may_have_failed = False
         self._before_last: int | None = None
         """The value of `common` before the last save."""
-        self._before_rejoin: list[int] = []
-        """Steps that were unconfirmed when a cluster restarted. Its later progress does not prove that it has them."""
+        self._uncertain: list[int] = []
+        """Steps that may be complete, but that no progress can confirm. They are kept until a later step is."""
 
     @property
     def steps(self) -> set[int]:
         """The steps whose checkpoints must not be deleted."""
-        steps = (self.common, *self._before_rejoin, *self._unconfirmed, self._in_flight)
+        uncertain = [step for step in self._uncertain if step > (self.common or 0)]
+        steps = (self.common, *uncertain, *self._unconfirmed, self._in_flight)
         return {step for step in steps if step is not None}
 
     def add(self, step: int, *, background: bool) -> None:
         """Record that all clusters save `step`. With `background`, they train on while they write it."""
         self._finish()  # a cluster has only one save in flight
         self._before_last = self.common
-        self._in_flight, self._may_have_failed = step, False
+        self._in_flight = step
         if not background:
             self._finish()
+
+    def add_uncertain(self, step: int) -> None:
+        """Record a save that the other clusters may or may not have made too."""
+        self._uncertain = sorted({*self._uncertain, step})[-_MAX_UNCERTAIN_STEPS:]
 
     def confirm_idle(self, step: int) -> None:
         """Record that no cluster runs training step `step` before its background save has finished."""
@@ -71,18 +79,22 @@ class ProtectedSteps:
         """Record that all clusters have reached `step`, which is this cluster's current step."""
         self._reached = step
         if self._unconfirmed:
-            self.common, self._unconfirmed, self._before_rejoin = self._unconfirmed[-1], [], []
+            self.common = self._unconfirmed[-1]
+            self._unconfirmed = []
 
     def record_rejoin(self) -> None:
         """Record that a cluster was lost or restarted, and may therefore never have finished the last save."""
         if self._lockstep and self._in_flight is None and self._before_last is not None:
             self._in_flight = self.common
             self.common = self._before_last
-        self._may_have_failed = True
-        self._before_rejoin, self._unconfirmed = self._unconfirmed or self._before_rejoin, []
+        for step in (*self._unconfirmed, self._in_flight):
+            if step is not None:
+                self.add_uncertain(step)
+        self._unconfirmed = []
+        self._in_flight = None
 
     def _finish(self) -> None:
-        if self._in_flight is None or self._may_have_failed:
+        if self._in_flight is None:
             return
         if self._lockstep:
             self.common = self._in_flight

@@ -45,3 +45,21 @@ def test_progress_after_a_rejoin_does_not_confirm_earlier_saves():
     protected.add(40, background=False)
     protected.confirm_step(45)
     assert protected.steps == {40}
+
+
+def test_save_for_a_rejoining_cluster_stays_until_a_later_one_is_confirmed():
+    protected = ProtectedSteps(lockstep=True)
+    protected.common = 3
+    protected.add_uncertain(5)
+    assert protected.steps == {3, 5}
+    protected.add(7, background=False)
+    assert protected.steps == {7}
+
+
+def test_repeated_losses_keep_a_bounded_number_of_possibly_complete_steps():
+    protected = ProtectedSteps(lockstep=True)
+    protected.common = 1
+    for step in range(2, 10):
+        protected.add(step, background=False)
+        protected.record_rejoin()
+    assert protected.steps == {1, 6, 7, 8, 9}
