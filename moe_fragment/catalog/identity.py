@@ -48,8 +48,14 @@ class Identity:
         return self.history[-1] if self.history else Start("", 0)
 
     def includes(self, other: Identity, step: int) -> bool:
-        """Return whether this history passes through `step` as the start `other` has trained it."""
-        return step <= self._last_steps.get(other.start.id, -1)
+        """Return whether this history passes through `step` as the start `other` has saved it."""
+        for start in reversed(other.history):
+            if step <= self._last_steps.get(start.id, -1):
+                return True
+            # A start that rebuilds the checkpoint from which it resumes saves a step that its parent has trained.
+            if step != start.step:
+                return False
+        return step <= self._last_steps[""]
 
     def descends_from(self, other: Identity) -> bool:
         """Return whether `other` is this start or an ancestor of it, with no rollback in between."""

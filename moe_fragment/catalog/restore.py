@@ -72,7 +72,7 @@ def plan_restore(catalog: Catalog, fleet: Fleet | None = None, policy: Policy | 
     assignments = {cluster: assign(plan.state, fleet, cluster) for cluster in fleet.needs}
     for cluster, assignment in assignments.items():
         _check_retirement(plan.state, fleet, policy, cluster, assignment)
-        if assignment.initial and cluster not in plan.state.trunk.absent:
+        if assignment.initial and not _may_initialize(plan.state, fleet, cluster, assignment):
             raise _refusal(catalog, plan.state)
     return replace(plan, assignments=assignments)
 
@@ -186,6 +186,13 @@ def _choose(catalog: Catalog, fleet: Fleet | None, policy: Policy) -> Plan:
     return Plan(state=newest)
 
 
+def _may_initialize(state: State, fleet: Fleet, cluster: str, assignment: Assignment) -> bool:
+    """Return whether the parts that no piece holds belong to absent clusters that have returned without them."""
+    if assignment.initial & state.trunk.trained:
+        return False
+    return cluster in state.trunk.absent or all(name in fleet.needs for name in state.trunk.absent)
+
+
 def _precedes(piece: Piece, state: State) -> bool:
     return piece.step < state.step and state.trunk.identity.includes(piece.identity, piece.step)
 
@@ -212,9 +219,13 @@ def _staleness_violation(state: State, fleet: Fleet | None, limit: int | None) -
     """Say why the experts that would be trained again are too old, or return an empty string."""
     if limit is None and state.trunk.is_masked:
         limit = min(state.step // 10, _MAX_MASKED_STEPS)
-    ages = {
-        name: state.step - step for name, step in state.stale.items() if fleet is None or name in fleet.needs
-    }
+    if limit is None:
+        return ""
+    ages = {}
+    for name, step in state.stale.items():
+        may_be_current = name in state.unconfirmed and name in state.lacking
+        if not may_be_current and (fleet is None or name in fleet.needs):
+            ages[name] = state.step - step
     return describe_staleness(ages, limit)
 
 

@@ -97,7 +97,7 @@ def find_states(catalog: Catalog, accept: Callable[[Piece], bool] = lambda _: Tr
 
     for _, same_age in groupby(sorted(trunks.values(), key=age), key=age):
         states = [_state_of(catalog, trunk) for trunk in same_age]
-        yield from sorted(states, key=_rank_within_step, reverse=True)
+        yield from sorted(states, key=_rank_within_step, reverse=True) if len(states) > 1 else states
 
 
 def find_copies(catalog: Catalog, identity: Identity, step: int) -> list[Piece]:
@@ -122,6 +122,8 @@ def cover(parts: Parts, copies: Iterable[Piece]) -> tuple[list[Source], Parts]:
     """Take each of `parts` from the first of `copies` that holds it. Return the sources and the remaining parts."""
     sources = []
     for piece in copies:
+        if not parts:
+            break
         if supplied := parts & piece.parts:
             sources.append(Source(piece, supplied))
             parts &= ~supplied
@@ -185,6 +187,8 @@ def _is_unfinished(catalog: Catalog, trunk: Piece, cluster: str, best: Piece | N
     for listing in catalog.listings:
         if listing.cluster == cluster and listing.lost_step == trunk.step:
             return False
+    if not catalog.is_known(cluster) and not catalog.latest.includes(trunk.identity, trunk.step):
+        return True  # a start that may have seen the cluster's disk has passed this step over
     if trunk.is_pipeline:
         return best is not None or catalog.is_known(cluster)
     return best is not None and best.has_trunk and catalog.is_known(cluster)
@@ -205,6 +209,8 @@ def _fits(piece: Piece, trunk: Piece) -> bool:
 
 def _rollbacks(catalog: Catalog, piece: Piece) -> int:
     for identity in reversed(catalog.identities):
+        if identity.rollbacks <= piece.identity.rollbacks:
+            break
         if identity.includes(piece.identity, piece.step):
             return identity.rollbacks
     return piece.identity.rollbacks

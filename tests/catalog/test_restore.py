@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from moe_fragment.catalog.identity import Identity
+from moe_fragment.catalog.identity import Identity, Start
 from moe_fragment.catalog.ownership import ForeignRunError, check_newcomer
 from moe_fragment.catalog.pieces import Kind
 from moe_fragment.catalog.restore import (
@@ -156,3 +156,29 @@ def test_other_base_model_is_refused():
 def test_cluster_of_another_run_cannot_join_before_the_first_save(other):
     with pytest.raises(ForeignRunError, match="belong to another run"):
         check_newcomer(catalog_of(piece("bob", 2, identity=other)), FIRST, "")
+
+
+def test_rebuilt_checkpoint_supplies_a_start_that_did_not_see_it():
+    rebuilt = piece("bob", 5, ["bob"], identity=restarted(FIRST, 5))
+    sibling = replace(FIRST, history=(*FIRST.history, Start("sibling", 5)), number=2)
+    catalog = catalog_of(rebuilt, piece("ada", 8, ["bob"], identity=sibling))
+    assert sources_of(plan_restore(catalog, fleet_of()), "bob") == [("ada", 8), ("bob", 5)]
+
+
+def test_step_that_was_passed_over_does_not_return_when_a_disk_is_out_of_sight():
+    pieces = [piece("ada", 13), piece("ada", 12, ["bob"], identity=restarted(FIRST, 10))]
+    assert plan_restore(catalog_of(*pieces, known=["ada"]), fleet_of("ada")).state.step == 12
+
+
+def test_initial_experts_move_to_another_cluster_only_if_their_owner_has_returned():
+    catalog = catalog_of(piece("ada", 9, ["bob"]))
+    swapped = fleet_of(needs={"ada": 2, "bob": 1}, layout="swapped")
+    assert plan_restore(catalog, swapped).assignments["ada"].initial == 2
+    with pytest.raises(RestoreError, match="cluster bob has no checkpoint"):
+        plan_restore(catalog, fleet_of(needs={"ada": 3}, layout="failed over"))
+
+
+def test_old_upload_of_a_participant_that_is_out_of_sight_forces_no_rollback():
+    limited = replace(FIRST, max_staleness=0)
+    pieces = [*both(2, kind=Kind.BUCKET, identity=limited), piece("ada", 4, identity=limited)]
+    assert plan_restore(catalog_of(*pieces, known=["ada"])).state.step == 4
