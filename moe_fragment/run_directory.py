@@ -36,6 +36,7 @@ _CHANGE_STOP = "handed_over.json"
 _PROFILE = "profile.json"
 _TOTAL_STEPS = "total_steps"
 _SCRIPT_FINISHED = "script_finished"
+_FINISHED_ELSEWHERE = "finished_elsewhere"
 _NAME = re.compile(r"step-(\d{8,})(\.partial|\.replaced)?")
 
 
@@ -267,6 +268,21 @@ def is_script_finished(cluster_directory: Path) -> bool:
     return bool(_read_number(cluster_directory / _SCRIPT_FINISHED))
 
 
+def write_finished_elsewhere(cluster_directory: Path, settings: str) -> None:
+    """Record the hash of the settings with which other machines have finished the run. An empty one clears it."""
+    path = cluster_directory / _FINISHED_ELSEWHERE
+    if settings or path.exists():
+        path.write_text(settings, encoding="utf-8")
+
+
+def read_finished_elsewhere(cluster_directory: Path) -> str:
+    """Return what `write_finished_elsewhere` has recorded, or an empty string."""
+    try:
+        return (cluster_directory / _FINISHED_ELSEWHERE).read_text(encoding="utf-8")
+    except (OSError, UnicodeError):
+        return ""
+
+
 def reset_script_state(cluster_directory: Path) -> None:
     """Reset the recorded step total and finished flag before the user's training script is launched.
 
@@ -275,6 +291,7 @@ def reset_script_state(cluster_directory: Path) -> None:
     """
     for name in (_TOTAL_STEPS, _SCRIPT_FINISHED):
         _write_number(cluster_directory / name, 0)
+    write_finished_elsewhere(cluster_directory, "")
 
 
 def _write_number(path: Path, number: int) -> None:

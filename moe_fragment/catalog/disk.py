@@ -12,7 +12,7 @@ from moe_fragment.catalog.first_saves import read_first_saves
 from moe_fragment.catalog.identity import Identity
 from moe_fragment.catalog.manifests import IDENTITY, describe_manifest
 from moe_fragment.catalog.pieces import Kind, Listing, Piece
-from moe_fragment.run_directory import MANIFEST, CheckpointError, DamagedError, read_manifest
+from moe_fragment.run_directory import MANIFEST, CheckpointError, DamagedError, checkpoint_path, read_manifest
 
 BACKUPS = "copies"
 HANDOVERS = "handover"
@@ -69,7 +69,7 @@ def _list_folder(folder: Path, kind: Kind, cluster: str, host: str) -> Iterator[
     for path in sorted(folder.glob("step-*")):
         if (name := _NAME.fullmatch(path.name)) is None:
             continue
-        is_set_aside = folder.name == SET_ASIDE or bool(path.suffix)
+        is_set_aside = path != checkpoint_path(folder.parent, int(name[1]))
         piece = Piece(
             cluster=cluster,
             step=int(name[1]),

@@ -78,7 +78,7 @@ def join(
     from moe_fragment.launch.replacement import REPLACED, ClusterReplacedError
     from moe_fragment.launch.startup_phases import write_log
     from moe_fragment.observe.run_warnings import run_warnings
-    from moe_fragment.run_directory import read_change_stop
+    from moe_fragment.run_directory import read_change_stop, read_finished_elsewhere
     from moe_fragment.units import parse_duration
 
     try:
@@ -107,6 +107,8 @@ def join(
             else "repeat the command with the new topology, unless you already have"
         )
         print(f"cluster {cluster} stopped after step {outcome['step']} for a topology change; {advice}")
+    elif read_finished_elsewhere(Path(outcome["run_dir"], cluster)):
+        print(f"the run is complete; cluster {cluster} had nothing left to train")
     elif outcome["complete"]:
         print(f"the run is complete; cluster {cluster} wrote {outcome['run_dir']}/{cluster}")
     else:

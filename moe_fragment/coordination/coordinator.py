@@ -39,6 +39,7 @@ from moe_fragment.coordination.protocol import (
     unpack_size,
 )
 from moe_fragment.coordination.refusals import RefusalLog
+from moe_fragment.coordination.run_end import RunEnd
 from moe_fragment.coordination.secret import AuthenticationError, handshake
 from moe_fragment.coordination.tls import Credentials
 from moe_fragment.topology.address import join_address, split_address
@@ -96,6 +97,7 @@ class Coordinator:
         self._names: list[str] = []
         """The cluster list of the connected gateways."""
         self._published: Message = {}
+        self._run_end = RunEnd()
         self._handshakes = 0
         self._open: set[AsyncSocket] = set()
         self._handlers: set[asyncio.Task[None]] = set()
@@ -292,6 +294,9 @@ class Coordinator:
                     "", {"retiring": [name for name in connected if name not in hello["change_to"]]}
                 )
             send({"clusters": connected})
+            return None
+        if "finished" in hello or "has_finished" in hello:
+            send({"step": self._run_end.answer(hello, self._state.quorum_id)})
             return None
         if "other_than" in hello:
             send(

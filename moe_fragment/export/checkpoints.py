@@ -83,6 +83,9 @@ class StoredRun:
             raise CheckpointError(
                 f"{self.directory}: there is no step that all clusters saved. {self.advice}"
             )
+        for piece in self.catalog.damaged:
+            if piece.step == step and piece.cluster in plan.state.lacking and plan.state.is_unfinished:
+                raise CheckpointError(f"{piece.damage}; export another step")
         if plan.state.missing and plan.state.unconfirmed:
             raise CheckpointError(
                 f"{self.directory}: no checkpoints found for {', '.join(plan.state.unconfirmed)}, and the other "

@@ -5,11 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
+from moe_fragment.catalog.restore import plan_restore
+from moe_fragment.catalog.run import list_run
 from moe_fragment.launch.processes import Launcher
 from moe_fragment.observe.follow import Follower
 from moe_fragment.run_directory import (
+    CheckpointError,
     is_final_checkpoint,
     is_script_finished,
+    read_finished_elsewhere,
     read_total_steps,
     reset_script_state,
 )
@@ -33,12 +37,27 @@ def total_steps(config: FleetConfig, cluster: str | None = None) -> int:
 def has_finished(config: FleetConfig, cluster: str) -> bool:
     """Return whether `cluster` has finished training.
 
-    A cluster has finished once the final checkpoint is saved or the user's training script has completed.
+    A cluster has finished once the final checkpoint is saved, the user's training script has completed, or it has
+    learned that the run was finished without it.
     """
     directory, steps = config.run_directory / cluster, total_steps(config, cluster)
+    if (settings := read_finished_elsewhere(directory)) and settings == config.fingerprint():
+        return True
     return (steps > 0 and is_final_checkpoint(directory, steps)) or bool(
         config.script and is_script_finished(directory)
     )
+
+
+def has_final_state(config: FleetConfig, failed: Iterable[str]) -> bool:
+    """Return whether an export would choose the run's last step, and the `failed` clusters were absent from it."""
+    directories = [config.run_directory / name for name in config.fleet().names]
+    try:
+        state = plan_restore(list_run(directories, with_remote=True)).state
+    except CheckpointError:
+        return False
+    if state is None or state.lacking or not set(failed) <= set(state.trunk.absent):
+        return False
+    return state.step == total_steps(config) and state.trunk.is_synced
 
 
 class ScriptAttempt:

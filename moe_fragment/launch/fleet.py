@@ -22,7 +22,7 @@ from moe_fragment.coordination import check_store
 from moe_fragment.doctor import before_start
 from moe_fragment.launch.address import start_coordinator
 from moe_fragment.launch.attach import COMPLETE, ENDING, STARTED, DetachInterrupt, follow
-from moe_fragment.launch.completion import ScriptAttempt, total_steps
+from moe_fragment.launch.completion import ScriptAttempt, has_final_state, total_steps
 from moe_fragment.launch.hosts import gpu_environment, visible_gpus
 from moe_fragment.launch.monitor import RunMonitor
 from moe_fragment.launch.preflight import LaunchError, count_gpus, validate_recipe
@@ -165,9 +165,7 @@ def _launch(
                     f"another `moe-fragment launch` is taking over run {config.name} with a new topology, so this "
                     "launcher has stopped"
                 )
-            message = (
-                "some clusters missed the final step; restarting all from their latest common checkpoint"
-            )
+            message = "some clusters missed the final step; restarting all from the newest restorable step"
             if reasons := [reason for name in topology.names if (reason := pop_restart_request(run / name))]:
                 message = f"{reasons[0]}; restarting all clusters"
             elif all_succeeded:
@@ -295,7 +293,7 @@ def _run_attempt(
     """Start all clusters and wait for them to exit. No process is left running afterwards.
 
     Returns:
-        whether every cluster other than the `optional` ones succeeded.
+        whether every cluster other than the `optional` ones succeeded, or the run has finished without it.
 
     Raises:
         LaunchError: too few clusters remain, or a cluster cannot start.
@@ -385,9 +383,11 @@ def _run_attempt(
             monitor.refresh(launchers)
         if failed is None and script is not None:
             failed = next(filter(script.failed_after_training, launchers), None)
-        all_succeeded = not any(
-            launcher.process.poll() for launcher in launchers if launcher.cluster not in optional
-        )
+        unsuccessful = [
+            launcher.cluster
+            for launcher in launchers
+            if launcher.process.poll() and launcher.cluster not in optional
+        ]
     finally:
         shutdown.graceful_stop = None
         stop(launchers)
@@ -395,4 +395,4 @@ def _run_attempt(
             coordinator.close()
     if failed is not None:
         raise LaunchError(failed.failure_report())
-    return all_succeeded
+    return not unsuccessful or has_final_state(config, unsuccessful)

@@ -21,6 +21,7 @@ from moe_fragment.coordination import FleetError, check_store, is_fleet_training
 from moe_fragment.coordination.object_store import is_store
 from moe_fragment.doctor import before_start
 from moe_fragment.launch.completion import ScriptAttempt, has_finished, total_steps
+from moe_fragment.launch.finished_run import FinishedRun
 from moe_fragment.launch.hosts import hosts_of, launcher_command_factory, srun_command, uses_srun
 from moe_fragment.launch.interruption import RETRY_NOTE, find_interruption
 from moe_fragment.launch.job_step import ABORTED, PREEMPTED, JobStepState
@@ -154,7 +155,7 @@ def _supervise(
     """Check this host, then run the cluster's ranks with `arguments` until they have finished or left."""
     cluster, directory = spec.name, config.run_directory / spec.name
     check_cluster_list(config)
-    report: Callable[[str], object] = (lambda _: None) if quiet else write_log
+    report: Callable[[str], None] = (lambda _: None) if quiet else write_log
     _wait_for_store(config, spec, report)
     wait_for_previous_fleet(config, cluster, address, report)
     if spec.is_on_platform:
@@ -194,6 +195,10 @@ def _supervise(
                 if not supervisor.was_interrupted:
                     supervisor.wait_for_fleet_exit()
                 _wait_for_store(config, spec, progress.note if progress else report)
+            if supervisor.finished_run.step is not None:
+                supervisor.finished_run.conclude(progress.note if progress else report)
+            elif supervisor.is_complete:
+                supervisor.finished_run.announce()
         except ConfigError:
             if had_recipe_file and not recipe_path.exists():
                 # Not bad input: a remote launch keeps the recipe in the run directory, and rewrites it when it retries.
@@ -252,6 +257,7 @@ class _ClusterSupervisor:
         self._external_error = ClusterLeftError if self._is_on_platform else LaunchError
         """The type of error for an exit that a preemption or another cluster has caused."""
         self.instance = Instance(cluster, address, config.fabric.heartbeat_timeout_s)
+        self.finished_run = FinishedRun(config, cluster, address)
         self.is_preempted = False
         """Whether Slurm or another node has announced a preemption."""
         self.was_interrupted = False
@@ -279,6 +285,8 @@ class _ClusterSupervisor:
         config, name = self._config, self._cluster
         self.was_interrupted = False
         shutdown.install()
+        if self.finished_run.check():
+            return False
         if not is_store(self._address):
             if self._progress is not None:
                 self._progress.wait(f"connecting to the coordinator at {self._address}")
@@ -309,11 +317,15 @@ class _ClusterSupervisor:
                 if preempted_at_s is not None:
                     self._preempt(launcher, time.monotonic() - preempted_at_s)
                     continue
+                if not launcher.started_training and self.finished_run.poll():
+                    return False
                 if launcher.process.poll() and launcher is not ended:
                     ended = launcher
                     self.instance.check_not_replaced(launcher)
                     if script and script.failed_after_training(launcher):
                         raise _failure(launcher)
+                    if self.finished_run.check():
+                        return False
                     is_fleet_running = self._is_fleet_running()
                     self.was_interrupted = self._retries_interruption(launcher, is_fleet_running)
                     if self.was_interrupted:

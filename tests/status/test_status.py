@@ -115,6 +115,8 @@ def test_training_run(run: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest
         "  throughput       200 tokens/s",
         "  time left        about 3 min",
         "  safe checkpoint  step 5, saved 11 s ago",
+        "  restorable       10 (bob's experts are from step 5)",
+        "                   5",
         "",
         "  cluster  state     step  last step    loss  tokens/s  checkpoint",
         "  ada      training    10    1 s ago  1.0000       150          10",
@@ -176,7 +178,7 @@ def test_remote_storage(run: Path, tmp_path: Path, clock: Clock, monkeypatch: py
     poll_until(lambda: all(stored_steps(address, name) for name in CLUSTERS), *uploaders)
     with running(run, *CLUSTERS):
         local, remote = fleet_status(run), fleet_status(address)
-    assert remote == {**local, "location": address}
+    assert remote == {**local, "location": address, "restorable": local["restorable"][-1:]}
     assert remote["remote_storage"] == {
         "address": address,
         "encrypted": True,

@@ -13,6 +13,7 @@ import pytest
 
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import saved_steps
+from moe_fragment.status import fleet_status
 from tests.fleet.commands import until
 from tests.fleet.harness import FleetFailure, Fleets, Rank
 from tests.fleet.recovery.test_background_saves import before_writing
@@ -50,10 +51,9 @@ def saved(run: Path) -> list[list[int]]:
     ("steps", "sections"),
     [
         ({"ada": [2], "bob": []}, {}),
-        ({"ada": [2], "bob": [3]}, {}),
         ({"ada": [], "bob": [2, 3]}, DILOCO),
     ],
-    ids=["one has none", "different steps", "local steps"],
+    ids=["one has none", "local steps"],
 )
 def test_run_starts_over(
     fleets: Fleets, tmp_path: Path, steps: dict[str, list[int]], sections: dict[str, Any]
@@ -71,11 +71,18 @@ def test_run_starts_over(
 
     assert fleet.run(train, killed) == [[0, 0], [0]]
     assert saved(run) == [[4], [4]]
-    assert not saved_steps(run / other / "copies" / owner)
+    assert [entry["step"] for entry in fleet_status(run)["restorable"]] == [4]
     assert_same_bits(state_of(tmp_path, killed, 4), state_of(tmp_path, whole, 4))
     assert losses_of(tmp_path, killed) == losses_of(tmp_path, whole)
     messages = RunLog(run).events.query("kind == 'went_back'")["message"]
     assert [message.startswith("started again from step 0") for message in messages] == [True, True]
+
+
+def test_first_saves_of_different_steps_are_combined(fleets: Fleets, tmp_path: Path) -> None:
+    recipe = recipe_for(tmp_path, steps=4)
+    fleets(2, 1).run(save_only, recipe, {"ada": [2], "bob": [3]})
+    assert fleets(2, 1).run(train, recipe) == [[3, 3], [3]]
+    assert "ada holds stale experts: they missed 1 of 4" in RunLog(tmp_path / "run").summary()["warnings"][0]
 
 
 def test_a_checkpoint_with_all_parameters_is_used(fleets: Fleets, tmp_path: Path) -> None:

@@ -129,8 +129,7 @@ def test_unrecoverable_state_is_reported(fleets: Fleets, tmp_path: Path) -> None
     output = {answer for ranks in fleet.run(refused, pinned) for answer in ranks}
     assert len(output) == 1
     message = output.pop()
-    assert message.startswith("FleetError: cluster bob has no checkpoint, and ")
-    assert "(the first is model.layers.0.mlp.experts.down_proj#1)" in message
+    assert message.startswith("FleetError: cluster bob has no checkpoint for step 2, and 6 of its experts")
     assert not list((tmp_path / "pinned" / "bob").glob("checkpoints/*"))
     shutil.copytree(tmp_path / "aside", tmp_path / "pinned" / "ada" / "copies" / "bob" / "checkpoints")
     assert fleet.run(train, pinned) == [[2, 2], [2]]
@@ -149,7 +148,7 @@ def test_unrecoverable_state_is_reported(fleets: Fleets, tmp_path: Path) -> None
         for answer in ranks:
             assert answer.startswith("FleetError: cluster ada: ")
             assert (
-                f"{part.name}: damaged since it was written: checksum mismatch; run damaged has no other checkpoint"
+                f"{part.name}: damaged since it was written: checksum mismatch; the run has no other checkpoint"
                 in answer
             )
     assert not (tmp_path / "damaged" / "bob" / "checkpoints").exists()
@@ -224,7 +223,8 @@ def test_run_resumes_after_expert_migration(fleets: Fleets, tmp_path: Path, opti
         moved_halfway, {**attempt, "placement": {"policy": "manual", "table": new}}, timeout_s=60.0
     )
     assert {answer for ranks in output for answer in ranks} == {
-        "FleetError: cluster bob cannot start: [Errno 5] Input/output error"
+        "FleetError: cluster bob cannot start: [Errno 5] Input/output error",
+        "FleetError: [Errno 5] Input/output error",
     }
     for name, held in (("again", new), ("back", PLACEMENT["table"]), ("third", third)):
         shutil.copytree(tmp_path / "halfway", tmp_path / name)
