@@ -1,0 +1,109 @@
+"""Random histories of failures never lose a saved step, and never mix runs, histories or base models.
+
+`histories/machine.py` draws the events, `fleet.py` carries them out with the product's decisions, and `invariants.py`
+compares the results with `model.py`. To replay a failure, call `run_history` with the seed that it names.
+Cross-cluster pipelines and asynchronous strategies are not simulated.
+"""
+
+from collections import Counter
+
+import pytest
+
+from tests.catalog.histories import faults
+from tests.catalog.histories.machine import run_history
+
+RECIPES = [
+    *(f"{size} clusters" for size in range(2, 7)),
+    *(f"keep {keep}" for keep in (1, 2, 3)),
+    "pinned",
+    "paired",
+    "replicated",
+    "frozen",
+]
+EVENTS = [
+    "save",
+    "interrupted save",
+    "upload",
+    "partial upload",
+    "backup",
+    "handover",
+    "kill",
+    "total outage",
+    "lost disk",
+    "damaged object",
+    "unreachable store",
+    "store returns",
+    "start",
+    "partial start",
+    "offline start",
+    "interrupted start",
+    "rejoin from peers",
+    "rejoin by catching up",
+    "failover from backup",
+    "failover from bucket",
+    "joining",
+    "retiring",
+]
+OUTCOMES = [
+    *(f"restore from {kind}" for kind in ("disk", "bucket", "backup", "handover")),
+    *(f"{cause} rollback" for cause in ("requested", "masking", "staleness")),
+    *(f"refused foreign {kind}" for kind in ("bucket", "disk", "newcomer")),
+    "refused second fleet",
+    "refused other base model",
+    "refused start",
+    "refused retirement",
+    "refused export",
+    "stale experts",
+    "initial experts",
+    "incomplete step",
+    "backup ahead of the trunk",
+    "new plan after damage",
+    "set aside",
+    "deletion",
+    "fall after destruction",
+    "fall after a rollback",
+]
+BATCH = 1000
+
+
+def run_histories(seeds):
+    counts = Counter()
+    for seed in seeds:
+        run_history(seed, counts)
+    return counts
+
+
+def check_histories(seeds):
+    counts = run_histories(seeds)
+    assert [name for name in (*RECIPES, *EVENTS, *OUTCOMES) if not counts[name]] == []
+    # The tolerated falls must stay rare, or they could hide a fault.
+    assert counts["exempt: incomplete step gives way"] <= len(seeds) // 100
+    assert counts["fall after unnoticed destruction"] <= len(seeds) // 50
+
+
+def test_500_histories():
+    check_histories(range(500))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("first_seed", range(0, 20_000, BATCH))
+def test_20000_histories(first_seed):
+    check_histories(range(first_seed, first_seed + BATCH))
+
+
+@pytest.mark.parametrize(
+    ("inject", "violation"),
+    [
+        (faults.resume_needs_a_step_of_all_clusters, r"lost: step \d+ is chosen|disagreement: .* a resume"),
+        (faults.export_needs_a_step_of_all_clusters, r"disagreement: status names \d+, and export"),
+        (faults.bucket_has_no_owner, r"mixed: foreign bucket is accepted"),
+        (faults.live_fleet_is_taken_for_dead, r"mixed: second fleet is accepted"),
+        (faults.base_model_is_checked_only_on_disks, r"mixed: other base model is accepted"),
+        (faults.failover_ignores_the_bucket, r"stuck: a failover waits"),
+    ],
+)
+def test_injected_fault_is_found(inject, violation, monkeypatch):
+    inject(monkeypatch)
+    with pytest.raises(AssertionError, match=violation):
+        run_histories(range(500))
