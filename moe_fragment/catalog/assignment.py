@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import chain
 
 from moe_fragment.catalog.parts import Parts
 from moe_fragment.catalog.pieces import Kind, Piece
@@ -56,8 +57,13 @@ def assign(state: State, fleet: Fleet, cluster: str) -> Assignment:
     def preference(piece: Piece) -> tuple[bool, bool, int]:
         return piece is not own, piece.kind is Kind.BUCKET, distances.get(piece.cluster, len(ring))
 
-    members = sorted(state.members.values(), key=preference)
-    sources, initial = cover(fleet.needs[cluster] & state.model, [*members, *state.copies])
+    needed = fleet.needs[cluster] & state.model
+    # Any member can supply the trunk to a cluster that has none.
+    useful = [
+        piece for piece in state.members.values() if own is None or piece is own or piece.parts & needed
+    ]
+    members = sorted(useful, key=preference)
+    sources, initial = cover(needed, chain(members, state.copies))
     has_trunk = bool(sources) and (state.trunk.is_pipeline or sources[0].piece is members[0])
     if not has_trunk:
         sources.insert(0, Source(members[0], 0))
