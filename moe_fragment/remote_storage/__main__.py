@@ -41,9 +41,11 @@ def main() -> NoReturn:
     threading.Thread(target=_watch_stdin, args=(requests,), name="lifeline", daemon=True).start()
     bucket = Bucket(job.address, patience_s=0.0)
     arguments = (bucket, job.directory, job.attempt)
-    threading.Thread(target=send_heartbeats, args=arguments, name="heartbeat", daemon=True).start()
+    heartbeats = threading.Thread(target=send_heartbeats, args=arguments, name="heartbeat", daemon=True)
     uploader = Uploader(job, bucket)
     while not uploader.is_closed:
+        if uploader.has_claimed and heartbeats.ident is None:
+            heartbeats.start()
         if not requests.empty():
             uploader.finish(requests.get())
         try:

@@ -40,9 +40,9 @@ class Heartbeat(BaseModel, frozen=True):
 def send_heartbeats(bucket: Bucket, directory: Path, attempt: int) -> NoReturn:
     """Write the heartbeats of the cluster whose run directory is `directory`, until the process exits."""
     while True:
-        time.sleep(INTERVAL_S)  # the index is the first sign of life
         with contextlib.suppress(OutageError, RemoteStorageError, OSError):
             write_heartbeat(bucket, directory.name, attempt, (directory / METRICS_FILE).stat().st_size)
+        time.sleep(INTERVAL_S)
 
 
 def write_heartbeat(bucket: Bucket, cluster: str, attempt: int, progress: int) -> None:

@@ -114,6 +114,11 @@ class Uploader:
         """Why the latest upload has failed for good; empty if it has not."""
 
     @property
+    def has_claimed(self) -> bool:
+        """Whether the cluster's folder in the bucket is this attempt's."""
+        return self._has_inherited
+
+    @property
     def is_closed(self) -> bool:
         """Whether `finish` was called, and the bucket now has everything."""
         return self._index.state == "closed" and not self._is_changed
@@ -183,9 +188,9 @@ class Uploader:
     def _inherit(self) -> None:
         """Take over the checkpoints and files of the previous attempt."""
         job, index = self._job, self._index
-        self._bucket.write_layout()
         self._check_current()
         self._read_peers()
+        self._bucket.write_layout()
         for is_claimed in (False, True):
             if previous := self._bucket.read_index(job.cluster, before=job.attempt):
                 if previous.attempt > job.seen_attempt and previous.newest_step > job.resumed_step:

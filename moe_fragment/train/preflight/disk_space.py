@@ -12,8 +12,8 @@ from moe_fragment.train.preflight.dry_run import candidate_of
 from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 from moe_fragment.train.preflight.requirements import estimate_requirements
 
-_CHECKPOINTS_WITH_LOCAL_STEPS = 4
-"""With local steps, older checkpoints stay until the other clusters are known to have saved."""
+_EXTRA_CHECKPOINTS = 3
+"""The checkpoint that is being written, and the last two from before another cluster's absence."""
 _BACKUPS = 2
 """A partner's newest backup, and the one that is arriving. Each is smaller than the partner's checkpoint."""
 
@@ -29,9 +29,7 @@ def estimate_disk_bytes(recipe: Recipe) -> dict[str, float]:
     job = job_from_recipe(recipe.model_copy(update={"train": train}))
     needs = estimate_requirements(recipe, names, job)
     has_pinned_experts = any(candidate_of(recipe, job).pinned)
-    checkpoints = train.keep_checkpoints + 1  # an old one is deleted only after the new one is complete
-    if recipe.sync.traits.has_local_steps:
-        checkpoints = max(checkpoints, _CHECKPOINTS_WITH_LOCAL_STEPS)
+    checkpoints = train.keep_checkpoints + _EXTRA_CHECKPOINTS
     download_bytes = _download_bytes(recipe.model.pretrained)
     sizes = {}
     for name in names:

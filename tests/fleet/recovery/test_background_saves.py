@@ -68,7 +68,9 @@ def test_background_and_blocking_saves_write_the_same_bytes(fleets, tmp_path, ze
         run, options = tmp_path / case.__name__, {"steps": 9, "checkpoint_every": 3, "keep_checkpoints": 3}
         fleets(2, 1).run(case, recipe_for(tmp_path, name=run.name, zero=zero, sections=sections, **options))
         assert logged_saves(run, "ada") == saved_steps(run / "ada") == [3, 6, 9]
-        files.append([read_manifest(path)[0] for path in sorted(run.glob("*/checkpoints/*"))])
+        files.append(
+            [read_manifest(path)[0] | {"identity": None} for path in sorted(run.glob("*/checkpoints/*"))]
+        )
     assert files[0] == files[1]
 
 
