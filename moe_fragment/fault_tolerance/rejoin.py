@@ -95,6 +95,8 @@ class Rejoin(Restorer):
         else:
             self._arrange(step, None)
             self._checkpointer.save(self._progress, scheduled=False, alone=True)
+        for saved_step in saved_steps(self._directory):  # they may be newer than the donor's common step
+            self._checkpointer.protected.add_uncertain(saved_step)
         message = f"rejoined after step {step} and catches up while the fleet trains"
         if self._state.placement.is_sole_holder(self._fabric.cluster) and self._trains_experts:
             self._experts_step = loaded_step

@@ -85,6 +85,10 @@ def test_500_histories():
     check_histories(range(500))
 
 
+def test_cluster_that_catches_up_keeps_its_part_of_the_newest_complete_step():
+    run_histories([4829])
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("first_seed", range(0, 20_000, BATCH))

@@ -235,6 +235,8 @@ class SimulatedFleet:
         self._arrange(name, catalog, loaded)
         self._commit(name, catalog, loaded)
         self.running[name].protected.common = donor.protected.common
+        for step in self.disks[name].checkpoints:
+            self.running[name].protected.add_uncertain(step)
         self.world.note("rejoin by catching up", name, loaded.step)
         return True
 
