@@ -145,6 +145,7 @@ def describe_damage(catalog: Catalog, state: State | None = None) -> str:
     """Return a clause for each damaged piece, or for those that might have given a newer state than `state`."""
     oldest = min([state.step, *state.stale.values()]) if state else 0
     pieces = [piece for piece in catalog.damaged if piece.step >= oldest]
+    pieces.sort(key=lambda piece: not piece.is_set_aside)  # damage that is news comes last
     return "".join(f"cluster {piece.cluster}: {piece.damage}; " for piece in pieces)
 
 
@@ -163,8 +164,12 @@ def _choose(catalog: Catalog, fleet: Fleet | None, policy: Policy) -> Plan:
     is_trained = any(piece.step for piece in (*catalog.pieces, *catalog.damaged))
 
     def is_candidate(piece: Piece) -> bool:
-        # Step 0 holds initial weights. A running pipeline rolls back to it, but a new fleet has these weights anyway.
-        return bool(piece.step) or (piece.is_pipeline if is_trained else fleet is None)
+        if piece.step:
+            return True
+        # Initial weights must not hide that trained ones are lost, but a running pipeline rolls back to them.
+        if is_trained:
+            return piece.is_pipeline
+        return fleet is None or not piece.is_pipeline  # some stages may lack them
 
     newest = newest_state(find_states(catalog, is_candidate))
     if policy.step is not None and not _is_repeated(catalog, policy, newest):

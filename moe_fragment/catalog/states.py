@@ -43,7 +43,7 @@ class State:
     unconfirmed: list[str]
     """The clusters that may have more of this state than the catalog shows."""
     is_unfinished: bool
-    """Whether a lacking cluster has only older checkpoints, as after a kill during a save or an upload."""
+    """Whether a lacking cluster has only other checkpoints, as after a kill during a save or an upload."""
     is_restorable: bool
     """False if parts that were trained in this step are known to be lost."""
     rollbacks: int
@@ -191,6 +191,9 @@ def _is_unfinished(catalog: Catalog, trunk: Piece, cluster: str, best: Piece | N
         return True  # a start that may have seen the cluster's disk has passed this step over
     if trunk.is_pipeline:
         return best is not None or catalog.is_known(cluster)
+    if best is None:  # it may have skipped this step, or deleted it for a later one
+        own = (piece for piece in catalog.pieces if piece.cluster == cluster and piece.step > trunk.step)
+        best = next((piece for piece in own if trunk.identity.includes(piece.identity, piece.step)), None)
     return best is not None and best.has_trunk and catalog.is_known(cluster)
 
 

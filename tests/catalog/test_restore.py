@@ -44,6 +44,9 @@ def sources_of(plan, cluster):
         pytest.param([piece("ada", 2), piece("ada", 4), backup(2)], 4, {"bob": 2}, id="lost disk"),
         pytest.param([piece("ada", 2), backup(4)], 2, {"bob": 4}, id="the backup is ahead"),
         pytest.param([piece("ada", 4, **REPLICATED)], 4, {}, id="replicated"),
+        pytest.param(
+            [piece("ada", 3, **REPLICATED), piece("bob", 4, **REPLICATED)], 4, {}, id="stopped apart"
+        ),
         pytest.param([piece("ada", 2), piece("bob", 4)], 4, {"ada": 2}, id="no common step"),
         pytest.param([*both(2), piece("ada", 5, is_saved_alone=True)], 5, {"bob": 2}, id="local steps"),
         pytest.param([*both(20), piece("ada", 332, ["bob"], is_masked=True)], 20, {}, id="masked"),

@@ -26,7 +26,9 @@ def count_drawn(rank: Rank, recipe: dict[str, Any], last: int, expects_checkpoin
     """Train and save step `last`. Return the number of deferred initial weights that this rank computed."""
     from moe_fragment.models.meta_init import _History
 
-    expect = mock.patch("moe_fragment.train.backend_builder.saved_steps", return_value=[1])
+    expect = mock.patch(
+        "moe_fragment.train.backend_builder.latest_manifest", return_value=(Path(), {"step": 1})
+    )
     with (
         mock.patch.object(_History, "fill", autospec=True, side_effect=_History.fill) as fill,
         expect if expects_checkpoint else contextlib.nullcontext(),
@@ -91,7 +93,8 @@ def test_experts_without_a_usable_checkpoint_get_their_initial_weights(
 def preloaded_step(rank: Rank, recipe: dict[str, Any]) -> int | None:
     """Return the step of the local checkpoint with which this cluster would rejoin."""
     with run_on(rank, recipe) as run:
-        return run.fleet._loop.policy._rejoin._preload()
+        loaded = run.fleet._loop.policy._rejoin._preload()
+    return loaded.step if loaded else None
 
 
 def test_initial_weights_of_an_interrupted_restore_do_not_replace_a_backup(

@@ -62,7 +62,7 @@ def requested_gib():
 def test_disk_holds_the_model_its_checkpoints_and_backups():
     assert run_jobs({"pretrained": "owner/large"}, "placement.policy=even") == []
     checkpoint_bytes = 12 * (PARAMETERS - EXPERT_PARAMETERS / 2)
-    stored_bytes = 2 * PARAMETERS + (3 + 2) * checkpoint_bytes
+    stored_bytes = 2 * PARAMETERS + (5 + 2) * checkpoint_bytes
     assert requested_gib() == pytest.approx(10 + 1.1 * stored_bytes / 2**30, abs=1)
     assert task("bob")["resources"]["disk_size"] == requested_gib() + 64
 
