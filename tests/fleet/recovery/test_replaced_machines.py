@@ -174,7 +174,7 @@ def test_wait_for_a_lost_cluster_has_a_limit(home):
     fleet = Fleet(
         home,
         remote_storage=None,
-        fabric={**limits(heartbeat=5, exchange=6, quorum=7, join=20), "load_timeout": "1 s"},
+        fabric={**limits(heartbeat=4, exchange=5, quorum=6, join=8), "load_timeout": "1 s"},
     )
     fleet.start("experts.on_cluster_loss=wait")
     fleet.train("bob", 30)

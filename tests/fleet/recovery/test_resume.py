@@ -208,7 +208,7 @@ def test_unusable_checkpoint_is_refused_everywhere(fleets: Fleets, tmp_path: Pat
             refusals(attempt, error_text)
             continue
         (output,) = {answer for ranks in fleet.run(refused, attempt, timeout_s=30.0) for answer in ranks}
-        nobody = "; without it, cluster ada has no checkpoint, and [0-9]+ of its parameters are on no other"
+        nobody = "; cluster ada has no checkpoint for step 2, and 6 of its experts are stored nowhere else"
         assert re.match(f"FleetError: cluster ada: .*step-00000002/{error_text}{nobody}", output), output
 
     everywhere = r"^(CheckpointError|FleetError: cluster ada cannot start): .*step-00000002: "
@@ -255,12 +255,10 @@ def test_checkpoints_of_interrupted_attempts(fleets: Fleets, tmp_path: Path) -> 
     for cluster, steps in (("ada", (2, 3)), ("bob", (1, 4))):
         for step in steps:
             shutil.rmtree(tmp_path / "apart-2" / cluster / "checkpoints" / f"step-{step:08d}")
-    error_text = (
-        "FleetError: run apart-2 has checkpoints, but none that all clusters have: "
-        "ada has steps [1, 4], bob has steps [2, 3]; "
-        "restore the missing checkpoints or use a new run name"
+    assert fleet.run(train, attempt) == [[4, 4], [4]], "without a common step, the newest is the last resort"
+    assert (
+        "bob holds stale experts: they missed 1 of 4" in RunLog(tmp_path / "apart-2").summary()["warnings"][0]
     )
-    assert fleet.run(refused, attempt) == [[error_text, error_text], [error_text]]
 
 
 @pytest.mark.timeout(180)
