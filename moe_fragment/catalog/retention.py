@@ -46,11 +46,11 @@ def deletable(catalog: Catalog, policy: Retention) -> list[Piece]:
     abandoned = [piece for piece in abandoned if piece.step >= confirmed or _is_rolled_back(piece, identity)]
     kept = [*abandoned, *_kept_checkpoints(current, policy)]
     for state in states:
-        kept += _needed_by(state, policy)
+        kept += _needed_by(state)
     # An abandoned history has more steps than the current one if a start could not see it.
     has_branches = not all(identity.includes(piece.identity, piece.step) for piece in catalog.pieces)
     if (has_branches or not states) and (newest := newest_state(find_states(catalog))):
-        kept += _needed_by(newest, policy)
+        kept += _needed_by(newest)
     keys = {piece.key for piece in kept}
     unneeded = [piece for piece in own if piece.key not in keys]
     unneeded += [
@@ -83,14 +83,11 @@ def _newest_states(catalog: Catalog, policy: Retention) -> list[State]:
     return states
 
 
-def _needed_by(state: State, policy: Retention) -> Iterator[Piece]:
+def _needed_by(state: State) -> Iterator[Piece]:
     yield from state.members.values()
-    start = state.trunk.identity.start
-    # An earlier start that moved parts between clusters may have died before the receivers had stored them.
-    may_be_in_transit = start != policy.identity.start and start.step == state.step >= policy.confirmed
     for source in state.sources:
         # A participant whose disk is out of sight has newer copies of the parts that it trains.
-        if not state.unconfirmed or may_be_in_transit or source.parts & ~state.trunk.trained:
+        if not state.unconfirmed or source.parts & ~state.trunk.trained:
             yield source.piece
 
 

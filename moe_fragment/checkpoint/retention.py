@@ -47,6 +47,8 @@ class ProtectedSteps:
         """The step of the last save, for as long as another cluster may still be writing it."""
         self._before_last: int | None = None
         """The value of `common` before the last save."""
+        self._last_two: list[int] = []
+        """The latest saves. A cluster that dies during the last one has completed the one before."""
         self._uncertain: list[int] = []
         """Steps that may be complete, but that no progress can confirm. They are kept until a later step is."""
 
@@ -62,6 +64,7 @@ class ProtectedSteps:
         self._finish()  # a cluster has only one save in flight
         self._before_last = self.common
         self._in_flight = step
+        self._last_two = [*self._last_two[-1:], step]
         if not background:
             self._finish()
 
@@ -87,7 +90,7 @@ class ProtectedSteps:
         if self._lockstep and self._in_flight is None and self._before_last is not None:
             self._in_flight = self.common
             self.common = self._before_last
-        for step in (*self._unconfirmed, self._in_flight):
+        for step in (*self._unconfirmed, *self._last_two, self._in_flight):
             if step is not None:
                 self.add_uncertain(step)
         self._unconfirmed = []

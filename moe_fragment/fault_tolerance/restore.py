@@ -198,7 +198,9 @@ class Restorer:
 
     def _commit(self, step: int) -> None:
         """Make the start final on this cluster. Collective over the cluster."""
-        self._catalog.on_first_rank(lambda: self._transaction.commit(self._checkpointer.identity))
+        identity = self._checkpointer.identity
+        is_complete = len(self._fabric.present) == len(self._clusters)
+        self._catalog.on_first_rank(lambda: self._transaction.commit(identity, is_fleet_complete=is_complete))
         self._catalog.on_first_rank(self._storage.discard_downloads)
         self._listener.post_commit(step, self._catalog.catalog)
 

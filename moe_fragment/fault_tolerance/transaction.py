@@ -54,13 +54,14 @@ class CheckpointTransaction:
             self._rename(chosen, final)
         return moved
 
-    def commit(self, identity: Identity) -> None:
+    def commit(self, identity: Identity, *, is_fleet_complete: bool = True) -> None:
         """Record the start, and delete the checkpoints and copies that the chosen checkpoint replaces."""
         write_identity(self._directory, identity)
         if self._step:
             record_save(self._directory, self._step)
         policy = Retention(cluster=self._directory.name, identity=identity, keep=None, confirmed=self._step)
-        prune(self._directory, policy)
+        if is_fleet_complete:  # an absent cluster has not received the experts that have moved to it
+            prune(self._directory, policy)
         publish_listing(self._directory)
 
     def roll_back(self) -> None:

@@ -42,10 +42,3 @@ def test_abandoned_step_stays_until_it_is_surpassed_or_the_next_rollback(rollbac
 def test_copies_stay_for_as_long_as_their_cluster_is_in_the_run():
     copies = [piece("bob", 2, kind=Kind.BACKUP, host="ada"), piece("cyd", 3, kind=Kind.HANDOVER, host="ada")]
     assert kept([*copies, *both(4)], confirmed=4) == [2, 4]
-
-
-def test_moved_experts_stay_if_the_start_that_moved_them_may_have_died():
-    mover = restarted(FIRST, 5)
-    pieces = [piece("ada", 5, is_set_aside=True), piece("ada", 5, identity=mover, layout="swapped", parts=2)]
-    assert kept(pieces, identity=mover, known=["ada"], confirmed=5) == [5]
-    assert kept(pieces, identity=restarted(mover, 5), known=["ada"], confirmed=5) == [5, 5]

@@ -79,14 +79,23 @@ def check_histories(seeds):
     # The tolerated falls must stay rare, or they could hide a fault.
     assert counts["exempt: incomplete step gives way"] <= len(seeds) // 100
     assert counts["fall after unnoticed destruction"] <= len(seeds) // 50
+    assert counts["exempt: last copy of a moved expert was a backup"] <= len(seeds) // 250
 
 
 def test_500_histories():
     check_histories(range(500))
 
 
-def test_cluster_that_catches_up_keeps_its_part_of_the_newest_complete_step():
-    run_histories([4829])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(4829, id="a save is interrupted after a catch-up"),
+        pytest.param(7160, id="experts move to a cluster that is absent"),
+        pytest.param(7259, id="two saves are interrupted between outer steps"),
+    ],
+)
+def test_rare_history(seed):
+    run_histories([seed])
 
 
 @pytest.mark.slow

@@ -157,7 +157,12 @@ class SimulatedFleet:
         experts = {expert: value for expert, value in saved.experts.items() if expert not in shared}
         if experts:
             disk = self.disks[host]
-            disk.remove(old for old in disk.pieces if old.kind is kind and old.cluster == name)
+            replaced = [old for old in disk.pieces if old.kind is kind and old.cluster == name]
+            for old in map(self.world.truth, replaced):
+                self.world.dropped |= {
+                    (expert, old.trunk.step) for expert in old.experts.keys() - experts.keys()
+                }
+            disk.remove(replaced)
             copy = replace(saved, experts=experts, is_whole=False)
             disk.pieces.append(self.world.write(copy, piece.identity, host, kind))
             self.world.note(kind.value, name, "on", host)
@@ -292,7 +297,8 @@ class SimulatedFleet:
         else:
             experts = self.world.truth(chosen).experts
             disk.record_save(step)
-        self._prune(name, None, step, ())
+        if all(map(catalog.is_known, self.layout.clusters)):
+            self._prune(name, None, step, ())
         protected = ProtectedSteps(lockstep=self.recipe.is_lockstep)
         protected.common = step or None
         uploader = self._start_uploader(name, catalog) if self.has_bucket else None
