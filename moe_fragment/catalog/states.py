@@ -97,7 +97,9 @@ def find_states(catalog: Catalog, accept: Callable[[Piece], bool] = lambda _: Tr
 
     for _, same_age in groupby(sorted(trunks.values(), key=age), key=age):
         states = [_state_of(catalog, trunk) for trunk in same_age]
-        yield from sorted(states, key=_rank_within_step, reverse=True) if len(states) > 1 else states
+        if len(states) > 1:
+            states.sort(key=lambda state: _rank_within_step(state, catalog.latest), reverse=True)
+        yield from states
 
 
 def find_copies(catalog: Catalog, identity: Identity, step: int) -> list[Piece]:
@@ -219,8 +221,16 @@ def _rollbacks(catalog: Catalog, piece: Piece) -> int:
     return piece.identity.rollbacks
 
 
-def _rank_within_step(state: State) -> tuple[object, ...]:
-    """Prefer the latest version of a step, unless an interruption has left it incomplete."""
+def _rank_within_step(state: State, latest: Identity) -> tuple[object, ...]:
+    """Prefer the latest version of a step, unless an interruption has left it incomplete or a start has undone it."""
     trunk = state.trunk
     is_whole = trunk.is_saved_alone or all(name in state.members for name in trunk.participants)
-    return is_whole, trunk.identity.number, trunk.topology_changes, trunk.is_synced, len(trunk.absent)
+    is_continued = not trunk.identity.history or trunk.identity.start in latest.history
+    return (
+        is_whole,
+        is_whole and is_continued,
+        trunk.identity.number,
+        trunk.topology_changes,
+        trunk.is_synced,
+        len(trunk.absent),
+    )

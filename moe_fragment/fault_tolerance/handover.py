@@ -60,6 +60,8 @@ def hand_over(
                         store_copy(target, inbox.manifest(), files)
                 except EXPECTED_ERRORS as caught:
                     error = str(caught)
+            elif stores and error is None:  # all its experts are frozen or replicated
+                shutil.rmtree(target, ignore_errors=True)
             errors = dict(zip(fabric.present, fabric.gather(f"hand-over of {name}", error), strict=True))
             if cause := root_cause(errors):
                 raise FleetError(

@@ -199,7 +199,9 @@ def test_unusable_checkpoint_is_refused_everywhere(fleets: Fleets, tmp_path: Pat
         for cluster, ranks in enumerate(fleet.run(refused, attempt, timeout_s=30.0)):
             for error in ranks:
                 assert re.search(error_text, error), error
-                assert cluster == 0 or error.startswith(("FleetError: cluster ada cannot start: ", "ForeignRunError: "))
+                assert cluster == 0 or error.startswith(
+                    ("FleetError: cluster ada cannot start: ", "ForeignRunError: ")
+                )
 
     for index, (how, error_text) in enumerate((DAMAGES | UNUSABLE).items()):
         attempt = copy_run_until(tmp_path, recipe, 2, f"damaged-{index}")
