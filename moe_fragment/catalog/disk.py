@@ -32,11 +32,11 @@ def list_directory(directory: Path, host: str | None = None) -> Listing:
         CheckpointError: a checkpoint has a format version that this package cannot read.
     """
     host = host or directory.name
-    pieces = [*_list_folder(directory / "checkpoints", Kind.DISK, directory.name, host)]
-    pieces += _list_folder(directory / SET_ASIDE, Kind.DISK, directory.name, host)
+    pieces = [*list_folder(directory / "checkpoints", Kind.DISK, directory.name, host)]
+    pieces += list_folder(directory / SET_ASIDE, Kind.DISK, directory.name, host)
     for folder, kind in ((BACKUPS, Kind.BACKUP), (HANDOVERS, Kind.HANDOVER)):
         for owner in sorted((directory / folder).glob("*/")):
-            pieces += _list_folder(owner / "checkpoints", kind, owner.name, host)
+            pieces += list_folder(owner / "checkpoints", kind, owner.name, host)
     return Listing(
         cluster=directory.name,
         location=str(directory),
@@ -65,7 +65,8 @@ def write_identity(directory: Path, identity: Identity) -> None:
     partial.replace(directory / _IDENTITY_FILE)
 
 
-def _list_folder(folder: Path, kind: Kind, cluster: str, host: str) -> Iterator[Piece]:
+def list_folder(folder: Path, kind: Kind, cluster: str, host: str) -> Iterator[Piece]:
+    """Yield the pieces of `cluster` in one folder of a run directory."""
     for path in sorted(folder.glob("step-*")):
         if (name := _NAME.fullmatch(path.name)) is None:
             continue

@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from moe_fragment.catalog.identity import Identity
+from moe_fragment.catalog.parts import Parts
 from moe_fragment.catalog.pieces import Catalog, Kind, Piece
 from moe_fragment.catalog.restore import newest_state
 from moe_fragment.catalog.states import State, find_states
@@ -62,6 +63,14 @@ def deletable(catalog: Catalog, policy: Retention) -> list[Piece]:
         copies = [piece for piece in catalog.pieces if piece.host == policy.cluster and piece.key not in keys]
         unneeded += [piece for piece in copies if _is_obsolete_copy(piece, states[0], policy)]
     return unneeded
+
+
+def is_replaced_by(copy: Piece, parts: Parts) -> bool:
+    """Return whether a backup may be deleted for a new one that holds `parts`.
+
+    Otherwise it has experts that have since moved, and may be their last copy. It is set aside for `deletable`.
+    """
+    return bool(copy.damage) or not copy.parts & ~parts
 
 
 def _newest_states(catalog: Catalog, policy: Retention) -> list[State]:
@@ -117,6 +126,8 @@ def _is_obsolete_copy(piece: Piece, newest: State, policy: Retention) -> bool:
         return False
     if piece.cluster not in newest.trunk.clusters:
         return True
+    if piece.is_set_aside:
+        return piece.step < policy.confirmed
     return (
         piece.kind is Kind.HANDOVER
         and piece.step < policy.confirmed

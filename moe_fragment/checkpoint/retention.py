@@ -130,8 +130,8 @@ def prune(run: Path, policy: Retention) -> None:
     for piece in deletable(catalog, policy):
         path = Path(piece.path)
         remove_checkpoint(path)
-        if not piece.has_trunk:  # a cluster's copies have a folder of their own
-            shutil.rmtree(path.parent.parent, ignore_errors=True)
+        if not piece.has_trunk and not piece.is_set_aside and not any(path.parent.glob("step-*")):
+            shutil.rmtree(path.parent.parent, ignore_errors=True)  # the folder of that cluster's copies
     with contextlib.suppress(OSError):  # it is not empty
         (run / SET_ASIDE).rmdir()
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
+import secrets
 import shutil
 import threading
 import time
@@ -19,7 +20,10 @@ from typing import Any
 
 import torch
 
-from moe_fragment.catalog.disk import BACKUPS
+from moe_fragment.catalog.disk import BACKUPS, list_folder
+from moe_fragment.catalog.manifests import describe_manifest
+from moe_fragment.catalog.pieces import Kind
+from moe_fragment.catalog.retention import is_replaced_by
 from moe_fragment.checkpoint.format import (
     Checkpoint,
     CheckpointError,
@@ -207,7 +211,7 @@ def held_only_by(placement: Placement, clusters: Collection[str], names: Iterabl
 
 
 def store_copy(directory: Path, manifest: Manifest, files: Sequence[dict[str, Any]]) -> None:
-    """Turn the files received in `directory/arriving` into the only checkpoint in `directory`.
+    """Turn the files received in `directory/arriving` into the checkpoint that replaces those in `directory`.
 
     `files` holds their manifest entries.
     """
@@ -216,5 +220,9 @@ def store_copy(directory: Path, manifest: Manifest, files: Sequence[dict[str, An
     partial.parent.mkdir(exist_ok=True)
     (directory / ARRIVING).rename(partial)
     seal(directory, manifest, files)
+    parts = describe_manifest(manifest.to_json(), partial).parts
+    for copy in [*list_folder(partial.parent, Kind.BACKUP, manifest.cluster, "")]:
+        if not copy.is_set_aside and not is_replaced_by(copy, parts):
+            Path(copy.path).rename(partial.with_name(f"step-{copy.step:08d}-{secrets.token_hex(4)}"))
     promote_checkpoint(directory, manifest.step)
     keep_only(directory, [manifest.step])

@@ -79,7 +79,6 @@ def check_histories(seeds):
     # The tolerated falls must stay rare, or they could hide a fault.
     assert counts["exempt: incomplete step gives way"] <= len(seeds) // 100
     assert counts["fall after unnoticed destruction"] <= len(seeds) // 50
-    assert counts["exempt: last copy of a moved expert was a backup"] <= len(seeds) // 250
 
 
 def test_500_histories():
@@ -90,6 +89,7 @@ def test_500_histories():
     "seed",
     [
         pytest.param(4829, id="a save is interrupted after a catch-up"),
+        pytest.param(6318, id="a backup has the last copy of an expert that has moved"),
         pytest.param(7160, id="experts move to a cluster that is absent"),
         pytest.param(7259, id="two saves are interrupted between outer steps"),
     ],

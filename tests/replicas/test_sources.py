@@ -8,16 +8,19 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from moe_fragment.catalog.disk import list_directory
 from moe_fragment.catalog.identity import Identity
 from moe_fragment.catalog.parts import held_parts
-from moe_fragment.checkpoint.format import Manifest, save
+from moe_fragment.checkpoint.format import Checkpoint, Manifest, save
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.train_state import ModelInfo
+from moe_fragment.fault_tolerance.expert_backup import ARRIVING, store_copy
 from moe_fragment.fault_tolerance.failover import Failover
 from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.placement import Placement
 from moe_fragment.replicas.sources import ReplicaSources, Source
 from moe_fragment.replicas.store import ReplicaStore
+from moe_fragment.run_directory import read_manifest
 from moe_fragment.settings.replica_formats import FAILOVER_MEMORY_FRACTION
 from tests.damage import DAMAGES, damage, unpickle_markers
 
@@ -110,3 +113,14 @@ def test_replicas_fill_only_the_allowed_fraction_of_free_memory(monkeypatch, spa
     store.specs[STACK] = Mock(stored_bytes=1000)
     monkeypatch.setattr(store, "_free_bytes", lambda: 2000 / FAILOVER_MEMORY_FRACTION + spare_bytes)
     assert store.capacity() == capacity
+
+
+def test_new_backup_keeps_the_last_copy_of_an_expert_that_has_moved(tmp_path):
+    write(tmp_path / BACKUP, TWO)
+    for step in (4, 5):
+        newer = Checkpoint(write(tmp_path / "elsewhere" / "ada", THREE, step))
+        newer.path.rename(tmp_path / BACKUP / ARRIVING)
+        files = read_manifest(tmp_path / BACKUP / ARRIVING)[0]["files"]
+        store_copy(tmp_path / BACKUP, newer.manifest, files)
+    pieces = list_directory(tmp_path / "bob").pieces
+    assert [(piece.step, piece.parts) for piece in pieces] == [(4, 0b101), (5, 0b001)]

@@ -15,7 +15,7 @@ from moe_fragment.catalog.ownership import check_newcomer
 from moe_fragment.catalog.parts import held_parts, layout_of
 from moe_fragment.catalog.pieces import Catalog, Kind, Piece
 from moe_fragment.catalog.restore import Plan, Policy, next_identity, plan_rejoin, plan_restore
-from moe_fragment.catalog.retention import Retention, deletable
+from moe_fragment.catalog.retention import Retention, deletable, is_replaced_by
 from moe_fragment.catalog.states import Source, find_copies, is_newest_copy
 from moe_fragment.checkpoint.retention import ProtectedSteps
 from moe_fragment.fault_tolerance.transaction import _must_move
@@ -157,14 +157,19 @@ class SimulatedFleet:
         experts = {expert: value for expert, value in saved.experts.items() if expert not in shared}
         if experts:
             disk = self.disks[host]
-            replaced = [old for old in disk.pieces if old.kind is kind and old.cluster == name]
-            for old in map(self.world.truth, replaced):
-                self.world.dropped |= {
-                    (expert, old.trunk.step) for expert in old.experts.keys() - experts.keys()
-                }
-            disk.remove(replaced)
-            copy = replace(saved, experts=experts, is_whole=False)
-            disk.pieces.append(self.world.write(copy, piece.identity, host, kind))
+            copy = self.world.write(
+                replace(saved, experts=experts, is_whole=False), piece.identity, host, kind
+            )
+            earlier = [
+                old
+                for old in disk.pieces
+                if old.kind is kind and old.cluster == name and not old.is_set_aside
+            ]
+            disk.remove(earlier)
+            disk.pieces += [
+                replace(old, is_set_aside=True) for old in earlier if not is_replaced_by(old, copy.parts)
+            ]
+            disk.pieces.append(copy)
             self.world.note(kind.value, name, "on", host)
 
     def upload(self, name: str, *, completes: bool) -> None:

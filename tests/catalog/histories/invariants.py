@@ -124,8 +124,6 @@ class Observer:
         elif self._is_fallback(before) or _is_due_to_hidden_damage(view, before):
             # Retention has relied on a newer step, because no cluster knew that a part of it was destroyed.
             world.note("fall after unnoticed destruction")
-        elif self._destroyed is not None and _is_dropped_from_backup(view, before, now):
-            world.note("exempt: last copy of a moved expert was a backup")
         elif _gives_way(view.verified(), before, now):
             world.note("exempt: incomplete step gives way")
         else:
@@ -166,11 +164,6 @@ def _describe_loss(before: _Promise, now: _Promise | None) -> str:
             if now.expert_steps.get(expert, 0) < saved_step:
                 return f"no longer has expert {expert} of step {saved_step}"
     return ""
-
-
-def _is_dropped_from_backup(view: View, before: _Promise, now: _Promise | None) -> bool:
-    others = dict(before.expert_steps.items() - view.world.dropped)
-    return not _describe_loss(_Promise(before.trunk, before.is_complete, others), now)
 
 
 def _gives_way(view: View, before: _Promise, now: _Promise | None) -> bool:

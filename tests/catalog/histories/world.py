@@ -101,8 +101,6 @@ class World:
         self.serials = itertools.count(1)
         self.rollbacks: set[Rollback] = set()
         self.rollbacks_by_start: dict[str, frozenset[Rollback]] = {}
-        self.dropped: set[tuple[int, int]] = set()
-        """The experts, with their steps, that a backup had and its successor lacks because they have moved."""
         self.log: list[str] = []
         self._objects: dict[str, Saved] = {}
 

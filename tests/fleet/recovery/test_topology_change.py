@@ -71,7 +71,7 @@ def die_at(rank: Rank, recipe: dict[str, Any], victim: str, function: str) -> No
     if NAMES[rank.place.cluster] == victim:
         mock.patch(
             f"moe_fragment.fault_tolerance.{function}",
-            side_effect=lambda *_: os.kill(os.getpid(), signal.SIGKILL),
+            side_effect=lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL),
         ).start()
     train_at_site(rank, recipe, None if recipe["placement"].get("hand_over") else 0)
 
