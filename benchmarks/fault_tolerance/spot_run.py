@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import random
 import signal
 import statistics
@@ -11,6 +12,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import yaml
 
@@ -56,7 +58,8 @@ def write_recipe(home: Path, mode: str, steps: int, storage: str, coordinator: s
         "remote_storage": storage,
     }
     if mode == "lora":
-        recipe = finetune_recipe(home, save_base(home / "base"), **settings)
+        with mock.patch.dict(os.environ):  # the imports set variables that would rule out warm starts
+            recipe = finetune_recipe(home, save_base(home / "base"), **settings)
     else:
         recipe = recipe_for(home, model="qwen3", **settings)
     recipe["topology"]["coordinator"] = coordinator
