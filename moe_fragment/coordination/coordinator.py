@@ -39,6 +39,7 @@ from moe_fragment.coordination.protocol import (
     unpack_size,
 )
 from moe_fragment.coordination.refusals import RefusalLog
+from moe_fragment.coordination.run_end import RunEnd
 from moe_fragment.coordination.secret import AuthenticationError, handshake
 from moe_fragment.coordination.tls import Credentials
 from moe_fragment.topology.address import join_address, split_address
@@ -96,6 +97,7 @@ class Coordinator:
         self._names: list[str] = []
         """The cluster list of the connected gateways."""
         self._published: Message = {}
+        self._run_end = RunEnd()
         self._handshakes = 0
         self._open: set[AsyncSocket] = set()
         self._handlers: set[asyncio.Task[None]] = set()
@@ -293,6 +295,18 @@ class Coordinator:
                 )
             send({"clusters": connected})
             return None
+        if "finished" in hello or "has_finished" in hello:
+            send({"step": self._run_end.answer(hello, self._state.quorum_id)})
+            return None
+        if "other_than" in hello:
+            send(
+                {
+                    "is_running": await self._has_other_instance(
+                        str(hello["cluster"]), str(hello["other_than"])
+                    )
+                }
+            )
+            return None
         gateway = Gateway(
             str(hello["cluster"]), int(hello["rail"]), str(hello["life"]), _addresses(hello, origin), send
         )
@@ -358,6 +372,20 @@ class Coordinator:
             if holder.last_seen_s > started_s:
                 return True
             holder.is_loading = False  # the new attempt only waits for the regular time-out
+            await asyncio.sleep(_TICK_S)
+        return False
+
+    async def _has_other_instance(self, cluster: str, instance: str) -> bool:
+        """Return whether an attempt that `instance` did not start is running `cluster`.
+
+        Unlike a registration, this question never shortens the time-out of a gateway that is loading.
+        """
+        started_s = self._now()
+        while (holder := self._state.other_attempt(cluster, instance)) is not None:
+            if holder.attempt.startswith(instance):
+                return False
+            if holder.is_loading or holder.last_seen_s > started_s:
+                return True
             await asyncio.sleep(_TICK_S)
         return False
 

@@ -21,6 +21,7 @@ from moe_fragment.coordination import FleetError, check_store, is_fleet_training
 from moe_fragment.coordination.object_store import is_store
 from moe_fragment.doctor import before_start
 from moe_fragment.launch.completion import ScriptAttempt, has_finished, total_steps
+from moe_fragment.launch.finished_run import FinishedRun
 from moe_fragment.launch.hosts import hosts_of, launcher_command_factory, srun_command, uses_srun
 from moe_fragment.launch.interruption import RETRY_NOTE, find_interruption
 from moe_fragment.launch.job_step import ABORTED, PREEMPTED, JobStepState
@@ -32,7 +33,6 @@ from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import (
     Launcher,
     ShutdownHandler,
-    environment,
     mark_not_training,
     rank_arguments,
     stop,
@@ -40,6 +40,7 @@ from moe_fragment.launch.processes import (
     termination_signals_blocked,
 )
 from moe_fragment.launch.progress import ProgressLine
+from moe_fragment.launch.replacement import Instance
 from moe_fragment.launch.restart_policy import BAD_INPUT, RestartPolicy
 from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.launch.topology_change import wait_for_previous_fleet
@@ -86,9 +87,11 @@ def join(
 
     Raises:
         ConfigError: the config, hosts, run directory or object store are unusable, or the cluster is already running.
-        FleetError: the coordinator does not respond.
+        FleetError: the coordinator or the object store does not respond.
         LaunchError: the cluster failed and is not restarted, or it exceeded the grace period.
-        ClusterLeftError: on SkyPilot or Kubernetes, the cluster left before the run was complete.
+        ClusterLeftError: on SkyPilot or Kubernetes, the cluster left before the run was complete, or the object store
+            does not respond.
+        ClusterReplacedError: another launcher has taken over the cluster.
         KeyboardInterrupt: the cluster left after Ctrl-C, or a second signal arrived.
     """
     config = load_config(recipe_path, overrides)
@@ -152,7 +155,9 @@ def _supervise(
     """Check this host, then run the cluster's ranks with `arguments` until they have finished or left."""
     cluster, directory = spec.name, config.run_directory / spec.name
     check_cluster_list(config)
-    wait_for_previous_fleet(config, cluster, address, (lambda _: None) if quiet else write_log)
+    report: Callable[[str], None] = (lambda _: None) if quiet else write_log
+    _wait_for_store(config, spec, report)
+    wait_for_previous_fleet(config, cluster, address, report)
     if spec.is_on_platform:
         wait_for_unlock(directory)
     RunLock(directory).release()  # fail now if it is already running, before writing to its log
@@ -169,7 +174,8 @@ def _supervise(
         if is_job_step:
             JobStepState(directory).begin()
         with termination_signals_blocked():
-            return Launcher.run([*launcher(), *arguments], directory, cluster, spec.size, environment())
+            variables = supervisor.instance.environment()
+            return Launcher.run([*launcher(), *arguments], directory, cluster, spec.size, variables)
 
     progress = None if quiet else ProgressLine(lambda: total_steps(config, cluster), config.name)
     with (
@@ -188,6 +194,11 @@ def _supervise(
                 mark_not_training(directory)
                 if not supervisor.was_interrupted:
                     supervisor.wait_for_fleet_exit()
+                _wait_for_store(config, spec, progress.note if progress else report)
+            if supervisor.finished_run.step is not None:
+                supervisor.finished_run.conclude(progress.note if progress else report)
+            elif supervisor.is_complete:
+                supervisor.finished_run.announce()
         except ConfigError:
             if had_recipe_file and not recipe_path.exists():
                 # Not bad input: a remote launch keeps the recipe in the run directory, and rewrites it when it retries.
@@ -205,6 +216,18 @@ def _supervise(
                 raise ClusterLeftError(f"cluster {cluster} left before the run was complete; {saved}")
         elif shutdown.number == signal.SIGINT:
             raise KeyboardInterrupt
+
+
+def _wait_for_store(config: FleetConfig, spec: Cluster, report: Callable[[str], object]) -> None:
+    """Check the fleet's object store, if it has one, and wait out an outage for up to `fabric.join_timeout`."""
+    if config.object_store_path is None:
+        return
+    try:
+        check_store(config.object_store_path, config.fabric.join_timeout_s, report)
+    except FleetError as error:
+        if spec.is_on_platform:
+            raise ClusterLeftError(f"{error}; this job restarts") from None
+        raise
 
 
 class _ClusterSupervisor:
@@ -233,6 +256,8 @@ class _ClusterSupervisor:
         self._is_on_platform = topology.clusters[topology.index(cluster)].is_on_platform
         self._external_error = ClusterLeftError if self._is_on_platform else LaunchError
         """The type of error for an exit that a preemption or another cluster has caused."""
+        self.instance = Instance(cluster, address, config.fabric.heartbeat_timeout_s)
+        self.finished_run = FinishedRun(config, cluster, address)
         self.is_preempted = False
         """Whether Slurm or another node has announced a preemption."""
         self.was_interrupted = False
@@ -260,9 +285,9 @@ class _ClusterSupervisor:
         config, name = self._config, self._cluster
         self.was_interrupted = False
         shutdown.install()
-        if is_store(self._address):
-            check_store(self._address)
-        else:
+        if self.finished_run.check():
+            return False
+        if not is_store(self._address):
             if self._progress is not None:
                 self._progress.wait(f"connecting to the coordinator at {self._address}")
             is_fleet_training(self._address, config.fabric.exchange_timeout_s)  # raises if unreachable
@@ -292,10 +317,15 @@ class _ClusterSupervisor:
                 if preempted_at_s is not None:
                     self._preempt(launcher, time.monotonic() - preempted_at_s)
                     continue
+                if not launcher.started_training and self.finished_run.poll():
+                    return False
                 if launcher.process.poll() and launcher is not ended:
                     ended = launcher
+                    self.instance.check_not_replaced(launcher)
                     if script and script.failed_after_training(launcher):
                         raise _failure(launcher)
+                    if self.finished_run.check():
+                        return False
                     is_fleet_running = self._is_fleet_running()
                     self.was_interrupted = self._retries_interruption(launcher, is_fleet_running)
                     if self.was_interrupted:

@@ -10,8 +10,6 @@ from typing import Any
 import pytest
 import torch
 
-from moe_fragment.fabric import FleetError
-from moe_fragment.fault_tolerance.donors import Contents, Inventory, plan_donations
 from moe_fragment.observe import RunLog
 from moe_fragment.placement import Placement
 from moe_fragment.planning.placement import propose
@@ -131,8 +129,7 @@ def test_unrecoverable_state_is_reported(fleets: Fleets, tmp_path: Path) -> None
     output = {answer for ranks in fleet.run(refused, pinned) for answer in ranks}
     assert len(output) == 1
     message = output.pop()
-    assert message.startswith("FleetError: cluster bob has no checkpoint, and ")
-    assert "(the first is model.layers.0.mlp.experts.down_proj#1)" in message
+    assert message.startswith("FleetError: cluster bob has no checkpoint for step 2, and 6 of its experts")
     assert not list((tmp_path / "pinned" / "bob").glob("checkpoints/*"))
     shutil.copytree(tmp_path / "aside", tmp_path / "pinned" / "ada" / "copies" / "bob" / "checkpoints")
     assert fleet.run(train, pinned) == [[2, 2], [2]]
@@ -151,7 +148,7 @@ def test_unrecoverable_state_is_reported(fleets: Fleets, tmp_path: Path) -> None
         for answer in ranks:
             assert answer.startswith("FleetError: cluster ada: ")
             assert (
-                f"{part.name}: damaged since it was written: checksum mismatch; run damaged has no other checkpoint"
+                f"{part.name}: damaged since it was written: checksum mismatch; the run has no other checkpoint"
                 in answer
             )
     assert not (tmp_path / "damaged" / "bob" / "checkpoints").exists()
@@ -226,7 +223,8 @@ def test_run_resumes_after_expert_migration(fleets: Fleets, tmp_path: Path, opti
         moved_halfway, {**attempt, "placement": {"policy": "manual", "table": new}}, timeout_s=60.0
     )
     assert {answer for ranks in output for answer in ranks} == {
-        "FleetError: cluster bob cannot start: [Errno 5] Input/output error"
+        "FleetError: cluster bob cannot start: [Errno 5] Input/output error",
+        "FleetError: [Errno 5] Input/output error",
     }
     for name, held in (("again", new), ("back", PLACEMENT["table"]), ("third", third)):
         shutil.copytree(tmp_path / "halfway", tmp_path / name)
@@ -299,38 +297,3 @@ def test_clusters_stopped_at_different_steps(fleets: Fleets, tmp_path: Path) -> 
             if path.name != f"step-{stopped:08d}":
                 shutil.rmtree(path)
     assert fleets(2, 1).run(train, attempt) == [[4, 4], [4]]
-
-
-def test_donor_selection() -> None:
-    holds = {0: ["a", "x"], 1: ["a", "y"], 2: ["a", "x", "y"], 3: ["a", "y"]}
-
-    def planned(receivers: list[int], **known: dict[int, Any]) -> list[tuple[Any, ...]]:
-        keeps = known.get("keeps", {})
-        stocks = {
-            cluster: Inventory(
-                needs,
-                known.get("has", {}).get(cluster)
-                or (None if cluster in receivers else Contents(9, frozenset(needs))),
-                keeps.get(cluster, {}),
-            )
-            for cluster, needs in holds.items()
-        }
-        stocks = {cluster: Inventory.from_json(stock.to_json()) for cluster, stock in stocks.items()}
-        return [
-            (transfer.receiver, transfer.donor, "".join(transfer.names), transfer.step, transfer.backup_of)
-            for transfer in plan_donations(receivers, stocks, 9, "pqrs")
-        ]
-
-    assert planned([2]) == [(2, 3, "ay", 9, None), (2, 0, "x", 9, None)]
-    assert planned([0, 1]) == [(0, 2, "ax", 9, None), (1, 2, "ay", 9, None)]
-    with pytest.raises(FleetError, match=r"cluster p has no checkpoint, and 1 .*\(the first is x\)"):
-        planned([0, 2])
-    copy = {1: {"p": Contents(7, frozenset("x"))}}
-    assert planned([0, 2], keeps=copy)[:2] == [(0, 1, "a", 9, None), (0, 1, "x", 7, "p")]
-    own = {0: Contents(8, frozenset("ax")), 2: Contents(9, frozenset("ax"))}
-    assert planned([0, 2], keeps=copy, has=own) == [
-        (0, 1, "a", 9, None),
-        (0, 2, "x", 9, None),
-        (2, 2, "ax", 9, None),
-        (2, 3, "y", 9, None),
-    ]

@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import tarfile
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -93,6 +94,24 @@ def test_platform_option_turns_hosts_into_nodes():
     assert (resources["ports"], task("bob")["resources"]["ports"]) == (["30000-30001"], ["29410-29411"])
 
 
+@pytest.mark.parametrize(
+    ("overrides", "extras"),
+    [
+        (["train.remote_storage=gs://bucket/runs"], "gcs"),
+        (["train.remote_storage=abfs://container/runs"], "azure"),
+        ([*BUCKET, "train.remote_storage=az://container/runs"], "azure,s3"),
+    ],
+)
+def test_jobs_install_the_drivers_of_their_buckets(monkeypatch, overrides, extras):
+    monkeypatch.setenv("AZURE_STORAGE_CONNECTION_STRING", "dummy")
+    outcome = write(*overrides, platform="skypilot")
+    assert f"'.[{extras}]'" in task()["setup"]
+    assert ("AZURE_STORAGE_CONNECTION_STRING" in outcome["secrets"]) == ("azure" in extras)
+    declared = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    in_image = re.search(r"ARG EXTRAS=(.*)", (ROOT / "Dockerfile").read_text())[1]
+    assert set(extras.split(",")) <= set(declared) & set(in_image.split(","))
+
+
 def test_cluster_without_a_platform_gets_a_join_command():
     outcome = write(ada=kubernetes())
     assert outcome["commands"][-1].startswith("moe-fragment join jobs/run/resolved-recipe.yaml bob  #")
@@ -143,7 +162,10 @@ def test_user_fields_extend_the_pod():
     fields = kubernetes(pod={"hostNetwork": True}, container=container)
     write(ada={**fields, "accelerator": "mi300x", "grace_period": "2 min"})
     (merged,) = pod()["containers"]
-    assert merged["resources"] == {"requests": {"cpu": 2}, "limits": {"amd.com/gpu": 2, "memory": "2Gi"}}
+    assert merged["resources"] == {
+        "requests": {"cpu": 2, "ephemeral-storage": "10Gi"},
+        "limits": {"amd.com/gpu": 2, "memory": "2Gi"},
+    }
     assert [entry["name"] for entry in merged["env"]] == ["MOE_FRAGMENT_SECRET", "A"]
     assert (pod()["dnsPolicy"], pod()["terminationGracePeriodSeconds"]) == ("ClusterFirstWithHostNet", 125)
 
@@ -270,3 +292,39 @@ def test_dockerfile_installs_the_same_source_and_the_tested_torch():
     assert (
         f"\nUSER {pod()['securityContext']['fsGroup']}:{pod()['securityContext']['fsGroup']}\n" in dockerfile
     )
+
+
+def documented_sky_config():
+    guide = (ROOT / "docs/how-to/skypilot.md").read_text()
+    return yaml.safe_load(guide.partition("`~/.sky/config.yaml`:\n\n```yaml\n")[2].partition("```")[0])
+
+
+def test_guide_turns_the_upload_of_cloud_credentials_off():
+    expected = {cloud: {"remote_identity": "NO_UPLOAD"} for cloud in ("aws", "gcp", "azure")}
+    assert documented_sky_config() == expected
+
+
+def run_task(program):
+    """Run the task's commands with the shell code `program` in place of `moe-fragment`."""
+    directory = Path(".moe-fragment/venv/bin").absolute()
+    directory.mkdir(parents=True)
+    (directory / "activate").write_text(f'PATH="{directory}:$PATH"\n')
+    (directory / "moe-fragment").write_text(f"#!/bin/sh\n{program}\n")
+    (directory / "moe-fragment").chmod(0o755)
+    variables = {"HOME": os.getcwd(), "PATH": os.environ["PATH"]}
+    return subprocess.run(
+        [BASH, "-c", task()["run"]], env=variables, capture_output=True, text=True, check=False
+    )
+
+
+@pytest.mark.parametrize(
+    ("codes", "expected"),
+    [([0], 0), ([2], 2), ([3], 3), ([75], 75), ([143], 75), ([1, 137, 0], 0), ([1, 2], 2), ([1] * 4, 1)],
+)
+def test_skypilot_task_retries_only_what_a_retry_may_fix(codes, expected):
+    write(ada=skypilot())
+    Path("codes").write_text("".join(f"{code}\n" for code in [*codes, 99]))
+    result = run_task('code=$(head -n 1 codes); sed -i 1d codes; exit "$code"')
+    assert result.returncode == expected
+    assert Path("codes").read_text() == "99\n"
+    assert task()["resources"]["job_recovery"] == {"recover_on_exit_codes": [75], "max_restarts_on_errors": 0}
