@@ -81,7 +81,7 @@ class Member:
         absent: called with (cluster, reason, rendezvous number) when a cluster drops out between a rendezvous and
             connecting to its peers.
         activity: tracks when this gateway and its peers last made progress. Heartbeats carry this information.
-        interrupted: called with the reason when a request fails because a peer is lost, or when this cluster is
+        interrupted: called with the reason when a request shows that a peer is lost, or when this cluster is
             evicted or dismissed.
 
     Raises:
@@ -233,6 +233,8 @@ class Member:
         with self._lock:
             self._members = [*reply["heard"]]
             self._quorum_id = reply["meeting"]
+        for name, reason in reply["gone"].items():  # this cluster may still need weights from that peer
+            self._on_interrupted(f"cluster {name} is gone: {reason}")
         cuts = tuple(map(tuple, reply.get("cuts", ())))
         return Quorum(reply["meeting"], reply["heard"], reply["doors"], reply["gone"], cuts)
 

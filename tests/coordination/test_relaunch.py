@@ -246,3 +246,16 @@ def test_lost_peer_is_an_interruption_but_a_timeout_is_not() -> None:
         all_gather(ada, "x", 1)
     shut_down(coordinator, ada)
     assert reasons == ["cluster bob is gone: it has left"]
+
+
+def test_peer_that_leaves_a_quorum_is_an_interruption() -> None:
+    """No link fails when a preempted donor leaves, but a cluster that is catching up cannot continue."""
+    coordinator = Coordinator(2)
+    reasons: list[str] = []
+    ada = member(coordinator, "ada", interrupted=reasons.append)
+    bob = member(coordinator, "bob")
+    at_once(lambda: rendezvous(ada, 1), lambda: rendezvous(bob, 1))
+    bob.leave()
+    rendezvous(ada, 2, least=1)
+    shut_down(coordinator, ada)
+    assert reasons == ["cluster bob is gone: it has left"]
