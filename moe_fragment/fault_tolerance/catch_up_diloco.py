@@ -28,6 +28,7 @@ from moe_fragment.fabric import FAILED, OK, FleetError
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fault_tolerance.catch_up import NO_DONOR, TRANSFER_FAILED, CatchUp
+from moe_fragment.launch.interruption import announce_interruption
 from moe_fragment.sync.diloco_state import DiLoCoFragment
 from moe_fragment.sync.sharded.relay import StateRelay
 from moe_fragment.sync.strategies import DiLoCoStrategy
@@ -109,6 +110,7 @@ class DiLoCoCatchUp(CatchUp):
             self._changed.wait_for(lambda: self._ended or self._step >= step)
             broken = self._broken
         if not self._fabric.cluster_min(int(not broken)):
+            announce_interruption("a peer stopped sending the current weights")
             raise FleetError(
                 "lost the peer that was sending this cluster the current weights; restart this cluster to rejoin"
             )

@@ -23,6 +23,7 @@ import torch
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import FleetError
+from moe_fragment.launch.interruption import announce_interruption
 from moe_fragment.launch.startup_phases import announce_phase
 from moe_fragment.models.moe_layers import locate
 from moe_fragment.observe.layout import FAILOVER_REPLICAS, REPLICAS
@@ -115,6 +116,7 @@ class ReplicaRefresh(ReplicaPolicy):
         fabric = self._fabric
         peers = [peer for peer in fabric.present if peer != fabric.cluster and fabric.is_gateway]
         if missing := self._channel.wait_for_initial_transfer(peers, self._config.fabric.join_timeout_s):
+            announce_interruption(f"cluster {fabric.names[missing[0]]} stopped sending its experts")
             raise FleetError(
                 f"the transfer of expert replicas from cluster {fabric.names[missing[0]]} was interrupted; restart "
                 f"the receiving cluster, {fabric.names[fabric.cluster]}"

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import signal
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import yaml
 
-from moe_fragment.coordination import SECRET
+from moe_fragment.coordination import SECRET, FleetError
+from moe_fragment.fault_tolerance.catch_up_diloco import DiLoCoCatchUp
 from moe_fragment.launch import LaunchError
 from moe_fragment.launch import join as join_module
-from moe_fragment.launch.interruption import RETRY_NOTE
+from moe_fragment.launch.interruption import RETRY_NOTE, find_interruption
+from moe_fragment.launch.parent_watch import LAUNCH_PID
 from moe_fragment.launch.processes import stop
 from moe_fragment.launch.restart_policy import RestartPolicy
+from moe_fragment.replicas.refresh import ReplicaRefresh
 from moe_fragment.schema import ConfigError
 from tests.fleet.commands import until
 from tests.launch.test_join import TRAINS, run
@@ -71,3 +75,18 @@ def test_launch_ends_a_remote_cluster_that_retries_after_the_run(tmp_path: Path)
     finally:
         with keep_handlers():
             stop([remote])
+
+
+def test_broken_background_transfers_are_interruptions(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """These transfers fail before the coordinator or a step's links show that the sender is lost."""
+    monkeypatch.setenv(LAUNCH_PID, "1")
+    receiver = mock.MagicMock(_broken=True)
+    receiver._fabric.cluster_min = lambda value: value
+    with pytest.raises(FleetError):
+        DiLoCoCatchUp.wait_for_donor(receiver, 1)
+    assert "stopped sending the current weights" in find_interruption(capsys.readouterr().err)
+    with pytest.raises(FleetError):
+        ReplicaRefresh._wait_for_initial_transfer(receiver)
+    assert "stopped sending its experts" in find_interruption(capsys.readouterr().err)
