@@ -69,6 +69,14 @@ def stranded_joiner(run: SpotRun) -> None:
     run.reclaim(*survivors)
 
 
+def donors_lost(run: SpotRun) -> None:
+    """Lose one machine, and then both survivors while its replacement receives their weights."""
+    first, *survivors = _begin(run)
+    run.reclaim(first)
+    _start(run, first, _BUILDING + 1)
+    run.reclaim(*survivors)
+
+
 def sudden_outage(run: SpotRun) -> None:
     """Lose all machines at once, and one more while the fleet resumes."""
     run.reclaim(*_begin(run))
@@ -104,5 +112,6 @@ def outage_at_the_end(run: SpotRun) -> None:
 SCHEDULES: tuple[tuple[Episode, ...], ...] = (
     (fault_during_startup, overlapping_faults, sudden_outage, fault_during_rejoin, absence_at_the_end),
     (gradual_outage, single_fault, stranded_joiner, outage_at_the_end),
+    (donors_lost, gradual_outage, donors_lost, absence_at_the_end),
 )
 """The episodes of a mode's runs, which take these schedules in turn. Each has ten faults."""
