@@ -32,7 +32,7 @@ MODES: dict[str, dict[str, dict[str, Any]]] = {
 CHECKPOINT_EVERY = 10
 _IDLE_S = 0.25
 _STARTUP_IDLE_S = 0.5
-"""The idle time per step while a machine starts. It is scaled by the load, so that a start takes few steps."""
+"""The idle time per step while a machine starts or leaves. It grows with the load, so that this takes few steps."""
 _POLL_S = 0.2
 _STATUS_S = 1.0
 _PATIENCE_S = 120.0
@@ -97,7 +97,9 @@ class SpotRun:
         progress_at_s = time.monotonic()
         while True:
             steps = [machine.step for machine in self.platform.running.values()]
-            self.platform.set_pace(_IDLE_S if all(steps) else scale_timeout(_STARTUP_IDLE_S))
+            is_leaving = any(machine.is_reclaimed for machine in self.platform.running.values())
+            is_steady = all(steps) and not is_leaving
+            self.platform.set_pace(_IDLE_S if is_steady else scale_timeout(_STARTUP_IDLE_S))
             self.platform.poll()
             if is_ready():
                 return
