@@ -36,7 +36,7 @@ class Identity:
     rollback_step: int = 0
     """The step to which the latest of those rollbacks returned."""
     settings: str = ""
-    """A hash of the settings that all clusters share."""
+    """`FleetConfig.fingerprint`: a hash of the other shared settings, a slash, and a hash of the run's length."""
     max_staleness: int | None = None
     """The value of `fabric.max_expert_staleness`, so that readers choose the same step as a resume."""
     is_upgraded: bool = False

@@ -47,6 +47,10 @@ def _describe(fields: Mapping[str, Any]) -> Contents:
         experts = layer_parts(layer, placement.num_experts)
         if held & experts and not parts & experts:  # checkpoints omit frozen parameters
             model &= ~experts
+    is_synced = fields["sync"].get("ended", True)
+    is_asynchronous = fields["sync"].get("pushed") is not None
+    # Releases without run IDs did not record that asynchronous clusters save on their own timers.
+    is_saved_alone = fields.get("saved_alone", is_asynchronous and not is_synced and not identity.run)
     summary = {
         "cluster": fields["cluster"],
         "step": fields["step"],
@@ -60,10 +64,10 @@ def _describe(fields: Mapping[str, Any]) -> Contents:
         "trained": held_parts(placement, pipeline_layers, set(placement.clusters) - set(absent)),
         "model": model,
         "outer_step": short_hash(fields.get("merged_by")),
-        "is_synced": fields["sync"].get("ended", True),
-        "is_saved_alone": fields.get("saved_alone", False),
+        "is_synced": is_synced,
+        "is_saved_alone": is_saved_alone,
         "is_masked": fields.get("masked", False),
-        "is_asynchronous": fields["sync"].get("pushed") is not None,
+        "is_asynchronous": is_asynchronous,
         "is_pipeline": bool(pipeline_layers),
         "has_user_state": bool(fields.get("user_state")),
     }

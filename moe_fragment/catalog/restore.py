@@ -205,7 +205,9 @@ def _precedes(piece: Piece, state: State) -> bool:
 def _is_repeated(catalog: Catalog, policy: Policy, newest: State | None) -> bool:
     """Return whether the same command has already returned to the requested step, as before an automatic restart."""
     latest = catalog.latest
-    return policy.settings == latest.settings and newest is not None and newest.rollbacks == latest.rollbacks
+    if policy.settings is None or newest is None or newest.rollbacks != latest.rollbacks:
+        return False
+    return policy.settings.partition("/")[0] == latest.settings.partition("/")[0]  # the run may be extended
 
 
 def _choose_requested(catalog: Catalog, step: int, newest: State | None) -> Plan:

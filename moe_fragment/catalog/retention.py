@@ -5,8 +5,8 @@ A cluster deletes only from its own locations, and may not see the others. It ke
 1. Its newest `keep` checkpoints, and what the newest `keep` restorable steps need of it.
 2. What it contributes to steps that other clusters may still be saving or uploading.
 3. Its last steps with each cluster that is now absent, to which a rollback would return.
-4. Checkpoints off the current history, until the run has saved a later step on all clusters. Those that the latest
-   rollback gave up stay until the next rollback.
+4. Checkpoints off the current history, until the run has saved a later step on all clusters. Those that the last two
+   rollbacks gave up stay regardless.
 """
 
 from __future__ import annotations
@@ -19,6 +19,9 @@ from moe_fragment.catalog.parts import Parts
 from moe_fragment.catalog.pieces import Catalog, Kind, Piece
 from moe_fragment.catalog.restore import newest_state
 from moe_fragment.catalog.states import State, find_states
+
+_KEPT_ROLLBACKS = 2
+"""A mistaken attempt to undo a rollback is itself a rollback, and must not delete what it was meant to restore."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,7 +120,8 @@ def _kept_checkpoints(current: list[Piece], policy: Retention) -> Iterator[Piece
 
 
 def _is_rolled_back(piece: Piece, identity: Identity) -> bool:
-    return piece.identity.rollbacks == identity.rollbacks - 1 or piece.identity.rollbacks > identity.rollbacks
+    age = identity.rollbacks - piece.identity.rollbacks
+    return age != 0 and age <= _KEPT_ROLLBACKS
 
 
 def _is_obsolete_copy(piece: Piece, newest: State, policy: Retention) -> bool:

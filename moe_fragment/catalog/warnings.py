@@ -28,6 +28,8 @@ def later_step_warnings(catalog: Catalog, plan: Plan, logged_step: int, advice: 
     `logged_step` is the newest step that a cluster has logged as saved. If the catalog lacks it, `advice` is given.
     """
     step = plan.state.step if plan.state else 0
+    if plan.state is not None and plan.state.rollbacks < catalog.latest.rollbacks:
+        return [f"Step {step:,} was set aside by a rollback, and is not part of the run's current history."]
     warnings = [
         f"Step {piece.step:,} cannot be exported: {piece.damage}."
         for piece in catalog.damaged

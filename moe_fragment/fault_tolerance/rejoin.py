@@ -118,7 +118,7 @@ class Rejoin(Restorer):
         self._opened = {}
         self._introduce(newcomers)
         if self._start_catch_up(step, newcomers, progress):
-            self._log_peer_restores(step)
+            self._finish_admission(step, newcomers)
             return
         is_donor = step == progress.step  # an asynchronous cluster may have passed that step
         with self._fabric.busy(self._config.fabric.load_timeout_s):
@@ -127,7 +127,12 @@ class Rejoin(Restorer):
                 self._checkpointer.save(progress, scheduled=False)
         self._restore_newcomers(step, newcomers)
         self._confirm_start()
+        self._finish_admission(step, newcomers)
+
+    def _finish_admission(self, step: int, newcomers: Sequence[int]) -> None:
         self._log_peer_restores(step)
+        for cluster in newcomers if self._fabric.local_rank == 0 else ():
+            self._storage.discard_experts(self._clusters[cluster])
 
     def _introduce(self, newcomers: Sequence[int]) -> None:
         """Tell the newcomers the fleet's identity, and check that they belong to its run."""

@@ -132,6 +132,9 @@ class Storage:
 
         Returns:
             The pieces with their directories, newest first, and the parts that none of them holds.
+
+        Raises:
+            OutageError: with `download`, the bucket is needed and does not answer.
         """
         catalog = Catalog(tuple(self.list_disks(present)))
         is_bucket_unread = self._address is not None
@@ -144,11 +147,27 @@ class Storage:
             is_outdated = any(source.piece.cluster in present for source in sources)
             if (missing or is_outdated) and is_bucket_unread:
                 is_bucket_unread = False
-                catalog = Catalog((*catalog.listings, *self._try_listing_bucket()))
+                catalog = Catalog(
+                    (
+                        *catalog.listings,
+                        *(self._list_for_download() if download else self._try_listing_bucket()),
+                    )
+                )
             elif damage := self._fetch_experts(sources, paths, download=download):
                 catalog = catalog.with_damage(damage)
             else:
                 return [(source.piece, paths[source.piece.key]) for source in sources], missing
+
+    def discard_experts(self, cluster: str) -> None:
+        """Delete the expert weights that were downloaded during the absence of `cluster`."""
+        shutil.rmtree(self.directory / DOWNLOADS / f"experts-{cluster}", ignore_errors=True)
+
+    def _list_for_download(self) -> list[Listing]:
+        assert self._address is not None
+        try:
+            return _list(Bucket(self._address))
+        except RemoteStorageError as error:  # credentials, for example, can be renewed
+            raise OutageError(str(error)) from None
 
     def _try_listing_bucket(self) -> list[Listing]:
         assert self._address is not None
@@ -169,7 +188,7 @@ class Storage:
                     Checkpoint(path).verify()
                 elif download:
                     path = self._download_experts(piece)
-            except (CheckpointError, RemoteStorageError, OutageError, OSError) as error:
+            except (CheckpointError, RemoteStorageError, OSError) as error:
                 log.warning("%s", error)
                 return {piece.key: str(error)}
             paths[piece.key] = path
@@ -184,11 +203,13 @@ class Storage:
                     shutil.rmtree(earlier, ignore_errors=True)
             bucket = Bucket(self._address)
             partial = folder.with_name(f".{folder.name}")
-            download = TensorDownload(
-                bucket, piece.cluster, find_upload(bucket, piece), partial, _is_expert_weight
-            )
-            sum(self._with_progress(piece, download.run(), download.size_bytes))
-            partial.rename(folder)
+            try:
+                entry = find_upload(bucket, piece)
+                download = TensorDownload(bucket, piece.cluster, entry, partial, _is_expert_weight)
+                sum(self._with_progress(piece, download.run(), download.size_bytes))
+                partial.rename(folder)
+            finally:  # a download that has filled the disk must not prevent the next save
+                shutil.rmtree(partial, ignore_errors=True)
         return folder
 
     def _with_progress(self, piece: Piece, sizes: Iterator[int], total_bytes: int) -> Iterator[int]:

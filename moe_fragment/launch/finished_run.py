@@ -14,6 +14,7 @@ from collections.abc import Callable
 from moe_fragment.catalog.disk import read_identity
 from moe_fragment.coordination.object_store import is_store
 from moe_fragment.coordination.query import ask_coordinator
+from moe_fragment.launch.completion import total_steps
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.remote_storage.bucket import Bucket, OutageError, RemoteStorageError
 from moe_fragment.remote_storage.heartbeat import wait_until_unused
@@ -65,7 +66,8 @@ class FinishedRun:
         """Tell the coordinator that this cluster has finished the run, and which clusters have missed the end."""
         if self._coordinator is not None and (latest := latest_manifest(self._directory)):
             _, manifest = latest
-            if absent := manifest.get("absent"):
+            absent = manifest.get("absent")
+            if absent and manifest["step"] == total_steps(self._config, self._cluster):
                 end = {"finished": self._config.fingerprint(), "step": manifest["step"], "absent": absent}
                 ask_coordinator(self._coordinator, end)
 

@@ -59,8 +59,7 @@ class BucketLister:
         with tempfile.TemporaryDirectory(prefix="moe-fragment-") as folder:
             sum(download_files(self._bucket, index.cluster, entry, Path(folder), [MANIFEST]))
             fields, _ = read_manifest(Path(folder))
-        contents = describe_manifest(fields, f"{self._bucket.address}: {entry.id}")
-        self._contents[entry.id] = replace(contents, is_saved_alone=index.independent)
+        self._contents[entry.id] = describe_manifest(fields, f"{self._bucket.address}: {entry.id}")
         return self._contents[entry.id]
 
 

@@ -32,6 +32,7 @@ class TensorDownload:
         self._checkpoint = checkpoint
         self._directory = directory
         sum(download_files(bucket, cluster, checkpoint, directory, [MANIFEST]))
+        self._header_bytes = 0
         self._parts: dict[str, list[int]] = {}
         for file in read_manifest(directory)[0]["files"]:
             name = file["name"]
@@ -43,12 +44,13 @@ class TensorDownload:
             self._parts[name] = (
                 self._find_parts(name, wanted) if "blocks" in file else [*checkpoint.parts(name)]
             )
-        self.size_bytes = sum(
+        self.size_bytes = self._header_bytes + sum(
             checkpoint.part_size(name, number) for name, numbers in self._parts.items() for number in numbers
         )
 
     def run(self) -> Iterator[int]:
         """Download the tensors, and yield the number of bytes after each part."""
+        yield self._header_bytes
         for name, numbers in self._parts.items():
             yield from self._download(name, numbers)
 
@@ -66,11 +68,11 @@ class TensorDownload:
                 start // checkpoint.part_bytes : (end - 1) // checkpoint.part_bytes + 1
             ]
 
-        sum(self._download(name, [0]))
+        self._header_bytes += sum(self._download(name, [0]))
         with (self._directory / name).open("rb", buffering=0) as file:
             start = min(8 + int.from_bytes(file.read(8), "little"), checkpoint.files[name])
             header = covering(0, start)
-            sum(self._download(name, [*header[1:]]))
+            self._header_bytes += sum(self._download(name, [*header[1:]]))
             try:
                 numbers = {
                     number

@@ -188,6 +188,7 @@ class Uploader:
     def _inherit(self) -> None:
         """Take over the checkpoints and files of the previous attempt."""
         job, index = self._job, self._index
+        self._bucket.check_layout()
         self._check_current()
         self._read_peers()
         self._bucket.write_layout()

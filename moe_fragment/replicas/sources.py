@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,10 +14,13 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.models.moe_layers import locate
+from moe_fragment.remote_storage.bucket import OutageError
 from moe_fragment.replicas.store import ReplicaStore
 from moe_fragment.run_directory import saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.sharded_state import expert_name
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -73,9 +77,13 @@ class ReplicaSources:
             placement = self._store.placement
             parts = held_parts(placement, {}, [name]) & ~held_parts(placement, {}, present)
             identity = self._checkpointer.identity
-            found, missing = self._storage.find_experts(
-                parts, identity, progress.step, present, download=True
-            )
+            try:
+                found, missing = self._storage.find_experts(
+                    parts, identity, progress.step, present, download=True
+                )
+            except OutageError as error:  # initial weights would discard the training that the bucket holds
+                log.warning("cannot load the experts of cluster %s: %s", name, error)
+                return None
             paths = tuple(path for _, path in found)
             if found and not missing:
                 return Source(min(piece.step for piece, _ in found), paths)

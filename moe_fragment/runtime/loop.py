@@ -414,9 +414,8 @@ class TrainLoop:
 
     @property
     def is_finished(self) -> bool:
-        """Whether training has ended for good, once the caller has left `steps`. A script may do so at any step."""
-        is_at_end = self.progress.step == self._config.train.steps or self._config.script is not None
-        return self._is_running and is_at_end
+        """Whether the run's last step is trained and saved. A script that leaves its loop early may be resumed."""
+        return self._is_running and self.progress.step == self._config.train.steps and self.is_saved
 
     @property
     def is_saved(self) -> bool:

@@ -446,8 +446,10 @@ class FleetConfig(RecipeSection):
         return facts
 
     def fingerprint(self) -> str:
-        """Return a hash of the settings that must be equal on all clusters."""
-        return short_hash(self.facts())
+        """Return a hash of the settings that must be equal on all clusters. The run's length follows a slash."""
+        facts = self.facts()
+        length = [facts.pop(f"recipe train.{field}", None) for field in ("steps", "epochs")]
+        return f"{short_hash(facts)}/{short_hash(length)}"
 
     def script_fingerprint(self) -> str:
         """Return a hash of the training script and its arguments, or an empty string if there is no such file."""

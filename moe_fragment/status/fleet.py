@@ -14,7 +14,13 @@ from moe_fragment.catalog.states import State
 from moe_fragment.observe.follow import is_waiting
 from moe_fragment.observe.layout import SCHEMA_FILE, RunLogError, Schema
 from moe_fragment.remote_storage.address import remote_address
-from moe_fragment.run_directory import CheckpointError, is_script_finished, lock_holder, read_total_steps
+from moe_fragment.run_directory import (
+    CheckpointError,
+    is_script_finished,
+    lock_holder,
+    read_finished_elsewhere,
+    read_total_steps,
+)
 from moe_fragment.schema import load_json, load_yaml
 from moe_fragment.settings.spelling import to_internal
 from moe_fragment.status.cluster import ClusterTail
@@ -64,7 +70,9 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
     checkpoints = _describe_checkpoints(catalog, now)
     checkpoint = checkpoints["checkpoint"]
     has_final = bool(total) and step == total and checkpoint is not None and checkpoint["step"] == total
-    is_finished = has_final or all(is_script_finished(log.directory) for log in present)
+    is_finished = has_final or all(
+        is_script_finished(log.directory) or read_finished_elsewhere(log.directory) for log in present
+    )
     state = next(
         (name for name in RUNNING if name in states.values()), "finished" if is_finished else "stopped"
     )
@@ -136,9 +144,16 @@ def _describe_checkpoints(catalog: Catalog, now: float) -> dict[str, Any]:
             "rolled_back": not catalog.latest.includes(state.trunk.identity, state.step),
         }
         for state in restorable_states(catalog)
-        if state.step
+        if state.step and not _is_remnant(state, chosen)
     ]
     return {"checkpoint": chosen and describe(chosen), "restorable": restorable}
+
+
+def _is_remnant(state: State, chosen: State | None) -> bool:
+    """Return whether `state` is an earlier step of which some clusters have already deleted their parts."""
+    if chosen is None or state.step >= chosen.step:
+        return False
+    return state.is_unfinished or bool(state.missing & ~chosen.missing)
 
 
 def _newest_step(catalog: Catalog, cluster: str) -> int | None:

@@ -64,6 +64,8 @@ def _facts(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 def _restorable(entry: Mapping[str, Any]) -> str:
     notes = ["set aside"] if entry["rolled_back"] else []
+    if entry["unconfirmed"]:
+        notes.append(f"not confirmed for {' and '.join(entry['unconfirmed'])}")
     for cluster, step in entry["stale_experts"].items():
         notes.append(
             f"{cluster}'s experts are from step {step:,}" if step else f"{cluster}'s experts are untrained"

@@ -104,7 +104,11 @@ class RemoteSource:
         index = self._indexes[log.directory.name]
         if index.state == "closed" or now - index.updated_at > SILENT_S:
             return "stopped"
-        return "uploading" if index.state == "finishing" else "training"
+        if index.state == "finishing":
+            return "uploading"
+        latest = self._catalog.latest
+        is_over = any(other.final_step and other.identity == latest for other in self._indexes.values())
+        return "stopped" if is_over else "training"
 
     def catalog(self, logs: Mapping[str, ClusterTail], clusters: Sequence[str]) -> Catalog:
         return self._catalog

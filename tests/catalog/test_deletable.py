@@ -32,9 +32,15 @@ def test_returned_cluster_keeps_the_experts_of_the_newest_complete_step():
 
 @pytest.mark.parametrize(
     ("rollback", "step", "expected"),
-    [({}, 3, [4, 3]), ({}, 6, [6]), ({"rollbacks": 1, "rollback_step": 2}, 6, [2, 4, 6])],
+    [
+        ({}, 3, [4, 3]),
+        ({}, 6, [6]),
+        ({"rollbacks": 1, "rollback_step": 2}, 6, [2, 4, 6]),
+        ({"rollbacks": 2}, 6, [4, 6]),
+        ({"rollbacks": 3}, 6, [6]),
+    ],
 )
-def test_abandoned_step_stays_until_it_is_surpassed_or_the_next_rollback(rollback, step, expected):
+def test_abandoned_step_stays_until_it_is_surpassed_unless_it_was_rolled_back(rollback, step, expected):
     identity = restarted(FIRST, 2, **rollback)
     assert kept([*both(2, 4), *both(step, identity=identity)], identity=identity) == expected
 

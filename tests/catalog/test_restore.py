@@ -15,9 +15,11 @@ from moe_fragment.catalog.restore import (
     plan_restore,
     restorable_states,
 )
+from moe_fragment.catalog.run import list_run
 from moe_fragment.catalog.states import is_newest_copy
 from moe_fragment.run_directory import CheckpointError
 from tests.catalog.builders import FIRST, both, catalog_of, fleet_of, piece, restarted
+from tests.remote_storage.disks import save
 
 THREE = ("ada", "bob", "cyd")
 REPLICATED = {"parts": 3}
@@ -185,3 +187,11 @@ def test_old_upload_of_a_participant_that_is_out_of_sight_forces_no_rollback():
     limited = replace(FIRST, max_staleness=0)
     pieces = [*both(2, kind=Kind.BUCKET, identity=limited), piece("ada", 4, identity=limited)]
     assert plan_restore(catalog_of(*pieces, known=["ada"])).state.step == 4
+
+
+def test_asynchronous_run_without_an_id_resumes_from_its_newest_step(tmp_path):
+    for name, last in (("ada", 5000), ("bob", 4700)):
+        for step in (100, last):
+            save(tmp_path / name, step, ("ada", "bob"), identity={}, sync={"pushed": {}, "ended": False})
+    state = plan_restore(list_run(tmp_path.iterdir())).state
+    assert (state.step, state.stale) == (5000, {"bob": 4700})

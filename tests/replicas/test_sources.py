@@ -18,6 +18,7 @@ from moe_fragment.fault_tolerance.expert_backup import ARRIVING, store_copy
 from moe_fragment.fault_tolerance.failover import Failover
 from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.placement import Placement
+from moe_fragment.remote_storage.bucket import Bucket, OutageError
 from moe_fragment.replicas.sources import ReplicaSources, Source
 from moe_fragment.replicas.store import ReplicaStore
 from moe_fragment.run_directory import read_manifest
@@ -53,13 +54,13 @@ def fabric_of(placement):
     )
 
 
-def find(home, placement=TWO, *, is_pretrained=False, consumed=4, share=1, changes=()):
+def find(home, placement=TWO, *, is_pretrained=False, consumed=4, share=1, changes=(), address=None):
     write(home / "bob", placement)
     store = Mock(fabric=fabric_of(placement), placement=placement, trainable={STACK})
     info = Mock(initial_experts=Mock(is_available=True, is_pretrained=is_pretrained))
     progress = Progress(4, consumed_by={"ada": consumed}, topology_changes=[*changes])
     sources = ReplicaSources(
-        store, Storage(home / "bob"), Mock(state=Mock(info=info), identity=Identity()), [share, 1, 1]
+        store, Storage(home / "bob", address), Mock(state=Mock(info=info), identity=Identity()), [share, 1, 1]
     )
     return sources.find(placement.clusters.index("ada"), progress)
 
@@ -124,3 +125,10 @@ def test_new_backup_keeps_the_last_copy_of_an_expert_that_has_moved(tmp_path):
         store_copy(tmp_path / BACKUP, newer.manifest, files)
     pieces = list_directory(tmp_path / "bob").pieces
     assert [(piece.step, piece.parts) for piece in pieces] == [(4, 0b101), (5, 0b001)]
+
+
+def test_pretrained_experts_do_not_stand_in_for_a_bucket_that_is_down(tmp_path, monkeypatch):
+    address = str(tmp_path / "store" / "run")
+    assert find(tmp_path, is_pretrained=True, address=address) == Source()
+    monkeypatch.setattr(Bucket, "read_indexes", Mock(side_effect=OutageError("down")))
+    assert find(tmp_path, is_pretrained=True, address=address) is None

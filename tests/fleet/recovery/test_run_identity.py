@@ -75,12 +75,12 @@ def test_rollback_sets_newer_steps_aside_and_can_be_undone(fleets, tmp_path, has
     start(steps=6)
     assert all("choose one of the restorable steps: 2, 6" in error for error in start(steps=6, resume_step=3))
     rollback = {"steps": 4, "resume_step": 2, "learning_rate": 1e-3}
-    assert start(**rollback) == {2}
-    assert saved_steps(tmp_path / "run" / "ada") == [2, 4]
-    assert start(**rollback) == {4}, "a restart does not roll back again"
-    assert restorable(location) == {2: False, 4: False, 6: True}
+    assert start(**rollback | {"steps": 3}) == {2}
+    assert saved_steps(tmp_path / "run" / "ada") == [2, 3]
+    assert start(**rollback) == {3}, "neither a restart nor an extension rolls back again"
+    assert restorable(location) == {2: False, 3: False, 4: False, 6: True}
     assert export(location, tmp_path / "newest").step == 4
-    assert export(location, tmp_path / "aside", step=6).step == 6
+    assert "Step 6 was set aside" in export(location, tmp_path / "aside", step=6).warnings[-1]
 
     assert start(steps=7, resume_step=6) == {6}
     assert_same_state(tmp_path / "run", tmp_path / "expected", 7)
