@@ -16,9 +16,9 @@ from typer.testing import CliRunner
 from moe_fragment.cli import app
 from moe_fragment.launch.attach import DetachInterrupt
 from moe_fragment.observe.run_warnings import run_warnings
-from moe_fragment.run_directory import checkpoint_path, write_failed_over, write_manifest
 from tests.damage import DAMAGES, damage
 from tests.diagnosis.synthetic_logs import event, outage, write_demo_log
+from tests.remote_storage import disks
 
 RUN = Path("runs/demo")
 RESTORED = event(60, "alpha", "peer_restored", cluster="beta", experts_step=30)
@@ -32,10 +32,9 @@ def _work_in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "500")
 
 
-def save(**steps: int) -> None:
+def save(absent: tuple[str, ...] = (), **steps: int) -> None:
     for cluster, step in steps.items():
-        checkpoint_path(RUN / cluster, step).mkdir(parents=True)
-        write_manifest(checkpoint_path(RUN / cluster, step), {"files": [], "sync": {"ended": True}})
+        disks.save(RUN / cluster, step, ("alpha", "beta"), sync={"ended": True}, absent=absent)
 
 
 def last_line(command: str) -> str:
@@ -97,8 +96,8 @@ def test_collect_names_the_steps_left_out(flags: str) -> None:
     save(alpha=30, beta=30)
     save(alpha=100)
     assert "Steps 31 to 100 are left out" in last_line(f"collect demo {flags}")
-    write_failed_over(RUN / "alpha", ["beta"])
-    assert last_line("collect demo").startswith("next: moe-fragment export")
+    save(absent=("beta",), alpha=110)
+    assert "The experts of cluster beta are from step 30, 80 steps older" in last_line("collect demo")
 
 
 @both_formats

@@ -12,7 +12,7 @@ from tqdm import tqdm
 
 from moe_fragment.catalog.disk import list_directory
 from moe_fragment.catalog.pieces import Catalog
-from moe_fragment.catalog.restore import Policy, plan_restore
+from moe_fragment.catalog.restore import Plan, Policy, RestoreError, plan_restore
 from moe_fragment.catalog.run import LISTING
 from moe_fragment.catalog.warnings import later_step_warnings, stale_warnings
 from moe_fragment.launch.preflight import LaunchError
@@ -56,7 +56,7 @@ def collect(config: FleetConfig, *, step: int | None = None, quiet: bool = False
             LISTING.validate_json(connection.stdout.readline()) for connection in connections.values()
         ]
         catalog = Catalog(tuple(listings), frozenset(listing.cluster for listing in listings))
-        plan = plan_restore(catalog, policy=Policy(step=step))
+        plan, problems = _plan(catalog, step)
         for name, failure in unreachable.items():
             if plan.state is None or name in plan.state.unconfirmed:
                 raise failure
@@ -72,7 +72,7 @@ def collect(config: FleetConfig, *, step: int | None = None, quiet: bool = False
         with tqdm(desc="collecting", total=total, unit="B", unit_scale=True, disable=quiet or None) as bar:
             sizes = list(threads.map(lambda name: _download(connections[name], run / name, bar), connections))
     step = plan.state.step if plan.state else 0
-    warnings = [*map(str, unreachable.values()), *run_warnings(run, step)]
+    warnings = [*problems, *map(str, unreachable.values()), *run_warnings(run, step)]
     if plan.state is not None:
         warnings += stale_warnings(plan.state)
     warnings += later_step_warnings(
@@ -85,6 +85,14 @@ def collect(config: FleetConfig, *, step: int | None = None, quiet: bool = False
         "clusters": [*connections],
         "warnings": warnings,
     }
+
+
+def _plan(catalog: Catalog, step: int | None) -> tuple[Plan, list[str]]:
+    """Return the plan and its problems. The logs are worth copying even if no step can be restored."""
+    try:
+        return plan_restore(catalog, policy=Policy(step=step)), []
+    except RestoreError as error:
+        return Plan(state=None), [str(error)]
 
 
 def _connect(config: FleetConfig, cluster: Cluster) -> AgentConnection:

@@ -208,7 +208,7 @@ def test_earlier_step(runs: Path, tmp_path: Path) -> None:
     assert exported.step == 2
     with pytest.raises(
         CheckpointError,
-        match="step 1 was not saved by all clusters; choose from the steps that every cluster saved: \\[2, 3\\]",
+        match="step 1 cannot be restored; choose one of the restorable steps: 2, 3",
     ):
         export(runs / "mixtral", tmp_path / "other", step=1)
 
@@ -224,7 +224,7 @@ def test_invalid_exports_are_rejected(runs: Path, tmp_path: Path) -> None:
     refuse("nowhere: no checkpoints found", run=tmp_path / "nowhere")
     shutil.move(tmp_path / "run" / "bob", tmp_path / "bob")
     refuse(
-        "no checkpoints found for bob. Cluster ada holds only part of the model; copy the run directories of all"
+        "no checkpoints found for bob, and the other clusters hold only part .* copy the run directories of all"
     )
     shutil.move(tmp_path / "bob", tmp_path / "run" / "bob")
     shutil.rmtree(checkpoint_path(tmp_path / "run" / "bob", 3))
