@@ -29,6 +29,8 @@ class CheckpointSchedule:
     ) -> None:
         self._train, self._fabric, self._clock = train, fabric, clock
         self._started_s = clock()
+        self._present: frozenset[int] = frozenset()
+        """The clusters that were in the fleet at the last call of `is_due_after_loss`."""
         # A cluster that keeps rejoining must not postpone the checkpoints of its peers.
         self._due_s = -math.inf if fabric.is_late_joiner else self._started_s + self._interval_s(0.0)
 
@@ -58,6 +60,18 @@ class CheckpointSchedule:
         if self.is_fixed(step):
             return True
         return self._fabric.wants_checkpoint if asynchronous else self._fabric.checkpoint_agreed
+
+    def is_due_after_loss(self) -> bool:
+        """Return whether to save because a cluster has been lost. Call this after every synchronous step.
+
+        The cluster may have died before it had uploaded the last checkpoint, which a resume would then pass over.
+        Without a new one, a total outage would cost a further interval for each such loss.
+        """
+        present = frozenset(self._fabric.present)
+        lost = self._present - present
+        self._present = present
+        is_periodic = self._train.checkpoint_every or self._train.checkpoints_by_time
+        return bool(lost and is_periodic and self._train.remote_storage)
 
     def record_save(self, duration_s: float) -> None:
         """Restart the timer after a checkpoint that paused training for `duration_s` seconds."""

@@ -172,6 +172,8 @@ class TrainLoop:
             is_due = self._schedule.is_due(self.progress.step, asynchronous=self._config.sync.is_asynchronous)
             if is_due:
                 self.checkpointer.confirm_idle(self.progress.step)
+            if not self._config.sync.is_asynchronous and self._schedule.is_due_after_loss():
+                self.save_requested = True
             if is_due or self.save_requested:
                 self.save_requested = False
                 self.save(background=not is_last)

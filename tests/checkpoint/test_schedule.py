@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any
 
 from moe_fragment.checkpoint.schedule import CheckpointSchedule
@@ -50,3 +51,20 @@ def test_explicit_settings_replace_the_default() -> None:
     assert saved_steps((1, 1), checkpoint_every=0) == [STEPS]
     assert saved_steps((1, 1), checkpoint_every=80) == [80, 160, STEPS]
     assert saved_steps((1, 900), checkpoint_interval="1 h") == [73, 146, STEPS]
+
+
+def test_survivors_save_after_each_loss_if_checkpoints_are_uploaded() -> None:
+    def extra_saves(**fields: Any) -> list[int]:
+        fabric: Any = SimpleNamespace(is_late_joiner=False)
+        schedule = CheckpointSchedule(TrainConfig(steps=STEPS, batch=2, **fields), fabric)
+        steps = []
+        for step, present in enumerate([(0, 1, 2), (0, 1), (0, 1), (0, 2), (0, 1, 2)], start=1):
+            fabric.present = present
+            if schedule.is_due_after_loss():
+                steps.append(step)
+        return steps
+
+    assert extra_saves(remote_storage="s3://runs") == [2, 4]
+    assert extra_saves(remote_storage="s3://runs", checkpoint_every=10) == [2, 4]
+    assert extra_saves(remote_storage="s3://runs", checkpoint_every=0) == []
+    assert extra_saves(checkpoint_every=10) == []

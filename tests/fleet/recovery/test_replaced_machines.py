@@ -181,3 +181,13 @@ def test_wait_for_a_lost_cluster_has_a_limit(home):
     fleet.preempt("bob")
     assert fleet.joins["ada"].wait() == 1
     assert "cluster bob has not returned within" in fleet.joins["ada"].output
+
+
+def test_survivor_saves_without_waiting_for_the_next_interval(home):
+    fleet = Fleet(home, checkpoint_every=50_000)
+    fleet.start()
+    fleet.train("bob", 3)
+    left = fleet.preempt("bob")
+    wait(lambda: fleet.events("ada", "uploaded"), fleet.joins["ada"])
+    wait(lambda: (fleet_status(fleet.bucket)["checkpoint"] or {}).get("step") == left + 1, fleet.joins["ada"])
+    fleet.preempt("ada")
