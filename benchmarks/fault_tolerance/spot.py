@@ -90,7 +90,9 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=Path("runs/spot"), help="directory for results and logs")
     parser.add_argument("--seed", type=int, default=1, help="seed of the faults")
     parser.add_argument("--modes", nargs="+", choices=MODES, default=[*MODES], help="ways of training")
-    parser.add_argument("--runs", type=int, default=2, help="runs per mode, with ten faults each")
+    parser.add_argument(
+        "--runs", type=int, default=len(SCHEDULES), help="runs per mode, with ten faults each"
+    )
     options = parser.parse_args()
     if seaweedfs.MISSING:
         raise SystemExit(seaweedfs.MISSING)
