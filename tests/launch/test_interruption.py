@@ -11,8 +11,7 @@ import yaml
 
 from moe_fragment.coordination import SECRET, FleetError
 from moe_fragment.fault_tolerance.catch_up_diloco import DiLoCoCatchUp
-from moe_fragment.launch import LaunchError
-from moe_fragment.launch import join as join_module
+from moe_fragment.launch import LaunchError, cluster_supervisor
 from moe_fragment.launch.interruption import RETRY_NOTE, find_interruption
 from moe_fragment.launch.parent_watch import LAUNCH_PID
 from moe_fragment.launch.processes import stop
@@ -30,7 +29,7 @@ LOSES_PEER = "print('lost contact: cluster bob is gone')\n"
 
 @pytest.fixture(autouse=True)
 def fast_polls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(join_module, "_POLL_S", 0.01)
+    monkeypatch.setattr(cluster_supervisor, "_POLL_S", 0.01)
 
 
 @pytest.mark.parametrize("trains", [False, True], ids=["start", "rejoin"])
@@ -48,7 +47,7 @@ def test_invalid_input_is_not_retried(recipe: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_restarts_without_progress_are_limited(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(join_module, "_MAX_INTERRUPTIONS", 1)
+    monkeypatch.setattr(cluster_supervisor, "_MAX_INTERRUPTIONS", 1)
     with pytest.raises(LaunchError, match="ended with code 9"):
         run(recipe, monkeypatch, [f"{LOSES_PEER}exit(1)", f"{LOSES_PEER}exit(9)"])
 

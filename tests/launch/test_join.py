@@ -17,8 +17,7 @@ import pytest
 import yaml
 
 from moe_fragment.coordination import Coordinator
-from moe_fragment.launch import LaunchError, replacement, restart_policy
-from moe_fragment.launch import join as join_module
+from moe_fragment.launch import LaunchError, cluster_supervisor, replacement, restart_policy
 from moe_fragment.launch.join import join
 from moe_fragment.launch.processes import Launcher
 from moe_fragment.run_directory import RunLock
@@ -70,7 +69,7 @@ def run(
         last.set()
 
     monkeypatch.setattr(Launcher, "run", begin)
-    monkeypatch.setattr(join_module, "is_fleet_training", lambda *_: trains)
+    monkeypatch.setattr(cluster_supervisor, "is_fleet_training", lambda *_: trains)
     monkeypatch.setattr(replacement, "has_other_instance", lambda *_: False)
     monkeypatch.setattr(restart_policy, "_FIRST_WAIT_S", 0.01)
     with keep_handlers():

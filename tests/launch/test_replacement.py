@@ -12,8 +12,7 @@ from moe_fragment.cli import app
 from moe_fragment.coordination import Coordinator, LeaderElection, Member
 from moe_fragment.coordination.instance import INSTANCE, has_other_instance
 from moe_fragment.fabric.membership import new_attempt_id
-from moe_fragment.launch import LaunchError, restart_policy
-from moe_fragment.launch import join as join_module
+from moe_fragment.launch import LaunchError, cluster_supervisor, restart_policy
 from moe_fragment.launch.nodes.main import _sharing_exit_code
 from moe_fragment.launch.nodes.state import Order, StateFile, WorkerStatus
 from moe_fragment.launch.processes import Launcher
@@ -60,8 +59,8 @@ def join(recipe, stack, monkeypatch):
         return result
 
     monkeypatch.setattr(Launcher, "run", start_attempt)
-    monkeypatch.setattr(join_module, "is_fleet_training", lambda *_: True)
-    monkeypatch.setattr(join_module, "_POLL_S", 0.01)
+    monkeypatch.setattr(cluster_supervisor, "is_fleet_training", lambda *_: True)
+    monkeypatch.setattr(cluster_supervisor, "_POLL_S", 0.01)
     monkeypatch.setattr(restart_policy, "_FIRST_WAIT_S", 0.05)
     return run
 

@@ -56,6 +56,9 @@ class MemoryBucket:
             self._catalog = self.lister.catalog(self.read_indexes())
         return self._catalog
 
+    def check_layout(self) -> bool:
+        return bool(self.read_indexes())
+
     def write_layout(self) -> None:
         pass
 
