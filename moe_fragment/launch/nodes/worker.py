@@ -21,6 +21,7 @@ from moe_fragment.launch.preemption import LEFT
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import Launcher, environment, termination_signals_blocked
 from moe_fragment.launch.startup_phases import write_log
+from moe_fragment.run_directory import read_finished_elsewhere
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Cluster
 
@@ -67,6 +68,7 @@ class Worker:
         # Node 0 is also silent while it waits for the other clusters to exit before a restart.
         timeout_s = self._config.fabric.join_timeout_s + self._config.fabric.quorum_timeout_s
         deadline_s = time.monotonic() + timeout_s
+        settings = self._config.fingerprint()
         while True:
             self._status_file.write(self._updated_status())
             time.sleep(POLL_S)
@@ -84,6 +86,8 @@ class Worker:
                 self._start(order)
             if orders.is_alive:
                 deadline_s = now_s + timeout_s
+            elif read_finished_elsewhere(self._directory) == settings:  # node 0 has exited without starting
+                return 0
             elif now_s > deadline_s:
                 if has_finished(self._config, self._cluster.name):  # this node was replaced at the very end
                     return 0

@@ -1,21 +1,26 @@
 """Runs, base models and histories are never mixed, and a refusal changes nothing."""
 
+import os
 import shutil
+from unittest import mock
 
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
+from transformers import AutoModelForCausalLM
 
+from moe_fragment import ConfigError, FleetConfig, FleetManager
 from moe_fragment.coordination import SECRET
 from moe_fragment.export import export
 from moe_fragment.remote_storage.bucket import Bucket
 from moe_fragment.run_directory import checkpoint_path, read_manifest, saved_steps, write_manifest
 from moe_fragment.status import fleet_status
 from tests.fleet.finetuning import LORA, finetune_recipe, save_base
+from tests.fleet.harness import topology_of
 from tests.fleet.recovery.test_durability import contents
 from tests.fleet.recovery.test_remote_storage import CONSTANT, assert_same_state, run, run_recipe
 from tests.remote_storage.disks import PASSWORD
-from tests.train.runs import recipe_for
+from tests.train.runs import recipe_for, shared_world
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
@@ -120,3 +125,37 @@ def test_experts_that_were_never_saved_are_exported_as_a_resume_restores_them(fl
         torch.testing.assert_close(
             load_file(tmp_path / "before" / file.name), load_file(file), rtol=0, atol=0
         )
+
+
+def run_script(rank, config, base, scale):
+    """Train only the final norm of the base model, whose last expert is multiplied by `scale`."""
+    model = AutoModelForCausalLM.from_pretrained(base, dtype=torch.float32).requires_grad_(False)
+    model.model.norm.requires_grad_(True)
+    model.model.layers[-1].mlp.experts.down_proj[-1] *= scale
+    tokens = torch.arange(8)[None]
+    with shared_world(rank) as world, FleetManager(FleetConfig.from_dict(config), world) as fleet:
+        fleet.fragment(model)
+        try:
+            fleet.prepare(model, torch.optim.AdamW(model.model.norm.parameters()), steps=2)
+        except ConfigError as error:
+            return str(error)
+        resumed = fleet.progress.step
+        for step in fleet.steps():
+            with step:
+                step.backward(model(tokens, labels=tokens).loss, tokens=7)
+    return resumed
+
+
+def test_script_with_other_frozen_weights_is_refused(fleets, tmp_path):
+    config = {"name": "run", "out": str(tmp_path), "topology": topology_of((1, 1)).to_dict()}
+    config["train"] = {"remote_storage": str(tmp_path / "store")}
+    base = save_base(tmp_path / "base")
+    with mock.patch.dict(os.environ):  # a fleet keeps the environment of its start
+        del os.environ[SECRET]
+        fleet = fleets(1, 1)
+    assert fleet.run(run_script, config, base, 1) == [[0], [0]]
+    shutil.rmtree(tmp_path / "run")
+    assert all(
+        "a base model with different weights" in error for (error,) in fleet.run(run_script, config, base, 2)
+    )
+    assert fleet.run(run_script, config, base, 1) == [[2], [2]]
