@@ -23,6 +23,7 @@ class Fleet:
     """See `Contents.layout`."""
     base: str = ""
     """See `Identity.base`."""
+    is_pipeline: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -58,6 +59,10 @@ def assign(state: State, fleet: Fleet, cluster: str) -> Assignment:
         return piece is not own, piece.kind is Kind.BUCKET, distances.get(piece.cluster, len(ring))
 
     needed = fleet.needs[cluster] & state.model
+    if fleet.is_pipeline != state.trunk.is_pipeline:
+        needed = (
+            state.model
+        )  # layers and experts cut across each other; the transfer selects parameters by name
     # Any member can supply the trunk to a cluster that has none.
     useful = [
         piece for piece in state.members.values() if own is None or piece is own or piece.parts & needed

@@ -102,8 +102,14 @@ def find_states(catalog: Catalog, accept: Callable[[Piece], bool] = lambda _: Tr
         yield from states
 
 
-def find_copies(catalog: Catalog, identity: Identity, step: int) -> list[Piece]:
-    """Return the pieces that may supply parts to `step` of a history, best first."""
+def find_copies(
+    catalog: Catalog, identity: Identity, step: int, is_pipeline: bool | None = None
+) -> list[Piece]:
+    """Return the pieces that may supply parts to `step` of a history, best first.
+
+    A run can switch to or from a cross-cluster pipeline, whose parts are layers instead of experts. `is_pipeline`
+    selects one kind of piece, by default that of the best.
+    """
     copies = [piece for piece in catalog.pieces if _may_supply(piece, identity, step)]
 
     def preference(piece: Piece) -> tuple[object, ...]:
@@ -117,7 +123,10 @@ def find_copies(catalog: Catalog, identity: Identity, step: int) -> list[Piece]:
             piece.key,
         )
 
-    return sorted(copies, key=preference)
+    copies.sort(key=preference)
+    if is_pipeline is None and copies:
+        is_pipeline = copies[0].is_pipeline
+    return [piece for piece in copies if piece.is_pipeline == is_pipeline]
 
 
 def cover(parts: Parts, copies: Iterable[Piece]) -> tuple[list[Source], Parts]:
@@ -150,7 +159,7 @@ def _may_supply(piece: Piece, identity: Identity, step: int) -> bool:
 
 
 def _state_of(catalog: Catalog, trunk: Piece) -> State:
-    copies = find_copies(catalog, trunk.identity, trunk.step)
+    copies = find_copies(catalog, trunk.identity, trunk.step, trunk.is_pipeline)
     members: dict[str, Piece] = {}
     best: dict[str, Piece] = {}
     model = trunk.model

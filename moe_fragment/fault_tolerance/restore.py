@@ -108,6 +108,7 @@ class Restorer:
             needs={name: state.parts_of([name]) for name in names},
             layout=layout_of(state.placement, state.info.pipeline_layers),
             base=state.base_fingerprint,
+            is_pipeline=bool(state.info.pipeline_layers),
         )
 
     def _settle(self, make_plan: Callable[[Catalog], Plan]) -> Plan:

@@ -140,9 +140,10 @@ class Storage:
         is_bucket_unread = self._address is not None
         paths: dict[str, Path] = {}
         while True:
-            for piece in catalog.pieces:
-                parts &= piece.model if identity.includes(piece.identity, piece.step) else -1
-            sources, missing = cover(parts, find_copies(catalog, identity, step))
+            copies = find_copies(catalog, identity, step)
+            for piece in copies:
+                parts &= piece.model
+            sources, missing = cover(parts, copies)
             # This cluster's own checkpoints hold such parts only from before they moved, which may be long ago.
             is_outdated = any(source.piece.cluster in present for source in sources)
             if (missing or is_outdated) and is_bucket_unread:

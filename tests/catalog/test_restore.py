@@ -56,7 +56,13 @@ def sources_of(plan, cluster):
             [*both(20), piece("ada", 22, ["bob"], is_masked=True)], 22, {"bob": 20}, id="briefly masked"
         ),
         pytest.param(
-            [*(piece("ada", step, is_pipeline=True) for step in (2, 4)), backup(2)], 2, {}, id="pipeline"
+            [
+                *(piece("ada", step, is_pipeline=True) for step in (2, 4)),
+                replace(backup(2), is_pipeline=True),
+            ],
+            2,
+            {},
+            id="pipeline",
         ),
     ],
 )
