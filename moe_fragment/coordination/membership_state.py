@@ -10,7 +10,7 @@ for each other at different points:
 
 1. Until all clusters have arrived, a lost cluster is awaited like one that has not arrived yet.
 2. After that, a new attempt that finds no fleet to join begins a new start. All earlier attempts are dismissed, and
-   their launchers restart them. Those restarts fall under rule 1, so they dismiss nobody.
+   their launchers restart them. Those restarts fall under rule 1, so they dismiss no cluster.
 3. A cluster is also dismissed if it asks to join a fleet that has ended, or to start one that is training.
 """
 
