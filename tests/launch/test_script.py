@@ -13,7 +13,7 @@ import yaml
 from typer.testing import CliRunner
 
 from moe_fragment.cli import app
-from moe_fragment.launch import LaunchError, hosts, join, processes
+from moe_fragment.launch import LaunchError, cluster_supervisor, hosts, processes
 from moe_fragment.launch.remote import agent, slurm
 from moe_fragment.launch.remote.file_sync import write_token
 from moe_fragment.launch.startup_phases import PHASES
@@ -53,8 +53,9 @@ def script(tmp_path, monkeypatch):
     command = ["sh", "-c", 'shift; exec "$0" -m "$@" --local_rank=0', sys.executable]
     for module in (processes, hosts):
         monkeypatch.setattr(module, "local_launcher_command", lambda _: command)
-    monkeypatch.setattr(join, "is_fleet_training", lambda *_: True)
-    monkeypatch.setattr(join._ClusterSupervisor, "_is_needed", False)  # as if other clusters kept training
+    monkeypatch.setattr(cluster_supervisor, "is_fleet_training", lambda *_: True)
+    # As if other clusters kept training.
+    monkeypatch.setattr(cluster_supervisor.ClusterSupervisor, "_is_needed", False)
     Path("runs/own/ada").mkdir(parents=True)
     Path("code").mkdir()
     return tmp_path / "code" / "train.py"
