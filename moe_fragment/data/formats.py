@@ -1,7 +1,7 @@
 """Read a data file as a column of texts, as rows of supervised examples, or as a single document.
 
 Column types are never inferred: that would turn `2020-01-01` into a date and fail on rows with extra fields. Files
-are read in bounded batches, except a `.json` file that is one array. A row's text field may be null, but not absent.
+are read in bounded batches. A row's text field may be null, but not absent.
 """
 
 from __future__ import annotations
@@ -10,22 +10,20 @@ import difflib
 import io
 import itertools
 import json
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import IO, Any
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from moe_fragment.data.delimited import find_header, read_cells
+from moe_fragment.data.json_files import json_rows
 from moe_fragment.data.plain_text import HEAD_BYTES, NotText, TextFile, check_signature, file_ending
 from moe_fragment.data.rows import COLUMNS, column_name, detect_format, without_nulls
 
 _BATCH_CHARACTERS = 8_000_000
 _BATCH_ROWS = 10_000
-_NEXT_ENTRY = re.compile(r"[^\s,]")
-_NON_SPACE = re.compile(r"\S")
 
 
 def read_texts(file: TextFile, column: str) -> Iterator[pa.Array]:
@@ -34,11 +32,11 @@ def read_texts(file: TextFile, column: str) -> Iterator[pa.Array]:
     JSON, CSV, TSV, Parquet and Arrow files have one document per row, in `column`. A row without text gives a null. Any
     other file is one document. Raises `NotText` if the file is unreadable or the column is missing or empty.
     """
-    if file.ending in _BINARY:
+    if file.ending in ARROW_ENDINGS:
         batches = _arrow(file, column)
     else:
         batches = _grouped(_plain(file, column))
-    rows, empty = 0, file.ending in _TABLES
+    rows, empty = 0, file.ending in TABLE_ENDINGS
     for batch in batches:
         rows += len(batch)
         empty = empty and not pc.any(pc.greater(pc.binary_length(batch), 0)).as_py()
@@ -55,7 +53,13 @@ def read_lines(file: TextFile) -> Iterator[pa.Array]:
 
 def has_format(name: str, builder: str) -> bool:
     """Return whether a file name's extension belongs to a format of the `datasets` library, such as `json`."""
-    endings = {"json": _JSON, "csv": _SEPARATED, "parquet": _BINARY, "arrow": _BINARY, "text": (".txt",)}
+    endings = {
+        "json": JSON_ENDINGS,
+        "csv": DELIMITED_ENDINGS,
+        "parquet": ARROW_ENDINGS,
+        "arrow": ARROW_ENDINGS,
+        "text": (".txt",),
+    }
     return file_ending(name) in endings.get(builder, ())
 
 
@@ -75,32 +79,30 @@ def read_columns(file: TextFile, text_column: str) -> list[str] | None:
 
     For a JSON file, these are the keys of the first row. Return None if the file is empty or not tabular.
     """
-    if file.ending in _BINARY:
-        return next(
-            (batch.schema.names for batch in _record_batches(file, lambda schema: schema.names)), None
-        )
-    if file.ending in _SEPARATED:
+    if file.ending in ARROW_ENDINGS:
+        return next((batch.schema.names for batch in record_batches(file, lambda schema: schema.names)), None)
+    if file.ending in DELIMITED_ENDINGS:
         header = find_header(file, lambda names: text_column in names or bool(detect_format(names)))
         return header.names if header else None
-    if file.ending in _JSON:
+    if file.ending in JSON_ENDINGS:
         with file.open_text() as stream:
-            for _, _, row in _json_rows(stream, text_column, file.ending == ".json"):
+            for _, _, row in json_rows(stream, text_column, file.ending == ".json"):
                 return list(row) if isinstance(row, dict) else [text_column]
     return None
 
 
 def _rows(file: TextFile) -> Iterator[tuple[str, Any]]:
-    if file.ending in _BINARY:
-        batches = _record_batches(
+    if file.ending in ARROW_ENDINGS:
+        batches = record_batches(
             file, lambda schema: [name for name in schema.names if column_name(name) in COLUMNS]
         )
         for number, row in enumerate((row for batch in batches for row in batch.to_pylist()), start=1):
             yield f"row {number}", without_nulls(row)
-    elif file.ending in _JSON:
+    elif file.ending in JSON_ENDINGS:
         with file.open_text() as stream:
-            for unit, number, row in _json_rows(stream, "text", file.ending == ".json"):
+            for unit, number, row in json_rows(stream, "text", file.ending == ".json"):
                 yield f"{unit} {number}", row
-    elif file.ending not in _SEPARATED:
+    elif file.ending not in DELIMITED_ENDINGS:
         raise NotText(
             "is not in a format that can hold supervised examples; use a path pattern such as *.jsonl to "
             "select only the JSON, CSV, Parquet or Arrow files"
@@ -169,11 +171,11 @@ def _arrow(file: TextFile, column: str) -> Iterator[pa.Array]:
             raise NotText(f"has {missing_text_message(column, kinds)}")
         return [column]
 
-    for batch in _record_batches(file, select):
+    for batch in record_batches(file, select):
         yield pc.cast(batch.column(column), pa.large_string())
 
 
-def _record_batches(file: TextFile, select: Callable[[pa.Schema], list[str]]) -> Iterator[pa.RecordBatch]:
+def record_batches(file: TextFile, select: Callable[[pa.Schema], list[str]]) -> Iterator[pa.RecordBatch]:
     """Yield the record batches of a Parquet or Arrow file.
 
     `select` receives the file's schema and returns the names of the columns to keep.
@@ -208,16 +210,17 @@ def _record_batches(file: TextFile, select: Callable[[pa.Schema], list[str]]) ->
 
 def _plain(file: TextFile, column: str) -> Iterator[str | None]:
     with file.open_text() as stream:
-        if file.ending in _JSON:
-            for unit, number, row in _json_rows(stream, column, file.ending == ".json"):
-                yield _text_of(row, column, f"{unit} {number}")
-        elif file.ending in _SEPARATED:
+        if file.ending in JSON_ENDINGS:
+            for unit, number, row in json_rows(stream, column, file.ending == ".json"):
+                yield row_text(row, column, f"{unit} {number}")
+        elif file.ending in DELIMITED_ENDINGS:
             yield from _separated(file, column)
         else:
             yield stream.read()
 
 
-def _text_of(row: Any, column: str, where: str) -> str | None:
+def row_text(row: Any, column: str, where: str) -> str | None:
+    """Return the text in `column` of the row at the location `where`. Raises `NotText` if there is no such column."""
     if isinstance(row, dict):
         text = row.get(column)
         if isinstance(text, str) or (text is None and column in row):
@@ -235,95 +238,6 @@ def _text_of(row: Any, column: str, where: str) -> str | None:
 def _json_kind(value: Any) -> str:
     names = {str: "text", list: "a list", dict: "an object", bool: "true or false", type(None): "null"}
     return names.get(type(value), "a number")
-
-
-def _json_rows(stream: IO[str], column: str, may_wrap: bool) -> Iterator[tuple[str, int, Any]]:
-    """Parse JSON Lines or multi-line JSON, and yield each row with its location, as in `("line", 3, row)`.
-
-    The stream is read as multi-line JSON if its first line is an incomplete JSON value. `column` is the key that holds
-    a row's text. If `may_wrap` is True, a one-line file such as `{"data": [...]}` yields one row per list element.
-    """
-    # Comments and Markdown fences are common in generated data, and no line of valid JSON starts like them.
-    source = ("\n" if line.lstrip().startswith(("```", "//", "#")) else line for line in stream)
-    lines = ((number, line) for number, line in enumerate(source, start=1) if line.strip())
-    head = list(itertools.islice(lines, 2))
-    if not head:
-        return
-    number, first = head[0]
-    try:
-        row = json.loads(first)
-    except json.JSONDecodeError as error:
-        if error.pos < len(first.rstrip()):
-            raise _not_json(number, error) from None
-        text = ""
-        for number, line in head:
-            text += "\n" * (number - 1 - text.count("\n")) + line
-        yield from _multiline_json_rows(text + "".join(source), column)
-        return
-    if len(head) == 1 and (may_wrap or isinstance(row, list)):
-        yield from _unwrapped(row, column, number)
-        return
-    yield "line", number, row
-    for number, line in itertools.chain(head[1:], lines):
-        try:
-            yield "line", number, json.loads(line)
-        except json.JSONDecodeError as error:
-            raise _not_json(number, error) from None
-
-
-def _multiline_json_rows(text: str, column: str) -> Iterator[tuple[str, int, Any]]:
-    """Parse a JSON array or consecutive JSON objects. Yield each row with its location, as in `("line", 3, row)`."""
-    decoder, position, line = json.JSONDecoder(), 0, 1
-    while match := _NON_SPACE.search(text, position):
-        start = match.start()
-        line += text.count("\n", position, start)
-        try:
-            value, position = decoder.raw_decode(text, start)
-        except json.JSONDecodeError as error:
-            raise _not_json(error.lineno, error) from None
-        if isinstance(value, list):
-            for number, (row, offset) in enumerate(
-                zip(value, _entry_lines(text, start), strict=False), start=1
-            ):
-                yield f"line {line + offset}, entry", number, row
-        else:
-            yield from _unwrapped(value, column, line)
-        line += text.count("\n", start, position)
-
-
-def _not_json(line: int, error: json.JSONDecodeError) -> NotText:
-    # Some messages expect a position to follow, such as "Unterminated string starting at".
-    position = f" column {error.colno}" if error.msg.endswith(" at") else ""
-    return NotText(f"line {line}: not JSON ({error.msg}{position})")
-
-
-def _entry_lines(text: str, start: int) -> Iterator[int]:
-    """Yield the line offset of each entry of a valid JSON array, relative to its opening bracket at `text[start]`."""
-    decoder, end, lines = json.JSONDecoder(), start + 1, 0
-    while (entry := _NEXT_ENTRY.search(text, end)) and entry[0] != "]":
-        lines += text.count("\n", start, entry.start())
-        yield lines
-        start = entry.start()
-        _, end = decoder.raw_decode(text, start)
-
-
-def _unwrapped(value: Any, column: str, line: int) -> Iterator[tuple[str, int, Any]]:
-    """Yield the dataset rows in a parsed JSON value.
-
-    An array yields `("entry", number, row)` for each element. So does an object that wraps an array, such as
-    `{"data": [...]}`. Any other value is a single row and yields `("line", line, value)`. An object that has the key
-    `column` is always a single row.
-    """
-    if isinstance(value, dict) and column not in value:
-        lists = [inner for inner in value.values() if isinstance(inner, list)]
-        first = lists[0][0] if len(lists) == 1 and lists[0] else None
-        has_rows = isinstance(first, dict) and (column in first or detect_format(first))
-        if len(lists) == 1 and (has_rows or not detect_format(value)):
-            value = lists[0]
-    if isinstance(value, list):
-        yield from (("entry", number, row) for number, row in enumerate(value, start=1))
-    else:
-        yield "line", line, value
 
 
 def _separated(file: TextFile, column: str) -> Iterator[str | None]:
@@ -367,7 +281,7 @@ def _first_line(error: Exception) -> str:
     return (str(error).strip() or type(error).__name__).splitlines()[0]
 
 
-_JSON = (".jsonl", ".ndjson", ".json")
-_SEPARATED = (".csv", ".tsv", ".tab")
-_BINARY = (".parquet", ".arrow", ".feather")
-_TABLES = (*_JSON, *_SEPARATED, *_BINARY)
+JSON_ENDINGS = (".jsonl", ".ndjson", ".json")
+DELIMITED_ENDINGS = (".csv", ".tsv", ".tab")
+ARROW_ENDINGS = (".parquet", ".arrow", ".feather")
+TABLE_ENDINGS = (*JSON_ENDINGS, *DELIMITED_ENDINGS, *ARROW_ENDINGS)

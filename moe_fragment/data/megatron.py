@@ -92,6 +92,12 @@ def open_megatron(
     return TokenFiles(files, vocabulary, where, summary.fingerprint)
 
 
+def sequence_lengths(index: Path) -> StoredArray:
+    """Return the location of the sequences' token counts in an `.idx` file. Raise `ValueError` if it is damaged."""
+    _, sequences = _read_header(index)
+    return StoredArray(index, np.dtype("<i4"), _HEADER.size, sequences)
+
+
 def _summarize(indexes: Sequence[Path], vocabulary: int, eos: int, where: str) -> _Summary:
     arrays, unterminated, digest = [], [], hashlib.sha256()
     for number, index in enumerate(indexes):

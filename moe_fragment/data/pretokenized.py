@@ -56,7 +56,7 @@ class PreparedShards:
         is_text = manifest.kind == "text"
         wanted = text_encoding(tokenizer, bos) if is_text else example_encoding(tokenizer, width)
         self.check_settings(manifest.encoding, wanted)
-        with _reading(self.where):
+        with reading(self.where):
             manifest.check_sample(directory)
             if verify:
                 manifest.check_files(directory)
@@ -64,7 +64,7 @@ class PreparedShards:
                     checksum(directory / shard.name, shard.crc32)
 
         def check(number: int) -> None:
-            with _reading(self.where):
+            with reading(self.where):
                 manifest.shards[number].check(directory)
 
         if is_text:
@@ -75,7 +75,7 @@ class PreparedShards:
 
     def check_files(self) -> None:
         """Raise `ConfigError` if any shard is missing, or has the wrong size or file type."""
-        with _reading(self.where):
+        with reading(self.where):
             self.manifest.check_files(self.directory)
 
     def check_settings(self, stored: Mapping[str, Any], wanted: Mapping[str, Any]) -> None:
@@ -99,7 +99,7 @@ class MegatronFiles:
 
     def open(self, config: DataConfig, tokenizer: PreTrainedTokenizerBase, *, verify: bool) -> TokenFiles:
         """Return the tokens. With `verify`, check every token id now instead of when training reads it."""
-        with _reading(self.where):
+        with reading(self.where):
             tokens = open_megatron(
                 self.indexes,
                 vocabulary_size(tokenizer),
@@ -128,7 +128,7 @@ def find_pretokenized(
     """
     where, path, domain = f"data.domains.{name}.{field}", Path(pattern).expanduser(), config.domains[name]
     wanted = selection(domain, exclude_defaults=True) if field != "eval_files" else {}
-    with _reading(where):
+    with reading(where):
         files = [path / MANIFEST] if os.path.isfile(path / MANIFEST) else _matches(path)
         directories = {file.parent for file in files if file.name == MANIFEST or SHARD_NAME.match(file.name)}
         if path in directories:
@@ -168,7 +168,8 @@ def _matches(path: Path) -> list[Path]:
 
 
 @contextmanager
-def _reading(where: str) -> Iterator[None]:
+def reading(where: str) -> Iterator[None]:
+    """Turn errors of tokenized files into a `ConfigError` that names the recipe field `where`."""
     try:
         yield
     except ConfigError:

@@ -54,7 +54,7 @@ def file_documents(
     where = f"{where}.{field}"
     path = Path(pattern).expanduser()
     try:
-        if _is_saved(path):
+        if is_saved(path):
             saved = load_from_disk(str(path))
             if isinstance(saved, DatasetDict):
                 raise ConfigError(
@@ -73,7 +73,7 @@ def has_supervised_rows(pattern: str, text_column: str, row_format: str, where: 
     The answer agrees with `file_documents`, but does not require reading all the files.
     """
     files, path = matching_files(pattern, where), Path(pattern).expanduser()
-    if _is_saved(path):
+    if is_saved(path):
         files = [file for file in files if file.suffix == ".arrow"]
     return are_supervised(files, text_column, row_format, where)
 
@@ -116,17 +116,17 @@ def hub_documents(
     """
     folder = Path(path).expanduser()
     with loading_options(path, split, where, cache, data_files, revision) as options:
-        if _is_saved(folder):
+        if is_saved(folder):
             if name is not None:
                 raise ConfigError(
                     f"{where}.name: {path!r} was written by save_to_disk, so it has no named configurations; remove "
                     "`name`"
                 )
             saved = load_from_disk(str(folder))
-            parts = saved if isinstance(saved, DatasetDict) else {_split_names(split)[0]: saved}
+            parts = saved if isinstance(saved, DatasetDict) else {split_names(split)[0]: saved}
             selected = _select_split(list(parts), parts.__getitem__, split, where)
             return _select_columns(selected, text_column, f"{where}.text_column: {path!r}", row_format)
-        if files := _split_files(path, name, options):
+        if files := split_files(path, name, options):
 
             def read(part: str) -> Dataset:
                 return cached_dataset(files[part], text_column, f"{where}.path", cache, row_format, workers)
@@ -167,13 +167,13 @@ def loading_options(
                 raise ConfigError(f"{where}.revision: {path!r} is not a hub repository; remove `revision`")
             options["revision"] = revision
         if data_files is not None:
-            if _is_saved(folder):
+            if is_saved(folder):
                 raise ConfigError(
                     f"{where}.data_files: {path!r} was written by save_to_disk and is loaded whole; remove `data_files`"
                 )
             register_s3()
             patterns = [data_files] if isinstance(data_files, str) else data_files
-            part = "train" if split == "all" else _split_names(split)[0]
+            part = "train" if split == "all" else split_names(split)[0]
             options["data_files"] = {part: [*map(os.path.expanduser, patterns)]}
         yield options
     except ConfigError:
@@ -204,7 +204,7 @@ def directory_files(path: str, name: str | None, options: dict[str, Any]) -> dic
     folder = Path(path).expanduser().absolute()
     if (path in FILE_FORMATS and "data_files" in options) or not folder.is_dir():
         return None
-    if name is None and _is_saved(folder):
+    if name is None and is_saved(folder):
         parts = [folder] if (folder / "state.json").is_file() else sorted(folder.iterdir())
         return {
             "train" if part == folder else part.name: [
@@ -212,7 +212,7 @@ def directory_files(path: str, name: str | None, options: dict[str, Any]) -> dic
                 for file in json.loads((part / "state.json").read_bytes())["_data_files"]
             ]
             for part in parts
-            if _is_saved(part)
+            if is_saved(part)
         }
     if name is not None or (folder / "README.md").exists():
         return None
@@ -228,7 +228,7 @@ def _holds_format(file: str, builder: str) -> bool:
     return all(has_format(member.name, builder) for member in text_files(Path(file)))
 
 
-def _split_files(path: str, name: str | None, options: dict[str, Any]) -> dict[str, list[Path]]:
+def split_files(path: str, name: str | None, options: dict[str, Any]) -> dict[str, list[Path]]:
     """Map each split of a local dataset, such as `train`, to its files.
 
     The splits are inferred from the file names or from the dataset's README.md. The result is empty if the files are
@@ -265,7 +265,7 @@ def _select_columns(dataset: Dataset, column: str, where: str, row_format: str) 
 def _select_split(names: Sequence[str], read: Callable[[str], Dataset], split: str, where: str) -> Dataset:
     """Evaluate a `load_dataset` split expression such as `train[:10%]+test`, loading each split with `read`."""
     split = "+".join(names) if split == "all" else split
-    wanted = _split_names(split)
+    wanted = split_names(split)
     for name in wanted:
         if name not in names:
             raise ConfigError(f"{where}.split: the dataset has no split {name!r}, only {', '.join(names)}")
@@ -274,7 +274,8 @@ def _select_split(names: Sequence[str], read: Callable[[str], Dataset], split: s
     return concatenate_datasets([parts[span.splitname].select(range(span.from_, span.to)) for span in chosen])
 
 
-def _split_names(split: str) -> list[str]:
+def split_names(split: str) -> list[str]:
+    """Return the names in a split expression such as `train[:10%]+test`."""
     return [part.partition("[")[0].strip() for part in split.split("+")]
 
 
@@ -284,7 +285,7 @@ def _list_files(folder: Path) -> list[Path]:
     return sorted(path for path in below if path.is_file())
 
 
-def _is_saved(folder: Path) -> bool:
+def is_saved(folder: Path) -> bool:
     """Return whether a directory holds a `Dataset` or `DatasetDict` written by `save_to_disk`."""
     markers = {
         name for name in ("dataset_dict.json", "dataset_info.json", "state.json") if (folder / name).is_file()

@@ -1,0 +1,187 @@
+"""Estimate the token counts of a recipe's training data from a sample, in seconds and without writing a cache."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from transformers import PreTrainedTokenizerBase
+
+from moe_fragment.data.chat import ExampleEncoder
+from moe_fragment.data.corpus import BUILTIN, TEXT
+from moe_fragment.data.examples import Examples
+from moe_fragment.data.formats import row_text
+from moe_fragment.data.megatron import sequence_lengths
+from moe_fragment.data.plain_text import NotText
+from moe_fragment.data.pretokenized import MegatronFiles, PreparedShards, find_pretokenized, reading
+from moe_fragment.data.rows import RowError, detect_format, is_supervised, parse_row
+from moe_fragment.data.sampling.files import FileSampler
+from moe_fragment.data.sampling.hub import sample_hub
+from moe_fragment.data.sampling.sample import Excerpt, RowSample, mix, spread
+from moe_fragment.data.text_source import directory_files, is_saved, matching_files
+from moe_fragment.data.token_cache import token_arrays
+from moe_fragment.data.tokenizer import bos_prefix, working_copy
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.data import PATH_FIELDS, DataConfig, path_exists
+
+_TOKENIZED_CHARACTERS = 2_000_000  # about two CPU seconds
+_MIN_ROWS = 50
+_MEGATRON_FILES = 16
+
+
+@dataclass(frozen=True)
+class LengthSample:
+    """The token counts of rows that were sampled evenly across the training data."""
+
+    lengths: tuple[int, ...]
+    """The untruncated token count of each sampled example or document. Long documents are extrapolated."""
+    rows: int | None
+    """The number of rows, including those that will be held out. An estimate for large files, or None if unknown."""
+    is_examples: bool
+    """Whether all rows are supervised examples, such as chats. Plain text fills every sequence."""
+    examples_per_row: float = 1.0
+    """Above 1 if the chat template splits conversations, and below 1 if some rows have nothing to train on."""
+
+
+def sample_lengths(data: DataConfig, tokenizer: PreTrainedTokenizerBase, limit: int = 2000) -> LengthSample:
+    """Sample up to `limit` rows of all datasets, in proportion to their sampling weights. The result is deterministic.
+
+    Raises:
+        ConfigError: a dataset is unreadable or has unknown columns, or a sampled row is malformed.
+    """
+    share = max(1, limit // len(data.domains))
+    samples = [sample_domain(data, name, tokenizer, share) for name in data.domains]
+    weights = [
+        sum(mixture.get(name, 0.0) for mixture in data.mixture.values()) or domain.weight
+        for name, domain in data.domains.items()
+    ]
+    sizes = [sample.rows or 1 for sample in samples]
+    examples = sum(size * sample.examples_per_row for size, sample in zip(sizes, samples, strict=True))
+    return LengthSample(
+        lengths=tuple(mix([sample.lengths for sample in samples], weights, limit)),
+        rows=None if any(sample.rows is None for sample in samples) else sum(sizes),
+        is_examples=all(sample.is_examples for sample in samples),
+        examples_per_row=examples / sum(sizes),
+    )
+
+
+def sample_domain(
+    data: DataConfig,
+    name: str,
+    tokenizer: PreTrainedTokenizerBase,
+    limit: int = 2000,
+    cluster: str | None = None,
+) -> LengthSample:
+    """Like `sample_lengths`, for the dataset `name`. `cluster` selects a copy; the default is one on this host."""
+    where = f"data.domains.{name}"
+    domain = data.domains[name]
+    cluster = cluster or _local_cluster(data, name)
+    if domain.source == "builtin":
+        documents = [(name, text) for text in BUILTIN[name]()[TEXT]]
+        sample = RowSample(spread(documents, limit), len(documents))
+    else:
+        field, path = next(iter(data.paths(name, cluster).items()))
+        if tokenized := find_pretokenized(data, name, field, path):
+            return _sample_pretokenized(tokenized, data.sequence_length + 1, limit)
+        sample = sample_rows(data, name, cluster, field, limit)
+    rows = sample.rows
+    columns = next((list(row) for _, row in rows if isinstance(row, dict)), [])
+    is_examples = is_supervised(columns, domain.text_column, domain.row_format, where)
+    if is_examples:
+        characters = sum(len(str(row)) for _, row in rows)
+        rows = spread(rows, max(_MIN_ROWS, len(rows) * _TOKENIZED_CHARACTERS // max(1, characters)))
+        lengths = _example_lengths(rows, domain.row_format, tokenizer, where)
+    else:
+        lengths = _document_lengths(rows, domain.text_column, data.tokenizer, tokenizer, where)
+    if not lengths:
+        raise ConfigError(
+            f"{where}: none of the {len(rows)} sampled rows has a token to train on; check the data"
+        )
+    total = None if sample.total is None else round(sample.total)
+    return LengthSample(tuple(lengths), total, is_examples, len(lengths) / len(rows))
+
+
+def sample_rows(data: DataConfig, name: str, cluster: str, field: str, limit: int) -> RowSample:
+    """Sample the rows that `cluster` reads from `data.domains.<name>.<field>`."""
+    where = f"data.domains.{name}"
+    domain = data.domains[name]
+    path = data.paths(name, cluster)[field]
+
+    def is_wanted(columns: Collection[str]) -> bool:
+        return domain.text_column in columns or detect_format(columns) is not None
+
+    sampler = FileSampler(limit, domain.text_column, is_wanted)
+    if field == "path":
+        return sample_hub(domain, path, data.data_files(name, cluster), where, sampler)
+    files = matching_files(path, f"{where}.{field}")
+    if is_saved(Path(path).expanduser()):
+        files = [file for split in (directory_files(path, None, {}) or {}).values() for file in split]
+    return sampler.sample(files, f"{where}.{field}")
+
+
+def _local_cluster(data: DataConfig, name: str) -> str:
+    """Return a cluster whose copy of a dataset is on this host. Any name will do if all have the same paths."""
+    given = [getattr(data.domains[name], field) for field in PATH_FIELDS]
+    clusters: list[str] = next((list(paths) for paths in given if isinstance(paths, dict)), [""])
+    local = (cluster for cluster in clusters if all(map(path_exists, data.paths(name, cluster).values())))
+    return next(local, clusters[0])
+
+
+def _example_lengths(
+    rows: Sequence[tuple[str, Any]], row_format: str, tokenizer: PreTrainedTokenizerBase, where: str
+) -> list[int]:
+    encoder = ExampleEncoder(tokenizer)
+    lengths = []
+    for location, row in rows:
+        try:
+            examples = encoder.encode(parse_row(row, row_format)[1])
+        except RowError as error:
+            raise ConfigError(f"{where}: {location}: {error}") from None
+        lengths += [len(example.input_ids) for example in examples if any(example.loss_mask)]
+    return lengths
+
+
+def _document_lengths(
+    rows: Sequence[tuple[str, Any]], column: str, kind: str, tokenizer: PreTrainedTokenizerBase, where: str
+) -> list[int]:
+    bos = bos_prefix(tokenizer)
+    tokenizer = working_copy(tokenizer)
+    excerpt_characters = _TOKENIZED_CHARACTERS // max(1, len(rows))
+    special = len(bos) + 1
+    lengths = []
+    for location, row in rows:
+        try:
+            text, scale = row if isinstance(row, Excerpt) else (row_text(row, column, location), 1.0)
+        except NotText as error:
+            raise ConfigError(f"{where}: {error}") from None
+        if text:
+            excerpt = text[:excerpt_characters].encode(errors="replace").decode()
+            tokens = sum(map(len, token_arrays([excerpt], tokenizer, kind, bos)))
+            lengths.append(special + round((tokens - special) * scale * len(text) / len(excerpt)))
+    return lengths
+
+
+def _sample_pretokenized(source: PreparedShards | MegatronFiles, width: int, limit: int) -> LengthSample:
+    """Sample tokenized data. Prepared examples are already truncated, and prepared text counts in sequences."""
+    if isinstance(source, MegatronFiles):
+        with reading(source.where):
+            arrays = [sequence_lengths(index) for index in source.indexes]
+            chosen = spread(arrays, _MEGATRON_FILES)
+            groups = [
+                [
+                    int(array.read(at, at + 1)[0])
+                    for at in spread(range(array.length), limit // len(chosen) + 1)
+                ]
+                for array in chosen
+            ]
+        lengths = mix(groups, [array.length for array in chosen], limit)
+        return LengthSample(tuple(lengths), sum(array.length for array in arrays), is_examples=False)
+    manifest = source.manifest
+    total = sum(manifest.lengths.values())
+    if manifest.kind == "text":
+        return LengthSample((width,), total // width, is_examples=False)
+    examples = Examples(source.directory, manifest.lengths, manifest.key, source.where)
+    lengths = [len(examples[index]) for index in spread(range(total), limit)]
+    return LengthSample(tuple(filter(None, lengths)), total, is_examples=True)

@@ -1,0 +1,1 @@
+"""Sample the rows of a dataset at a bounded cost, without writing a cache."""
