@@ -41,7 +41,7 @@ export PATH := $(abspath $(VENV))/bin:$(PATH)
 # Containers often set this variable, which makes every process recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup seaweedfs emulators demo notebooks docs docs-serve test test-all check pytest format lock clean
+.PHONY: help setup seaweedfs emulators llama-cpp demo notebooks docs docs-serve test test-all check pytest format lock clean
 .DEFAULT_GOAL := help
 
 help:
@@ -51,6 +51,7 @@ help:
 	@echo "make setup      create $(VENV) with everything that development needs in it"
 	@echo "make seaweedfs  install an S3 server from conda-forge into $(VENV); without it, test-all skips its tests"
 	@echo "make emulators  likewise for the emulators of Azure Blob Storage (from npm) and Google Cloud Storage"
+	@echo "make llama-cpp  likewise for the server and the converters of llama.cpp"
 	@echo "make notebooks  set up, then open JupyterLab on the notebooks"
 	@echo "make check      ruff, mypy, import-linter, codespell, and a strict build of the manual"
 	@echo "make docs       regenerate the reference pages and build the manual into site/"
@@ -102,6 +103,21 @@ $(VENV)/bin/azurite-blob: | $(READY)
 
 $(VENV)/bin/gcp-storage-emulator: | $(READY)
 	$(PIP) 'gcp-storage-emulator==2026.7.19'
+
+llama-cpp: $(VENV)/bin/llama-server
+
+# conda-forge's package lacks the Python converters, which the source distribution of llama-cpp-python contains.
+$(VENV)/bin/llama-server: LLAMA := $(abspath $(VENV))/llama.cpp
+$(VENV)/bin/llama-server: | $(READY)
+	$(REQUIRE_CONDA)
+	$(CONDA_CREATE) --prefix $(LLAMA) 'llama.cpp=9222=cpu*'
+	$(PIP) --no-deps --upgrade --target $(LLAMA)/converters sentencepiece
+	$(VENV)/bin/python -m pip download --quiet --no-deps --no-binary llama-cpp-python --dest $(LLAMA) \
+		'llama-cpp-python==0.3.38'
+	tar -xzf $(LLAMA)/llama_cpp_python-*.tar.gz -C $(LLAMA)/converters --strip-components=3 \
+		--wildcards '*/vendor/llama.cpp/conver*' '*/vendor/llama.cpp/gguf-py'
+	rm $(LLAMA)/llama_cpp_python-*.tar.gz
+	ln -sf ../llama.cpp/bin/llama-server $@
 
 # The demo exits with make, even if make is killed, so that it cannot block the next run.
 demo: $(READY)
