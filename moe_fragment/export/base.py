@@ -8,6 +8,7 @@ from typing import Any
 
 from moe_fragment.checkpoint.compatibility import config_mismatch
 from moe_fragment.checkpoint.format import CheckpointError, Manifest
+from moe_fragment.launch.platforms.upload_paths import original_path
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.schema import ConfigError
 
@@ -34,7 +35,7 @@ def find_base(manifest: Manifest, given: str | Path | None) -> tuple[Pretrained 
             raise CheckpointError("this run was trained from scratch and has no base model; omit --base")
         return None, []
     problem = "the checkpoint does not identify the base model"
-    if name := given or (record.name if record else None):
+    if name := given or (original_path(record.name) if record else None):
         try:
             return _open(manifest, str(name)), []
         except ConfigError as error:

@@ -21,6 +21,7 @@ from moe_fragment.launch.completion import has_finished, total_steps
 from moe_fragment.launch.hosts import hosts_of, launcher_command_factory, srun_command, uses_srun
 from moe_fragment.launch.job_step import JobStepState
 from moe_fragment.launch.nodes.attempt import attempt_command
+from moe_fragment.launch.nodes.coordinator import own_coordinator_address
 from moe_fragment.launch.nodes.main import run_node, wait_for_unlock
 from moe_fragment.launch.preemption import ClusterLeftError
 from moe_fragment.launch.preflight import LaunchError
@@ -80,6 +81,8 @@ def join(
     topology = config.fleet()
     spec = topology.clusters[topology.index(cluster)]
     address = coordinator or config.object_store_path or topology.coordinator
+    own_address = None if address else own_coordinator_address(topology)
+    address = address or own_address
     if coordinator is not None and config.object_store_path is not None:
         raise ConfigError(
             "--coordinator: this fleet uses an object store (fabric.object_store) instead; remove the option"
@@ -112,7 +115,7 @@ def join(
         _supervise, recipe_path, config, spec, hosts, address, arguments, notice_s, quiet=quiet
     )
     if spec.is_on_platform:
-        run_node(config, spec, arguments, notice_s, supervise)
+        run_node(config, spec, arguments, notice_s, supervise, own_address)
     else:
         supervise()
     return {

@@ -5,6 +5,7 @@
     clusters/CLUSTER/heartbeat                  a sign of life of the cluster's uploader
     clusters/CLUSTER/checkpoints/ID/FILE.PART   the parts of a checkpoint's files
     clusters/CLUSTER/logs/ID                    the parts of the other files
+    inputs/CLUSTER/                             the files that `jobs --submit` sends to Kubernetes pods
 
 Every object but the first is encrypted and bound to its name. A part's name holds the ID of its upload, its file and
 its position, and the index holds the sizes. Parts can thus not be dropped, reordered or substituted unnoticed. Without
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import json
 import logging
+import os
 import re
 import secrets
 import time
@@ -30,6 +32,7 @@ from moe_fragment.coordination.protocol import FleetError
 from moe_fragment.coordination.secret import SECRET, SECRET_FILE, AuthenticationError, user_secret
 from moe_fragment.remote_storage.address import LAYOUT_FILE
 from moe_fragment.remote_storage.index import ClusterIndex, LogPart, StoredCheckpoint
+from moe_fragment.remote_storage.saved_secret import secret_path
 from moe_fragment.schema import NAME, ConfigError
 
 log = logging.getLogger(__name__)
@@ -60,17 +63,17 @@ class OutageError(FleetError):
 
 
 class Bucket:
-    """Thread-safe access to the run at `address`, with the secret that the user has provided, if any.
+    """Thread-safe access to the run at `address`, with `secret` or else the one in the environment, if any.
 
     All methods raise `OutageError` once a request has failed for `patience_s` seconds, and `RemoteStorageError` if the
     store refuses it.
     """
 
-    def __init__(self, address: str, patience_s: float | None = None) -> None:
+    def __init__(self, address: str, patience_s: float | None = None, *, secret: str = "") -> None:
         self.address = address.rstrip("/")
         self.run = self.address.rpartition("/")[2]
         self.patience_s = PATIENCE_S if patience_s is None else patience_s
-        secret = user_secret()
+        secret = secret or user_secret()
         self._cipher = ObjectCipher(secret, "remote storage") if secret else None
         self._store = self._request(lambda: open_store(self.address))
 
@@ -116,12 +119,20 @@ class Bucket:
                 f"{self.address} has layout version {version!r}, but this package reads versions up to {VERSION}; "
                 "use the moe_fragment release that wrote it"
             )
+        saved = secret_path(self.address)
+        hint = (
+            f". `jobs --submit` has saved a secret for this address in {saved}"
+            if os.path.exists(saved)
+            else ""
+        )
         if is_encrypted and not self.is_encrypted:
-            raise RemoteStorageError(f"{self.address} is encrypted; provide the run's secret in {_VARIABLES}")
+            raise RemoteStorageError(
+                f"{self.address} is encrypted; provide the run's secret in {_VARIABLES}{hint}"
+            )
         if self.is_encrypted and not is_encrypted:
             raise RemoteStorageError(
                 f"{self.address} is not encrypted, so the secret cannot show who wrote it. If the run had no secret, "
-                f"unset {SECRET} and {SECRET_FILE} to read it, or set train.remote_storage to a new location"
+                f"unset {SECRET} and {SECRET_FILE} to read it, or set train.remote_storage to a new location{hint}"
             )
         return int(version)
 

@@ -9,9 +9,11 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from moe_fragment.coordination.secret import user_secret
 from moe_fragment.remote_storage.bucket import Bucket, DamagedObjectError, RemoteStorageError
 from moe_fragment.remote_storage.index import ClusterIndex, LogPart
 from moe_fragment.remote_storage.run_files import download_file, is_run_file, writing_order
+from moe_fragment.remote_storage.saved_secret import saved_secret
 
 _PATIENCE_S = 3.0
 
@@ -22,7 +24,7 @@ class NoRunError(RemoteStorageError):
 
 def open_run(address: str) -> Bucket:
     """Open the run at `address` for reading. The value of `train.remote_storage` will do if it has only one run."""
-    bucket = Bucket(address, _PATIENCE_S)
+    bucket = Bucket(address, _PATIENCE_S, secret=user_secret() or saved_secret(address))
     if bucket.check_layout():
         return bucket
     runs = bucket.runs_below()

@@ -7,6 +7,7 @@ validates its own fields. This module rejects combinations of sections before an
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Self
@@ -42,6 +43,8 @@ from moe_fragment.settings.train import ScriptTrainConfig, TrainConfig
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
 
+OBJECT_STORE_FOLDER = ".fleets"
+"""Holds the clusters' messages if `fabric.object_store` and `train.remote_storage` are the same whole bucket."""
 _DEFAULT_BACKUP_FRACTION = 0.1
 _DEFAULT_REFRESH_STEPS = 10
 
@@ -195,10 +198,12 @@ class FleetConfig(RecipeSection):
         ):
             other = None if address is None else f"{_normalize_address(address)}/"
             if other is not None and (own.startswith(other) or other.startswith(own)):
+                storage = str(self.train.remote_storage).rstrip("/")
+                prefix = f"{storage}/saved" if _is_whole_bucket(storage) else f"{storage}-saved"
                 raise FieldError(
                     "train.remote_storage",
                     f"the run's folder {self.remote_storage_path} overlaps with its folder in {field}, whose files "
-                    f"are deleted as the run proceeds; use another prefix, such as {self.train.remote_storage}-saved",
+                    f"are deleted as the run proceeds; use another prefix, such as {prefix}",
                 )
 
     def _check_retirement(self, topology: Topology) -> None:
@@ -283,7 +288,12 @@ class FleetConfig(RecipeSection):
     @property
     def object_store_path(self) -> str | None:
         """The run's location in the object store, or None if clusters connect to each other directly."""
-        return None if self.fabric.through is None else f"{self.fabric.through.rstrip('/')}/{self.name}"
+        if self.fabric.through is None:
+            return None
+        store = self.fabric.through.rstrip("/")
+        if _is_whole_bucket(store) and store == (self.train.remote_storage or "").rstrip("/"):
+            return f"{store}/{OBJECT_STORE_FOLDER}/{self.name}"
+        return f"{store}/{self.name}"
 
     @property
     def remote_storage_path(self) -> str | None:
@@ -481,6 +491,10 @@ class FleetConfig(RecipeSection):
     copy_rates = backup_rates  # type: ignore[pydantic-field]
     least_clusters = min_clusters  # type: ignore[pydantic-field]
     meeting_place = object_store_path  # type: ignore[pydantic-field]
+
+
+def _is_whole_bucket(address: str) -> bool:
+    return re.fullmatch(r"\w+://[^/]+", address) is not None
 
 
 def _normalize_address(address: str) -> str:

@@ -26,6 +26,10 @@ class PlatformJob(UnitSection):
     """Number of nodes. The cluster's processes are divided evenly among them."""
     volume: Annotated[str, AfterValidator(_check_volume)] | None = None
     """An existing SkyPilot volume or PersistentVolumeClaim that holds the run directory, in place of ``out``."""
+    provided_paths: tuple[Annotated[str, Field(min_length=1)], ...] = ()
+    """Files and directories that the machines already have. Inputs there are neither checked nor uploaded."""
+    machine_identity: bool = False
+    """Access buckets with the machines' own role or service account, instead of the submitting user's keys."""
 
 
 class SkyPilotJob(PlatformJob):
@@ -49,8 +53,13 @@ class SkyPilotJob(PlatformJob):
 class KubernetesJob(PlatformJob):
     """The Kubernetes Job that runs a cluster."""
 
+    context: str | None = Field(default=None, min_length=1)
+    """The kubeconfig context to submit to. Default: the current one."""
+    namespace: str | None = Field(default=None, min_length=1)
+    """The namespace to submit to. Default: that of the context."""
     image: str | None = Field(default=None, min_length=1)
-    """Container image with moe_fragment installed. Defaults to the ``--image`` option of ``moe-fragment jobs``."""
+    """Container image with moe_fragment installed. Defaults to the ``--image`` option of ``moe-fragment jobs``.
+    Without either, each pod installs the package when it starts."""
     pod: dict[str, Any] = Field(default_factory=dict)
     """Fields to merge into the pod's spec, such as ``nodeSelector``, ``tolerations`` or ``volumes``."""
     container: dict[str, Any] = Field(default_factory=dict)

@@ -23,6 +23,7 @@ from typing import Any
 import yaml
 
 from tests.fleet.commands import BIN, Command, no_leaked_processes
+from tests.stand_ins.sky import upload
 
 BASH = shutil.which("bash") or "bash"
 SECRET = "0123456789abcdef $HOME '\"" * 2
@@ -34,6 +35,15 @@ def printed_arguments(commands: list[str], program: str) -> list[str]:
     script = f"{program}() {{ printf '%s\\0' \"$@\"; }}\n{command}"
     result = subprocess.run([BASH, "-c", script], capture_output=True, text=True, check=True)
     return result.stdout.split("\0")[:-1]
+
+
+def printed_secret(commands: list[str]) -> tuple[str, dict[str, str]]:
+    """Return the name and the entries of the Secret that `commands` create from files."""
+    command = next(command for command in commands if "kubectl create secret generic" in command)
+    kubectl = r"""printf %s "$4"; for word in "${@:5}"; do printf '\0%s\0' "$word"; cat "${word##*=}"; done"""
+    output = subprocess.check_output([BASH, "-c", f"kubectl() {{ {kubectl}; }}\n{command}"], text=True)
+    name, *words = output.split("\0")
+    return name, {option.split("=")[1]: value for option, value in zip(words[::2], words[1::2], strict=True)}
 
 
 class Job:
@@ -62,8 +72,7 @@ class KubernetesJob(Job):
         text = Path(outcome["directory"], f"{cluster}.kubernetes.yaml").read_text()
         self.objects = {document["kind"]: document for document in yaml.safe_load_all(text)}
         self.spec = self.objects["Job"]["spec"]
-        _, _, _, name, *literals = printed_arguments(outcome["commands"], "kubectl")
-        self._secrets = {name: dict(word.split("=", 2)[1:] for word in literals)}
+        self._secrets = dict([printed_secret(outcome["commands"])])
         self._image = Path.cwd()
 
     def start(self, rank: int) -> Command:
@@ -137,10 +146,11 @@ class SkyPilotJob(Job):
         """Upload the task's files to a new machine, and return its home and working directory."""
         machine, directory = self._new_machine()
         if "workdir" in self.task:
-            shutil.copytree(self.task["workdir"], directory, dirs_exist_ok=True)
+            upload(Path(self.task["workdir"]), directory)
         for target, source in self.task["file_mounts"].items():
-            (path := machine / target.removeprefix("~/")).parent.mkdir(exist_ok=True)
-            shutil.copy(source, path)
+            upload(Path(source), machine / target.removeprefix("~/"))
+        if (files := machine / ".moe-fragment/files").exists():
+            shutil.copytree(files, directory, dirs_exist_ok=True)
         return machine, directory
 
     def start(self, rank: int) -> Command:

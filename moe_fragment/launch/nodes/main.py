@@ -13,6 +13,7 @@ from pathlib import Path
 from moe_fragment.coordination import SECRET
 from moe_fragment.coordination.tls import Credentials
 from moe_fragment.doctor import before_start
+from moe_fragment.launch.nodes.coordinator import own_coordinator
 from moe_fragment.launch.nodes.identity import find_node
 from moe_fragment.launch.nodes.spot_notice import watch_spot_notice
 from moe_fragment.launch.nodes.state import POLL_S, Order, StateFile, WorkerStatus
@@ -38,8 +39,11 @@ def run_node(
     arguments: Sequence[str],
     grace_period_s: float,
     supervise: Callable[[], None],
+    coordinator_address: str | None = None,
 ) -> None:
     """Call `supervise` on node 0. On any other node, run the ranks with `arguments` whenever node 0 starts its own.
+
+    Node 0 also runs the coordinator, if `coordinator_address` is given.
 
     Raises:
         ClusterLeftError: the cluster left before the run was complete.
@@ -56,7 +60,10 @@ def run_node(
     try:
         with stop_on_signals(), watch_spot_notice():
             if node.rank == 0:
-                with _sharing_exit_code(config.run_directory / cluster.name, node.count):
+                with (
+                    _sharing_exit_code(config.run_directory / cluster.name, node.count),
+                    own_coordinator(config, coordinator_address),
+                ):
                     supervise()
                 return
             before_start(config, cluster.name, say=write_log)

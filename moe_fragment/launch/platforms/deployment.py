@@ -1,47 +1,29 @@
-"""Turn a run's configuration into one that SkyPilot and Kubernetes machines can use, and find what they would lack."""
+"""Turn a run's configuration into one that SkyPilot and Kubernetes machines can use."""
 
 from __future__ import annotations
 
 import os
+import shlex
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Literal
 
-from moe_fragment.coordination import SECRET
 from moe_fragment.coordination.object_store.drivers import storage_extras
+from moe_fragment.launch.platforms.upload_paths import is_in_working_directory
 from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
-from moe_fragment.settings.data import BYTES, path_exists
-from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.fleet import OBJECT_STORE_FOLDER, FleetConfig
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.topology import Cluster
+from moe_fragment.topology import Cluster, Topology
 from moe_fragment.topology.address import GATEWAY_PORT
-from moe_fragment.units import whole_gib
 
 Platform = Literal["skypilot", "kubernetes"]
 VOLUME_PATH = "/mnt/runs"
 """Where a cluster's `volume` is mounted. It replaces the recipe's `out`."""
 CACHE_PATH = f"{VOLUME_PATH}/.cache"
 """`XDG_CACHE_HOME` of a cluster with a volume, so that downloads and tokenized data outlast a machine."""
-_SCRATCH_GIB = 10
-"""Disk space for logs, compiled kernels and a small dataset."""
-_DISK_MARGIN = 1.1
-CPUS_PER_RANK, MEMORY_GIB_PER_RANK = 1, 4
-"""The default resource request. It is a minimum that fits small machines, and no limit."""
 MAX_RESTARTS = 3
 """Restarts after failures other than preemptions. A cluster whose peers never come must not be billed forever."""
 EXIT_S = 5
 """Time beyond the grace period for `join` itself to exit."""
-_S3_KEYS = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
-_S3_OPTIONS = ("AWS_SESSION_TOKEN", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3", "AWS_DEFAULT_REGION")
-_AZURE_OPTIONS = (
-    "AZURE_STORAGE_CONNECTION_STRING",
-    "AZURE_STORAGE_ACCOUNT_NAME",
-    "AZURE_STORAGE_ACCOUNT_KEY",
-    "AZURE_STORAGE_SAS_TOKEN",
-    "AZURE_STORAGE_TENANT_ID",
-    "AZURE_STORAGE_CLIENT_ID",
-    "AZURE_STORAGE_CLIENT_SECRET",
-)
 
 
 @dataclass(frozen=True)
@@ -74,14 +56,15 @@ class Deployment:
             raise ConfigError(
                 "fabric.emulate: works on one machine only; add the override fabric.emulate=false"
             )
-        if config.object_store_path is None and topology.coordinator is None:
+        has_rendezvous = config.object_store_path is not None or topology.coordinator is not None
+        if len(topology.names) > 1 and not has_rendezvous:
             raise ConfigError(
-                "the clusters cannot find each other; set fabric.object_store to a bucket, or topology.coordinator "
-                "to the HOST:PORT of a `moe-fragment coordinator` that they all reach"
+                "the clusters cannot find each other; to let them communicate through a bucket, add the overrides "
+                f"`{shlex.join(_object_store_overrides(config))}`. For direct links, set topology.coordinator to "
+                "the HOST:PORT of a `moe-fragment coordinator` that they all reach"
             )
         fields = parse_yaml(config.dump())
-        clusters = [_on_platform(cluster, platform) for cluster in topology.clusters]
-        fields["topology"] = {**topology.to_dict(), "clusters": clusters}
+        fields["topology"] = move_to_platform(topology, platform).to_dict()
         fields["out"] = _portable(config.out)
         if isinstance(config, Recipe):
             directories = {"data_dir": config.data.data_dir, "cache_dir": config.data.cache_dir}
@@ -91,19 +74,6 @@ class Deployment:
         moved = type(config).from_dict(fields)
         script = fields.pop("script", None)
         return Deployment(moved, dump_yaml(fields), script and _portable(script))
-
-    @property
-    def secrets(self) -> list[str]:
-        """The names of the environment variables to pass as secrets: the required ones, and optional ones set here."""
-        required, optional = [SECRET], ["HF_TOKEN"]
-        if "s3" in self.extras:
-            required += _S3_KEYS
-            optional = [*_S3_OPTIONS, *optional]
-        if "azure" in self.extras:
-            optional = [*_AZURE_OPTIONS, *optional]
-        if "wandb" in self.extras:
-            required.append("WANDB_API_KEY")
-        return [*required, *(name for name in optional if os.environ.get(name))]
 
     @property
     def extras(self) -> list[str]:
@@ -116,35 +86,11 @@ class Deployment:
         }
         return storage_extras(self.recipe) + [name for name, is_used in used.items() if is_used]
 
-    def join_arguments(self, cluster: Cluster, out: str | None = None) -> list[str]:
-        """Return the arguments that follow `moe-fragment join RECIPE`. `out` replaces the recipe's field."""
-        return [
-            cluster.name,
-            *([f"out={out}"] if out else []),
-            *([f"--script={self.script}"] if self.script else []),
-        ]
-
     def gateway_ports(self, cluster: Cluster) -> range:
         """Return the TCP ports at which other clusters connect to this one."""
         topology, first = self.config.fleet(), cluster.port or GATEWAY_PORT
         is_direct = self.config.object_store_path is None and len(topology.names) > 1
         return range(first, first + (topology.num_rails if is_direct else 0))
-
-    def local_files(self, cluster: Cluster) -> list[str]:
-        """Return the paths and globs that the cluster reads and that exist on this machine."""
-        config, paths = self.config, []
-        if isinstance(config, Recipe):
-            data = config.data
-            paths += [config.model.pretrained, data.chat_template and data.resolve(data.chat_template)]
-            paths += [] if data.tokenizer == BYTES else [data.tokenizer]
-            for name, readers in config.data_readers().items():
-                if cluster.name in readers:
-                    paths += [
-                        *data.paths(name, cluster.name).values(),
-                        *(data.data_files(name, cluster.name) or ()),
-                    ]
-        found = {path for path in paths if path and path_exists(path)}
-        return sorted(found | ({self.script} if self.script else set()))
 
     def written_directories(self, cluster: Cluster) -> list[str]:
         """Return the directories of the recipe to which the cluster writes."""
@@ -154,14 +100,31 @@ class Deployment:
         return [path for path in (out, cache) if path]
 
 
-def disk_gib(stored_bytes: float) -> int:
-    """Return the disk space to request for a node that stores `stored_bytes` of models and checkpoints."""
-    return _SCRATCH_GIB + whole_gib(_DISK_MARGIN * stored_bytes)
+def join_arguments(cluster: Cluster, script: str | None, out: str | None = None) -> list[str]:
+    """Return the arguments that follow `moe-fragment join RECIPE`. `out` replaces the recipe's field."""
+    return [cluster.name, *([f"out={out}"] if out else []), *([f"--script={script}"] if script else [])]
 
 
-def is_in_working_directory(path: str) -> bool:
-    """Return whether `path` leads to the same file in a copy of the working directory."""
-    return not os.path.isabs(os.path.expanduser(path)) and Path(os.path.normpath(path)).parts[:1] != ("..",)
+def platform_field(cluster: Cluster) -> str:
+    """Return the name of the cluster's platform settings, for messages."""
+    platform = "skypilot" if cluster.start and cluster.start.skypilot else "kubernetes"
+    return f"topology.clusters.{cluster.name}.start.{platform}"
+
+
+def move_to_platform(topology: Topology, platform: Platform | None) -> Topology:
+    """Return the topology with `platform` for every cluster that names none."""
+    clusters = [_on_platform(cluster, platform) for cluster in topology.clusters]
+    return Topology.from_dict({**topology.to_dict(), "clusters": clusters})
+
+
+def _object_store_overrides(config: FleetConfig) -> list[str]:
+    bucket = (config.train.remote_storage or "s3://BUCKET").rstrip("/")
+    overrides = [f"fabric.object_store={bucket}/{OBJECT_STORE_FOLDER}"]
+    if config.sync.is_gradient:
+        overrides.append("sync.strategy=diloco")
+    if config.experts.uses_remote_experts:
+        overrides.append("experts.exchange=replicas")
+    return overrides
 
 
 def _portable(path: str) -> str:

@@ -1,152 +1,116 @@
-"""`moe-fragment jobs`: write a job file for each cluster, and list the commands that start them."""
+"""Write a job file for each cluster, and list the commands with which a user can start them."""
 
 from __future__ import annotations
 
+import os
 import shlex
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.launch.platforms.deployment import (
-    Deployment,
-    Platform,
-)
-from moe_fragment.launch.platforms.documents import dump_documents, mapping_at
-from moe_fragment.launch.platforms.kubernetes import build_manifest, secret_name
-from moe_fragment.launch.platforms.problems import find_problems
-from moe_fragment.launch.platforms.skypilot import build_task
-from moe_fragment.launch.platforms.source import find_checkout, pack_source
-from moe_fragment.schema import ConfigError
-from moe_fragment.settings.recipe import Recipe, load_config
+from moe_fragment.launch.platforms.clients.kubectl import kubectl_command
+from moe_fragment.launch.platforms.clients.sky import launch_command
+from moe_fragment.launch.platforms.credentials import is_passed_to, variables_to_export
+from moe_fragment.launch.platforms.deployment import Deployment, join_arguments
+from moe_fragment.launch.platforms.documents import dump_documents, resource_name
+from moe_fragment.launch.platforms.job_set import Job, JobOptions, JobSet, build_jobs
+from moe_fragment.launch.platforms.staging import stage_uploads
+from moe_fragment.settings.recipe import load_config
 from moe_fragment.topology import Cluster
 from moe_fragment.topology.address import split_address
 from moe_fragment.units import exact_duration
 
-_RECIPE, _SOURCE = "resolved-recipe.yaml", "source.tar.gz"
-DiskEstimator = Callable[[Recipe], Mapping[str, float]]
-"""Returns the bytes of models and checkpoints by cluster. The caller provides it, because it needs torch."""
 
-
-def write_jobs(
-    recipe_path: Path,
-    overrides: Sequence[str] = (),
-    *,
-    platform: Platform | None = None,
-    image: str | None = None,
-    source: Path | None = None,
-    out: Path | None = None,
-    estimate_disk_bytes: DiskEstimator | None = None,
-) -> dict[str, Any]:
+def write_jobs(recipe_path: Path, overrides: Sequence[str] = (), **options: Any) -> dict[str, Any]:
     """Write a SkyPilot task or Kubernetes manifest for each cluster that runs on one of these platforms.
 
     Args:
         recipe_path: a recipe, or a fleet config whose `script` is set.
         overrides: config changes of the form `section.field=value`.
-        platform: for the clusters whose `start` names none. By default, the user runs `join` for those.
-        image: the container image of the Kubernetes clusters whose `start` names none.
-        source: the checkout that SkyPilot installs; by default, the one of this installation.
-        out: the directory to write to; by default, `jobs/NAME`.
-        estimate_disk_bytes: sizes the disks of the clusters that have no volume.
+        options: the fields of `JobOptions`.
 
     Returns:
         `directory`, the names of the `secrets` that the jobs need, `warnings`, and the shell `commands` that start the
-        run.
+        run. There are no commands if pods need files from this machine, which only a submission uploads.
 
     Raises:
-        ConfigError: the config or an option is invalid. Nothing is written then.
+        ConfigError: the config or an option is invalid, or a file is missing. Nothing is written then.
     """
-    deployment = Deployment.of(load_config(recipe_path, overrides), platform)
-    directory = out or Path("jobs", deployment.config.name)
-    recipe, archive = directory / _RECIPE, directory / _SOURCE
-    files, commands, clusters = {recipe: deployment.recipe}, [], deployment.config.fleet().clusters
-    on_skypilot = [cluster for cluster in clusters if cluster.start and cluster.start.skypilot]
-    on_kubernetes = [cluster for cluster in clusters if cluster.start and cluster.start.kubernetes]
-    for option, value, users in (("--source", source, on_skypilot), ("--image", image, on_kubernetes)):
-        if value is not None and not users:
-            name = "SkyPilot" if users is on_skypilot else "Kubernetes"
-            raise ConfigError(
-                f"{option}: has no effect, because no cluster runs on {name}; remove the option"
-            )
-    stored_bytes, disk_warnings = _size_disks(deployment, estimate_disk_bytes)
-    commands += _coordinator_commands(deployment)
-    if on_kubernetes:
-        literals = " ".join(f'--from-literal={name}="${{{name}:?}}"' for name in deployment.secrets)
-        commands.append(f"kubectl create secret generic {secret_name(deployment)} {literals}")
-    for cluster in clusters:
-        size_bytes = stored_bytes.get(cluster.name, 0.0)
-        if cluster in on_skypilot:
-            path = directory / f"{cluster.name}.skypilot.yaml"
-            files[path] = dump_documents([build_task(deployment, cluster, recipe, archive, size_bytes)])
-            secrets = [word for name in deployment.secrets for word in ("--secret", name)]
-            words = ["sky", "jobs", "launch", "--detach-run", *secrets, _argument(path)]
-        elif cluster in on_kubernetes:
-            path = directory / f"{cluster.name}.kubernetes.yaml"
-            files[path] = dump_documents(build_manifest(deployment, cluster, image, size_bytes))
-            words = ["kubectl", "apply", "-f", _argument(path)]
-        else:
-            words = ["moe-fragment", "join", _argument(recipe), *deployment.join_arguments(cluster)]
-        commands.append(shlex.join(words) + ("" if cluster.is_on_platform else "  # on its first host"))
-    checkout = find_checkout(source) if on_skypilot else None
-    directory.mkdir(parents=True, exist_ok=True)
-    for path, text in files.items():
-        path.write_text(text, encoding="utf-8")
-    if checkout is not None:
-        pack_source(checkout, archive)
+    job_set = build_jobs(load_config(recipe_path, overrides), JobOptions(**options))
+    write_files(job_set, job_set.jobs)
+    secrets = [
+        name
+        for name in variables_to_export(job_set.deployment)
+        if any(is_passed_to(job.cluster, name) for job in job_set.jobs)
+    ]
+    needs_submission = any(job.platform == "kubernetes" and job.inputs.files for job in job_set.jobs)
     return {
-        "directory": str(directory),
-        "secrets": deployment.secrets,
-        "commands": commands,
-        "warnings": [*find_problems(deployment), *disk_warnings],
+        "directory": str(job_set.directory),
+        "secrets": secrets,
+        "commands": [] if needs_submission else _start_commands(job_set, secrets),
+        "warnings": job_set.warnings,
     }
 
 
-def _size_disks(deployment: Deployment, estimate: DiskEstimator | None) -> tuple[dict[str, float], list[str]]:
-    """Return the bytes that each cluster stores on its nodes' disks, and a warning for each unknown size."""
+def write_files(job_set: JobSet, jobs: Sequence[Job]) -> None:
+    """Write the recipe, and the documents and uploads of `jobs`."""
+    job_set.directory.mkdir(parents=True, exist_ok=True)
+    job_set.recipe_path.write_text(job_set.deployment.recipe, encoding="utf-8")
+    for job in jobs:
+        job.path.write_text(dump_documents(job.documents), encoding="utf-8")
+    inputs = {job.cluster.name: job.inputs for job in jobs if job.platform == "skypilot"}
+    stage_uploads(job_set.directory, inputs, job_set.archive)
+
+
+def join_command(job_set: JobSet, cluster: Cluster) -> list[str]:
+    """Return the command that starts a cluster that has no job."""
+    arguments = join_arguments(cluster, job_set.deployment.script)
+    return ["moe-fragment", "join", _argument(job_set.recipe_path), *arguments]
+
+
+def coordinator_commands(deployment: Deployment) -> list[str]:
+    """Return the command that starts the coordinator, if the topology names one."""
     config = deployment.config
-    fields = {cluster.name: _missing_disk_field(cluster) for cluster in config.fleet().clusters}
-    unsized = [name for name, field in fields.items() if field]
-    if not unsized or estimate is None:
-        return {}, []
-    reason = "a script builds the model"
-    if isinstance(config, Recipe):
-        try:
-            sizes = estimate(config)
-        except (ValueError, ImportError) as error:  # the model may exist only on the machines
-            reason = str(error).partition("\n")[0]
-        else:
-            return {name: sizes[name] for name in unsized}, []
-    return {}, [
-        f"the disk of cluster {name} is not sized for the model and its checkpoints ({reason}); set {fields[name]}"
-        for name in unsized
-    ]
-
-
-def _missing_disk_field(cluster: Cluster) -> str | None:
-    """Return the field that sizes the cluster's disks, or None if the user has set it or provided a volume."""
-    start = cluster.start
-    if start is None or start.platform is None or start.platform.volume:
-        return None
-    prefix = f"topology.clusters.{cluster.name}.start"
-    if start.skypilot is not None:
-        resources = mapping_at(start.skypilot.task, "resources", f"{prefix}.skypilot.task")
-        return None if "disk_size" in resources else "start.skypilot.task.resources.disk_size"
-    assert start.kubernetes is not None
-    resources = mapping_at(start.kubernetes.container, "resources", f"{prefix}.kubernetes.container")
-    for kind in ("requests", "limits"):
-        if "ephemeral-storage" in mapping_at(resources, kind, f"{prefix}.kubernetes.container.resources"):
-            return None
-    return "start.kubernetes.container.resources.requests.ephemeral-storage"
-
-
-def _coordinator_commands(deployment: Deployment) -> list[str]:
-    """Return the command that starts the fleet's coordinator, unless the fleet uses an object store."""
-    config, topology = deployment.config, deployment.config.fleet()
+    topology = config.fleet()
     if topology.coordinator is None:
         return []
     host, port = split_address(topology.coordinator)
     words = ["moe-fragment", "coordinator", "--clusters", str(len(topology.names)), "--host", host]
     words += ["--port", str(port), "--heartbeat-timeout", exact_duration(config.fabric.heartbeat_timeout_s)]
     return [f"{shlex.join(words)}  # on that host"]
+
+
+def _start_commands(job_set: JobSet, secrets: Sequence[str]) -> list[str]:
+    config = job_set.deployment.config
+    commands = coordinator_commands(job_set.deployment)
+    if "HF_TOKEN" in secrets and not os.environ.get("HF_TOKEN"):
+        from huggingface_hub.constants import HF_TOKEN_PATH
+
+        commands.append(f'export HF_TOKEN="$(cat {shlex.quote(HF_TOKEN_PATH)})"')
+    for job in job_set.jobs:
+        names = [name for name in secrets if is_passed_to(job.cluster, name)]
+        if job.platform == "skypilot":
+            commands.append(shlex.join(launch_command(_argument(job.path), names)))
+        else:
+            commands += _kubectl_commands(job, resource_name(config.name), names)
+    for cluster in config.fleet().clusters:
+        if not cluster.is_on_platform:
+            commands.append(f"{shlex.join(join_command(job_set, cluster))}  # on its first host")
+    return list(dict.fromkeys(commands))  # the clusters of one namespace share their Secret
+
+
+def _kubectl_commands(job: Job, secret: str, names: Sequence[str]) -> list[str]:
+    """Return the commands that create the Secret and the Job. No secret becomes an argument of a process."""
+    assert job.cluster.start is not None
+    settings = job.cluster.start.kubernetes
+    assert settings is not None
+    kubectl = shlex.join(kubectl_command(settings.context, settings.namespace))
+    checks = " ".join(f'"${{{name}:?}}"' for name in names)
+    files = " ".join(f'--from-file={name}=<(printf %s "${name}")' for name in names)
+    return [
+        f": {checks} && {kubectl} create secret generic {secret} {files}",
+        f"{kubectl} apply --server-side -f {shlex.quote(_argument(job.path))}",
+    ]
 
 
 def _argument(path: Path) -> str:

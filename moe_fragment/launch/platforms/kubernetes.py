@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import base64
 import math
+import shlex
 import signal
 from typing import Any
 
 from moe_fragment.coordination import SECRET
 from moe_fragment.launch.nodes.identity import FIRST_NODE
+from moe_fragment.launch.platforms.credentials import WRITE_GOOGLE_KEY
 from moe_fragment.launch.platforms.deployment import (
     CACHE_PATH,
-    CPUS_PER_RANK,
     EXIT_S,
     MAX_RESTARTS,
-    MEMORY_GIB_PER_RANK,
     VOLUME_PATH,
     Deployment,
-    disk_gib,
+    join_arguments,
+    platform_field,
 )
 from moe_fragment.launch.platforms.documents import mapping_at, merge, resource_name
+from moe_fragment.launch.platforms.inputs import Inputs
+from moe_fragment.launch.platforms.installation import HOME, PYTHON, install_script
+from moe_fragment.launch.platforms.machine_size import MachineSize
 from moe_fragment.launch.preemption import LEFT
 from moe_fragment.launch.restart_policy import BAD_INPUT
 from moe_fragment.planning.catalogue.accelerators import accelerators, find_accelerator
@@ -31,41 +36,61 @@ _DEVICES = {"AMD": "amd.com/gpu", "Intel": "habana.ai/gaudi"}
 """The resource name of each vendor's device plugin, other than NVIDIA's."""
 _GROUP = 1000
 """The group of the Dockerfile's user. Kubernetes adds it to any other user, and lets it write to the volume."""
+_PYTHON_IMAGE = f"python:{PYTHON}-bookworm"
+"""The image of a pod that installs the package itself. It has the compiler that Triton and DeepSpeed need."""
+_SOURCE_DIRECTORY = "/mnt/source"
+_WORKSPACE = "/workspace"
+_INSTALLATION_GIB = 20
+_SOURCE_PART_BYTES = 700_000
+"""A ConfigMap holds at most 1 MiB."""
 
 
-def secret_name(deployment: Deployment) -> str:
-    """Return the name of the Secret that the user creates for the run. Each of its keys becomes a variable."""
-    return resource_name(deployment.config.name)
+def job_labels(name: str) -> dict[str, str]:
+    """Return the labels of all objects that belong to the Job called `name`."""
+    return {"app.kubernetes.io/name": "moe-fragment", "app.kubernetes.io/instance": name}
 
 
 def build_manifest(
-    deployment: Deployment, cluster: Cluster, image: str | None, stored_bytes: float = 0.0
+    deployment: Deployment,
+    cluster: Cluster,
+    inputs: Inputs,
+    size: MachineSize,
+    package: str | bytes,
+    *,
+    own_secret: bool,
 ) -> list[dict[str, Any]]:
-    """Return the cluster's Kubernetes objects. `image` applies unless the topology names one.
+    """Return the cluster's Kubernetes objects, with the Job last.
 
-    `stored_bytes` is the size of the models and checkpoints on the disk of a node.
+    Args:
+        package: an image that has moe_fragment installed, or an archive of the source for each pod to install.
+        own_secret: whether the Secret is named after the Job instead of the run. Its keys become variables.
 
     Raises:
-        ConfigError: the image or a shared volume is missing, or a field cannot be merged.
+        ConfigError: a shared volume is missing, or a field cannot be merged.
     """
     assert cluster.start is not None
     assert cluster.start.kubernetes is not None
-    job, name = cluster.start.kubernetes, resource_name(deployment.config.name, cluster.name)
-    if not (image := job.image or image):
-        raise ConfigError(
-            f"--image: required for cluster {cluster.name}, which has no start.kubernetes.image; build and push "
-            "an image from the Dockerfile in the moe_fragment checkout"
-        )
-    field = f"topology.clusters.{cluster.name}.start.kubernetes"
+    job = cluster.start.kubernetes
+    name = resource_name(deployment.config.name, cluster.name)
+    field = platform_field(cluster)
     if job.nodes > 1 and job.volume is None:
         raise ConfigError(
             f"{field}.volume: required, because the cluster's {job.nodes} nodes share their run directory; give "
             "the name of a ReadWriteMany PersistentVolumeClaim"
         )
-    labels = {"app.kubernetes.io/name": "moe-fragment", "app.kubernetes.io/instance": name}
+    labels = job_labels(name)
     metadata = {"name": name, "labels": labels}
-    container = _container(deployment, cluster, name, image)
-    container["resources"]["requests"]["ephemeral-storage"] = f"{disk_gib(stored_bytes)}Gi"
+    sources = _source_config_maps(name, package) if isinstance(package, bytes) else []
+    container = _container(
+        deployment, cluster, name, name if own_secret else resource_name(deployment.config.name)
+    )
+    container |= _command(deployment, cluster, inputs, installs=bool(sources))
+    container["resources"]["requests"] = {
+        "cpu": cluster.ranks_per_host,
+        "memory": f"{size.memory_gib}Gi",
+        "ephemeral-storage": f"{size.disk_gib + (_INSTALLATION_GIB if sources else 0)}Gi",
+    }
+    container = merge(container, _installing_container() if sources else {"image": package}, field)
     if job.volume:
         container["env"].append({"name": "XDG_CACHE_HOME", "value": CACHE_PATH})
     resources = mapping_at(job.container, "resources", f"{field}.container")
@@ -76,7 +101,7 @@ def build_manifest(
         "apiVersion": "v1",
         "kind": "ConfigMap",
         "metadata": metadata,
-        "data": {_RECIPE: deployment.recipe},
+        "data": {_RECIPE: inputs.recipe},
     }
     service = {
         "apiVersion": "v1",
@@ -84,6 +109,13 @@ def build_manifest(
         "metadata": metadata,
         "spec": {"clusterIP": "None", "publishNotReadyAddresses": True, "selector": labels},
     }
+    pod = _pod(cluster, job, name, container)
+    if sources:
+        parts = [{"configMap": {"name": source["metadata"]["name"]}} for source in sources]
+        pod["volumes"] += [
+            {"name": "source", "projected": {"sources": parts}},
+            {"name": "workspace", "emptyDir": {}},
+        ]
     spec = {
         "completionMode": "Indexed",
         "completions": job.nodes,
@@ -92,11 +124,70 @@ def build_manifest(
         "podFailurePolicy": {"rules": _failure_rules()},
         "template": {
             "metadata": {"labels": labels},
-            "spec": merge(_pod(cluster, job, name, container), job.pod, f"{field}.pod"),
+            "spec": merge(pod, job.pod, f"{field}.pod"),
         },
     }
     batch = {"apiVersion": "batch/v1", "kind": "Job", "metadata": metadata, "spec": spec}
-    return [recipe, *([service] if job.nodes > 1 else []), batch]
+    return [recipe, *sources, *([service] if job.nodes > 1 else []), batch]
+
+
+def _source_config_maps(name: str, archive: bytes) -> list[dict[str, Any]]:
+    """Split the package's archive into ConfigMaps, which a pod can read before it has installed anything."""
+    parts = [
+        archive[start : start + _SOURCE_PART_BYTES] for start in range(0, len(archive), _SOURCE_PART_BYTES)
+    ]
+    return [
+        {
+            "apiVersion": "v1",
+            "kind": "ConfigMap",
+            "metadata": {"name": f"{name}.source-{number}", "labels": job_labels(name)},
+            "binaryData": {f"part-{number:03d}": base64.b64encode(part).decode()},
+        }
+        for number, part in enumerate(parts)
+    ]
+
+
+def _installing_container() -> dict[str, Any]:
+    """Return the additional fields of a container that installs the package, as whichever user it runs as."""
+    return {
+        "image": _PYTHON_IMAGE,
+        "workingDir": _WORKSPACE,
+        "env": [
+            {"name": "HOME", "value": _WORKSPACE},
+            {"name": "NVIDIA_DRIVER_CAPABILITIES", "value": "compute,utility"},
+        ],
+        "volumeMounts": [
+            {"name": "source", "mountPath": _SOURCE_DIRECTORY, "readOnly": True},
+            {"name": "workspace", "mountPath": _WORKSPACE},
+        ],
+    }
+
+
+def _command(
+    deployment: Deployment, cluster: Cluster, inputs: Inputs, *, installs: bool
+) -> dict[str, list[str]]:
+    """Return the container's `command` and `args`: `join`, after any commands that provide what the image lacks."""
+    script = ""
+    if installs:
+        script += f"""\
+trap 'exit 1' ERR # uv exits with {BAD_INPUT} after a network error, which would fail the Job
+pip install --quiet --user --no-warn-script-location uv
+mkdir -p {HOME}
+cat {_SOURCE_DIRECTORY}/part-* > {HOME}/source.tar.gz
+{install_script(deployment.extras)}trap - ERR
+"""
+    if "gcs" in deployment.extras:
+        script += WRITE_GOOGLE_KEY
+    if inputs.files:
+        location = shlex.join([str(deployment.config.remote_storage_path), cluster.name])
+        script += f"python3 -m moe_fragment.launch.platforms.transfer {location}\n"
+    shell = ["bash", "-ec", f'{script}exec "$@"\n', "bash"] if script else []
+    fields = {
+        "command": [*shell, "moe-fragment", "join"],
+        "args": [f"{_RECIPE_DIRECTORY}/{_RECIPE}", *join_arguments(cluster, inputs.script, VOLUME_PATH)],
+    }
+    # Kubernetes expands $(NAME).
+    return {field: [word.replace("$", "$$") for word in words] for field, words in fields.items()}
 
 
 def _failure_rules() -> list[dict[str, Any]]:
@@ -135,24 +226,19 @@ def _pod(cluster: Cluster, job: KubernetesJob, name: str, container: dict[str, A
     }
 
 
-def _container(deployment: Deployment, cluster: Cluster, name: str, image: str) -> dict[str, Any]:
-    ranks, secret = cluster.ranks_per_host, secret_name(deployment)
-    arguments = [f"{_RECIPE_DIRECTORY}/{_RECIPE}", *deployment.join_arguments(cluster, VOLUME_PATH)]
+def _container(deployment: Deployment, cluster: Cluster, name: str, secret: str) -> dict[str, Any]:
     # With the key named, a pod whose Secret lacks it does not start.
     variables: list[dict[str, Any]] = [
         {"name": SECRET, "valueFrom": {"secretKeyRef": {"name": secret, "key": SECRET}}}
     ]
     if cluster.is_multinode:
         variables.append({"name": FIRST_NODE, "value": f"{name}-0.{name}"})
-    resources = {"requests": {"cpu": ranks * CPUS_PER_RANK, "memory": f"{ranks * MEMORY_GIB_PER_RANK}Gi"}}
+    resources = {}
     if cluster.accelerator != "cpu":
-        resources["limits"] = {_device_resource(cluster.accelerator): ranks}
+        resources["limits"] = {_device_resource(cluster.accelerator): cluster.ranks_per_host}
     ports = [{"containerPort": port} for port in deployment.gateway_ports(cluster)]
     return {
         "name": _CONTAINER,
-        "image": image,
-        "command": ["moe-fragment", "join"],
-        "args": [argument.replace("$", "$$") for argument in arguments],  # Kubernetes expands $(NAME)
         "env": variables,
         "envFrom": [{"secretRef": {"name": secret}}],
         **({"ports": ports} if ports else {}),

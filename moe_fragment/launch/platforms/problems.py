@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from moe_fragment.coordination import SECRET_FILE
 from moe_fragment.coordination.network import is_loopback
-from moe_fragment.launch.platforms.deployment import Deployment, is_in_working_directory
+from moe_fragment.launch.platforms.deployment import Deployment
+from moe_fragment.launch.platforms.inputs import Inputs
+from moe_fragment.launch.platforms.skypilot import uploads_working_directory
+from moe_fragment.launch.platforms.upload_paths import is_in_working_directory
 from moe_fragment.topology import Cluster
 from moe_fragment.topology.address import split_address
 
 
-def find_problems(deployment: Deployment) -> Iterator[str]:
+def find_problems(deployment: Deployment, inputs: Mapping[str, Inputs]) -> Iterator[str]:
     """Yield a warning for each problem, with its fix."""
     config, topology = deployment.config, deployment.config.fleet()
     for cluster in topology.clusters:
-        yield from _cluster_problems(deployment, cluster)
+        if cluster.is_on_platform:
+            yield from _cluster_problems(deployment, cluster, inputs[cluster.name])
     for field, address in (
         ("fabric.object_store", config.fabric.through),
         ("train.remote_storage", config.train.remote_storage),
@@ -28,9 +32,20 @@ def find_problems(deployment: Deployment) -> Iterator[str]:
         yield f"topology.coordinator: other machines cannot reach {coordinator}; give its public address"
 
 
-def _cluster_problems(deployment: Deployment, cluster: Cluster) -> Iterator[str]:
-    if cluster.start is None or (job := cluster.start.platform) is None:
-        return
+def missing_file_system(cluster: Cluster) -> Iterator[str]:
+    """Yield a message if the cluster has several SkyPilot nodes but no volume."""
+    job = cluster.start.skypilot if cluster.start else None
+    if job is not None and job.volume is None and job.nodes > 1:
+        yield (
+            f"the {job.nodes} nodes of cluster {cluster.name} cannot start without a shared file system; set "
+            "start.skypilot.volume to a ReadWriteMany volume, or mount one at `out` in start.skypilot.task.setup"
+        )
+
+
+def _cluster_problems(deployment: Deployment, cluster: Cluster, inputs: Inputs) -> Iterator[str]:
+    assert cluster.start is not None
+    job = cluster.start.platform
+    assert job is not None
     name, is_skypilot = cluster.name, cluster.start.skypilot is not None
     volume = f"start.{'skypilot' if is_skypilot else 'kubernetes'}.volume"
     if job.volume is None and deployment.config.train.remote_storage is None:
@@ -38,24 +53,11 @@ def _cluster_problems(deployment: Deployment, cluster: Cluster) -> Iterator[str]
             f"the checkpoints of cluster {name} are deleted with its machine, even after a complete run; set "
             f"train.remote_storage to a bucket, or {volume}"
         )
-    if job.volume is None and job.nodes > 1:
-        yield (
-            f"the {job.nodes} nodes of cluster {name} cannot start without a shared file system; set {volume} to "
-            "a ReadWriteMany volume, or mount one at `out` in start.skypilot.task.setup"
-        )
+    yield from missing_file_system(cluster)
     written = deployment.written_directories(cluster)
     if fixed := [path for path in written if not is_in_working_directory(path) and not path.startswith("~")]:
         yield f"cluster {name} writes to {', '.join(fixed)}, which must be writable on its machines"
-    files = deployment.local_files(cluster)
-    inside = [*filter(is_in_working_directory, files)]
-    if outside := [path for path in files if path not in inside]:
-        yield (
-            f"cluster {name} reads {', '.join(outside)}, which its machines must provide; or use relative paths "
-            "inside the current directory"
-        )
-    if inside and not is_skypilot:
-        yield f"cluster {name} reads {', '.join(inside)}, which its image must have in its working directory"
-    if inside and is_skypilot:
+    if uploads_working_directory(cluster, inputs):
         earlier_run = str(deployment.config.run_directory)
         for kind, path in (("the secret", os.environ.get(SECRET_FILE)), ("an earlier run in", earlier_run)):
             if path and os.path.exists(path) and is_in_working_directory(os.path.relpath(path)):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import tarfile
 from importlib import metadata
@@ -28,7 +29,7 @@ def find_checkout(given: Path | None) -> Path:
         if all((path / name).exists() for name in (*SOURCE_FILES, *SHIPPED_FILES)):
             return path
     problem = "required, because this installation has none" if given is None else f"{given} is not one"
-    raise ConfigError(f"--source: expected a checkout of moe_fragment for SkyPilot to upload; {problem}")
+    raise ConfigError(f"--source: expected a checkout of moe_fragment for the machines to install; {problem}")
 
 
 def _installed_from() -> list[Path]:
@@ -41,12 +42,18 @@ def _installed_from() -> list[Path]:
     return []
 
 
-def pack_source(checkout: Path, archive: Path) -> None:
-    """Write a gzipped tar file with the directory `source`, from which pip can install the package."""
+def pack_source(checkout: Path) -> bytes:
+    """Return a gzipped tar file with the directory `source`, from which pip can install the package."""
 
     def without_caches(entry: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        entry.uid = 0  # root in a container may be unable to restore another owner
+        entry.gid = 0
+        entry.uname = ""
+        entry.gname = ""
         return None if entry.name.endswith("/__pycache__") else entry
 
-    with tarfile.open(archive, "w:gz", compresslevel=1) as tar:
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w:gz", compresslevel=1) as tar:
         for name in (*SOURCE_FILES, *SHIPPED_FILES):
             tar.add(checkout / name, f"source/{name}", filter=without_caches)
+    return archive.getvalue()

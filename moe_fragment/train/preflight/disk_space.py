@@ -1,4 +1,4 @@
-"""Estimate the disk space that a recipe needs on a new machine, without downloading any weights."""
+"""Estimate the disk space and host memory that a recipe needs on a new machine, without downloading any weights."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ _BACKUPS = 2
 """A partner's newest backup, and the one that is arriving. Each is smaller than the partner's checkpoint."""
 
 
-def estimate_disk_bytes(recipe: Recipe) -> dict[str, float]:
-    """Return, for each cluster, the size of the downloaded model, the retained checkpoints and the expert backups.
+def estimate_machine_bytes(recipe: Recipe) -> dict[str, dict[str, float]]:
+    """Return each cluster's `host` memory per rank, and the `disk` space for the model, checkpoints and backups.
 
     Raises:
         ValueError: the model's configuration cannot be read, or the planner has no cost model for it.
@@ -36,7 +36,7 @@ def estimate_disk_bytes(recipe: Recipe) -> dict[str, float]:
         sizes[name] = download_bytes + checkpoints * needs[name]["checkpoint"]
         if has_pinned_experts and recipe.backup_rates(name):
             sizes[name] += _BACKUPS * max(needs[other]["checkpoint"] for other in names if other != name)
-    return sizes
+    return {name: {"host": needs[name]["host"], "disk": sizes[name]} for name in names}
 
 
 def _download_bytes(pretrained: str | None) -> float:

@@ -7,16 +7,24 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
+import stat
 import subprocess
+import zipfile
 from pathlib import Path
 
 import pytest
 import yaml
 
+from moe_fragment.launch.platforms.clients.sky import NO_CONTROLLER, parse_queue
 from tests.fleet.platforms import SECRET, printed_arguments
 from tests.launch.platforms.test_jobs import BUCKET, documented_sky_config, kubernetes, skypilot, write
 from tests.launch.platforms.test_jobs import project as project
+from tests.launch.platforms.test_submit import cloud as cloud
+from tests.launch.platforms.test_submit import jobs, submit
+from tests.launch.platforms.test_uploads import create
+from tests.stand_ins.sky import upload
 
 pytestmark = [
     pytest.mark.slow,
@@ -60,6 +68,34 @@ def is_restarted(code):
     return StrategyExecutor.should_restart_on_failure(job, [code])
 
 print([*filter(is_restarted, range(1, 256))])
+"""
+PARSE_COMMANDS = """
+from sky.client.cli.command import jobs
+
+for _, _, name, *arguments in json.loads(sys.argv[1]):
+    jobs.commands[name].make_context(name, arguments)
+"""
+PRINT_QUEUE = """
+from unittest import mock
+from sky.client.cli import command
+from sky.schemas.api.responses import ManagedJobRecord
+
+jobs = [ManagedJobRecord(job_id=7, job_name="run-ada", status=command.ManagedJobStatus.CANCELLING)]
+command.cli_utils.get_managed_job_queue = lambda **_: ("request", mock.Mock())
+command.managed_jobs.pool_status = lambda **_: None
+command.sdk.stream_and_get = lambda _: (jobs, 1, {}, 1)
+command.cli(sys.argv[2:])
+"""
+QUEUE_WITHOUT_CONTROLLER = """
+from sky.jobs.server import core
+
+core.queue_v2(refresh=False, skip_finished=True)
+"""
+ZIP_UPLOADS = """
+from sky.data import storage_utils
+
+for number, directory in enumerate(sys.argv[2:]):
+    storage_utils.zip_files_and_folders([directory], f"{sys.argv[1]}/{number}.zip", relative_to_items=True)
 """
 VALIDATE_CONFIG = """
 from sky.utils import common_utils, schemas
@@ -105,13 +141,57 @@ def test_skypilot_loads_the_task(monkeypatch, is_minimal):
     assert result.returncode == 0, result.stderr
     loaded = json.loads(result.stdout)
     for field in ("name", "num_nodes", "run", "setup", "workdir", "file_mounts"):
-        assert loaded[field] == task[field]
+        assert loaded[field] == task.get(field)
     assert loaded["secrets"] == {name: os.environ[name] for name in outcome["secrets"]}
     assert loaded["secrets"]["MOE_FRAGMENT_SECRET"] == SECRET
     assert not loaded["envs"]
     assert loaded["hooks"] == task["config"]["hooks"]
     assert loaded["job_recovery"].items() >= task["resources"]["job_recovery"].items()
     assert (loaded["ports"], loaded["use_spot"]) == ((["29410-29411"], False) if is_minimal else (None, True))
+
+
+def test_skypilot_understands_the_commands_of_a_submission(cloud, monkeypatch, capsys):
+    monkeypatch.setenv("MOE_FRAGMENT_SECRET", SECRET)
+    submit("--json")
+    logs = shlex.split(json.loads(capsys.readouterr().out)["logs"]["ada"])
+    jobs("--cancel", "--yes")
+    calls = {call[2]: call for call in cloud.state["calls"] if call[0] == "sky"}
+    assert sorted(calls) == ["cancel", "launch", "queue"]
+    result = run_offline(PARSE_COMMANDS, json.dumps([*calls.values(), logs]))
+    assert result.returncode == 0, result.stderr
+    (job,) = parse_queue(run_offline(PRINT_QUEUE, *calls["queue"]).stdout)
+    assert job.items() >= {"job_id": 7, "job_name": "run-ada", "status": "CANCELLING"}.items()
+    assert NO_CONTROLLER in run_offline(QUEUE_WITHOUT_CONTROLLER).stderr.splitlines()[-1]
+
+
+def test_skypilot_uploads_what_its_stand_in_does(tmp_path):
+    subprocess.run(["git", "init", "--quiet"], check=True)
+    Path(".gitignore").write_text("*.jsonl\n")
+    create("data/a.jsonl", "data/b.txt", "listed/a.jsonl", "listed/deep/b.txt")
+    Path("listed/.skyignore").write_text("*.txt\n")
+    Path("data/link.txt").symlink_to(tmp_path / "listed/deep/b.txt")
+    write("data.domains.text.files=data", ada=skypilot())
+    staged = {f"files/data/{name}" for name in ("a.jsonl", "b.txt", "link.txt")}
+    expected = {
+        tmp_path / "data": {"b.txt"},
+        tmp_path / "listed": {".skyignore", "a.jsonl"},
+        tmp_path / "jobs/run/.uploads/ada": {".skyignore", "recipe.yaml", "source.tar.gz", *staged},
+    }
+    result = run_offline(ZIP_UPLOADS, tmp_path, *expected)
+    assert result.returncode == 0, result.stderr
+    for number, (directory, names) in enumerate(expected.items()):
+        with zipfile.ZipFile(f"{number}.zip") as archive:
+            files = [entry for entry in archive.infolist() if stat.S_ISREG(entry.external_attr >> 16)]
+        assert {entry.filename.partition("/")[2] for entry in files} == names
+        copy = Path(f"copy{number}")
+        upload(directory, copy)
+        assert {str(path.relative_to(copy)) for path in copy.rglob("*") if path.is_file()} == names
+
+
+def test_manifest_that_installs_the_package_matches_the_schema():
+    write("train.remote_storage=gs://mine", platform="kubernetes")
+    result = run_offline(VALIDATE, "jobs/run/ada.kubernetes.yaml", "1.31", "1.37")
+    assert result.returncode == 0, result.stderr
 
 
 def test_skypilot_rejects_an_unknown_field():

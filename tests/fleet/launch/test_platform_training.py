@@ -26,6 +26,7 @@ from tests.fleet.recovery.test_cluster_loss import events, signal_cluster
 from tests.fleet.recovery.test_join import wait
 from tests.patience import limits
 from tests.s3 import BUCKET, s3
+from tests.stand_ins.user import become_new_user
 from tests.train.runs import EVERYWHERE, ROOT, recipe_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -36,6 +37,7 @@ def stack(tmp_path, monkeypatch):
     """Work in a project directory, from which the jobs are written."""
     (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")
+    become_new_user(tmp_path / "user", monkeypatch)
     monkeypatch.setenv("MOE_FRAGMENT_SECRET", SECRET)
     with no_leaked_processes(tmp_path), contextlib.ExitStack() as stack:
         yield stack
@@ -229,6 +231,16 @@ def test_two_machines_and_one_bucket_are_enough(tmp_path, stack, monkeypatch):
     nodes = [ada.start(0), bob.start(0)]
     assert exit_codes(*nodes) == [0, 0]
     assert all(f"resumed after step {step}" in node.output for node in nodes)
+
+
+def test_single_cluster_runs_its_own_coordinator(tmp_path, stack):
+    cluster = {"name": "ada", "processes": 2, "start": {"skypilot": {"nodes": 2, "volume": "runs"}}}
+    outcome = write_jobs(
+        write_recipe([], EVERYWHERE, steps=3), [f"topology={json.dumps({'clusters': [cluster]})}"]
+    )
+    job = SkyPilotJob(tmp_path / "ada", stack, outcome, "ada")
+    assert exit_codes(job.start(0), job.start(1)) == [0, 0]
+    assert len(losses(job.volume, "run")["ada"]) == 3
 
 
 def test_script_receives_its_path_and_arguments_as_text(tmp_path, stack):

@@ -1,4 +1,4 @@
-"""Jobs request a disk that fits the model, and keep their caches on the volume if they have one."""
+"""Jobs request memory and a disk that fit the model, and keep their caches on the volume if they have one."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from huggingface_hub import constants
 from typer.testing import CliRunner
 
 from moe_fragment.cli import app
+from moe_fragment.settings.recipe import load_config
+from moe_fragment.train.preflight.requirements import estimate_requirements
 from tests.launch.platforms.test_jobs import BUCKET, kubernetes, pod, run_task, skypilot, task, write
 from tests.launch.platforms.test_jobs import project as project
 
@@ -52,7 +54,7 @@ def run_jobs(model, *overrides, ada=None, bob=None):
     path = Path("recipe.yaml")
     path.write_text(yaml.safe_dump({**yaml.safe_load(path.read_text()), "model": model}))
     result = CliRunner().invoke(app, ["jobs", str(path), "--json", *overrides], catch_exceptions=False)
-    return [warning for warning in json.loads(result.stdout)["warnings"] if "disk" in warning]
+    return [warning for warning in json.loads(result.stdout)["warnings"] if "the disk" in warning]
 
 
 def requested_gib():
@@ -75,13 +77,42 @@ def test_lora_needs_little_more_than_the_download():
     assert "disk_size" not in task("bob")["resources"]
 
 
+def test_memory_of_cpu_machines_holds_the_model():
+    run_jobs({"pretrained": "owner/large"}, *BUCKET)
+    memory_gib = int(task("bob")["resources"]["memory"].removesuffix("+"))
+    state_bytes = (
+        2 * 8 + 8
+    ) * PARAMETERS  # two ranks' fp32 weights and gradients, and Adam's sharded moments
+    rank_bytes = estimate_requirements(load_config("recipe.yaml", BUCKET), ["bob"])["bob"]["host"]
+    assert state_bytes < 2 * rank_bytes < memory_gib * 2**30 < 1.3 * 2 * rank_bytes
+    assert pod()["containers"][0]["resources"]["requests"]["memory"] == f"{memory_gib}Gi"
+
+
+def test_disk_holds_uploaded_data_and_its_tokens():
+    with Path("large.txt").open("wb") as file:
+        file.truncate(100 * 2**30)  # sparse
+    write("data.domains.text.files=large.txt", ada=skypilot())
+    assert task()["resources"]["disk_size"] == pytest.approx(64 + 10 + 1.1 * 500, abs=1)
+
+
+def test_submission_refuses_a_model_that_does_not_exist():
+    write(platform="skypilot")
+    words = ["jobs", "recipe.yaml", "model={pretrained: owner/lrage}", "--platform=skypilot", "--submit"]
+    assert "model.pretrained: 'owner/lrage'" in str(CliRunner().invoke(app, words).exception)
+
+
 def test_model_of_unknown_size_is_reported_until_the_user_sizes_the_disks():
     model = {"pretrained": "/only/in/the/image"}
-    first, second = run_jobs(model)
+    first, second = run_jobs(model, bob=skypilot(provided_paths=["/only"]))
     assert first.endswith("set start.kubernetes.container.resources.requests.ephemeral-storage")
     assert second.endswith("set start.skypilot.task.resources.disk_size")
     ada = kubernetes(container={"resources": {"requests": {"ephemeral-storage": "77Gi"}}})
-    assert run_jobs(model, ada=ada, bob=skypilot(task={"resources": {"disk_size": 99}})) == []
+    assert (
+        run_jobs(
+            model, ada=ada, bob=skypilot(provided_paths=["/only"], task={"resources": {"disk_size": 99}})
+        )
+        == []
+    )
     assert requested_gib() == 77
     assert task("bob")["resources"]["disk_size"] == 99
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import subprocess
 import tarfile
 import tomllib
@@ -16,13 +17,14 @@ from typer.testing import CliRunner
 
 from moe_fragment.cli import app
 from moe_fragment.launch.fleet import launch
-from moe_fragment.launch.platforms import jobs
+from moe_fragment.launch.platforms import installation, job_set
 from moe_fragment.launch.platforms.documents import dump_documents, resource_name
 from moe_fragment.launch.platforms.jobs import write_jobs
 from moe_fragment.launch.platforms.source import SHIPPED_FILES, SOURCE_FILES, pack_source
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import load_config
-from tests.fleet.platforms import BASH, SECRET, printed_arguments
+from tests.fleet.platforms import BASH, SECRET, printed_arguments, printed_secret
+from tests.stand_ins.user import become_new_user
 
 ROOT = Path(__file__).parents[3]
 BUCKET = [
@@ -32,17 +34,20 @@ BUCKET = [
 
 
 @pytest.fixture(autouse=True)
-def project(tmp_path, monkeypatch):
+def project(tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(jobs, "pack_source", lambda _, archive: archive.touch())
-    for name in [name for name in os.environ if name.startswith("AWS_") and "METADATA" not in name]:
-        monkeypatch.delenv(name)
-    monkeypatch.delenv("HF_TOKEN", raising=False)
+    monkeypatch.setattr(job_set, "pack_source", lambda _: b"source")
+    become_new_user(tmp_path_factory.mktemp("user"), monkeypatch)
     monkeypatch.setenv("MOE_FRAGMENT_SECRET", SECRET)
 
 
 def write(*overrides, ada=None, bob=None, **options):
-    """Write the jobs of the demo's model on two clusters, whose topology entries get the fields `ada` and `bob`."""
+    return write_jobs(write_recipe(ada, bob), overrides, **options)
+
+
+def write_recipe(ada=None, bob=None):
+    """Write a recipe and its data for two clusters, whose topology entries get the fields `ada` and `bob`."""
+    Path("text.txt").write_text("text")
     entries = ({"name": "ada", "processes": 2, **(ada or {})}, {"name": "bob", "processes": 2, **(bob or {})})
     topology = {
         "clusters": [{key: value for key, value in entry.items() if value is not None} for entry in entries],
@@ -58,7 +63,7 @@ def write(*overrides, ada=None, bob=None, **options):
         "topology": topology,
     }
     Path("recipe.yaml").write_text(yaml.safe_dump(recipe))
-    return write_jobs(Path("recipe.yaml"), overrides, **options)
+    return Path("recipe.yaml")
 
 
 def skypilot(**fields):
@@ -130,15 +135,13 @@ def test_secrets_are_passed_by_name_only(monkeypatch):
         monkeypatch.setenv(name, value)
     outcome = write(*BUCKET, ada=skypilot(), bob=kubernetes())
     assert outcome["secrets"] == [*values]
-    written = json.dumps(outcome) + "".join(path.read_text() for path in Path("jobs/run").iterdir())
+    written = json.dumps(outcome) + "".join(path.read_text() for path in Path("jobs/run").rglob("*.yaml"))
     assert not [value for value in (SECRET[:16], *values.values()) if value in written]
-    assert printed_arguments(outcome["commands"], "kubectl")[4:] == [
-        f"--from-literal={name}={value}" for name, value in values.items()
-    ]
+    assert printed_secret(outcome["commands"]) == ("run", values)
     assert "ports" not in task()["resources"]
     monkeypatch.delenv("MOE_FRAGMENT_SECRET")
     with pytest.raises(subprocess.CalledProcessError):  # instead of storing an empty secret
-        printed_arguments(outcome["commands"], "kubectl")
+        printed_secret(outcome["commands"])
 
 
 def test_printed_paths_stay_text():
@@ -174,7 +177,7 @@ def test_user_fields_extend_the_pod():
     ("overrides", "options", "message"),
     [
         ([], {}, "--platform: required"),
-        ([], {"platform": "kubernetes"}, "--image: required for cluster ada"),
+        ([], {"platform": "kubernetes"}, "uploads files through train.remote_storage"),
         ([], {"platform": "skypilot", "image": "moe:1"}, "--image: has no effect"),
         ([], {"ada": kubernetes(), "source": ROOT}, "--source: has no effect"),
         ([], {"ada": skypilot(), "source": Path("none")}, "--source: expected a checkout"),
@@ -198,7 +201,7 @@ def test_user_fields_extend_the_pod():
 def test_invalid_input_writes_nothing(overrides, options, message):
     with pytest.raises(ConfigError, match=re.escape(message)):
         write(*overrides, **options)
-    assert os.listdir() == ["recipe.yaml"]
+    assert sorted(os.listdir()) == ["recipe.yaml", "text.txt"]
 
 
 @pytest.mark.parametrize(
@@ -208,12 +211,12 @@ def test_invalid_input_writes_nothing(overrides, options, message):
         ([], skypilot(nodes=2), "cannot start without a shared file system"),
         ([], kubernetes(), "reads text.txt, which its image must have"),
         (["out=/data/runs"], skypilot(), "writes to /data/runs"),
-        ([f"data.domains.text.files={ROOT / 'README.md'}"], skypilot(), "which its machines must provide"),
+        (["data.domains.text.files=/data/a"], skypilot(task={"setup": "ls"}), "no file matches '/data/a'"),
         (["topology.coordinator=localhost:29400"], skypilot(), "other machines cannot reach"),
         ([*BUCKET, "fabric.object_store=store"], skypilot(), "store is a directory"),
         (["train.remote_storage=/saved"], skypilot(), "saved is a directory"),
-        ([], skypilot(), "contains the secret fleet.secret"),
-        ([], skypilot(), "contains an earlier run in runs/run"),
+        ([], skypilot(task={"setup": "ls"}), "contains the secret fleet.secret"),
+        ([], skypilot(task={"setup": "ls"}), "contains an earlier run in runs/run"),
     ],
 )
 def test_warnings(monkeypatch, overrides, ada, message):
@@ -229,7 +232,29 @@ def test_paths_in_the_working_directory_become_relative(tmp_path):
     outcome = write(f"out={tmp_path}/runs", f"data.cache_dir={tmp_path}/cache", ada=skypilot(volume="runs"))
     assert outcome["warnings"] == []
     assert str(tmp_path) not in Path("jobs/run/resolved-recipe.yaml").read_text()
-    assert task()["workdir"] == str(tmp_path)
+    assert str(tmp_path) not in Path("jobs/run/.uploads/ada/recipe.yaml").read_text()
+
+
+def test_clusters_that_cannot_meet_are_told_overrides_that_work():
+    overrides = ["topology.coordinator=null", "train.remote_storage=s3://mine"]
+    with pytest.raises(ConfigError, match="cannot find each other") as refusal:
+        write(*overrides, platform="skypilot")
+    advised = shlex.split(str(refusal.value).split("`")[1])
+    assert write(*overrides, *advised, platform="skypilot")["warnings"] == []
+
+
+@pytest.mark.parametrize(
+    ("installed", "requirement"),
+    [
+        ("2.13.0+cpu", "torch==2.13.0"),
+        ("2.13.0a0+b558c98.nv26.7", "'torch<2.14'"),
+        ("2.17.0.dev20261201", "'torch<2.18'"),
+    ],
+)
+def test_machines_install_a_released_torch(monkeypatch, installed, requirement):
+    monkeypatch.setattr(installation.metadata, "version", lambda _: installed)
+    write(ada=skypilot())
+    assert f" {requirement} " in task()["setup"]
 
 
 def test_command_prints_how_to_start_and_launch_refers_to_it():
@@ -271,11 +296,12 @@ def test_setup_installs_the_uploaded_source(tmp_path):
     )
     uv.chmod(0o755)
     (home := tmp_path / ".moe-fragment").mkdir()
-    pack_source(ROOT, home / "source.tar.gz")
+    (home / "files").mkdir()
+    (home / "source.tar.gz").write_bytes(pack_source(ROOT))
     subprocess.run([BASH, "-c", task()["setup"]], env={**os.environ, "HOME": str(tmp_path)}, check=True)
     install = Path("calls").read_text().splitlines()[-1]
-    expected = f"{home}/source pip install --python {home}/venv -c constraints.txt torch=="
-    assert re.fullmatch(rf"{re.escape(expected)}[\d.]+ \.\[s3\]", install)
+    expected = f"{home}/source pip install --python {home}/venv -c constraints.txt torch"
+    assert re.fullmatch(rf"{re.escape(expected)}(==|<)[\d.]+ \.\[s3\]", install)
     assert Path("last").read_text() == f"{home}/venv\n"
     assert sorted(os.listdir(home / "source")) == sorted((*SOURCE_FILES, *SHIPPED_FILES))
     with tarfile.open(home / "source.tar.gz") as archive:
@@ -304,14 +330,14 @@ def test_guide_turns_the_upload_of_cloud_credentials_off():
     assert documented_sky_config() == expected
 
 
-def run_task(program):
+def run_task(program, **secrets):
     """Run the task's commands with the shell code `program` in place of `moe-fragment`."""
     directory = Path(".moe-fragment/venv/bin").absolute()
     directory.mkdir(parents=True)
     (directory / "activate").write_text(f'PATH="{directory}:$PATH"\n')
     (directory / "moe-fragment").write_text(f"#!/bin/sh\n{program}\n")
     (directory / "moe-fragment").chmod(0o755)
-    variables = {"HOME": os.getcwd(), "PATH": os.environ["PATH"]}
+    variables = {"HOME": os.getcwd(), "PATH": os.environ["PATH"], **secrets}
     return subprocess.run(
         [BASH, "-c", task()["run"]], env=variables, capture_output=True, text=True, check=False
     )

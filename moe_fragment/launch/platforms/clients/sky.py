@@ -1,0 +1,75 @@
+"""Control a SkyPilot managed job through the `sky` command, which has an environment of its own."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import re
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+from moe_fragment.launch.platforms.clients.tool import JobState, PlatformError, run_tool, run_tool_visibly
+
+NO_CONTROLLER = "No in-progress managed jobs."
+"""The error of `sky jobs queue` before the first job, and after the idle jobs controller has stopped."""
+_ESCAPE_SEQUENCE = re.compile(r"\x1b\[[\d;?]*[A-Za-z]")
+
+
+def launch_command(task: str, secrets: Iterable[str]) -> list[str]:
+    """Return the command that launches the file `task`, and reads the named `secrets` from its environment."""
+    options = [word for name in secrets for word in ("--secret", name)]
+    return ["sky", "jobs", "launch", "--detach-run", *options, task]
+
+
+@dataclass(frozen=True)
+class SkyClient:
+    """The current user's managed job called `name`."""
+
+    name: str
+    platform: Literal["skypilot"] = "skypilot"
+
+    def __str__(self) -> str:
+        return f"SkyPilot job {self.name}"
+
+    def state(self) -> JobState:
+        """Ask SkyPilot for the job's state."""
+        statuses = {job["status"] for job in self._unfinished()}
+        if not statuses:
+            return "absent"
+        return "cancelling" if statuses == {"CANCELLING"} else "active"
+
+    def start(self, task: Path, secrets: Mapping[str, str]) -> None:
+        """Submit the task. Call `state` first: it starts SkyPilot's API server, which must not inherit `secrets`."""
+        run_tool_visibly([*launch_command(str(task.absolute()), secrets), "--yes"], secrets)
+
+    def cancel(self) -> None:
+        """Cancel the job by ID, because SkyPilot cancels nothing if several jobs have the given name."""
+        if ids := sorted({str(job["job_id"]) for job in self._unfinished()}):
+            run_tool(["sky", "jobs", "cancel", "--yes", *ids])
+
+    def logs_command(self) -> list[str]:
+        """Return the command that follows the job's output."""
+        return ["sky", "jobs", "logs", "--name", self.name]
+
+    def _unfinished(self) -> list[dict[str, Any]]:
+        try:
+            output = run_tool(["sky", "jobs", "queue", "--skip-finished", "--all", "--output", "json"])
+        except PlatformError as error:
+            if NO_CONTROLLER in str(error):
+                return []
+            raise
+        return [job for job in parse_queue(output) if job["job_name"] == self.name]
+
+
+def parse_queue(output: str) -> list[dict[str, Any]]:
+    """Find the JSON list of jobs among the log messages that SkyPilot also prints on standard output."""
+    text = _ESCAPE_SEQUENCE.sub("", output)
+    for start in re.finditer(r"^\[\]?$", text, flags=re.MULTILINE):
+        with contextlib.suppress(ValueError):
+            jobs, _ = json.JSONDecoder().raw_decode(text, start.start())
+            return list(jobs)
+    raise PlatformError(
+        f"expected a list of jobs from `sky jobs queue`, got {text[-200:]!r}; use SkyPilot 0.14"
+    )

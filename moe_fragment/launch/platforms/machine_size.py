@@ -1,0 +1,76 @@
+"""Choose the host memory and the disk space that a job requests for each node."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from moe_fragment.launch.platforms.deployment import platform_field
+from moe_fragment.launch.platforms.documents import mapping_at
+from moe_fragment.launch.platforms.inputs import Inputs
+from moe_fragment.topology import Cluster
+from moe_fragment.units import whole_gib
+
+_SCRATCH_GIB = 10
+"""Disk space for logs, compiled kernels and a small dataset from the Hub."""
+_DISK_MARGIN = 1.1
+_DATA_CACHE_FACTOR = 4
+"""The size of a dataset's parsed and tokenized copies, relative to its files."""
+_MEMORY_MARGIN = 1.25
+_MIN_MEMORY_GIB_PER_RANK = 4
+_GPU_RUNTIME_GIB = 4
+"""Host memory per rank for CUDA's libraries and NCCL's buffers, which the planner does not count."""
+_LAUNCHER_GIB = 2
+"""Host memory per node for `join`, the uploader and tokenization."""
+
+
+@dataclass(frozen=True)
+class MachineSize:
+    """What a run needs on one node, without the operating system and the installed packages."""
+
+    memory_gib: int
+    disk_gib: int
+
+
+def size_machine(cluster: Cluster, inputs: Inputs, estimate: Mapping[str, float]) -> MachineSize:
+    """Size a node, given the estimated bytes of `host` memory per rank and of `disk` space, if they are known."""
+    assert cluster.start is not None
+    assert cluster.start.platform is not None
+    ranks = cluster.ranks_per_host
+    memory_gib = _LAUNCHER_GIB + whole_gib(_MEMORY_MARGIN * ranks * estimate.get("host", 0.0))
+    if cluster.accelerator != "cpu":
+        memory_gib += ranks * _GPU_RUNTIME_GIB
+    stored_bytes = float(inputs.size_bytes)
+    if not cluster.start.platform.volume:
+        stored_bytes += estimate.get("disk", 0.0) + _DATA_CACHE_FACTOR * inputs.data_bytes
+    return MachineSize(
+        memory_gib=max(memory_gib, ranks * _MIN_MEMORY_GIB_PER_RANK),
+        disk_gib=_SCRATCH_GIB + whole_gib(_DISK_MARGIN * stored_bytes),
+    )
+
+
+def unsized_resources(cluster: Cluster) -> dict[str, str]:
+    """Return the field that sizes `memory` and the one for `disk`, unless the user has already sized them."""
+    start = cluster.start
+    assert start is not None
+    assert start.platform is not None
+    if start.skypilot is not None:
+        given = {*mapping_at(start.skypilot.task, "resources", f"{platform_field(cluster)}.task")}
+        if "instance_type" in given:
+            given.add("memory")
+        prefix = "start.skypilot.task.resources"
+        keys = {"memory": "memory", "disk": "disk_size"}
+    else:
+        assert start.kubernetes is not None
+        field = f"{platform_field(cluster)}.container"
+        resources = mapping_at(start.kubernetes.container, "resources", field)
+        given = {
+            key
+            for kind in ("requests", "limits")
+            for key in mapping_at(resources, kind, f"{field}.resources")
+        }
+        prefix = "start.kubernetes.container.resources.requests"
+        keys = {"memory": "memory", "disk": "ephemeral-storage"}
+    if start.platform.volume:
+        del keys["disk"]
+    return {resource: f"{prefix}.{key}" for resource, key in keys.items() if key not in given}

@@ -1,0 +1,81 @@
+"""Name the jobs of a run, and remember the submitted ones, so that they are found after the topology has changed."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated
+
+from filelock import FileLock, Timeout
+from pydantic import BaseModel, Field, ValidationError
+
+from moe_fragment.launch.platforms.clients.kubectl import KubectlClient
+from moe_fragment.launch.platforms.clients.local import LocalClient
+from moe_fragment.launch.platforms.clients.sky import SkyClient
+from moe_fragment.launch.platforms.documents import resource_name
+from moe_fragment.remote_storage.saved_secret import config_directory
+from moe_fragment.schema import ConfigError
+from moe_fragment.topology import Cluster
+
+Client = SkyClient | KubectlClient | LocalClient
+
+
+def client_of(run: str, cluster: Cluster) -> SkyClient | KubectlClient:
+    """Return the client for the job of a cluster on a platform."""
+    start = cluster.start
+    assert start is not None
+    name = resource_name(run, cluster.name)
+    if start.skypilot is not None:
+        return SkyClient(str(start.skypilot.task.get("name", name)))
+    assert start.kubernetes is not None
+    return KubectlClient.locate(name, start.kubernetes.context, start.kubernetes.namespace)
+
+
+class SubmissionRecord(BaseModel):
+    """This user's latest submission under one run name. Job names derive from it, so only one can be active."""
+
+    recipe: Path
+    """The absolute path of the recipe."""
+    address: str
+    """Where the run is stored."""
+    settings: str
+    """A hash of the settings that all clusters must share."""
+    clients: list[Annotated[Client, Field(discriminator="platform")]]
+
+    @staticmethod
+    def path(run: str) -> Path:
+        """Return the file that holds the record of the run."""
+        return config_directory() / "jobs" / f"{run}.json"
+
+    @staticmethod
+    def read(run: str) -> SubmissionRecord | None:
+        """Return the record of the run, or None if it has not been submitted from here."""
+        path = SubmissionRecord.path(run)
+        try:
+            return SubmissionRecord.model_validate_json(path.read_bytes())
+        except FileNotFoundError:
+            return None
+        except ValidationError:
+            raise ConfigError(
+                f"{path} is damaged; delete it, and jobs are found from the topology alone"
+            ) from None
+
+    def write(self, run: str) -> None:
+        """Replace the record of the run."""
+        partial = self.path(run).with_suffix(".partial")
+        partial.write_text(self.model_dump_json(indent=2), encoding="utf-8")
+        partial.replace(self.path(run))
+
+
+@contextlib.contextmanager
+def lock_run(run: str) -> Iterator[None]:
+    """Keep two commands from both finding that a job is absent, and both submitting it."""
+    path = SubmissionRecord.path(run).with_suffix(".lock")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        lock = FileLock(path).acquire(timeout=0)
+    except Timeout:
+        raise ConfigError(f"another command is submitting or cancelling run {run}; wait for it") from None
+    with lock:
+        yield
