@@ -21,6 +21,10 @@ class Job(Section):
     model: Shape
     """A catalogue name, a transformers configuration or a `ModelShape`."""
     sequence_length: Count
+    mean_length: Count | None = None
+    """Mean tokens per sequence, if examples are shorter than `sequence_length`. It determines time and traffic."""
+    max_length: Count | None = None
+    """Tokens of the longest example, if it is shorter than `sequence_length`. It determines memory."""
     batch: Count
     """Global batch size in sequences."""
     tokens: Positive | None = None
@@ -74,9 +78,18 @@ class Job(Section):
     """Minimum number of clusters that training needs to continue after a failure (`fabric.min_clusters`)."""
 
     @property
+    def tokens_per_sequence(self) -> int:
+        """The mean number of tokens that the model processes per sequence."""
+        return min(self.mean_length or self.sequence_length, self.sequence_length)
+
+    def at_max_length(self) -> Job:
+        """Return the job in a step whose sequences all have the greatest length."""
+        return self if self.mean_length is None else self.model_copy(update={"mean_length": self.max_length})
+
+    @property
     def tokens_per_step(self) -> int:
         """The global batch size in tokens."""
-        return self.sequence_length * self.batch
+        return self.tokens_per_sequence * self.batch
 
     def excess(self, useful_tokens_per_s: float, usd_per_hour: float | None) -> float:
         """Return the factor by which a run at this speed and price would exceed the job's limits.

@@ -38,6 +38,10 @@ PASSES = 12.0
 FP8_PASSES = 1.25
 """Factor by which FP8 scaling and casting increase memory traffic. Fitted with `PASSES`."""
 
+LAYER_LAUNCH_S = 2e-3
+"""Host time to launch the kernels of one MoE layer's forward or backward pass, assumed to be 200 operators at 10 us.
+It bounds the speed of unmeasured GPUs on short examples. Without it, tiny micro-batches would seem free."""
+
 HOST_UPDATE_S = 45e-9
 """Single-thread seconds per offloaded parameter for gradient clipping and AdamW. Measured on 50M parameters."""
 HOST_BYTES_PER_S = 25e9
@@ -123,7 +127,7 @@ def layer_times(
             raise FieldError(field, f"expected more than 0 for cluster {site.name}, got {rate}")
     shape, counts, trained = job.model, count(job.model), count_trainable(job.model)
     sparse = shape.num_layers - shape.dense_layers
-    attention = attention_flops_per_token(shape, job.sequence_length) / 3 / shape.num_layers
+    attention = attention_flops_per_token(shape, job.tokens_per_sequence) / 3 / shape.num_layers
     shared = 3 * shape.hidden_size * shape.shared_intermediate_size if sparse and not shape.shared_gate else 0
     trained_shared = shared * (trained.one_sparse_layer / max(1, counts.one_sparse_layer))
 
@@ -175,7 +179,10 @@ def layer_times(
 
     if site.step_s_per_token is None:
         fp8_s = site.slowdown / site.fp8_flops if job.fp8 and site.fp8_flops else None
-        return times(tokens, site.slowdown / site.flops, site.slowdown / site.vector_bytes_per_s, fp8_s)
+        estimate = times(tokens, site.slowdown / site.flops, site.slowdown / site.vector_bytes_per_s, fp8_s)
+        if candidate is not None and job.mean_length is not None and site.slowdown > 1:
+            return _with_launch_time(estimate, rows=tokens * shape.top_k)
+        return estimate
     if not 0 < site.step_s_per_token < math.inf:
         raise FieldError(
             "step_s_per_token", f"expected more than 0 for cluster {site.name}, got {site.step_s_per_token}"
@@ -183,6 +190,18 @@ def layer_times(
     recomputed = job.activation_checkpointing if site.step_recomputed is None else site.step_recomputed
     flop_s = site.step_s_per_token / _token_s(shape, replace(times(1, 1), recomputes=recomputed))
     return times(tokens, flop_s)
+
+
+def _with_launch_time(times: LayerTimes, rows: float) -> LayerTimes:
+    """Lengthen the trunk's times until each pass through an MoE layer takes at least `LAYER_LAUNCH_S`."""
+    trunk = times.trunk
+    forward_s = trunk.forward_s + rows * times.expert_row.forward_s
+    backward_s = sum(trunk) + rows * sum(times.expert_row) - forward_s
+    trunk = trunk._replace(
+        forward_s=trunk.forward_s + max(0.0, LAYER_LAUNCH_S - forward_s),
+        activations_s=trunk.activations_s + max(0.0, LAYER_LAUNCH_S - backward_s),
+    )
+    return replace(times, trunk=trunk)
 
 
 def token_s(job: Job, site: Site) -> float:

@@ -57,7 +57,7 @@ def dispatch_counts(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndar
     chance = [
         _dispatch_probability(job, candidate, number) if dispatches else 0.0 for number in candidate.pinned
     ]
-    requested = np.outer(candidate.batches, chance) * job.sequence_length * (1 - np.eye(clusters))
+    requested = np.outer(candidate.batches, chance) * job.tokens_per_sequence * (1 - np.eye(clusters))
     allowed = job.link_bytes or job.shared_bytes
     if allowed is None:
         return requested, requested

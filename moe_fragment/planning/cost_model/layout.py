@@ -79,7 +79,7 @@ def micro_batch_tokens(job: Job, site: Site, candidate: Candidate, cluster: int)
     sequences = sum(candidate.batches) if is_pipeline else candidate.batches[cluster]
     group = candidate.tensor_parallel
     per_group = math.ceil(sequences * group / (stage_ranks(site, candidate) * candidate.micro_batches))
-    return math.ceil(per_group * job.sequence_length / group)
+    return math.ceil(per_group * job.tokens_per_sequence / group)
 
 
 def stages(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[StageLayers, ...]:
@@ -170,7 +170,7 @@ def boundary_bytes(job: Job, candidate: Candidate) -> tuple[float, float]:
 
     The result is (activation bytes sent forward, gradient bytes sent backward).
     """
-    rows = candidate.sequences * job.sequence_length / candidate.micro_batches
+    rows = candidate.sequences * job.tokens_per_sequence / candidate.micro_batches
     forward, backward = ROW_LEVELS[job.rows].row_bytes(job.model.hidden_size, ITEM_BYTES[job.dtype])
     return rows * forward, rows * backward
 
@@ -279,7 +279,7 @@ def expert_rows(job: Job, site: Site, candidate: Candidate, *, experts_held: int
     if candidate.exchange == "tokens":
         others = sum(candidate.batches) - candidate.batches[cluster]
         width = stage_ranks(site, candidate) * candidate.micro_batches
-        pairs += others * job.sequence_length * shape.top_k / width
+        pairs += others * job.tokens_per_sequence * shape.top_k / width
     pinned_pairs = IMBALANCE * pairs * pinned / shape.num_experts
     return min(
         pinned_pairs + imbalance * local_pairs * (experts_held - pinned) / shape.num_experts,
@@ -304,7 +304,7 @@ def dispatched_tokens(
     fan_out = sum(
         hit_probability(shape, pinned) for other, pinned in enumerate(candidate.pinned) if other != cluster
     )
-    others = (sum(candidate.batches) - candidate.batches[cluster]) * job.sequence_length / width
+    others = (sum(candidate.batches) - candidate.batches[cluster]) * job.tokens_per_sequence / width
     return tokens * fan_out, others * hit_probability(shape, candidate.pinned[cluster])
 
 

@@ -1,7 +1,7 @@
 """Estimates the peak memory of a rank.
 
 The estimate covers model states, activations, logits, buffers and the state for cross-cluster synchronization. It
-assumes full-length sequences. `benchmarks/planning/memory.py` compares it with real runs on CPUs.
+assumes the longest sequences. `benchmarks/planning/memory.py` compares it with real runs on CPUs.
 
 The estimate has not been checked on a GPU, and has these known errors:
 
@@ -99,6 +99,7 @@ def memory(
         )
     if candidate.offload and not candidate.zero:
         raise FieldError("offload", "not supported with ZeRO-0; use ZeRO stage 1 or higher")
+    job = job.at_max_length()
     counts = without_split(count(job.model), job.model, candidate.tensor_parallel)
     tokens = micro_batch_tokens(job, site, candidate, cluster)
     rank = _Rank(

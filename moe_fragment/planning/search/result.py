@@ -183,7 +183,7 @@ class PlanRow:
     @property
     def tokens_per_step(self) -> int:
         """The global batch size in tokens."""
-        return self.candidate.sequences * self.job.sequence_length
+        return self.candidate.sequences * self.job.tokens_per_sequence
 
     @property
     def tokens_per_s(self) -> float:

@@ -382,7 +382,7 @@ class Search:
         stale = refresh_falls_behind(self._job, fleet, candidate, step_s)
         factor = penalty(screen.job, candidate, stale_replicas=stale).tokens_factor
         goodput = availability(self._job, fleet, candidate, step_s, screen.memory)
-        speed = candidate.sequences * self._job.sequence_length / step_s * goodput / factor
+        speed = candidate.sequences * self._job.tokens_per_sequence / step_s * goodput / factor
         priced = self._objective == "cheapest" or self._job.budget_usd is not None
         traffic = 3600 / step_s * goodput * screen.usd_per_step(candidate) if priced else 0.0
         rent = sum(site.ranks * (site.usd_per_hour or 0.0) for site in fleet.sites)

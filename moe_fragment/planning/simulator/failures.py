@@ -309,7 +309,7 @@ class _Timeline:
         if takes_local_steps(self._candidate):
             merged = self._steps - self._steps % self._candidate.every
             unsynced = self._steps - max(merged, self._joined_at[site])
-            self._tokens -= unsynced * self._candidate.batches[site] * self._job.sequence_length
+            self._tokens -= unsynced * self._candidate.batches[site] * self._job.tokens_per_sequence
 
     def _step_cost(self, training: Collection[int]) -> tuple[float, float]:
         """Return the duration of one step in seconds and the number of tokens that it trains on.
@@ -329,7 +329,7 @@ class _Timeline:
             prediction: Prediction = predict(self._job, fleet, left)
             self._cache[key] = (
                 prediction.step_s,
-                float(left.sequences * self._job.sequence_length),
+                float(left.sequences * self._job.tokens_per_sequence),
             )
         return self._cache[key]
 

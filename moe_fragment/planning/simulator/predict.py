@@ -144,12 +144,12 @@ def _predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     ranks = np.array([site.ranks for site in fleet.sites], dtype=float)
     flops = np.array([site.flops for site in fleet.sites])
     busy = traffic.compute_s * candidate.micro_batches
-    useful = training_flops_per_token(job.model, job.sequence_length) * candidate.sequences
+    useful = training_flops_per_token(job.model, job.tokens_per_sequence) * candidate.sequences
     return Prediction(
         step_s=step_s,
         wan_bytes={(source, target): float(sent[source, target]) for source, target in fleet.paths},
         compute_utilisation=float((busy / cluster_s * ranks).sum() / ranks.sum()),
-        mfu=useful * job.sequence_length / step_s / float((flops * ranks).sum()),
+        mfu=useful * job.tokens_per_sequence / step_s / float((flops * ranks).sum()),
         terms={cause: (seconds - before.waits[cause]) / span for cause, seconds in after.waits.items()},
         memory=traffic.memory,
     )

@@ -109,7 +109,9 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     pinned = np.array(candidate.pinned, dtype=float)
     pairs = np.array(tokens, dtype=float) * top_k
     dispatches = candidate.exchange == "tokens" and len(sites) > 1
-    batch_tokens = np.array(candidate.batches, dtype=float) * job.sequence_length / candidate.micro_batches
+    batch_tokens = (
+        np.array(candidate.batches, dtype=float) * job.tokens_per_sequence / candidate.micro_batches
+    )
     width = np.array([stage_ranks(site, layout) for _, site, layout in clusters], dtype=float)
     fetches = candidate.exchange == "weights" and len(sites) > 1
     local_pairs = pairs * (pinned + candidate.replicated) / experts if dispatches or fetches else pairs
