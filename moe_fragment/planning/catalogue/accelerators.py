@@ -123,6 +123,10 @@ def find_accelerator(rows: Mapping[str, Accelerator], name: str) -> str:
         if wanted in known:
             return known[wanted]
     matches = [row for plain, row in by_name.items() if wanted and plain.startswith(wanted)]
+    # A prefix must not end inside a model number: an L4 is not an L40S.
+    matches = [
+        row for row in matches if not re.match(rf"{wanted}(?<=\d)\d", _normalize(row.partition("-")[0]))
+    ]
     if len(matches) == 1:
         return matches[0]
     if matches:
