@@ -39,7 +39,7 @@ def refuse(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Captu
             monkeypatch.setattr(fleet, start, None)
         # Validate in this process, to avoid importing torch for every case.
         monkeypatch.setattr(
-            fleet, "validate_recipe", lambda path, overrides, _meanwhile: validate_recipe(path, overrides)
+            fleet, "validate_recipe", lambda path, overrides, *_callbacks: validate_recipe(path, overrides)
         )
         monkeypatch.setattr(sys, "argv", ["moe-fragment", "launch", str(path), *overrides])
         with pytest.raises(SystemExit) as ended:

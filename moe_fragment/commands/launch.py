@@ -102,6 +102,7 @@ def launch(
             print_json(report)
         else:
             print_dry_run(report)
+        print_warnings(report["warnings"])
         return
     if detach or stop:
         _detach_or_stop(recipe, config, overrides, stop=stop, as_json=as_json, quiet=quiet)

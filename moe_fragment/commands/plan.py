@@ -372,6 +372,7 @@ def _apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[P
     model.
     """
     from moe_fragment.settings.recipe import Recipe
+    from moe_fragment.train.preflight.data_lengths import find_sample, with_lengths
     from moe_fragment.train.preflight.planner_inputs import job_from_recipe, with_pretrained
 
     recipe = Recipe.load(path, overrides)
@@ -380,6 +381,7 @@ def _apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[P
     if query.pretrained is not None:
         recipe = with_pretrained(recipe, query.pretrained)
     job = job_from_recipe(recipe, query.full_topology() if query.topology else None)
+    job = with_lengths(job, recipe, find_sample(recipe))
     query = query.with_recipe(job, recipe.fleet(), emulated=recipe.fabric.emulate)
     return replace(query, streams=query.streams or recipe.fabric.streams), recipe
 

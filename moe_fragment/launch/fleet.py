@@ -124,8 +124,11 @@ def _launch(
         gpus = 0
         if config.script:
             gpus = count_gpus() if needs_gpus else 0
-        elif needs_gpus or (local and not (accepted or _was_started_before(config))):
-            gpus = validate_recipe(recipe_path, overrides, progress.check if progress else None)
+        elif needs_gpus or (
+            (local or topology.has_accelerators) and not (accepted or _was_started_before(config))
+        ):
+            on_poll = progress.check if progress else None
+            gpus = validate_recipe(recipe_path, overrides, on_poll, progress.note if progress else write_log)
         devices = place_ranks(topology, gpus)
         report = progress.note if progress else lambda _: None
         stop_running_launcher(config, report)

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from moe_fragment.coordination.secret import generate_secret, raw_secret
 from moe_fragment.launch.processes import environment, free_port
+from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Cluster
@@ -32,13 +33,19 @@ class LaunchError(RuntimeError):
     """A launched process failed. The message names the process and quotes the end of its log."""
 
 
-def validate_recipe(recipe: Path, overrides: Sequence[str], on_poll: Callable[[], None] | None = None) -> int:
+def validate_recipe(
+    recipe: Path,
+    overrides: Sequence[str],
+    on_poll: Callable[[], None] | None = None,
+    say: Callable[[str], None] = write_log,
+) -> int:
     """Validate a recipe's model and expert placement in a subprocess, and return the number of GPUs on this machine.
 
-    This takes a few seconds, during which `on_poll` is called periodically.
+    This takes a few seconds, during which `on_poll` is called periodically. Warnings about memory, idle GPUs and
+    slow links are passed to `say`.
 
     Raises:
-        ConfigError: the model or placement is invalid.
+        ConfigError: the model or placement is invalid, or the model cannot fit in memory.
     """
     with subprocess.Popen(
         [sys.executable, "-m", "moe_fragment.train.preflight.validate", str(recipe), *overrides],
@@ -64,8 +71,10 @@ def validate_recipe(recipe: Path, overrides: Sequence[str], on_poll: Callable[[]
         raise LaunchError(
             f"the process that validates {recipe} crashed (exit code {process.returncode}):\n{err.strip()}"
         )
-    gpus: int = json.loads(out.splitlines()[-1])["gpus"]
-    return gpus
+    report = json.loads(out.splitlines()[-1])
+    for warning in report["warnings"]:
+        say(f"warning: {warning}")
+    return int(report["gpus"])
 
 
 def count_gpus() -> int:

@@ -161,6 +161,11 @@ class Topology(Section):
         return self.rails or min(self.sizes)
 
     @property
+    def has_accelerators(self) -> bool:
+        """Whether any cluster trains on something other than CPUs."""
+        return any(cluster.accelerator != "cpu" for cluster in self.clusters)
+
+    @property
     def is_local(self) -> bool:
         """Whether the whole fleet runs on the machine that launches it."""
         return all(cluster.is_local for cluster in self.clusters)

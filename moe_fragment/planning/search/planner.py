@@ -135,7 +135,7 @@ def plan(
         if rows := search.rows():
             break
     else:
-        raise FieldError("model", _no_plan_message(job, fleet, search))
+        raise FieldError("model", no_plan_message(job, fleet, search))
     return Plan(
         job=job,
         fleet=fleet,
@@ -221,7 +221,7 @@ def _require_non_negative(field: str, value: float | None) -> None:
         raise FieldError(field, f"expected a finite non-negative number, got {value}")
 
 
-def _no_plan_message(job: Job, fleet: Fleet, search: Search) -> str:
+def no_plan_message(job: Job, fleet: Fleet, search: Search) -> str:
     """Build the error message for a search that found no feasible plan."""
     starts = list(search.placements(fleet))
     if not starts:

@@ -90,7 +90,7 @@ def _updated_recipe(row: PlanRow, topology: Topology, recipe: Recipe) -> dict[st
     data["train"].pop("overlap", None)  # The plan sets the overlap options explicitly.
     data["name"] = f"{recipe.name}-planned"
     written_for = names[0] if names[0] in recipe.fleet().names else recipe.fleet().names[0]
-    decided = _sections(row, topology, recipe.deepspeed_config(written_for, row.job.model.hidden_size))
+    decided = recipe_sections(row, topology, recipe.deepspeed_config(written_for, row.job.model.hidden_size))
     for section in ("placement", "sync", "chain"):
         data.pop(section, None)
     for field in ("checkpoint_every", "checkpoint_interval"):
@@ -159,7 +159,7 @@ def _new_recipe(row: PlanRow, topology: Topology, name: str, pretrained: str | N
         raise ConfigError(
             f"--model: {pretrained!r} has no routed experts, so launch cannot train it; omit --write"
         )
-    decided = _sections(row, topology, _DEEPSPEED)
+    decided = recipe_sections(row, topology, _DEEPSPEED)
     steps = _STEPS if job.tokens is None else max(1, round(job.tokens / job.tokens_per_step))
     return {
         "name": re.sub(r"[^A-Za-z0-9_.-]", "", name).lstrip("_.-") or "planned",
@@ -185,7 +185,7 @@ def _heading(row: PlanRow) -> str:
     return f"# Written by `moe-fragment plan`: {row.name}, {row.placement}.\n# {summarize(row)}.\n"
 
 
-def _sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, Any]) -> dict[str, Any]:
+def recipe_sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, Any]) -> dict[str, Any]:
     """Build the recipe sections that a plan determines, with `deepspeed` as the base DeepSpeed configuration.
 
     Raises:

@@ -8,8 +8,7 @@ from moe_fragment.planning.cost_model.outer_state import FP32_BYTES
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.settings.data import path_exists
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.preflight.dry_run import candidate_of
-from moe_fragment.train.preflight.planner_inputs import job_from_recipe
+from moe_fragment.train.preflight.planner_inputs import candidate_of, job_from_recipe
 from moe_fragment.train.preflight.requirements import estimate_requirements
 
 _EXTRA_CHECKPOINTS = 3

@@ -1,15 +1,31 @@
-"""Convert a recipe to the planner's description of a training job."""
+"""Convert a recipe to the planner's description of a job, a fleet and a configuration."""
 
 from __future__ import annotations
 
+import contextlib
+from dataclasses import replace
+from functools import partial
+
 from pydantic import ValidationError
 
+from moe_fragment.planning import fleet_of
+from moe_fragment.planning.candidate import Candidate, Engine
+from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.schema import ConfigError, explain, parse_yaml
-from moe_fragment.settings.deepspeed import is_bf16
+from moe_fragment.planning.search.layouts import Layouts
+from moe_fragment.planning.search.pipelines import Partitioner
+from moe_fragment.schema import ConfigError, FieldError, explain, parse_yaml
+from moe_fragment.settings.codecs import read_codec
+from moe_fragment.settings.deepspeed import is_bf16, offloads
 from moe_fragment.settings.deepspeed_auto import resolve_config
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.topology import Topology
+from moe_fragment.topology import Cluster, Topology
+from moe_fragment.topology.measurements import MeasuredCompute
+
+_PLACEHOLDER_CPU_TFLOPS = 0.05
+_PLACEHOLDER_GPU_TFLOPS = 50.0
+_OBJECT_STORE_DELAY_S = 0.25
+"""The assumed time until a reader sees an object that another cluster has written."""
 
 
 def with_pretrained(recipe: Recipe, pretrained: str) -> Recipe:
@@ -79,3 +95,133 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
         )
     except ValidationError as error:
         raise ConfigError(explain(error, recipe.name)) from None
+
+
+def candidate_of(recipe: Recipe, job: Job) -> Candidate:
+    """Convert a recipe's placement, sync and parallelism settings to a configuration that the planner can evaluate."""
+    if recipe.chain is not None:
+        return _pipeline_candidate(recipe, job, recipe.chain.cover)
+    topology, model, sync = recipe.fleet(), job.model, recipe.sync
+    layers = range(model.dense_layers, model.num_layers)
+    placement = recipe.place(topology, num_experts=model.num_experts, layers=layers, top_k=None)
+    # Tables may differ by layer; the planner uses the first MoE layer for all.
+    held = [{*placement.experts_of(layers[0], cluster)} for cluster in range(len(topology.names))]
+    everywhere = set.intersection(*held)
+    engines = _engines(recipe)
+    return Candidate(
+        strategy=sync.strategy,
+        batches=recipe.batches(topology),
+        pinned=tuple(len(experts - everywhere) for experts in held),
+        replicated=len(everywhere),
+        every=sync.every,
+        fragments=sync.fragment_count(len(layers)),
+        overlap=sync.overlap,
+        codec=f"{read_codec(sync.codec).bits:g}-bit",
+        error_feedback=sync.error_feedback is not None,
+        outer_momentum=sync.outer.momentum > 0,
+        early=sync.early,
+        exchange=recipe.experts.exchange,
+        exchange_every=recipe.experts.exchange_every,
+        interleave=recipe.experts.interleave,
+        ahead=recipe.experts.ahead,
+        defer=recipe.experts.defer,
+        row_codec=job.dtype,
+        **engines[0]._asdict(),
+        engines=engines if len(set(engines)) > 1 else (),
+        micro_batches=recipe.train.accumulation,
+        local_parallel=bool(recipe.experts.local_parallel),
+    )
+
+
+def _engines(recipe: Recipe) -> tuple[Engine, ...]:
+    configs = {name: recipe.deepspeed_config(name) for name in recipe.fleet().names}
+    return tuple(
+        Engine(
+            config["zero_optimization"]["stage"],
+            offloads(config),
+            recipe.stages_of(name),
+            recipe.tensor_parallel_size(name),
+        )
+        for name, config in configs.items()
+    )
+
+
+def _pipeline_candidate(recipe: Recipe, job: Job, cover: int | None) -> Candidate:
+    """Convert a recipe with a cross-cluster pipeline to the planner's configuration format.
+
+    The pipeline hides link latency by running extra warm-up micro-batches. `cover` is the number of extra micro-batches
+    per link, or None to let the planner choose.
+
+    If the recipe does not assign layers to clusters, the planner assigns them.
+    """
+    topology, given = recipe.fleet(), recipe.given_layers
+    layout = Candidate(
+        strategy="pipeline",
+        batches=recipe.batches(topology),
+        pinned=(0,) * len(topology.names),
+        replicated=job.model.num_experts,
+        exchange="local",
+        micro_batches=recipe.train.accumulation,
+        local_parallel=bool(recipe.experts.local_parallel),
+        layers=tuple(given[name] for name in topology.names) if given else (),
+        stages=recipe.stages,
+        engines=_engines(recipe),
+    )
+    partitioner = Partitioner(job, relative_speed_fleet(recipe, job), layout, Layouts(job))
+    if cover is None:
+        return next(partitioner.fitting(), replace(partitioner.fastest, cover=0))
+    return partitioner.with_warmup(cover) or replace(partitioner.fastest, cover=cover)
+
+
+def relative_speed_fleet(recipe: Recipe, job: Job) -> Fleet:
+    """Describe a recipe's clusters and links for the planner's cost model.
+
+    If any cluster's compute speed is unknown, all ranks are assumed to be equally fast.
+    """
+    topology = recipe.fleet()
+    fleet = partial(fleet_of, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate)
+    with contextlib.suppress(ConfigError, FieldError):
+        return fleet(topology)[0]
+    measured = MeasuredCompute(as_of="1970-01-01", step_s_per_token=1e-3)
+    uniform = [
+        cluster.model_copy(update={"accelerator": "cpu", "measured": measured})
+        for cluster in topology.clusters
+    ]
+    return fleet(topology.model_copy(update={"clusters": tuple(uniform)}))[0]
+
+
+def fleet_from_recipe(recipe: Recipe, job: Job) -> tuple[Fleet, list[str]]:
+    """Describe a recipe's clusters and links. Also return the clusters whose speed is too uncertain to report a time.
+
+    These are unlisted accelerators, and CPUs without a measurement. A CPU's matmul rate says little about steps on
+    short examples, which are dominated by reading the weights.
+    """
+    topology = recipe.fleet()
+    clusters = []
+    unknown = []
+    for cluster in topology.clusters:
+        try:
+            site = fleet_of(Topology(clusters=(cluster,)), dtype=job.dtype)[0].sites[0]
+        except ConfigError:
+            clusters.append(_with_placeholder_speed(cluster))
+            unknown.append(cluster.name)
+            continue
+        clusters.append(cluster)
+        if site.accelerator == "cpu" and site.rate != "measured" and job.mean_length is not None:
+            unknown.append(cluster.name)
+    topology = topology.model_copy(update={"clusters": tuple(clusters)})
+    fleet, _ = fleet_of(
+        topology, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate
+    )
+    if recipe.object_store_path is not None:
+        paths = {
+            pair: replace(path, one_way_s=path.one_way_s + _OBJECT_STORE_DELAY_S)
+            for pair, path in fleet.paths.items()
+        }
+        fleet = replace(fleet, paths=paths, by_rails={})
+    return fleet, unknown
+
+
+def _with_placeholder_speed(cluster: Cluster) -> Cluster:
+    tflops = _PLACEHOLDER_CPU_TFLOPS if cluster.accelerator == "cpu" else _PLACEHOLDER_GPU_TFLOPS
+    return cluster.model_copy(update={"measured": MeasuredCompute(as_of="1970-01-01", matmul_tflops=tflops)})

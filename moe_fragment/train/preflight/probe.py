@@ -66,9 +66,9 @@ def _probe_model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
             from moe_fragment.checkpoint.compatibility import config_mismatch
             from moe_fragment.data.shared_cache import cache_folder
             from moe_fragment.train.model_builder import check_model, configuration_of
+            from moe_fragment.train.preflight.data_lengths import find_sample, sampled_job
             from moe_fragment.train.preflight.data_preview import data_errors
             from moe_fragment.train.preflight.dry_run import recipe_forecast
-            from moe_fragment.train.preflight.planner_inputs import job_from_recipe
             from moe_fragment.train.preflight.requirements import estimate_requirements
     except Exception as error:  # doctor reports this line, and the model as not checked
         sys.exit(f"{type(error).__name__}: {_first_line(error)}")
@@ -97,7 +97,7 @@ def _probe_model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
         "notes": recipe.deepspeed_notes(clusters, hidden_size),
     }
     try:
-        job = job_from_recipe(recipe)
+        job = sampled_job(recipe, find_sample(recipe))
         needs, forecast = estimate_requirements(recipe, clusters, job), recipe_forecast(recipe, job)
     except Exception as error:  # a model that the planner cannot describe can still be trained
         return {**result, "needs": {}, "why": _first_line(error)}

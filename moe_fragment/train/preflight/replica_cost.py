@@ -13,8 +13,7 @@ from moe_fragment.planning.placement import CopyCost
 from moe_fragment.planning.simulator.sync import payloads
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.preflight.dry_run import candidate_of
-from moe_fragment.train.preflight.planner_inputs import job_from_recipe
+from moe_fragment.train.preflight.planner_inputs import candidate_of, job_from_recipe
 
 
 def estimate_replica_cost(recipe: Recipe) -> CopyCost:

@@ -12,8 +12,7 @@ from moe_fragment.planning.cost_model.parameters import count, count_synced, cou
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.preflight.dry_run import candidate_of
-from moe_fragment.train.preflight.planner_inputs import job_from_recipe
+from moe_fragment.train.preflight.planner_inputs import candidate_of, job_from_recipe
 
 
 def _checkpoint_bytes(parameters: float, *, muon_share: float = 0.0) -> float:

@@ -13,8 +13,7 @@ from moe_fragment.export import export
 from moe_fragment.observe import RunLog
 from moe_fragment.planning.cost_model.memory import memory
 from moe_fragment.planning.fleet import Site
-from moe_fragment.train.preflight.dry_run import candidate_of
-from moe_fragment.train.preflight.planner_inputs import job_from_recipe
+from moe_fragment.train.preflight.planner_inputs import candidate_of, job_from_recipe
 from tests.fleet.faults import Drop
 from tests.fleet.finetuning import LORA, finetune_recipe, save_base
 from tests.fleet.moves import Layout, check_resume_across_layouts

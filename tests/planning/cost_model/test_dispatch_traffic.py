@@ -17,8 +17,7 @@ from moe_fragment.planning.search.loss_penalty import penalty
 from moe_fragment.planning.search.result import make_row
 from moe_fragment.planning.simulator import predict
 from moe_fragment.sweep import Sweep
-from moe_fragment.train.preflight.dry_run import candidate_of
-from moe_fragment.train.preflight.planner_inputs import job_from_recipe
+from moe_fragment.train.preflight.planner_inputs import candidate_of, job_from_recipe
 from moe_fragment.viz.data.dispatch import savings
 from tests.planning.search.fleets import fleet, site
 

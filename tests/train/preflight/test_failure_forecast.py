@@ -19,8 +19,8 @@ from moe_fragment.planning.cost_model.frozen_replicas import refresh_steps, snap
 from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.replica_formats import ReplicaQuantization
-from moe_fragment.train.preflight.dry_run import candidate_of, dry_run_report, recipe_forecast
-from moe_fragment.train.preflight.planner_inputs import job_from_recipe
+from moe_fragment.train.preflight.dry_run import dry_run_report, recipe_forecast
+from moe_fragment.train.preflight.planner_inputs import candidate_of, job_from_recipe
 from moe_fragment.train.preflight.requirements import estimate_requirements
 
 

@@ -1,0 +1,148 @@
+"""Chooses a plan for a user who will not read the ranking, as in `moe-fragment init`.
+
+The choice is narrower than that of `plan`. It uses every rank, never masks experts, keeps the clusters in lockstep, and
+gives up exact gradients only for a clear gain in speed.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+
+from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.cost_model.layout import stage_ranks
+from moe_fragment.planning.fleet import Fleet
+from moe_fragment.planning.job import Job
+from moe_fragment.planning.search.layouts import Layouts, padded_batches
+from moe_fragment.planning.search.planner import no_plan_message
+from moe_fragment.planning.search.result import PlanRow, make_row
+from moe_fragment.planning.search.search import Search
+from moe_fragment.planning.search.strategies import EVERY
+from moe_fragment.planning.search.variants import LEAST_ROUNDS
+from moe_fragment.planning.simulator import predict
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.strategies import ALL_REDUCE
+
+NEARLY_AS_FAST = 1.25
+NEGLIGIBLE_S = 600.0
+"""A plan is nearly as fast as another if it takes at most `NEARLY_AS_FAST` times as long, or this much longer."""
+_MIN_OUTER_STEPS = 20
+"""A sync interval above the shortest must leave this many outer steps, because outer momentum builds up over ten."""
+_EXACT_STRATEGIES = (ALL_REDUCE, "pipeline")
+_LOCAL_STEP_STRATEGIES = ("diloco", "streaming_diloco")
+_MAX_DOUBLINGS = 6
+
+
+class NoPlanError(ConfigError):
+    """No configuration fits the fleet's memory."""
+
+
+@dataclass(frozen=True)
+class Recommendation:
+    """The plans for a whole fleet, and the alternative of using only one cluster."""
+
+    rows: tuple[PlanRow, ...]
+    """Plans that use every rank, in order of preference."""
+    alone: PlanRow | None
+    """The fastest plan for one of several clusters, if any fits."""
+
+
+def recommend(job: Job, fleet: Fleet, *, object_store: bool = False) -> Recommendation:
+    """Return the preferred plans. Their batch sizes may exceed the job's, so that every rank has data.
+
+    Args:
+        object_store: whether the clusters communicate only through a bucket, which requires local steps.
+
+    Raises:
+        NoPlanError: nothing fits in memory.
+    """
+    for offload in (False, True):
+        search = _search(job, fleet, object_store=object_store, offload=offload)
+        rows = [_adjust(row, job) for row in search.rows()]
+        rows = sorted((row for row in rows if not row.too_full and not row.obstacles), key=_seconds_per_token)
+        together = [row for row in rows if len(row.clusters) == len(fleet.sites)]
+        if together:
+            alone = next((row for row in rows if len(row.clusters) < len(fleet.sites)), None)
+            return Recommendation(tuple(sorted(together, key=lambda row: _tier(row, together[0]))), alone)
+    raise NoPlanError(no_plan_message(job, fleet, search))
+
+
+def describe_missing_hardware(job: Job, fleet: Fleet, *, object_store: bool = False) -> str:
+    """Say how many ranks each cluster needs, for a job that does not fit `fleet`."""
+    for doublings in range(1, _MAX_DOUBLINGS + 1):
+        sites = tuple(replace(site, ranks=site.ranks * 2**doublings) for site in fleet.sites)
+        larger = replace(fleet, sites=sites)
+        search = _search(job, larger, object_store=object_store, offload=False)
+        if any(search.layouts.best(larger, start) for start in search.placements(larger)):
+            needed = " and ".join(f"{site.ranks} x {site.accelerator} in {site.name}" for site in sites)
+            return f"It fits on {needed}"
+    return "More ranks do not help: it needs accelerators with more memory"
+
+
+def is_exact(candidate: Candidate) -> bool:
+    """Return whether a configuration computes the gradients of single-process training, up to rounding."""
+    uses_replicas = candidate.exchange == "replicas" and any(candidate.pinned)
+    return candidate.strategy in _EXACT_STRATEGIES and not uses_replicas and not candidate.masked_steps
+
+
+def _search(job: Job, fleet: Fleet, *, object_store: bool, offload: bool) -> Search:
+    steps = (job.tokens or math.inf) / job.tokens_per_step
+
+    def is_allowed(candidate: Candidate) -> bool:
+        if len(candidate.batches) == 1:
+            return True
+        if len(candidate.batches) < len(fleet.sites) or candidate.masked_steps:
+            return False
+        if candidate.strategy in _EXACT_STRATEGIES:
+            return not object_store and candidate.codec in ("fp32", job.dtype)
+        if object_store and candidate.uses_remote_experts:
+            return False
+        longest_interval = max(min(EVERY), steps / _MIN_OUTER_STEPS)
+        return candidate.strategy in _LOCAL_STEP_STRATEGIES and candidate.every <= longest_interval
+
+    if object_store and steps < LEAST_ROUNDS * min(EVERY):
+        # The search would find no strategy for so short a run. `_adjust` shortens the sync interval instead.
+        job = job.model_copy(update={"tokens": float(LEAST_ROUNDS * min(EVERY) * job.tokens_per_step)})
+    return Search(job, fleet, "fastest", is_allowed, layouts=Layouts(job, offload=offload))
+
+
+def _adjust(row: PlanRow, job: Job) -> PlanRow:
+    """Give every rank data in every micro-batch, and adapt the sync interval to the resulting number of steps."""
+    candidate = row.candidate
+    if candidate.strategy == "pipeline":
+        slots = candidate.micro_batches * max(stage_ranks(site, candidate) for site in row.fleet.sites)
+        missing = max(0, slots - candidate.sequences)
+        candidate = replace(candidate, batches=(candidate.batches[0] + missing, *candidate.batches[1:]))
+    else:
+        candidate = replace(candidate, batches=tuple(max(1, batch) for batch in candidate.batches))
+        candidate = replace(candidate, batches=padded_batches(row.fleet, candidate))
+    if candidate.zero == 3:  # Otherwise all experts stay gathered, which the memory estimate omits.
+        candidate = replace(candidate, recompute=True)
+    job = job.model_copy(update={"batch": candidate.sequences})
+    if job.tokens is not None:
+        longest_interval = max(1, int(job.tokens / job.tokens_per_step / LEAST_ROUNDS))
+        if candidate.every > longest_interval:
+            candidate = replace(candidate, strategy="diloco", every=longest_interval, fragments=1, overlap=0)
+    prediction = row.prediction if candidate == row.candidate else predict(job, row.fleet, candidate)
+    return make_row(job, row.fleet, candidate, prediction)
+
+
+def _seconds_per_token(row: PlanRow) -> float:
+    return 1 / row.useful_tokens_per_s
+
+
+def _tier(row: PlanRow, fastest: PlanRow) -> int:
+    """Rank the plans that are nearly as fast as the fastest by their quality; lower is better.
+
+    Exact plans lead, and among them a pipeline is last, because any failure stops it. Next are plans that train every
+    expert on all clusters' tokens.
+    """
+    extra_s = (row.job.tokens or math.inf) * (_seconds_per_token(row) - _seconds_per_token(fastest))
+    is_close = (
+        _seconds_per_token(row) <= NEARLY_AS_FAST * _seconds_per_token(fastest) or extra_s <= NEGLIGIBLE_S
+    )
+    if not is_close:
+        return 3
+    if is_exact(row.candidate):
+        return 1 if row.candidate.strategy == "pipeline" else 0
+    return 3 if row.candidate.exchange == "replicas" else 2

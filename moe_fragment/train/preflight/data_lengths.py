@@ -1,0 +1,88 @@
+"""Describe a recipe's workload for the planner with the real lengths of its examples."""
+
+from __future__ import annotations
+
+import math
+from statistics import fmean
+
+from moe_fragment.data.lengths import LengthSample, sample_lengths
+from moe_fragment.data.tokenizer import recorded_revisions, run_tokenizer
+from moe_fragment.planning.job import Job
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.train.preflight.planner_inputs import job_from_recipe
+
+SAMPLED_ROWS = 2000
+_UNSEEN_MARGIN = 1.5
+"""The assumed length of the longest example, relative to the longest in a partial sample."""
+
+
+def read_sample(recipe: Recipe, rows: int = SAMPLED_ROWS) -> LengthSample:
+    """Sample the lengths of a recipe's data. Raises `ConfigError` if the data or the tokenizer is unusable."""
+    tokenizer = run_tokenizer(recipe.data, recorded_revisions(recipe, recipe.model))
+    return sample_lengths(recipe.data, tokenizer, rows)
+
+
+def find_sample(recipe: Recipe, rows: int = SAMPLED_ROWS) -> LengthSample | None:
+    """Like `read_sample`, but return None for data that is not on this host, or is known to fill every sequence."""
+    if all(domain.source == "builtin" or domain.streaming for domain in recipe.data.domains.values()):
+        return None
+    try:
+        return read_sample(recipe, rows)
+    except ConfigError:
+        return None
+
+
+def longest_example(sample: LengthSample) -> int:
+    """Estimate the token count of the longest example in the whole data."""
+    is_whole = sample.rows is not None and len(sample.lengths) >= round(sample.rows * sample.examples_per_row)
+    return math.ceil(max(sample.lengths) * (1 if is_whole else _UNSEEN_MARGIN))
+
+
+def mean_length(recipe: Recipe, sample: LengthSample) -> int:
+    """Return the mean number of input tokens per sequence. The last token of an example is not an input."""
+    limit = recipe.data.sequence_length
+    if recipe.data.packing or not sample.is_examples:
+        return limit
+    return max(1, round(fmean(min(length - 1, limit) for length in sample.lengths)))
+
+
+def training_sequences(recipe: Recipe, sample: LengthSample) -> float | None:
+    """Estimate the number of sequences in one epoch, or return None if the size of the data is unknown."""
+    if sample.rows is None:
+        return None
+    data = recipe.data
+    examples = sample.rows * sample.examples_per_row
+    if not all(domain.eval_files for domain in data.domains.values()):
+        examples *= 1 - data.eval_fraction
+    if not sample.is_examples:
+        return examples * fmean(sample.lengths) / data.sequence_length
+    if data.packing:
+        return examples * fmean(min(1, length / data.sequence_length) for length in sample.lengths)
+    return examples
+
+
+def with_lengths(job: Job, recipe: Recipe, sample: LengthSample | None) -> Job:
+    """Return the job of `recipe` with the sample's lengths, and the same number of steps."""
+    if sample is None or recipe.data.packing or not sample.is_examples:
+        return job
+    mean = mean_length(recipe, sample)
+    lengths = {
+        "mean_length": mean,
+        "max_length": min(job.sequence_length, longest_example(sample)),
+        "tokens": job.tokens and job.tokens / job.tokens_per_sequence * mean,
+    }
+    return job.model_copy(update=lengths)
+
+
+def sampled_job(recipe: Recipe, sample: LengthSample | None) -> Job:
+    """Return the job of `recipe` without tokenizing its data. The length of an epoch is estimated from `sample`."""
+    steps = recipe.train.steps
+    if recipe.train.epochs and sample is not None:
+        steps = math.ceil(
+            recipe.train.epochs * (training_sequences(recipe, sample) or 0) / recipe.train.batch
+        )
+    job = job_from_recipe(recipe.with_steps(steps or 1))
+    if not steps:
+        job = job.model_copy(update={"tokens": None})
+    return with_lengths(job, recipe, sample)

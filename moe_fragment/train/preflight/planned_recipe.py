@@ -1,0 +1,89 @@
+"""Apply the planner's recommendation to a recipe, for `init` and for the fixes that `launch` suggests."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import dataclass
+from typing import Any
+
+from moe_fragment.planning.fleet import Fleet
+from moe_fragment.planning.job import Job
+from moe_fragment.planning.search.recipe_writer import recipe_sections
+from moe_fragment.planning.search.recommend import NoPlanError, recommend
+from moe_fragment.planning.search.result import PlanRow
+from moe_fragment.planning.search.timeouts import raised_timeouts
+from moe_fragment.schema import ConfigError, parse_yaml
+from moe_fragment.settings.deepspeed_auto import written_config
+from moe_fragment.settings.recipe import Recipe, split_batch
+from moe_fragment.settings.spelling import to_standard
+from moe_fragment.train.model_builder import check_model
+
+PLANNED_SECTIONS = ("placement", "experts", "sync", "cross_cluster_pipeline", "deepspeed")
+
+
+@dataclass(frozen=True)
+class PlannedRecipe:
+    """A recipe with the recommended settings."""
+
+    fields: dict[str, Any]
+    """The whole recipe as it would be written, with its topology and DeepSpeed configuration inlined."""
+    row: PlanRow
+    alone: PlanRow | None
+    """The fastest plan for one of several clusters, if any fits."""
+
+
+def written_fields(recipe: Recipe) -> dict[str, Any]:
+    """Return the fields that the user has set, under their documented names."""
+    return to_standard(parse_yaml(recipe.dump()))
+
+
+def plan_recipe(recipe: Recipe, job: Job, fleet: Fleet) -> PlannedRecipe:
+    """Return `recipe` with the most preferred plan that its model and its other settings support.
+
+    Raises:
+        NoPlanError: no such plan fits in memory.
+    """
+    recommendation = recommend(job, fleet, object_store=recipe.object_store_path is not None)
+    errors = []
+    for row in recommendation.rows:
+        fields = _apply(recipe, row)
+        try:
+            planned = Recipe.from_dict(copy.deepcopy(fields), where=recipe.name)
+            if planned.chain is not None or planned.stages > 1:  # Not every model can be split into stages.
+                check_model(planned, planned.fleet())
+        except ConfigError as error:
+            errors.append(str(error))
+        else:
+            return PlannedRecipe(fields, row, recommendation.alone)
+    raise NoPlanError(f"no configuration that fits in memory can be used ({errors[0]})")
+
+
+def _apply(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
+    """Return the recipe's fields with those of the plan. Values that equal the defaults are left out."""
+    topology = recipe.fleet()
+    candidate = row.candidate
+    written = written_config(recipe.deepspeed, topology.names[0])
+    sections = to_standard(recipe_sections(row, topology, written))
+    if "bf16" in written:
+        sections["deepspeed"]["config"]["bf16"] = written["bf16"]  # keeps `auto`
+    if len(topology.names) == 1:
+        del sections["placement"], sections["sync"], sections["experts"]["exchange"]
+    elif not candidate.replicated and len(set(candidate.pinned)) == 1:
+        sections["placement"] = {"policy": "even"}
+    if not candidate.local_parallel or max(topology.sizes) == candidate.stages:
+        del sections["experts"]["expert_parallel"]
+    if "kernel" in recipe.experts.model_fields_set:
+        sections["experts"]["kernel"] = recipe.experts.kernel
+
+    fields = {name: value for name, value in written_fields(recipe).items() if name not in PLANNED_SECTIONS}
+    fields |= {name: sections[name] for name in PLANNED_SECTIONS if sections.get(name)}
+    fields.setdefault("model", {})["activation_checkpointing"] = candidate.recomputes(row.job)
+    train = fields["train"]
+    train["global_batch_size"] = candidate.sequences
+    train["gradient_accumulation_steps"] = candidate.micro_batches
+    is_default_split = candidate.batches == split_batch(candidate.sequences, topology.sizes)
+    if "shares" in train or not (is_default_split or candidate.strategy == "pipeline"):
+        train["shares"] = sections["train"]["shares"]
+    if timeouts := raised_timeouts(row, recipe.fabric):
+        fields["fabric"] = {**fields.get("fabric", {}), **timeouts}
+    return fields
