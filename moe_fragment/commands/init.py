@@ -3,23 +3,38 @@
 from __future__ import annotations
 
 import glob
+import json
 import os
 import re
 import shlex
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from string import Template
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
-from moe_fragment.commands import Json, print_json
+from moe_fragment.commands import Json, Overrides, print_json, print_warnings, shipped_or_file
+from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.shipped import RECIPE_FILE, home
 
 DEFAULT_MODEL = "ibm-granite/granite-3.1-1b-a400m-instruct"
 _DEFAULT_NAME = "first"
 _SAMPLE = "sample.jsonl"
+_FILES = (RECIPE_FILE, "deepspeed.json", "topology.yaml")
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The files that `init` has written, the recipe first, and what it reports about them."""
+
+    written: list[Path]
+    estimates: Mapping[str, Any] = field(default_factory=dict)
+    summary: Sequence[str] = ()
+    notes: Sequence[str] = ()
+    warnings: Sequence[str] = ()
+    needs_jobs: bool = False
 
 
 def init(
@@ -36,44 +51,96 @@ def init(
         str | None,
         typer.Option(
             metavar="HUB_NAME|DIR",
-            help="Pretrained MoE to fine-tune: a Hugging Face Hub name or a directory. If only --data is given, "
-            f"{DEFAULT_MODEL} is used. With neither option, a small model is trained from scratch.",
+            help="Pretrained MoE to fine-tune: a Hugging Face Hub name or a directory. "
+            f"Default: {DEFAULT_MODEL}.",
         ),
     ] = None,
     data: Annotated[
         str | None,
         typer.Option(
             metavar="FILE",
-            help="Fine-tuning data, such as JSONL, CSV or Parquet: a local file, directory or glob. If only "
-            "--model is given, bundled sample conversations are used.",
+            help="Fine-tuning data, such as JSONL, CSV or Parquet: a local file, directory or glob. "
+            "Default: bundled sample conversations.",
         ),
     ] = None,
+    cluster: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="[WHERE:]GPUS[:spot]",
+            help="A cluster to train on; repeat the option for each. WHERE is CLOUD:REGION, kubernetes[:CONTEXT], "
+            "ssh:HOST[,HOST] or slurm[:HOST], and defaults to this machine. GPUS is a total such as 8xH100, "
+            "4xL4:24GB for a GPU that the planner does not know, or cpu. Default: this machine's GPUs, or else two "
+            "CPU clusters.",
+        ),
+    ] = None,
+    topology: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE|NAME",
+            help="YAML file that describes the clusters and their links, instead of --cluster.",
+            autocompletion=shipped_or_file("topology"),
+        ),
+    ] = None,
+    bucket: Annotated[
+        str | None,
+        typer.Option(
+            metavar="URL",
+            help="Where to upload checkpoints, such as s3://my-bucket. Clusters in a cloud or on Kubernetes also "
+            "communicate through it.",
+        ),
+    ] = None,
+    overrides: Overrides = None,
 ) -> None:
-    """Write a commented recipe to start from.
+    """Write a recipe for your model, data and machines.
 
-    With --model or --data, the recipe fine-tunes a pretrained MoE with LoRA. Without them, it trains a small model from
-    scratch. topology.yaml and deepspeed.json are written next to it. No file is overwritten.
+    The recipe fine-tunes a pretrained MoE with LoRA. The planner chooses its settings from a sample of the data, and
+    predicts memory, time and cost. No weights are downloaded, and no file is overwritten. Without any option, the
+    recipe trains a small model from scratch.
 
     \b
-      moe-fragment init my-run --model Qwen/Qwen3-30B-A3B --data chats.jsonl
-      moe-fragment launch my-run
+      moe-fragment init tune --model Qwen/Qwen3-30B-A3B --data chats.jsonl
+      moe-fragment init tune --data chats.jsonl --bucket s3://mine \\
+        --cluster aws:us-west-2:8xH100:spot --cluster gcp:us-central1:4xA100
+      moe-fragment init tune --data chats.jsonl model.lora.r=64 train.epochs=1
     """
-    is_finetune = model is not None or data is not None
-    written = write_finetune(directory, model, data) if is_finetune else write_starter(directory)
+    if re.match(r"[a-z_]+(\.\w+)+=", str(directory)):
+        raise typer.BadParameter(f"name a directory before the override {directory}", param_hint="DIRECTORY")
+    if cluster or overrides or any(option is not None for option in (model, data, topology, bucket)):
+        outcome = write_finetune(
+            directory,
+            model,
+            data,
+            clusters=cluster or (),
+            topology=topology,
+            bucket=bucket,
+            overrides=overrides or (),
+        )
+    else:
+        outcome = Outcome(write_starter(directory))
     if as_json:
-        print_json({"recipe": written[0], "written": written})
-        return
-    for path in written:
+        messages = {"notes": outcome.notes, "warnings": outcome.warnings}
+        print_json(
+            {"recipe": outcome.written[0], "written": outcome.written, **outcome.estimates, **messages}
+        )
+    else:
+        _print_outcome(directory, outcome)
+    print_warnings(outcome.warnings)
+
+
+def _print_outcome(directory: Path, outcome: Outcome) -> None:
+    for path in outcome.written:
         print(f"wrote {path}")
-    if is_finetune and model is None:
-        print(f"no --model given: the recipe fine-tunes {DEFAULT_MODEL}")
-    if is_finetune and data is None:
-        print(f"no --data given: replace the conversations in {directory / _SAMPLE} with your own")
-    recipe = str(written[0] if directory == Path() else directory)
+    if outcome.summary:
+        print("", *outcome.summary, "", sep="\n")
+    for note in outcome.notes:
+        print(f"note: {note}")
+    recipe = str(outcome.written[0] if directory == Path() else directory)
     argument = shlex.quote(f"./{recipe}" if recipe.startswith("-") else recipe)
-    if is_finetune:
-        print(f"check: moe-fragment launch {argument} --dry-run")
-    print(f"next: moe-fragment launch {argument}")
+    print(f"check: moe-fragment launch {argument} --dry-run")
+    if outcome.needs_jobs:
+        print(f"next: moe-fragment jobs {argument} --submit")
+    else:
+        print(f"next: moe-fragment launch {argument}")
 
 
 def write_starter(directory: Path) -> list[Path]:
@@ -82,33 +149,70 @@ def write_starter(directory: Path) -> list[Path]:
     Raises:
         ConfigError: one of the files exists. Nothing is written.
     """
-    files = _read_templates("starter")
-    name = _yaml_string(_run_name(directory))
+    folder = home() / "recipes" / "starter"
+    files = {name: (folder / name).read_text(encoding="utf-8") for name in _FILES}
+    name = json.dumps(_run_name(directory))
     files[RECIPE_FILE] = files[RECIPE_FILE].replace(f"\nname: {_DEFAULT_NAME} ", f"\nname: {name} ")
     return _write_files(directory, files)
 
 
-def write_finetune(directory: Path, model: str | None, data: str | None) -> list[Path]:
-    """Write the configuration files for a LoRA fine-tuning run to `directory`.
+def write_finetune(
+    directory: Path,
+    model: str | None,
+    data: str | None,
+    *,
+    clusters: Sequence[str] = (),
+    topology: Path | None = None,
+    bucket: str | None = None,
+    overrides: Sequence[str] = (),
+) -> Outcome:
+    """Plan a fine-tuning run, and write its files to `directory`. The arguments are the options of `init`.
 
-    Returns the paths of the new files, starting with the training recipe. The recipe contains absolute paths, so it can
-    be launched from any working directory.
-
-    `model` defaults to `DEFAULT_MODEL`. Only its `config.json` is read. `data` defaults to bundled sample
-    conversations.
+    The paths of the model and the data are absolute, so the recipe can be launched from any working directory.
 
     Raises:
-        ConfigError: the data is missing, the model is not an MoE, or an output file already exists. Nothing is written.
+        ConfigError: an input is invalid, the model does not fit, or an output file exists. Nothing is written.
     """
-    files = _read_templates("starter/lora")
-    if data is None:
-        files[_SAMPLE] = (home() / "recipes" / "data" / "helpdesk.jsonl").read_text(encoding="utf-8")
-    files[RECIPE_FILE] = Template(files[RECIPE_FILE]).substitute(
-        name=_yaml_string(_run_name(directory)),
-        data=_yaml_string(str((directory / _SAMPLE).resolve()) if data is None else _resolve_data(data)),
-        model=_yaml_string(DEFAULT_MODEL if model is None else _resolve_model(model)),
+    _check_free(directory, _FILES)
+    bundled = home() / "recipes" / "data" / "helpdesk.jsonl"
+    data_path = str(bundled) if data is None else _resolve_data(data)
+    pretrained = DEFAULT_MODEL if model is None else _resolve_model(model)
+    if sys.stderr.isatty():
+        print("sampling the data and planning...", file=sys.stderr)
+    with heavy_imports():
+        from moe_fragment.starter.finetune import Request, propose
+        from moe_fragment.starter.hardware import find_hardware
+        from moe_fragment.starter.recipe_text import recipe_files
+        from moe_fragment.starter.summary import estimates, summary_lines, summary_notes, summary_warnings
+
+    hardware = find_hardware(topology, clusters)
+    request = Request(
+        name=_run_name(directory),
+        model=pretrained,
+        data=data_path,
+        is_placeholder_data=data is None,
+        hardware=hardware,
+        bucket=bucket,
+        overrides=overrides,
     )
-    return _write_files(directory, files)
+    proposal = propose(request)
+    notes = [*summary_notes(proposal), *hardware.notes]
+    if model is None:
+        notes.append(f"no --model given: the recipe fine-tunes {DEFAULT_MODEL}")
+    if data is None:
+        notes.append(f"no --data given: replace the conversations in {directory / _SAMPLE} with your own")
+        files = recipe_files(request, proposal, str((directory / _SAMPLE).resolve()))
+        files[_SAMPLE] = bundled.read_text(encoding="utf-8")
+    else:
+        files = recipe_files(request, proposal)
+    return Outcome(
+        written=_write_files(directory, files),
+        estimates=estimates(proposal),
+        summary=list(summary_lines(proposal)),
+        notes=notes,
+        warnings=list(summary_warnings(proposal)),
+        needs_jobs=any(cluster.is_on_platform for cluster in hardware.topology.clusters),
+    )
 
 
 def _resolve_data(data: str) -> str:
@@ -136,36 +240,24 @@ def _resolve_model(model: str) -> str:
     return pretrained
 
 
-def _read_templates(folder: str) -> dict[str, str]:
-    recipes = home() / "recipes"
-    paths = (
-        recipes / folder / RECIPE_FILE,
-        recipes / folder / "deepspeed.json",
-        recipes / "starter" / "topology.yaml",
-    )
-    return {path.name: path.read_text(encoding="utf-8") for path in paths}
-
-
 def _run_name(directory: Path) -> str:
     return re.sub(r"[^A-Za-z0-9_.-]", "", directory.name).lstrip("_.-") or _DEFAULT_NAME
 
 
-def _yaml_string(text: str) -> str:
-    """Quote `text` on one line, so that YAML never reads it as a number, a comment or a mapping."""
-    import yaml
-
-    return yaml.safe_dump(text, default_style='"', allow_unicode=True, width=sys.maxsize).rstrip("\n")
-
-
-def _write_files(directory: Path, files: Mapping[str, str]) -> list[Path]:
+def _check_free(directory: Path, names: Iterable[str]) -> None:
     from moe_fragment.schema import ConfigError
 
     if directory.exists() and not directory.is_dir():
         raise ConfigError(f"{directory}: is a file; name a directory for the recipe")
-    targets = [directory / name for name in files]
-    for target in targets:
+    for name in names:
+        target = directory / name
         if os.path.lexists(target):
             raise ConfigError(f"{target}: exists already, and is not overwritten; name another directory")
+
+
+def _write_files(directory: Path, files: Mapping[str, str]) -> list[Path]:
+    _check_free(directory, files)
+    targets = [directory / name for name in files]
     directory.mkdir(parents=True, exist_ok=True)
     for target in targets:
         with target.open("x", encoding="utf-8") as file:

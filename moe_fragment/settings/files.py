@@ -21,6 +21,12 @@ def read_recipe(file: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         ConfigError: a file is missing or invalid; the message names that file.
     """
     data = {str(key): value for key, value in load_yaml(file).items()}
+    apply_overrides(data, file, overrides)
+    return data
+
+
+def apply_overrides(data: dict[str, Any], file: Path, overrides: Sequence[str]) -> None:
+    """Like `read_recipe`, but in place, for `data` that stands for the contents of `file`."""
     loaded = inline_files(data, file)
     for override in overrides:
         apply_override(data, override)
@@ -35,7 +41,6 @@ def read_recipe(file: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         if any(holder[key] is config for holder, key in _deepspeed_entries(data)):
             changed = "" if config == load_deepspeed_config(path) else " (with overrides)"
             check_deepspeed_config(config, f"{path}{changed}")
-    return data
 
 
 def inline_files(

@@ -159,7 +159,10 @@ def test_init_refuses_bad_input_and_writes_nothing(run: Run, option: str, messag
 @pytest.mark.parametrize("zero", ["{stage: 0}", "{stage: 2, offload_optimizer: {device: cpu}}"])
 def test_checkpoint_estimate_counts_only_adapters(run: Run, zero: str) -> None:
     run(*INIT)
-    recipe = Recipe.load("run", [f"deepspeed.config.zero_optimization={zero}", "sync.strategy=diloco"])
+    recipe = Recipe.load(
+        "run",
+        [f"deepspeed.config.zero_optimization={zero}", "sync.strategy=diloco", "placement={}", "experts={}"],
+    )
     assert (
         estimate_requirements(recipe, ["beta"])["beta"]["checkpoint"]
         == 20 * LORA_TRUNK + 12 * 2 * LORA_EXPERT
@@ -195,7 +198,7 @@ def test_multimodal_configs_count_the_text_model(run: Run) -> None:
 def test_plan_write_keeps_model_and_data_and_enables_checkpoints(
     run: Run, overrides: tuple[str, ...]
 ) -> None:
-    run(*INIT)
+    run(*INIT, "model.activation_checkpointing=true")
     run(
         "plan",
         "run",

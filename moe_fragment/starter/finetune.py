@@ -1,0 +1,234 @@
+"""Decides the fields of a fine-tuning recipe: defaults first, then the data's needs, then the planner's choice.
+
+The user's overrides are applied after each of these, so they both inform and win over what follows.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from moe_fragment.data.lengths import LengthSample
+from moe_fragment.planning.fleet import Fleet
+from moe_fragment.planning.search.recommend import NoPlanError, describe_missing_hardware
+from moe_fragment.planning.search.result import PlanRow
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.files import apply_overrides
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.spelling import standard_path
+from moe_fragment.shipped import RECIPE_FILE
+from moe_fragment.starter.hardware import Hardware
+from moe_fragment.starter.workload import choose_batch, choose_epochs, sequence_lengths
+from moe_fragment.topology import Topology
+from moe_fragment.train.model_builder import configuration_of
+from moe_fragment.train.preflight.data_lengths import read_sample, sampled_job
+from moe_fragment.train.preflight.planned_recipe import PLANNED_SECTIONS, plan_recipe, written_fields
+from moe_fragment.train.preflight.planner_inputs import fleet_from_recipe
+from moe_fragment.train.preflight.review import predict_recipe, review_recipe
+
+_DEFAULT_LENGTH = 1024
+_LORA_LEARNING_RATE = 2e-4
+_FULL_LEARNING_RATE = 1e-5
+_WARMUP_FRACTION = 0.03
+_EVALUATIONS = 10
+_MIN_EVAL_STEPS = 50
+_LOCAL_MEMORY_FRACTION = 0.6
+"""The part of this machine's memory that CPU ranks may plan to fill with tensors."""
+_REMOTE_CPU_BYTES = 32e9
+
+
+@dataclass(frozen=True, kw_only=True)
+class Request:
+    """What the user has asked `init` for."""
+
+    name: str
+    model: str
+    data: str
+    is_placeholder_data: bool
+    """Whether the user is expected to replace the data, whose lengths then say nothing."""
+    hardware: Hardware
+    bucket: str | None
+    overrides: Sequence[str]
+
+    def sets(self, *paths: str) -> bool:
+        """Return whether an override sets one of these fields or sections, or a part of one."""
+        given = [standard_path(override.partition("=")[0]) for override in self.overrides]
+        return any(f"{field}.".startswith(f"{path}.") for field in given for path in paths)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Proposal:
+    """A recipe, with the sample and the prediction behind it. Both are None if it could not be planned."""
+
+    recipe: Recipe
+    sample: LengthSample | None = None
+    row: PlanRow | None = None
+    alone: PlanRow | None = None
+    unknown_speeds: Sequence[str] = ()
+    warnings: Sequence[str] = ()
+
+
+def propose(request: Request) -> Proposal:
+    """Return a recipe for the request, without downloading weights or writing a file.
+
+    Without named hardware, a recipe that cannot be planned is returned with general defaults and a warning, because it
+    may be meant for other machines.
+
+    Raises:
+        ConfigError: an input is invalid, or the model does not fit the named hardware.
+    """
+    if request.sets("topology"):
+        raise ConfigError("topology: cannot be overridden here; use --topology or --cluster")
+    recipe = _build(_default_fields(request), request)
+    if recipe.model.lora is None:
+        recipe = _update(recipe, request, "train", learning_rate=_FULL_LEARNING_RATE)
+    try:
+        return _plan(recipe, request)
+    except ConfigError as error:
+        if request.hardware.is_given:
+            raise
+        return Proposal(
+            recipe=recipe, warnings=[f"the recipe has general defaults instead of a plan: {error}"]
+        )
+
+
+def _default_fields(request: Request) -> dict[str, Any]:
+    topology = request.hardware.topology
+    fields: dict[str, Any] = {
+        "name": request.name,
+        "topology": topology.to_dict(),
+        "deepspeed": {
+            "config": {
+                "bf16": {"enabled": "auto"},
+                "data_types": {"grad_accum_dtype": "fp32"},
+                "zero_optimization": {"stage": 1},
+            }
+        },
+        "model": {
+            "pretrained": request.model,
+            "lora": {"r": 16, "lora_alpha": 32},
+            "activation_checkpointing": True,
+        },
+        "data": {
+            "domains": {"train": {"source": "files", "files": request.data}},
+            "sequence_length": _DEFAULT_LENGTH,
+        },
+        "train": {
+            "epochs": 3,
+            "global_batch_size": max(8, sum(topology.sizes)),
+            "gradient_accumulation_steps": 1,
+            "learning_rate": _LORA_LEARNING_RATE,
+            "warmup_steps": 5,
+            "weight_decay": 0,
+        },
+    }
+    if request.bucket is not None:
+        fields["train"]["remote_storage"] = request.bucket
+    if topology.coordinator is None and any(cluster.is_on_platform for cluster in topology.clusters):
+        if request.bucket is None:
+            raise ConfigError(
+                "--bucket: required for clusters in a cloud or on Kubernetes, which find each other and keep their "
+                "checkpoints there; give a URL such as s3://my-bucket"
+            )
+        # No run is named like this folder, so it never overlaps with a run's checkpoints.
+        fields["fabric"] = {"object_store": f"{request.bucket.rstrip('/')}/_messages"}
+    if len(topology.names) > 1 and ("fabric" in fields or request.sets("fabric.object_store")):
+        fields["sync"] = {"strategy": "diloco"}
+        fields["experts"] = {"exchange": "replicas"}
+    return fields
+
+
+def _build(fields: dict[str, Any], request: Request) -> Recipe:
+    fields = copy.deepcopy(fields)
+    apply_overrides(fields, Path(RECIPE_FILE), request.overrides)
+    return Recipe.from_dict(fields, where=request.name)
+
+
+def _update(recipe: Recipe, request: Request, section: str, **values: Any) -> Recipe:
+    fields = written_fields(recipe)
+    fields[section] |= values
+    return _build(fields, request)
+
+
+def _plan(recipe: Recipe, request: Request) -> Proposal:
+    text_config = configuration_of(recipe).get_text_config(decoder=True)
+    sample = read_sample(recipe)
+    lengths = sequence_lengths(sample, getattr(text_config, "max_position_embeddings", None))
+    if request.is_placeholder_data or request.sets("data.sequence_length"):
+        lengths = [recipe.data.sequence_length]
+    for length in lengths:
+        recipe = _update(recipe, request, "data", sequence_length=length)
+        recipe = _update(recipe, request, "train", epochs=choose_epochs(recipe, sample))
+        recipe = _update(recipe, request, "train", global_batch_size=choose_batch(recipe, sample))
+        # Memory must suffice for any example that the sequence length admits.
+        job = sampled_job(recipe, sample).model_copy(update={"max_length": None})
+        fleet, unknown_speeds = fleet_from_recipe(recipe, job)
+        fleet = _limit_cpu_memory(fleet, recipe.fleet())
+        alone = None
+        if not request.sets(*PLANNED_SECTIONS):
+            try:
+                planned = plan_recipe(recipe, job, fleet)
+            except NoPlanError as error:
+                failure = str(error)
+                continue
+            recipe = _build(planned.fields, request)
+            alone = planned.alone
+        row = predict_recipe(recipe, job, fleet)
+        recipe = _update(recipe, request, "train", **_schedule(recipe, row))
+        review = review_recipe(recipe, job) if request.overrides else None
+        if review and review.is_fatal:
+            raise ConfigError(review.message)
+        warnings = [review.message] if review and review.problems else []
+        return Proposal(
+            recipe=recipe,
+            sample=sample,
+            row=row,
+            alone=alone,
+            unknown_speeds=unknown_speeds,
+            warnings=warnings,
+        )
+    if not recipe.fleet().has_accelerators:
+        raise ConfigError(f"{failure}. Name GPUs with --cluster or --topology")
+    needed = describe_missing_hardware(job, fleet, object_store=recipe.object_store_path is not None)
+    raise ConfigError(f"{failure}. {needed}")
+
+
+def _limit_cpu_memory(fleet: Fleet, topology: Topology) -> Fleet:
+    """Bound the memory of CPU ranks, which the planner would otherwise take for unlimited."""
+    local_ranks = sum(cluster.size for cluster in topology.clusters if cluster.is_local)
+    local_bytes = _LOCAL_MEMORY_FRACTION * psutil.virtual_memory().total / max(1, local_ranks)
+    sites = list(fleet.sites)
+    for index, cluster in enumerate(topology.clusters):
+        if cluster.accelerator == "cpu" and cluster.memory_bytes is None:
+            sites[index] = replace(
+                sites[index], memory_bytes=local_bytes if cluster.is_local else _REMOTE_CPU_BYTES
+            )
+    return replace(fleet, sites=tuple(sites))
+
+
+def count_steps(recipe: Recipe, row: PlanRow) -> int | None:
+    """Estimate the number of steps of a run, or return None if the size of its data is unknown."""
+    if recipe.train.steps or row.job.tokens is None:
+        return recipe.train.steps or None
+    return math.ceil(row.job.tokens / row.tokens_per_step)
+
+
+def _schedule(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
+    """Return the `train` fields that depend on the length of the run."""
+    steps = count_steps(recipe, row)
+    if steps is None:
+        return {}
+    fields: dict[str, Any] = {"warmup_steps": math.ceil(_WARMUP_FRACTION * steps)}
+    # Evaluation sends tokens to pinned experts, which takes minutes through a bucket.
+    if steps > _MIN_EVAL_STEPS and not (recipe.object_store_path and any(row.candidate.pinned)):
+        fields["eval_every"] = max(_MIN_EVAL_STEPS, steps // _EVALUATIONS)
+    saves_by_default = recipe.train.checkpoint_every is None
+    if row.fleet.interruptions_per_hour and saves_by_default and row.checkpoint_interval_s:
+        fields["checkpoint_interval"] = f"{row.checkpoint_interval_s:.0f} s"
+    return fields

@@ -1,0 +1,137 @@
+"""Formats a proposed recipe as files, with a one-line reason beside each value."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
+
+import yaml
+
+from moe_fragment.schema import dump_yaml
+from moe_fragment.settings.spelling import standard_path
+from moe_fragment.shipped import RECIPE_FILE
+from moe_fragment.starter.finetune import Proposal, Request
+from moe_fragment.starter.workload import truncated_fraction
+from moe_fragment.train.preflight.planned_recipe import written_fields
+
+_HEADING = (
+    "# Written by `moe-fragment init`. After a change, check it with `moe-fragment launch --dry-run`.\n"
+)
+_ORDER = (
+    "name",
+    "topology",
+    "deepspeed",
+    "model",
+    "data",
+    "placement",
+    "experts",
+    "sync",
+    "cross_cluster_pipeline",
+)
+_REASONS = {
+    "name": "results go to runs/NAME; the same name resumes the run",
+    "topology": "the clusters and their links",
+    "model.pretrained": "the base model, which each cluster loads itself",
+    "model.lora.r": "adapts attention and experts; a higher rank learns more and sends more",
+    "model.lora.lora_alpha": "scales the adapters by lora_alpha / r",
+    "model.activation_checkpointing=True": "saves memory for one more forward pass",
+    "model.activation_checkpointing=False": "the activations fit, so they are not recomputed",
+    "data.domains.train.source": "the format of the rows is detected",
+    "data.domains.train.files": "the last 5% is held out, unless you add eval_files",
+    "data.sequence_length": "tokens; longer examples are truncated",
+    "placement.policy=replicated": "every cluster has room for all experts",
+    "placement.policy=even": "each expert is trained on one cluster, so its gradients stay there",
+    "placement.policy=manual": "the experts are divided by the clusters' speed or memory",
+    "placement.table": "an expert on only one cluster needs no sync",
+    "experts.exchange=local": "no tokens cross a link; only right with replicated experts",
+    "experts.exchange=tokens": "exact: tokens are sent to their experts' clusters",
+    "experts.exchange=weights": "exact: fetching remote experts is faster than sending tokens",
+    "experts.exchange=replicas": "not exact: frozen copies of remote experts replace token traffic",
+    "experts.interleave": "parts of a micro-batch; one computes while another is sent",
+    "experts.expert_parallel": "each GPU holds only a part of its cluster's experts",
+    "sync.strategy=allreduce": "averages gradients in every step; syncing less often gains little",
+    "sync.strategy": "not exact: local steps, because a sync in every step would be too slow",
+    "sync.every": "steps between syncs; more wait less, but raise the loss",
+    "sync.fragments": "parts of the model, which are synced in turn",
+    "sync.overlap": "training steps that hide the transfer of a part",
+    "sync.codec": "compresses the updates",
+    "cross_cluster_pipeline.layers": "exact: each cluster holds only some layers",
+    "cross_cluster_pipeline.rows": "activations cross the link unchanged",
+    "cross_cluster_pipeline.cover": "further micro-batches in flight hide the latency",
+    "fabric.object_store": "clusters communicate through the bucket, so no port is opened",
+    **{
+        f"fabric.{name}_timeout": "the default is too short for the predicted waits"
+        for name in ("exchange", "quorum", "join", "load")
+    },
+    "train.epochs=1": "one pass suffices for a large dataset",
+    "train.epochs": "a small dataset needs several passes",
+    "train.global_batch_size": "sequences per step: data for every rank, yet enough steps",
+    "train.shares": "sequences per cluster, so that all finish a step together",
+    "train.gradient_accumulation_steps=1": "one micro-batch per step; more need less memory",
+    "train.gradient_accumulation_steps": "smaller micro-batches fit in memory and fill a pipeline",
+    "train.learning_rate": "usual: 2e-4 with LoRA, 1e-5 without; decays along a cosine",
+    "train.warmup_steps": "the learning rate rises during the first few percent of the run",
+    "train.weight_decay": "a fine-tune is too short to need it",
+    "train.eval_every": "steps; the run also evaluates at its end",
+    "train.checkpoint_interval": "limits the work that a preemption costs",
+    "train.remote_storage": "checkpoints outlive the machines",
+}
+"""The reason for a field, or for one value of it."""
+
+
+def recipe_files(request: Request, proposal: Proposal, data_path: str | None = None) -> dict[str, str]:
+    """Return the text of each file by name, the recipe first. `data_path` replaces the path of the request's data."""
+    fields = written_fields(proposal.recipe)
+    files = {"deepspeed.json": json.dumps(fields["deepspeed"]["config"], indent=2) + "\n"}
+    files["topology.yaml"] = request.hardware.text
+    fields["topology"] = "topology.yaml"
+    fields["deepspeed"]["config"] = "deepspeed.json"
+    if len(fields["deepspeed"]) == 1:
+        fields["deepspeed"] = "deepspeed.json"
+    if data_path is not None and not request.sets("data.domains"):
+        fields["data"]["domains"]["train"]["files"] = data_path
+    reasons = {standard_path(path): text for path, text in _REASONS.items()} | _specific_reasons(proposal)
+
+    def find_reason(path: str, value: Any) -> str:
+        reason = reasons.get(f"{path}={value}") or reasons.get(path, "")
+        return "as you asked" if reason and request.sets(path) else reason
+
+    ordered = {name: fields[name] for name in _ORDER if name in fields} | fields
+    return {RECIPE_FILE: _HEADING + "\n".join(_lines(ordered, find_reason)) + "\n", **files}
+
+
+def _specific_reasons(proposal: Proposal) -> dict[str, str]:
+    recipe = proposal.recipe
+    zero = recipe.deepspeed_config(recipe.fleet().names[0])["zero_optimization"]["stage"]
+    stages = f" and {recipe.stages} pipeline stages" if recipe.stages > 1 else ""
+    reasons = {"deepspeed": f"ZeRO-{zero}{stages} inside each cluster, in bf16 if all support it"}
+    sample = proposal.sample
+    if sample is not None and not sample.is_examples:
+        reasons["data.sequence_length"] = "tokens; plain text fills every sequence"
+    elif sample is not None and not truncated_fraction(sample, recipe.data.sequence_length):
+        reasons["data.sequence_length"] = f"tokens; the longest sampled example has {max(sample.lengths):,}"
+    return reasons
+
+
+def _lines(
+    fields: Mapping[str, Any], find_reason: Callable[[str, Any], str], parents: tuple[str, ...] = ()
+) -> Iterator[str]:
+    for key, value in fields.items():
+        path = (*parents, str(key))
+        start = f"{'  ' * len(parents)}{_yaml_value(key)}:"
+        reason = find_reason(".".join(path), value)
+        if isinstance(value, dict) and value and not reason:
+            yield start if parents else f"\n{start}"
+            yield from _lines(value, find_reason, path)
+        else:
+            yield f"{start} {_yaml_value(value)} # {reason or 'as you asked'}"
+
+
+def _yaml_value(value: Any) -> str:
+    """Format a value on one line, so that text is never read as a number, a comment or a mapping."""
+    if isinstance(value, str) and not re.fullmatch(r"[\w./ -]+", value, re.ASCII):
+        return yaml.safe_dump(value, default_style='"', allow_unicode=True, width=sys.maxsize).rstrip("\n")
+    return dump_yaml(value, one_line=True)

@@ -1,0 +1,129 @@
+"""The recipe that `init` plans fits its machines, feeds every GPU, and needs no edit."""
+
+import json
+import math
+from pathlib import Path
+
+import pytest
+
+from moe_fragment.planning import plan
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.train.preflight.data_lengths import read_sample, sampled_job
+from moe_fragment.train.preflight.planner_inputs import fleet_from_recipe
+from moe_fragment.train.preflight.review import predict_recipe
+from tests.starter.workspace import BUCKET, FLEETS, GPT_OSS, GRANITE, QWEN, TINY, write_chats
+
+INIT = ("init", "tune", "--data=chats.jsonl", "--model")
+CASES = [
+    pytest.param(model, fleet, marks=() if (model, fleet) == (QWEN, "two-clouds") else pytest.mark.slow)
+    for model in (GRANITE, QWEN, GPT_OSS)
+    for fleet in FLEETS
+    if (model, fleet) != (GPT_OSS, "rtx-4090")
+]
+
+
+@pytest.mark.parametrize("epochs", [3, pytest.param(500, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(("model", "fleet"), CASES)
+def test_recipe_needs_no_edit(run, model, fleet, epochs):
+    overrides = () if epochs == 3 else (f"train.epochs={epochs}",)
+    written = json.loads(run(*INIT, model, *FLEETS[fleet], *overrides, "--json").out)
+    assert written["time_s"] > 0
+    assert written["cost_usd"] > 0
+    lines = [line for line in Path("tune/recipe.yaml").read_text().splitlines()[1:] if line]
+    fields = [line for line in lines if not line.endswith(":")]
+    assert len(fields) <= 30
+    assert all(" # " in line for line in fields)
+    assert sum("as you asked" in line for line in fields) == len(overrides)
+
+    recipe = Recipe.load("tune")
+    report = json.loads(run("launch", "tune", "--dry-run", "--json").out)
+    assert report["overrides"] == []
+    assert written["steps"] == pytest.approx(report["steps"], rel=0.05, abs=1)
+    for cluster in report["clusters"]:
+        assert cluster["memory_bytes"] <= 0.9 * cluster["has_bytes"]
+        assert cluster["sequences"] >= cluster["ranks"] // recipe.stages * recipe.train.accumulation
+    assert not any("masks" in note for note in report["notes"])
+    assert "add:" not in run("jobs", "tune").err
+
+
+@pytest.mark.slow
+def test_missing_hardware_is_named_and_suffices(run):
+    message = run(*INIT, GPT_OSS, *FLEETS["rtx-4090"], code=2).err
+    assert "It fits on 8 x RTX-4090 in east and 8 x RTX-4090 in west" in message
+    assert not Path("tune").exists()
+    topology = Path("rtx.yaml")
+    topology.write_text(topology.read_text().replace('"processes": 2', '"processes": 8'))
+    run(*INIT, GPT_OSS, *FLEETS["rtx-4090"])
+
+
+@pytest.mark.slow
+def test_recipe_for_a_slow_link_is_nearly_as_fast_as_the_best_plan(run):
+    run(*INIT, QWEN, "--topology=distant.yaml", "train.epochs=5000")
+    recipe = Recipe.load("tune")
+    job = sampled_job(recipe, read_sample(recipe))
+    fleet, _ = fleet_from_recipe(recipe, job)
+    best = plan(job, fleet, together=True).best
+    assert predict_recipe(recipe, job, fleet).useful_tokens_per_s > best.useful_tokens_per_s / 1.25
+
+
+def test_exact_mode_is_preferred_and_a_better_single_cluster_is_named(run):
+    out = run(*INIT, TINY, "--topology=distant.yaml").out
+    assert "(exact)" in out
+    assert "cluster east alone would reach the same loss" in out
+    assert out.endswith("next: moe-fragment jobs tune --submit\n")
+
+
+def test_short_run_through_a_bucket_syncs_several_times(run):
+    run(*INIT, TINY, *FLEETS["two-clouds"], "train.steps=8")
+    recipe = Recipe.load("tune")
+    assert (recipe.sync.strategy, recipe.sync.every) == ("diloco", 2)
+    assert recipe.remote_storage_path == "s3://mine/tune"
+
+
+def test_cloud_needs_a_bucket(run):
+    assert "--bucket: required" in run(*INIT, TINY, "--cluster=aws:us-west-2:8xH100", code=2).err
+
+
+@pytest.mark.parametrize("devices", ["2xL4:24GB", "2xV100", "cpu"])
+def test_no_time_is_printed_for_unknown_speeds(run, devices):
+    assert "time    not predicted" in run(*INIT, TINY, f"--cluster=aws:us-west-2:{devices}", BUCKET).out
+    report = json.loads(run("launch", "tune", "--dry-run", "--json").out)
+    assert report["step_s"] is None
+    assert report["clusters"][0]["memory_bytes"] > 0
+
+
+@pytest.mark.parametrize(("longest", "length"), [(20, 128), (800, 1024), (3000, 2048)])
+def test_sequence_length_follows_the_data_up_to_the_context(run, longest, length):
+    write_chats(Path("chats.jsonl"), rows=40, longest=longest)
+    warnings = run(*INIT, TINY, "--cluster=H100").err
+    assert Recipe.load("tune").data.sequence_length == length
+    assert ("are truncated" in warnings) == (longest > length)
+
+
+def test_plain_text_gives_enough_sequences(run):
+    Path("chats.jsonl").write_text(
+        "".join(json.dumps({"text": f"{n} words " * 20}) + "\n" for n in range(100))
+    )
+    steps = json.loads(run(*INIT, TINY, "--json").out)["steps"]
+    assert steps >= math.floor(3 * 60 / 8)
+    assert json.loads(run("launch", "tune", "--dry-run", "--json").out)["steps"] == pytest.approx(
+        steps, rel=0.1
+    )
+
+
+def test_overrides_inform_the_plan_and_win(run):
+    run(*INIT, TINY, "--cluster=2xH100", "model.lora=null", "train.batch=6", "data.sequence_length=900")
+    recipe = Recipe.load("tune")
+    assert recipe.model.lora is None
+    assert (recipe.train.learning_rate, recipe.train.batch, recipe.data.sequence_length) == (1e-5, 6, 900)
+
+
+def test_overridden_placement_does_not_mask_experts(run):
+    run(*INIT, TINY, "placement.policy=even")
+    assert Recipe.load("tune").experts.exchange == "tokens"
+
+
+def test_unreadable_data_is_refused_only_for_named_hardware(run):
+    Path("chats.jsonl").write_text('{"left": 1, "right": 2}\n')
+    assert "left" in run(*INIT, TINY, "--cluster=H100", code=2).err
+    assert "general defaults instead of a plan" in run(*INIT, TINY).err
