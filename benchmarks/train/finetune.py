@@ -31,7 +31,7 @@ COLUMNS = {
 }
 
 
-def reference_model(recipe: Recipe) -> Any:
+def reference_model(recipe: Recipe, trainable_tokens: list[int] | None = None) -> Any:
     """Load the recipe's model in plain transformers and peft, with the initial LoRA factors of the run."""
     import peft
     from transformers import AutoModelForCausalLM
@@ -47,7 +47,12 @@ def reference_model(recipe: Recipe) -> Any:
         state |= adapter.to_peft(
             *(adapters.initial_factor(name, config.seed) for name in (adapter.a, adapter.b))
         )
+    if trainable_tokens:
+        adapters.peft_config.trainable_token_indices = dict.fromkeys(
+            ("embed_tokens", "lm_head"), trainable_tokens
+        )
     model = peft.get_peft_model(model, adapters.peft_config)
+    state = peft.get_peft_model_state_dict(model, save_embedding_layers=False) | state
     assert not peft.set_peft_model_state_dict(model, state).unexpected_keys
     return model
 

@@ -43,6 +43,7 @@ from moe_fragment.run_directory import (
 )
 from moe_fragment.run_directory import checkpoint_path as checkpoint_path
 from moe_fragment.schema import explain
+from moe_fragment.settings.model import LoraLayout
 
 
 @dataclass(frozen=True)
@@ -65,6 +66,8 @@ class BaseRecord:
     """Patterns that select the frozen parameters (`model.freeze`)."""
     legacy_layout: bool = False
     """Whether the run was started with moe_fragment 0.1 and therefore keeps that release's parameter layout."""
+    lora_layout: LoraLayout = field(default=LoraLayout(maps_expert_targets=False))
+    """The default describes the runs of releases that did not record a layout."""
 
     @property
     def is_required(self) -> bool:

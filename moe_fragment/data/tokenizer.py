@@ -11,11 +11,13 @@ import hashlib
 import json
 import shutil
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
+from transformers.models.auto.tokenization_auto import get_tokenizer_config
 
 from moe_fragment.run_directory import (
     latest_manifest,
@@ -30,9 +32,15 @@ _SAMPLE = "The quick brown fox, 1 2 3."
 
 
 def load_tokenizer(
-    name: str = BYTES, *, field: str = "data.tokenizer", revision: str | None = None
+    name: str = BYTES,
+    *,
+    field: str = "data.tokenizer",
+    revision: str | None = None,
+    trust_remote_code: bool = False,
 ) -> PreTrainedTokenizerBase:
     """Load the built-in `bytes` tokenizer, or an `AutoTokenizer` from a directory or hub name.
+
+    Python code in that directory or repository runs only with `trust_remote_code`.
 
     Raises:
         ConfigError: it cannot be loaded, has no vocabulary, or has no end-of-text token to put between documents.
@@ -40,13 +48,19 @@ def load_tokenizer(
     if name == BYTES:
         return byte_tokenizer()
     try:
-        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(name, revision=revision)
+        tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
+            name, revision=revision, trust_remote_code=trust_remote_code
+        )
     except Exception as error:  # A damaged file can raise any exception type.
+        if not trust_remote_code:
+            _refuse_custom_code(name, revision, field)
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
         raise ConfigError(f"{field}: {name!r} cannot be loaded ({reason})") from None
     # Given only config.json, transformers builds the family's tokenizer with little more than its special tokens.
     ordinary = tokenizer.get_vocab().keys() - set(tokenizer.all_special_tokens)
     if len(ordinary) < 2:
+        if not trust_remote_code:
+            _refuse_custom_code(name, revision, field)
         raise ConfigError(
             f"{field}: {name!r} has no vocabulary, so all text would be lost; copy the tokenizer files "
             f"(tokenizer.json) there, or set {field} to a model that has them"
@@ -56,6 +70,23 @@ def load_tokenizer(
             f"{field}: {name!r} has no end-of-text token, which separates documents; set its `eos_token`"
         )
     return tokenizer
+
+
+def has_custom_code(name: str, revision: str | None = None) -> bool:
+    """Return whether a tokenizer's configuration names a class in its own Python files. No such code is run."""
+    try:
+        classes = get_tokenizer_config(name, revision=revision).get("auto_map") or {}
+    except Exception:  # `load_tokenizer` reports missing and damaged files
+        return False
+    return isinstance(classes, list) or "AutoTokenizer" in classes
+
+
+def _refuse_custom_code(name: str, revision: str | None, field: str) -> None:
+    if has_custom_code(name, revision):
+        raise ConfigError(
+            f"{field}: {name!r} needs its own Python code, which would run on every machine of the fleet; "
+            "review that code, then set data.trust_remote_code: true"
+        ) from None
 
 
 def recorded_revisions(config: FleetConfig, model: ModelConfig) -> dict[str, str | None]:
@@ -84,7 +115,8 @@ def run_tokenizer(
         ConfigError: the tokenizer or the chat template cannot be loaded.
     """
     revisions = revisions or {}
-    tokenizer = load_tokenizer(config.tokenizer, revision=revisions.get(config.tokenizer))
+    load = partial(load_tokenizer, trust_remote_code=config.trust_remote_code)
+    tokenizer = load(config.tokenizer, revision=revisions.get(config.tokenizer))
     if config.chat_template is None:
         return tokenizer
     path = Path(config.resolve(config.chat_template)).expanduser()
@@ -94,7 +126,7 @@ def run_tokenizer(
         except ConfigError as error:
             raise ConfigError(f"data.chat_template: {error}") from None
     else:
-        source = load_tokenizer(str(path), field="data.chat_template", revision=revisions.get(str(path)))
+        source = load(str(path), field="data.chat_template", revision=revisions.get(str(path)))
         tokenizer.chat_template = source.chat_template
     if "messages" not in str(tokenizer.chat_template):
         raise ConfigError(

@@ -22,7 +22,9 @@ from moe_fragment.models.pretrained.loading import Pretrained
 def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -> Exported:
     """Write `adapter_model.safetensors` and `adapter_config.json`. The default dtype is fp32, as in peft."""
     assert model.adapters is not None
-    if others := sorted(model.trainable - model.adapters.shapes.keys()):
+    token_rows = {rows.name: rows for rows in model.token_rows.values()}
+    parameters = model.adapters.shapes.keys() | token_rows.keys()
+    if others := sorted(model.trainable - parameters):
         raise CheckpointError(
             f"the run also trained parameters outside its adapter, such as {others[0]}; omit --adapter"
         )
@@ -31,6 +33,8 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
     config.base_model_name_or_path, config.revision = base.source.name, base.source.revision
     config.inference_mode = True
     decoder = _target_text_model(base, config) if base.is_multimodal else "model"
+    if token_rows:
+        config.trainable_token_indices = _token_indices(model, decoder)
 
     def convert(entries: StateDict) -> StateDict:
         return {
@@ -40,10 +44,15 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
             for key, value in entries.items()
         }
 
-    outlines: StateDict = {}
+    row_entries: StateDict = {}
+    for name, rows in token_rows.items():
+        row_entries |= convert(rows.to_peft(model.read_saved(name)))
+    outlines = dict(row_entries)
     for adapter in adapters:
         outlines |= convert(adapter.to_peft(model.saved[adapter.a], model.saved[adapter.b]))
     with SafetensorsWriter(out / "adapter_model.safetensors", outlines, {"format": "pt"}) as file:
+        for key, value in row_entries.items():
+            file.write(key, value)
         for adapter in adapters:
             for key, value in convert(
                 adapter.to_peft(model.read_saved(adapter.a), model.read_saved(adapter.b))
@@ -51,11 +60,21 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
                 file.write(key, value)
     config.save_pretrained(str(out))
     exported = model.describe(out, adapter=True)
-    if base.overrides:
-        exported.left_out.append(
-            f"the model.config overrides {json.dumps(base.overrides)}; apply them when you load the base model"
+    if token_rows:
+        exported.warnings.append(
+            f"the adapter holds the embedding and LM head rows of {len(model.adapters.token_ids)} token(s), which "
+            "only peft loads; for an inference server, omit --adapter"
         )
-    if buffers := sorted(filter(model.is_changed, model.saved.keys() - model.adapters.shapes.keys())):
+    overrides = dict(base.overrides)
+    if base.new_token_ids:
+        exported.warnings.append(
+            f"call resize_token_embeddings({overrides.pop('vocab_size')}) on the base model before loading the adapter"
+        )
+    if overrides:
+        exported.left_out.append(
+            f"the model.config overrides {json.dumps(overrides)}; apply them when you load the base model"
+        )
+    if buffers := sorted(filter(model.is_changed, model.saved.keys() - parameters)):
         exported.left_out.append(
             f"{len(buffers)} buffers that training changed, such as {buffers[0]}; the merged model includes them"
         )
@@ -68,6 +87,24 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
             "the adapter was trained on the dequantized base model; load the base dequantized"
         )
     return exported
+
+
+def _token_indices(model: FineTunedModel, decoder: str) -> dict[str, list[int]]:
+    """Return peft's `trainable_token_indices` for a base model whose text decoder has the module path `decoder`.
+
+    Raises:
+        CheckpointError: peft would compute other outputs than the trained model.
+    """
+    problem = ""
+    if list(model.weights.model.get_input_embeddings().children()):
+        problem = "skip the normalization inside this model's embedding"
+    elif getattr(model.base.config, "tie_word_embeddings", False) and not model.weights.tied:
+        problem = "tie the embedding and the LM head, which differ in the base model"
+    if problem:
+        raise CheckpointError(f"the run trained token rows, with which peft would {problem}; omit --adapter")
+    return {
+        rows.module.replace("model.", f"{decoder}.", 1): list(rows.ids) for rows in model.token_rows.values()
+    }
 
 
 def _target_text_model(base: Pretrained, config: Any) -> str:

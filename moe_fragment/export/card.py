@@ -13,9 +13,10 @@ from huggingface_hub import metadata_load
 
 from moe_fragment import __version__
 from moe_fragment.checkpoint.format import Manifest
+from moe_fragment.data.tokenizer import has_custom_code
 from moe_fragment.export.files import BASE_CARD
 from moe_fragment.export.result import Exported
-from moe_fragment.models.pretrained.loading import Pretrained
+from moe_fragment.models.pretrained.loading import GENERATION, Pretrained
 from moe_fragment.schema import ConfigError, FieldError, load_yaml
 from moe_fragment.settings.spelling import to_standard
 
@@ -91,13 +92,20 @@ def _usage(exported: Exported, base: Pretrained | None) -> str:
         'path = "."  # this directory, or its name on the hub',
     ]
     if (exported.path / "tokenizer_config.json").exists():
-        lines.append("tokenizer = AutoTokenizer.from_pretrained(path)")
+        trust = ", trust_remote_code=True" if has_custom_code(str(exported.path)) else ""
+        lines.append(f"tokenizer = AutoTokenizer.from_pretrained(path{trust})")
     if exported.adapter:
         lines += [
             "config = PeftConfig.from_pretrained(path)",
             f"base = {loader}.from_pretrained(config.base_model_name_or_path, revision=config.revision)",
-            "model = PeftModel.from_pretrained(base, path)",
         ]
+        if base and base.new_token_ids:
+            lines.append(f"base.resize_token_embeddings({base.vocab_size})")
+        if (exported.path / GENERATION).exists():
+            lines.append(
+                "base.generation_config = base.generation_config.from_pretrained(path)  # stop tokens"
+            )
+        lines.append("model = PeftModel.from_pretrained(base, path)")
     else:
         lines.append(f"model = {loader}.from_pretrained(path)")
     return "\n".join(lines)

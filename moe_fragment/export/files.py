@@ -11,7 +11,12 @@ from tempfile import TemporaryDirectory
 
 from huggingface_hub import list_repo_files
 
-from moe_fragment.data.tokenizer import export_tokenizer, load_tokenizer, tokenizer_fingerprint
+from moe_fragment.data.tokenizer import (
+    export_tokenizer,
+    has_custom_code,
+    load_tokenizer,
+    tokenizer_fingerprint,
+)
 from moe_fragment.models.pretrained.loading import GENERATION
 from moe_fragment.models.pretrained.source import Source
 from moe_fragment.schema import ConfigError
@@ -25,6 +30,8 @@ _ABOUT_WEIGHTS = re.compile(r"(adapter|hf_quant|quant|quantize|quantization)_con
 _TOKENIZER = re.compile(
     r"(tokenizer|vocab|merges|added_tokens|special_tokens_map|chat_template|additional_chat_templates|tekken).*|.*\.model"
 )
+_VOCABULARY = re.compile(r"(vocab|merges|added_tokens)\..*|.*\.model")
+"""Tokenizer files that depend on neither the chat template nor the choice of EOS. Converters to GGUF read them."""
 
 
 def copy_run_files(cluster_directory: Path, out: Path) -> None:
@@ -61,10 +68,13 @@ def copy_base_files(source: Source, out: Path) -> list[str]:
     if stale := {top[name] for name in names if _WEIGHTS.fullmatch(name) or _ABOUT_WEIGHTS.fullmatch(name)}:
         left_out.append(f"files that hold or describe other weights: {', '.join(sorted(stale))}")
     paths = {name: source.find(name) for name in sorted(names) if top[name] not in stale}
-    tokenizer = [name for name in paths if _TOKENIZER.fullmatch(name)]
-    if tokenizer and (out / _TOKENIZER_CONFIG).exists() and not _same_tokenizer(source.directory, out):
-        left_out.append(f"the base's tokenizer, because training used another one: {', '.join(tokenizer)}")
-        paths = {name: path for name, path in paths.items() if name not in tokenizer}
+    if replaced := _replaced_tokenizer_files(list(paths), source.directory, out):
+        left_out.append(
+            f"files of the base's tokenizer, because training used another one: {', '.join(replaced)}"
+        )
+        paths = {name: path for name, path in paths.items() if name not in replaced}
+    if has_custom_code(str(out)):
+        paths = {name: path for name, path in paths.items() if not (out / name).exists()}
     if (out / GENERATION).exists():
         paths.pop(GENERATION, None)
     for name, path in paths.items():
@@ -96,13 +106,24 @@ def _card_name(name: str) -> str:
     return re.sub(r"^README((\.base)*\.md)$", r"README.base\1", name)
 
 
-def _same_tokenizer(*directories: Path) -> bool:
+def _replaced_tokenizer_files(names: list[str], base: Path, out: Path) -> list[str]:
+    """Return those of the base model's files `names` that contradict the run's tokenizer in `out`."""
+    files = [name for name in names if _TOKENIZER.fullmatch(name)]
+    if not files or not (out / _TOKENIZER_CONFIG).exists():
+        return []
+    if has_custom_code(str(out)):  # An export never runs that code, so it cannot compare the tokenizers.
+        return [name for name in files if not (out / name).exists()]
     try:
-        tokenizers = [load_tokenizer(str(directory)) for directory in directories]
+        original = load_tokenizer(str(base))
+        trained = load_tokenizer(str(out))
     except ConfigError:
-        return False
-    first, second = ((tokenizer_fingerprint(loaded), loaded.chat_template) for loaded in tokenizers)
-    return first == second
+        return files
+    has_same_template = original.chat_template == trained.chat_template
+    if has_same_template and tokenizer_fingerprint(original) == tokenizer_fingerprint(trained):
+        return []
+    if original.get_vocab() == trained.get_vocab():
+        return [name for name in files if not _VOCABULARY.fullmatch(name) or (out / name).exists()]
+    return files
 
 
 def _convert_tokenizer_config(path: Path) -> None:

@@ -42,12 +42,18 @@ class FineTunedModel:
         with torch.device("meta"):
             model = AutoModelForCausalLM.from_config(deepcopy(base.config))
         if record := manifest.base:
+            if record.lora is not None and not self.weights.tied:
+                # The base may store two different matrices, whatever its configuration says.
+                head = model.get_output_embeddings()
+                head.weight = torch.nn.Parameter(head.weight.detach())
             settings = {"pretrained": base.name, "lora": record.lora, "freeze": record.freeze}
-            self.adapters = select_trainable(model, ModelConfig.model_validate(settings))
+            self.adapters = select_trainable(model, ModelConfig.model_validate(settings), record.lora_layout)
         else:
             model.requires_grad_(False)  # A script may have frozen any parameter.
             self.adapters = restore_adapters(model, manifest.peft) if manifest.peft else None
         self._adapted = self.adapters.by_weight if self.adapters else {}
+        self.token_rows = self.adapters.token_rows if self.adapters else {}
+        """The rows that LoRA trained in the embedding and the LM head, by weight name."""
         required = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
         check_tensors(model, self.saved, required, checkpoint.path)
         self._trained = {
@@ -66,12 +72,14 @@ class FineTunedModel:
 
     def is_changed(self, name: str) -> bool:
         """Return whether training changed this parameter or buffer of the base model."""
-        return name in self._trained or name in self._adapted
+        return name in self._trained or name in self._adapted or name in self.token_rows
 
     def read(self, name: str) -> torch.Tensor:
         """Return a parameter or buffer after training, with its adapter merged."""
         weight = self.read_saved(self._trained[name]) if name in self._trained else self.weights.read(name)
         assert weight is not None, name
+        if (rows := self.token_rows.get(name)) is not None:
+            return rows.merge(weight, self.read_saved(rows.name))
         if (adapter := self._adapted.get(name)) is None:
             return weight
         return adapter.merge(weight, self.read_saved(adapter.a), self.read_saved(adapter.b))

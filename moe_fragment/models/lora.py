@@ -13,16 +13,18 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import nn
 
 from moe_fragment.experts.frozen import PROJECTIONS, factor_names
+from moe_fragment.models.lora_targets import matches, target_experts
 from moe_fragment.models.moe_layers import expert_layers, is_router
+from moe_fragment.models.token_rows import TokenRows, add_token_rows
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.model import LoraConfig
+from moe_fragment.settings.model import LoraConfig, LoraLayout
 
 _ADAPTER = "default"
 _LAYER_PREFIX = re.compile(r"^.*?\.\d+\.")
@@ -72,6 +74,15 @@ class Adapters:
     """Maps the name of each adapted weight in the base model to its adapter."""
     shapes: dict[str, torch.Size]
     """Maps the parameter name of each LoRA factor to its unsharded shape."""
+    token_rows: dict[str, TokenRows] = field(default_factory=dict)
+    """Maps the weight names of the embedding and the LM head to their trained rows. `peft_config` omits these."""
+    notes: Sequence[str] = ()
+    """Messages about expert weights that the targets name, but that have no adapter."""
+
+    @property
+    def token_ids(self) -> tuple[int, ...]:
+        """The tokens whose rows are trained."""
+        return next((rows.ids for rows in self.token_rows.values()), ())
 
     def initial_factor(self, name: str, seed: int, experts: Sequence[int] | None = None) -> torch.Tensor:
         """Return the initial value of the LoRA factor `name`. As in peft, A is Kaiming-uniform and B is zero.
@@ -92,7 +103,7 @@ def base_name(name: str) -> str:
     return name.replace(".base_layer", "")
 
 
-def add_adapters(model: Any, config: LoraConfig) -> Adapters:
+def add_adapters(model: Any, config: LoraConfig, layout: LoraLayout | None = None) -> Adapters:
     """Freeze a model and add LoRA adapters to it, in place.
 
     The new parameters are on the meta device. Call this before `fragment()`, which shards the experts over clusters.
@@ -104,6 +115,7 @@ def add_adapters(model: Any, config: LoraConfig) -> Adapters:
     import peft
     from peft.tuners import lora
 
+    layout = layout or LoraLayout()
     layers = expert_layers(model)
     linears = [
         name
@@ -123,7 +135,11 @@ def add_adapters(model: Any, config: LoraConfig) -> Adapters:
     if modules is None:
         modules = _suffixes(linears)
     targets = {"target_modules": modules, "target_parameters": parameters or []}
-    peft_config = peft.LoraConfig(**{**config.model_dump(), **targets}, task_type="CAUSAL_LM")
+    fields = config.model_dump(exclude={"trainable_token_indices"}) | targets
+    peft_config = peft.LoraConfig(**fields, task_type="CAUSAL_LM")
+    notes = []
+    if parameters is None and layout.maps_expert_targets:
+        notes = target_experts(peft_config, linears, stacks)
     try:
         with torch.device("meta"):
             peft.inject_adapter_in_model(peft_config, model, _ADAPTER, low_cpu_mem_usage=True)
@@ -132,7 +148,7 @@ def add_adapters(model: Any, config: LoraConfig) -> Adapters:
         raise ConfigError(
             f"model.lora: peft refused the targets ({reason}); {_choices(linears, stacks)}"
         ) from None
-    # peft has translated the names of unfused experts, such as `w1`, by now. It ignores other names without a match.
+    # The names of unfused experts, such as `w1`, are translated by now. peft ignores other names without a match.
     _check_matches("target_modules", peft_config.target_modules or (), linears)
 
     by_weight = {}
@@ -156,7 +172,8 @@ def add_adapters(model: Any, config: LoraConfig) -> Adapters:
     for layer in layers:
         model.set_submodule(layer.name, layer.module)
     shapes = {name: factor.shape for name, factor in model.named_parameters() if factor.requires_grad}
-    return Adapters(peft_config, by_weight, shapes)
+    token_rows = add_token_rows(model, [*layout.token_ids, *(config.trainable_token_indices or ())])
+    return Adapters(peft_config, by_weight, shapes, token_rows, notes)
 
 
 def _is_fused(model: Any, name: str) -> bool:
@@ -194,7 +211,7 @@ def _choices(linears: Sequence[str], stacks: Sequence[str]) -> str:
 
 def _check_matches(field: str, targets: Iterable[str], names: Sequence[str]) -> None:
     for target in sorted(targets):
-        if not any(f".{name}".endswith(f".{target}") for name in names):
+        if not matches(target, names):
             raise ConfigError(
                 f"model.lora.{field}: {target!r} matches nothing that can be adapted; choose from "
                 f"{', '.join(_suffixes(names))}"

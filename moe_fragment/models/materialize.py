@@ -61,6 +61,10 @@ class AdaptedWeights:
         """Return the initial value of a LoRA factor, or read any other tensor from the base weights."""
         if name in self.adapters.shapes:
             return self.adapters.initial_factor(name, self.seed, rows)
+        for weight, tokens in self.adapters.token_rows.items():
+            if name == tokens.name:
+                values = self.read(weight)
+                return None if values is None else values[list(tokens.ids)]
         return None if self.base is None else self.base.read(base_name(name), rows)
 
 

@@ -13,16 +13,16 @@ from typing import Any
 from moe_fragment.models.lora import Adapters, add_adapters
 from moe_fragment.models.moe_layers import expert_layers, is_router
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.model import ModelConfig
+from moe_fragment.settings.model import LoraLayout, ModelConfig
 
 
-def select_trainable(model: Any, config: ModelConfig) -> Adapters | None:
+def select_trainable(model: Any, config: ModelConfig, layout: LoraLayout | None = None) -> Adapters | None:
     """Apply `config.lora` or `config.freeze` in place to an unsharded model, and return the adapters, if any.
 
     Raises:
         ConfigError: If a target or pattern matches nothing, or no parameter is left to train.
     """
-    adapters = None if config.lora is None else add_adapters(model, config.lora)
+    adapters = None if config.lora is None else add_adapters(model, config.lora, layout)
     if config.freeze:
         _freeze(model, config.freeze)
     if not model.get_input_embeddings().weight.requires_grad:

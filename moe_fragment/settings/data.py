@@ -134,6 +134,8 @@ class DataConfig(Section):
     """Sampling weights per cluster, as `{cluster: {domain: weight}}`. A cluster needs only the datasets it lists."""
     tokenizer: str = BYTES
     """`bytes`, or a directory or hub name for `AutoTokenizer`. Default: `model.pretrained`, otherwise bytes."""
+    trust_remote_code: bool = False
+    """Allow tokenizers to run the Python code in their directory or hub repository, as Kimi's requires."""
     chat_template: str | None = None
     """A Jinja file, or the directory or hub name of a tokenizer whose chat template is used. Default: the tokenizer's
     own template, or a plain one if it has none."""

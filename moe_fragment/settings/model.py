@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import Annotated, Any, Literal
 
-from pydantic import Field, StringConstraints, model_validator
+from pydantic import (
+    Field,
+    SerializerFunctionWrapHandler,
+    StringConstraints,
+    field_validator,
+    model_serializer,
+    model_validator,
+)
 
-from moe_fragment.schema import Count, FieldError, Positive, Section
+from moe_fragment.schema import Count, FieldError, Positive, Section, Whole
 
 
 class LoraConfig(Section):
@@ -19,11 +27,31 @@ class LoraConfig(Section):
     lora_dropout: float = Field(default=0.0, ge=0, lt=1)
     """Dropout on adapter inputs; peft supports it only without `target_parameters`."""
     target_modules: list[str] | None = None
-    """Name suffixes of the linear layers to adapt, such as `q_proj`. Default: all linear layers of attention, dense
-    MLPs and shared experts."""
+    """Name suffixes of the linear layers to adapt, such as `q_proj`. Default, or `all-linear`: all linear layers of
+    attention, dense MLPs and shared experts."""
     target_parameters: list[str] | None = None
     """Name suffixes of the fused routed-expert weights to adapt, such as `experts.down_proj`; `[]` for none. Default:
     all of them, unless `target_modules` names layers."""
+    trainable_token_indices: list[Whole] | None = None
+    """Ids of the tokens whose embedding and LM head rows are trained; rows added to the model always are. Default:
+    added tokens, and the chat template's special tokens if the model has not learned to end a turn."""
+
+    @field_validator("target_modules", mode="before")
+    @classmethod
+    def _expand_all_linear(cls, targets: Any) -> Any:
+        if targets in ("all-linear", ["all-linear"]):
+            return None
+        if isinstance(targets, str):
+            raise ValueError(f"expected `all-linear` or a list such as [q_proj, v_proj], got {targets!r}")
+        return targets
+
+    @model_serializer(mode="wrap")
+    def _omit_default_tokens(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
+        # Stored runs hold a hash of their settings, which a new key would change.
+        fields: dict[str, Any] = serialize(self)
+        if self.trainable_token_indices is None:
+            fields.pop("trainable_token_indices", None)
+        return fields
 
     @model_validator(mode="after")
     def _dropout_is_supported(self) -> LoraConfig:
@@ -37,6 +65,16 @@ class LoraConfig(Section):
                 "LoRA with target_parameters: []",
             )
         return self
+
+
+@dataclass(frozen=True)
+class LoraLayout:
+    """What a run decides about its LoRA parameters at its first start. Checkpoints record it."""
+
+    token_ids: tuple[int, ...] = ()
+    """The tokens whose rows are trained, in addition to `LoraConfig.trainable_token_indices`."""
+    maps_expert_targets: bool = True
+    """Whether targets such as `gate_proj` name routed experts in all families, and not only where peft maps them."""
 
 
 class ModelConfig(Section):

@@ -43,7 +43,9 @@ class Recipe(FleetConfig):
     _site_specific: ClassVar[dict[str, Any]] = {
         **FleetConfig._site_specific,
         "data": {
-            **dict.fromkeys(("cache_dir", "data_dir", "tokenizer", "chat_template"), True),
+            **dict.fromkeys(
+                ("cache_dir", "data_dir", "tokenizer", "chat_template", "trust_remote_code"), True
+            ),
             "domains": {"__all__": {*PATH_FIELDS, *HUB_OPTIONS}},
         },
     }

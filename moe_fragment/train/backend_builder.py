@@ -26,6 +26,7 @@ from moe_fragment.train.data_agreement import data_notes
 from moe_fragment.train.generation_config import generation_config
 from moe_fragment.train.model_builder import build_deferred_model
 from moe_fragment.train.pipeline_partition import agree_on_partition
+from moe_fragment.train.vocabulary import vocabulary_notes
 
 
 def build_backend(
@@ -36,13 +37,19 @@ def build_backend(
     If the cluster has a checkpoint, trainable parameters get their values only in `FleetManager.prepare`.
     """
     topology, train = recipe.fleet(), recipe.train
-    base = agree_on_base(recipe, fabric)
+    base = agree_on_base(recipe, fabric, data)
     for kind, message in data_notes(recipe, data):
         log_event(kind, message)
     with fabric.busy(recipe.fabric.load_timeout_s, loading=True):
         model, weights = build_deferred_model(recipe.model, data.tokenizer, base)
-        if (adapters := select_trainable(model, recipe.model)) is not None:
+        adapters = select_trainable(model, recipe.model, base.lora_layout if base else None)
+        if adapters is not None:
             weights = AdaptedWeights(weights, adapters, recipe.model.seed)
+            for message in adapters.notes:
+                log_event("lora", message)
+        if base is not None:
+            for message in vocabulary_notes(base, adapters.token_ids if adapters else (), data.tokenizer):
+                log_event("vocabulary", message)
         frozen_routers = recipe.model.is_partly_frozen and not has_trainable_routers(model)
         if balancing_method(model) is None and not frozen_routers:
             log_event("unbalanced", f"{type(model).__name__} has no load balancing loss or router bias")

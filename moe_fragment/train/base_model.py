@@ -11,7 +11,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from transformers import PreTrainedTokenizerBase
+
 from moe_fragment.checkpoint.format import BaseRecord, Manifest
+from moe_fragment.data.tokenizer import vocabulary_size
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.run_directory import (
     CheckpointError,
@@ -21,20 +24,33 @@ from moe_fragment.settings.model import ModelConfig
 from moe_fragment.settings.recipe import Recipe
 
 
-def open_base(recipe: Recipe) -> Pretrained | None:
+def open_base(recipe: Recipe, tokenizer: PreTrainedTokenizerBase | None = None) -> Pretrained | None:
     """Open the pretrained model that the recipe fine-tunes, or return None if there is none.
 
-    A resumed run uses the Hugging Face Hub revision recorded in its checkpoint, even if the Hub has a newer one.
+    In a new run, the vocabulary grows to fit `tokenizer`. A resumed run uses the vocabulary size, LoRA layout and
+    Hugging Face Hub revision recorded in its checkpoint, even if the Hub has a newer revision.
     """
     name = recipe.model.pretrained
     if not name:
         return None
     for _, manifest in _latest_manifests(recipe):
-        revision = manifest.base.revision if manifest.base and manifest.base.name == name else None
-        return Pretrained(
-            name, recipe.model.config, revision=revision, legacy_layout=manifest.has_legacy_layout
-        )
-    return Pretrained(name, recipe.model.config)
+        return _open_recorded(name, recipe.model.config, manifest.base)
+    base = Pretrained(name, recipe.model.config)
+    if tokenizer is None or len(tokenizer) <= base.vocab_size:
+        return base
+    overrides = {"vocab_size": vocabulary_size(tokenizer)} | base.overrides
+    return Pretrained(name, overrides, revision=base.source.revision)
+
+
+def _open_recorded(name: str, overrides: dict[str, Any], record: BaseRecord | None) -> Pretrained:
+    if record is None:
+        return Pretrained(name, overrides, legacy_layout=True)
+    if "vocab_size" in record.overrides:
+        overrides = {"vocab_size": record.overrides["vocab_size"]} | overrides
+    revision = record.revision if record.name == name else None
+    base = Pretrained(name, overrides, revision=revision, legacy_layout=record.legacy_layout)
+    base.lora_layout = record.lora_layout
+    return base
 
 
 def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
@@ -48,6 +64,7 @@ def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
         lora=None if config.lora is None else config.lora.model_dump(mode="json"),
         freeze=list(config.freeze),
         legacy_layout=base.legacy_layout,
+        lora_layout=base.lora_layout,
     )
 
 
@@ -76,9 +93,9 @@ def check_same_base(recipe: Recipe, base: Pretrained | None) -> None:
 def _difference(record: BaseRecord | None, config: ModelConfig, base: Pretrained | None) -> str | None:
     before = _settings(record.lora, record.freeze) if record else _settings(None, [])
     now = _settings(None if config.lora is None else config.lora.model_dump(mode="json"), config.freeze)
-    for field, value in before.items():
-        if value != now.get(field):
-            return f"model.{field} {value}, but the recipe has {now.get(field)}"
+    for field in before | now:
+        if before.get(field) != now.get(field):
+            return f"model.{field} {before.get(field)}, but the recipe has {now.get(field)}"
     if record is None:
         return None
     if base is None:

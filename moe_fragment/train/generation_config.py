@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 
 from transformers import GenerationConfig
 
@@ -16,24 +17,45 @@ from moe_fragment.schema import ConfigError
 def generation_config(base: Pretrained, data: ClusterData) -> bytes | None:
     """Return the pretrained model's `generation_config.json`.
 
-    For chat training, the end-of-turn token is added as a stop token.
+    The token that ends the answers in `data` is added as a stop token.
 
     Raises:
         ConfigError: the file is not valid JSON.
     """
     original = generation_settings(base.name, base.source.revision)
-    is_chat = data.config.chat_template is not None or any(
-        isinstance(domain, ExampleDomain) and domain.is_templated for domain in data.opened.values()
-    )
-    if not is_chat or (terminator := ExampleEncoder(data.tokenizer).end_of_turn_id()) is None:
+    if (terminator := answer_end_id(data)) is None:
         return original
-    try:
-        settings = json.loads(original or GenerationConfig.from_model_config(base.config).to_json_string())
-    except json.JSONDecodeError as error:
-        raise ConfigError(f"model.pretrained: {base.name!r} has an invalid {GENERATION} ({error})") from None
-    eos = settings.get("eos_token_id")
-    stops = [eos] if isinstance(eos, int) else eos or []
+    settings = _parse(base, original)
+    stops = _as_list(settings.get("eos_token_id"))
     if terminator in stops:
         return original
     settings.pop("_from_model_config", None)  # allows transformers to rebuild the settings from config.json
     return (json.dumps(settings | {"eos_token_id": [*stops, terminator]}, indent=2) + "\n").encode()
+
+
+def answer_end_id(data: ClusterData) -> int | None:
+    """Return the token that ends an answer: the end-of-turn token in chats, and EOS in other examples.
+
+    Return None for plain text, and if the chat template has no such token.
+    """
+    examples = [domain for domain in data.opened.values() if isinstance(domain, ExampleDomain)]
+    if data.config.chat_template is not None or any(domain.is_templated for domain in examples):
+        return ExampleEncoder(data.tokenizer).end_of_turn_id()
+    return data.tokenizer.eos_token_id if examples else None
+
+
+def stop_ids(base: Pretrained) -> list[int]:
+    """Return the stop tokens in the pretrained model's `generation_config.json` and `config.json`."""
+    settings = _parse(base, generation_settings(base.name, base.source.revision))
+    return _as_list(settings.get("eos_token_id")) + _as_list(getattr(base.config, "eos_token_id", None))
+
+
+def _parse(base: Pretrained, content: bytes | None) -> dict[str, Any]:
+    try:
+        return dict(json.loads(content or GenerationConfig.from_model_config(base.config).to_json_string()))
+    except json.JSONDecodeError as error:
+        raise ConfigError(f"model.pretrained: {base.name!r} has an invalid {GENERATION} ({error})") from None
+
+
+def _as_list(ids: int | list[int] | None) -> list[int]:
+    return [ids] if isinstance(ids, int) else ids or []

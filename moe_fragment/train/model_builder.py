@@ -31,13 +31,20 @@ from moe_fragment.settings.recipe import ModelConfig, Recipe
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.topology import Topology
 from moe_fragment.train.base_model import check_same_base, open_base
+from moe_fragment.train.vocabulary import check_new_tokens, check_vocabulary_size
 
 
 def configuration_of(recipe: Recipe) -> Any:
     """Return the transformers configuration of a recipe's model. Raises `ConfigError` if it is invalid."""
     if (base := open_base(recipe)) is not None:
         return base.config
-    return model_configuration(recipe.model, load_tokenizer(recipe.data.tokenizer))
+    return model_configuration(recipe.model, _load_tokenizer(recipe))
+
+
+def _load_tokenizer(recipe: Recipe) -> PreTrainedTokenizerBase:
+    data = recipe.data
+    revision = recorded_revisions(recipe, recipe.model).get(data.tokenizer)
+    return load_tokenizer(data.tokenizer, revision=revision, trust_remote_code=data.trust_remote_code)
 
 
 def model_configuration(config: ModelConfig, tokenizer: PreTrainedTokenizerBase) -> Any:
@@ -135,15 +142,11 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
     """
     base = open_base(recipe)
     check_same_base(recipe, base)
-    revision = recorded_revisions(recipe, recipe.model).get(recipe.data.tokenizer)
-    tokenizer = load_tokenizer(recipe.data.tokenizer, revision=revision)
+    tokenizer = _load_tokenizer(recipe)
+    if base is not None and len(tokenizer) > base.vocab_size:
+        base = open_base(recipe, tokenizer)
     configuration = model_configuration(recipe.model, tokenizer) if base is None else base.config
-    vocabulary = configuration.get_text_config(decoder=True).vocab_size
-    if len(tokenizer) > vocabulary:
-        raise ConfigError(
-            f"data.tokenizer: has {len(tokenizer)} tokens, but the model's vocabulary only {vocabulary}; use the "
-            "model's tokenizer, or raise model.config.vocab_size"
-        )
+    check_vocabulary_size(recipe, configuration, tokenizer)
     model = build_meta_model(configuration, recipe.model.attention)
     if recipe.chain is not None:
         _check_cross_cluster_pipeline(model, recipe, topology)
@@ -160,7 +163,9 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
         raise ConfigError(
             f"experts.locality_bias needs a FragmentMoe model, got {type(model).__name__}; remove that setting"
         )
-    select_trainable(model, recipe.model)
+    select_trainable(model, recipe.model, base.lora_layout if base else None)
+    if base is not None and base.new_token_ids:
+        check_new_tokens(recipe, model, base, tokenizer)
     for name in topology.names:
         if (size := recipe.tensor_parallel_size(name)) > 1:
             check_splittable(model, size, expert_parallel=recipe.local_shares(topology, name) is not None)

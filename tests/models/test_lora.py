@@ -17,8 +17,10 @@ from moe_fragment.models.materialize import materialize
 from moe_fragment.models.placement import experts_of
 from moe_fragment.models.trainable import has_trainable_routers, select_trainable
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.model import ModelConfig
+from moe_fragment.settings.model import LoraLayout, ModelConfig
 from moe_fragment.train.model_builder import build_meta_model
+
+MLP = ["gate_proj", "up_proj", "down_proj"]
 
 
 def select(model, **fields):
@@ -45,6 +47,7 @@ def in_peft_layout(adapters, factors):
         ("gpt_oss", {"r": 2}),  # transposed weights with biases
         ("deepseek_v3", {"r": 2, "target_parameters": ["experts.down_proj"]}),
         ("qwen3_moe", {"r": 2, "target_modules": ["q_proj", "gate_proj", "up_proj", "down_proj"]}),
+        ("gpt_oss", {"r": 2, "target_modules": MLP}),  # a family whose names peft does not translate
         ("mixtral", {"r": 2, "target_modules": ["v_proj"]}),
         ("nemotron_h", {"r": 2}),  # experts without a gate, between state-space layers
     ],
@@ -108,6 +111,53 @@ def test_default_targets_are_attention_shared_and_routed_experts():
     assert not has_trainable_routers(model)
 
 
+def ranks(family, layout=None, **lora):
+    """Return the rank and scaling of each adapter."""
+    model = build_meta_model(small(family), "eager")
+    adapters = select_trainable(model, ModelConfig(pretrained="base", lora=lora), layout)
+    return {name: (adapters.shapes[one.a][-2], one.scaling) for name, one in adapters.by_weight.items()}
+
+
+@pytest.mark.parametrize("family", ["qwen3_5_moe_text", "qwen3_moe", "granitemoe", "mixtral", "gemma4_text"])
+def test_mlp_targets_name_the_routed_experts_in_every_family(family):
+    adapted = ranks(family, target_modules=MLP)
+    experts = {name.rpartition(".")[2]: rank for name, rank in adapted.items() if ".experts." in name}
+    assert experts == {"gate_up_proj": (32, 2.0), "down_proj": (16, 2.0)}
+
+
+@pytest.mark.parametrize(
+    ("family", "targets"),
+    [
+        ("qwen2_moe", MLP),
+        ("deepseek_v3", [f"experts.{name}" for name in MLP]),
+        ("mixtral", ["w1", "w2", "w3"]),
+    ],
+)
+def test_targets_that_peft_translates_keep_their_meaning(family, targets):
+    by_peft = ranks(family, LoraLayout(maps_expert_targets=False), target_modules=targets)
+    assert ranks(family, target_modules=targets) == by_peft
+
+
+@pytest.mark.parametrize(
+    ("lora", "message"),
+    [
+        ({"target_modules": MLP, "lora_dropout": 0.1}, "no dropout"),
+        ({"target_modules": ["up_proj"]}, "name both"),
+    ],
+)
+def test_named_experts_without_an_adapter_are_reported(lora, message):
+    with_shared_experts = select(build_meta_model(small("qwen3_5_moe_text"), "eager"), lora=lora)
+    assert message in with_shared_experts.notes[0]
+    with pytest.raises(ConfigError, match=message):
+        ranks("granitemoe", **lora)
+
+
+def test_all_linear_selects_the_default_targets():
+    assert ranks("qwen2_moe", target_modules="all-linear") == ranks("qwen2_moe")
+    with pytest.raises(ValidationError, match="expected `all-linear` or a list"):
+        ranks("qwen2_moe", target_modules=".*_proj")
+
+
 def test_initial_factors_do_not_depend_on_placement():
     adapters = select(build_meta_model(small("mixtral"), "eager"), lora={})
     adapter = adapters.by_weight["model.layers.1.mlp.experts.gate_up_proj"]
@@ -135,6 +185,7 @@ def test_freeze_patterns_match_whole_name_components():
     ("fields", "message"),
     [
         ({"freeze": ["attn"]}, "model.freeze: 'attn' matches no parameter.*self_attn"),
+        ({"lora": {"trainable_token_indices": [3, 64]}}, "expected token ids below 64, got 64"),
         ({"freeze": ["*"]}, "nothing would be trained"),
         ({"lora": {"target_modules": ["q_proj", "vproj"]}}, "'vproj' matches nothing.*self_attn.v_proj"),
         ({"lora": {"target_modules": ["query"]}}, "query.*self_attn.q_proj"),

@@ -28,7 +28,7 @@ from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import Clus
 from moe_fragment.backends.deepspeed.pipeline.engine import PipelineClusterEngine, PrunedStage
 from moe_fragment.backends.deepspeed.pipeline.partition import partition, partition_by_measurement
 from moe_fragment.backends.deepspeed.pipeline.stage_forward import StageForward
-from moe_fragment.backends.deepspeed.pipeline.stages import is_tied
+from moe_fragment.backends.deepspeed.pipeline.stages import is_tied, trained_weight
 from moe_fragment.backends.deepspeed.tensor_parallel.engine import TensorParallelEngine
 from moe_fragment.backends.deepspeed.tensor_parallel.layers import (
     Slices,
@@ -270,7 +270,7 @@ def _find_shared(model: Any, pipeline: ClusterPartition) -> Shared:
     first, last = pipeline.members[0], pipeline.members[-1]
     if not is_tied(model):
         return Shared(frozenset(), (first,))
-    weight = model.get_input_embeddings().weight
+    weight = trained_weight(model.get_input_embeddings())
     names = frozenset(name for name, tensor in model.named_parameters() if tensor is weight)
     return Shared(names, tuple(sorted({first, last})))
 

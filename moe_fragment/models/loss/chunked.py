@@ -7,12 +7,13 @@ therefore sees the same module calls on every rank, and each parameter gets one 
 torch's `linear_cross_entropy` splits the tokens instead. It cannot soft-cap logits, and sums the weight gradient over
 chunks, which costs either precision or fp32 copies of the head. `benchmarks.train.kernels` compares the two.
 
-Shape suffixes: T tokens, D model width, V vocabulary, C vocabulary entries in one chunk.
+Shape suffixes: T tokens, D model width, V vocabulary, C vocabulary entries in one chunk, N trained token rows.
 """
 
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -27,6 +28,7 @@ from torch import nn
 from moe_fragment.data.batch import IGNORED
 from moe_fragment.experts.tensor_parallel import TensorParallel
 from moe_fragment.models.peft_support import unwrap_peft
+from moe_fragment.models.token_rows import TokenRowLinear
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_WHOLE_LOGITS
 
@@ -99,13 +101,13 @@ def chunked_head(model: Any, labels_BS: torch.Tensor) -> Iterator[Callable[[torc
 
     Yields a function to apply to the `logits` that the model returns. If the LM head ran in chunks, the function
     returns the log-probability of each label, with a last dimension of size 1. Otherwise it returns the logits
-    unchanged. That happens for small batches, custom model classes, and heads other than a plain `nn.Linear`.
+    unchanged. That happens for small batches, custom model classes, and custom heads.
     """
     model = unwrap_peft(getattr(model, "module", model))
     head: Any = getattr(model, "lm_head", None)
     family = type(model)
     if (
-        type(head) is not nn.Linear
+        type(head) not in (nn.Linear, TokenRowLinear)
         or labels_BS.numel() * head.out_features <= MAX_WHOLE_LOGITS
         or not family.__module__.startswith(("transformers.models.", "moe_fragment."))
         or not family.__name__.endswith("ForCausalLM")
@@ -126,14 +128,15 @@ def _head_forward(head: nn.Linear, hidden: torch.Tensor) -> torch.Tensor:
     """Return only the labels' logits for a large batch inside `chunked_head`, and all logits otherwise."""
     call, positions = _call.get(), hidden.shape[:-1]
     if call is None or positions.numel() * head.out_features <= MAX_WHOLE_LOGITS:
-        return nn.Linear.forward(head, hidden)
+        return type(head).forward(head, hidden)
     if torch.is_autocast_enabled(hidden.device.type):
         hidden = hidden.to(torch.get_autocast_dtype(hidden.device.type))
     labels_T = labels_for(hidden, call.labels_BS)
     hidden_TD, labels_T = hidden.flatten(0, -2), labels_T.where(labels_T != IGNORED, 0)
     if (group := call.tensor_parallel) is not None:
         hidden_TD, labels_T = group.scatter(hidden_TD, labels_T)
-    results = ChunkedLogits.apply(hidden_TD, head.weight, head.bias, labels_T, call.transform)
+    rows = (head.token_rows, head.token_index, head.token_ids) if isinstance(head, TokenRowLinear) else ()
+    results = ChunkedLogits.apply(hidden_TD, head.weight, head.bias, labels_T, call.transform, *rows)
     if group is not None:
         results = tuple(group.gather(result, positions.numel()) for result in results)
     label_T1, _ = call.results = results
@@ -153,6 +156,8 @@ class ChunkedLogits(torch.autograd.Function):
 
     The first is the label's logit before `transform`, or NaN for a label outside the vocabulary. The second is the
     logsumexp of all logits after `transform`. Both have shape [tokens, 1] and at least fp32 precision.
+
+    If given, `rows_ND` replaces the rows `index_N` of a frozen weight. `ids` holds the same sorted indices on the host.
     """
 
     @staticmethod
@@ -163,32 +168,40 @@ class ChunkedLogits(torch.autograd.Function):
         bias_V: torch.Tensor | None,
         labels_T: torch.Tensor,
         transform: LogitTransform,
+        rows_ND: torch.Tensor | None = None,
+        index_N: torch.Tensor | None = None,
+        ids: tuple[int, ...] = (),
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Reduce the logits one chunk of the vocabulary at a time."""
         dtype = torch.promote_types(hidden_TD.dtype, torch.float32)
         label_T1, partials = hidden_TD.new_full((len(hidden_TD), 1), math.nan, dtype=dtype), []
+        weight = _HeadWeight(weight_VD, rows_ND, index_N, ids)
         for chunk, column_T1, inside_T1 in _chunks(len(weight_VD[: transform.vocabulary]), labels_T):
-            logits_TC = _linear(hidden_TD, weight_VD, bias_V, chunk).to(dtype)
+            logits_TC = _linear(hidden_TD, weight.read(chunk), bias_V, chunk).to(dtype)
             label_T1 = torch.where(inside_T1, logits_TC.gather(1, column_T1), label_T1)
             max_T1 = transform.apply_(logits_TC).amax(1, keepdim=True)
             partials.append(logits_TC.sub_(max_T1).exp_().sum(1, keepdim=True).log() + max_T1)
             del logits_TC  # or two chunks would be alive at once
         logsumexp_T1 = torch.stack(partials).logsumexp(0)
         # A view of the weight would keep ZeRO-3 from freeing it until backward.
-        ctx.save_for_backward(hidden_TD, weight_VD, bias_V, labels_T, logsumexp_T1)
+        ctx.save_for_backward(hidden_TD, weight_VD, bias_V, labels_T, logsumexp_T1, rows_ND, index_N)
+        ctx.ids = ids
         ctx.transform = transform
         return label_T1, logsumexp_T1
 
     @staticmethod
     def backward(ctx: Any, grad_label_T1: torch.Tensor, grad_logsumexp_T1: torch.Tensor) -> Any:
-        """Recompute each chunk of logits, and return the gradients of the input, weight and bias."""
-        hidden_TD, weight_VD, bias_V, labels_T, logsumexp_T1 = ctx.saved_tensors
+        """Recompute each chunk of logits, and return the gradients of the input, weight, bias and rows."""
+        hidden_TD, weight_VD, bias_V, labels_T, logsumexp_T1, rows_ND, index_N = ctx.saved_tensors
+        weight = _HeadWeight(weight_VD, rows_ND, index_N, ctx.ids)
         transform, dtype = ctx.transform, logsumexp_T1.dtype
         grad_TD = torch.zeros_like(hidden_TD, dtype=dtype) if ctx.needs_input_grad[0] else None
         grad_VD = torch.zeros_like(weight_VD) if ctx.needs_input_grad[1] else None
         grad_V = torch.zeros_like(bias_V) if ctx.needs_input_grad[2] else None
+        grad_ND = None if rows_ND is None else torch.zeros_like(rows_ND)
         for chunk, column_T1, inside_T1 in _chunks(len(weight_VD[: transform.vocabulary]), labels_T):
-            grad_TC = transform.apply_(_linear(hidden_TD, weight_VD, bias_V, chunk).to(dtype))
+            weight_CD = weight.read(chunk)
+            grad_TC = transform.apply_(_linear(hidden_TD, weight_CD, bias_V, chunk).to(dtype))
             factor = grad_logsumexp_T1 * transform.scale
             if transform.cap is not None:  # tanh' = 1 - tanh^2
                 factor = (grad_TC / transform.cap).square_().sub_(1).mul_(-factor)
@@ -196,13 +209,38 @@ class ChunkedLogits(torch.autograd.Function):
             # Round last: the label's two terms nearly cancel, and fp16 underflows without the loss scale.
             grad_TC = grad_TC.scatter_add_(1, column_T1, grad_label_T1 * inside_T1).to(hidden_TD.dtype)
             if grad_TD is not None:
-                grad_TD += grad_TC @ weight_VD[chunk].to(hidden_TD.dtype)
+                grad_TD += grad_TC @ weight_CD.to(hidden_TD.dtype)
             if grad_VD is not None:
                 grad_VD[chunk] = grad_TC.T @ hidden_TD
             if grad_V is not None:
                 grad_V[chunk] = grad_TC.sum(0)
-            del grad_TC, factor
-        return grad_TD, grad_VD, grad_V, None, None
+            if grad_ND is not None and (rows := weight.rows_in(chunk)) is not None:
+                grad_ND[rows] = grad_TC[:, index_N[rows] - chunk.start].T @ hidden_TD
+            del grad_TC, factor, weight_CD
+        return grad_TD, grad_VD, grad_V, None, None, grad_ND, None, None
+
+
+@dataclass(frozen=True)
+class _HeadWeight:
+    """The weight of an LM head, and the trained rows that replace some of its rows."""
+
+    weight_VD: torch.Tensor
+    rows_ND: torch.Tensor | None
+    index_N: torch.Tensor | None
+    ids: tuple[int, ...]
+
+    def rows_in(self, chunk: slice) -> slice | None:
+        """Return the part of `rows_ND` that lies in a chunk of the vocabulary, or None if it is empty."""
+        start = bisect_left(self.ids, chunk.start)
+        stop = bisect_left(self.ids, chunk.stop)
+        return slice(start, stop) if start < stop else None
+
+    def read(self, chunk: slice) -> torch.Tensor:
+        """Return a chunk of the weight. Only a chunk with trained rows is copied."""
+        rows = self.rows_in(chunk)
+        if rows is None or self.rows_ND is None or self.index_N is None:
+            return self.weight_VD[chunk]
+        return self.weight_VD[chunk].index_copy(0, self.index_N[rows] - chunk.start, self.rows_ND[rows])
 
 
 def _chunks(vocabulary: int, labels_T: torch.Tensor) -> Iterator[tuple[slice, torch.Tensor, torch.Tensor]]:
@@ -216,7 +254,7 @@ def _chunks(vocabulary: int, labels_T: torch.Tensor) -> Iterator[tuple[slice, to
 
 
 def _linear(
-    hidden_TD: torch.Tensor, weight_VD: torch.Tensor, bias_V: torch.Tensor | None, chunk: slice
+    hidden_TD: torch.Tensor, weight_CD: torch.Tensor, bias_V: torch.Tensor | None, chunk: slice
 ) -> torch.Tensor:
     bias_C = None if bias_V is None else bias_V[chunk].to(hidden_TD.dtype)
-    return F.linear(hidden_TD, weight_VD[chunk].to(hidden_TD.dtype), bias_C)
+    return F.linear(hidden_TD, weight_CD.to(hidden_TD.dtype), bias_C)

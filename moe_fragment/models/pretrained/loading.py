@@ -27,8 +27,10 @@ from moe_fragment.models.pretrained.multimodal import text_config, text_key
 from moe_fragment.models.pretrained.quantized import check_quantization, dequantize
 from moe_fragment.models.pretrained.source import Source
 from moe_fragment.models.pretrained.tensors import FileTensor, LazyTensor, fingerprint, open_tensors
+from moe_fragment.models.pretrained.vocabulary import can_grow, grow_vocabulary
 from moe_fragment.models.pretrained.weight_mapping import StoredWeights
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.model import LoraLayout
 
 GENERATION = "generation_config.json"
 
@@ -38,7 +40,8 @@ class Pretrained:
 
     Args:
         name: a local directory or a Hugging Face Hub model ID.
-        overrides: changes to `config.json`, from the recipe's `model.config`.
+        overrides: changes to `config.json`, from the recipe's `model.config`. A larger `vocab_size` adds rows to the
+            embedding and the LM head.
         revision: the Hub commit. Defaults to the latest.
         legacy_layout: build the model as moe_fragment 0.1 did, to resume runs of that release. All parts of a
             multimodal model are then trained. Tied weights stay untied if the checkpoint stores them as two tensors.
@@ -56,6 +59,8 @@ class Pretrained:
         legacy_layout: bool = False,
     ) -> None:
         self.name, self.overrides, self.legacy_layout = name, dict(overrides or {}), legacy_layout
+        self.lora_layout = LoraLayout()
+        """The layout of the LoRA parameters that a run adds to this model."""
         with self._loading():
             self.source = Source.locate(name, revision)
             content = self.source.read_config()
@@ -77,11 +82,22 @@ class Pretrained:
         except Exception as error:  # each family validates its fields in its own way
             raise ConfigError(f"model.config: {' '.join(str(error).split())}") from None
 
+    @property
+    def vocab_size(self) -> int:
+        """The number of rows in the embedding, including added ones."""
+        return int(self.config.get_text_config(decoder=True).vocab_size)
+
+    @property
+    def new_token_ids(self) -> range:
+        """The tokens for which the checkpoint has no rows."""
+        return range(self._original.get_text_config(decoder=True).vocab_size, self.vocab_size)
+
     @cached_property
     def tensors(self) -> dict[str, LazyTensor]:
-        """All tensors of the checkpoint by key, dequantized."""
+        """All tensors of the checkpoint by key, dequantized and with rows for `new_token_ids`."""
         with self._loading():
-            return dequantize(self._stored, self.quantization, self.dtype)
+            tensors = dequantize(self._stored, self.quantization, self.dtype)
+            return grow_vocabulary(tensors, self.new_token_ids)
 
     @cached_property
     def dtype(self) -> torch.dtype:
@@ -145,6 +161,8 @@ class Pretrained:
 
     def _check_shapes_are_kept(self) -> None:
         before, after = _shapes(self._original), _shapes(self.config)
+        if self.new_token_ids:
+            before = self._grow_shapes(before)
         for name in before | after:
             if before.get(name) != after.get(name) and not self.is_cut(name):
                 raise ConfigError(
@@ -152,6 +170,28 @@ class Pretrained:
                     f"{before.get(name, 'absent')} to {after.get(name, 'absent')}; with model.pretrained, remove "
                     "the fields that change tensor shapes"
                 )
+
+    def _grow_shapes(self, shapes: dict[str, list[int]]) -> dict[str, list[int]]:
+        """Return the stored `shapes` with rows for the new tokens, or raise `ConfigError` if the model cannot grow."""
+        new = self.new_token_ids
+        resized = deepcopy(self._original)
+        text = resized.get_text_config(decoder=True)
+        text.vocab_size = new.stop
+        grown = _shapes(resized)
+        obstacles = [
+            name
+            for name, shape in shapes.items()
+            if shape != grown[name] and not can_grow(name, shape, new.start)
+        ]
+        obstacles += [name for name in shapes if "embed_tokens_per_layer" in name]
+        if getattr(text, "unpadded_vocab_size", None):
+            obstacles.append("unpadded_vocab_size")
+        if obstacles:
+            raise self._error(
+                f"cannot grow from {new.start} to {new.stop} tokens, because {obstacles[0]} also depends on the "
+                "vocabulary; rename reserved tokens in data.tokenizer instead of adding tokens"
+            )
+        return grown
 
     def _check_experts(self) -> None:
         """Check that all experts of a layer have the same tensor names and shapes in the checkpoint.

@@ -33,6 +33,7 @@ from transformers.utils import logging
 from moe_fragment.models.meta_init import DeferredInit
 from moe_fragment.models.pretrained.multimodal import text_key
 from moe_fragment.models.pretrained.tensors import ByteReader, FileTensor, LazyTensor
+from moe_fragment.models.pretrained.vocabulary import as_stored
 
 _EXPERT = re.compile(r"\.experts\.(\d+)\.")
 
@@ -107,7 +108,7 @@ class StoredWeights:
             and tensor.shape[1] != tensor.shape[2]
         }
         headers = {self._text_keys[key]: _Header(self._meta_tensor(key).shape) for key in tensors}
-        by_name = {self._text_keys[key]: tensor for key, tensor in tensors.items()}
+        by_name = {self._text_keys[key]: as_stored(tensor) for key, tensor in tensors.items()}
         for name, source in meta.all_tied_weights_keys.items():
             # Transformers cannot compare meta tensors, and would untie the two.
             if (

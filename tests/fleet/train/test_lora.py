@@ -47,10 +47,10 @@ def base(tmp_path_factory):
     return save_base(tmp_path_factory.mktemp("base"))
 
 
-def reference_losses(recipe):
-    """Loss by cluster and step, from a plain PyTorch loop."""
+def reference_losses(recipe, model=None):
+    """Loss by cluster and step, from a plain PyTorch loop that trains `model` in place."""
     recipe = load(recipe)
-    model = reference_model(recipe)
+    model = model or reference_model(recipe)
     config, fleet, losses = recipe.train, recipe.fleet(), {}
     optimizer = torch.optim.AdamW(model.parameters(), betas=config.betas, eps=config.eps, weight_decay=0.0)
     data = [ClusterData(recipe.data, fleet.names, index) for index in range(2)]

@@ -32,9 +32,11 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
     is_tied,
     pipeline_layers,
     prune_to_stage,
+    trained_weight,
 )
 from moe_fragment.data.batch import Batch
 from moe_fragment.fabric.transfer import Timestamp
+from moe_fragment.models.token_rows import trained_attribute
 from moe_fragment.optim.muon_parameters import MatrixLayout
 
 
@@ -42,7 +44,7 @@ class _TiedEmbeddingSpec(TiedLayerSpec):
     """A tied layer specification that returns an existing embedding instead of building a new one."""
 
     def __init__(self, embedding: nn.Module) -> None:
-        super().__init__(EMBEDDING, nn.Embedding)
+        super().__init__(EMBEDDING, nn.Embedding, tied_weight_attr=[trained_attribute(embedding)])
         self._embedding = embedding
 
     def build(self, log: bool = False) -> nn.Module:
@@ -107,7 +109,7 @@ class PipelineClusterEngine(ClusterEngine):
         self._busy: list[tuple[Timestamp, Timestamp]] = []
         """Start and end time of each forward and backward pass in the current step."""
         if EMBEDDING in pipelined.tied_modules and not self._stage_forward.stage.is_first:
-            weight = model.get_input_embeddings().weight
+            weight = trained_weight(model.get_input_embeddings())
             self.mirrored = frozenset(name for name, tensor in model.named_parameters() if tensor is weight)
         methods = engine._INSTRUCTION_MAP
         engine._INSTRUCTION_MAP = {

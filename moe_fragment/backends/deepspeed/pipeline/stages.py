@@ -15,6 +15,7 @@ from typing import Any
 from torch import nn
 
 from moe_fragment.models.moe_layers import expert_layers
+from moe_fragment.models.token_rows import trained_attribute
 from moe_fragment.schema import ConfigError
 
 EMBEDDING, NORM, HEAD = "embed_tokens", "norm", "lm_head"
@@ -72,8 +73,13 @@ def is_tied(model: Any) -> bool:
     The first and last pipeline stages must exchange the gradients of such a weight. A frozen weight has no gradients,
     so it does not count.
     """
-    weight = model.get_input_embeddings().weight
-    return model.get_output_embeddings().weight is weight and bool(weight.requires_grad)
+    weight = trained_weight(model.get_input_embeddings())
+    return trained_weight(model.get_output_embeddings()) is weight and weight.requires_grad
+
+
+def trained_weight(module: nn.Module) -> nn.Parameter:
+    """Return the trained token rows of an embedding or a head if it has any, and otherwise its weight."""
+    return module.get_parameter(trained_attribute(module))
 
 
 @dataclass(frozen=True)
