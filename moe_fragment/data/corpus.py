@@ -21,6 +21,7 @@ import pyarrow.compute as pc
 from datasets import Dataset
 from tqdm import tqdm
 
+from moe_fragment.data.arrow_rows import table_rows
 from moe_fragment.schema import ConfigError
 
 TEXT = "text"
@@ -84,7 +85,7 @@ def rows_fingerprint(dataset: Dataset) -> str:
     """Hash the rows of a dataset with any columns."""
     digest = hashlib.sha256()
     for batch in _batches(dataset):
-        digest.update(json.dumps(batch.to_pydict(), default=str).encode())
+        digest.update(json.dumps(table_rows(batch), default=str).encode())
     return digest.hexdigest()[:32]
 
 

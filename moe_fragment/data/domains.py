@@ -16,6 +16,7 @@ from moe_fragment.data.corpus import BUILTIN, TEXT
 from moe_fragment.data.example_index import ExampleIndex, stored_index
 from moe_fragment.data.examples import Examples, stored_examples
 from moe_fragment.data.pretokenized import MegatronFiles, PreparedShards, find_pretokenized, selection
+from moe_fragment.data.report import ContentReport
 from moe_fragment.data.shard_writer import ShardWriter
 from moe_fragment.data.shared_cache import cache_folder
 from moe_fragment.data.text_source import file_documents, hub_documents
@@ -51,6 +52,7 @@ class TextDomain:
         self._width = width = config.sequence_length + 1
         self._end = end if config.packing else None
         self.fingerprint = fingerprint
+        self.report = ContentReport()
         self._tokens, self._evaluated = tokens[0], tokens[-1]
         total = len(self._tokens) // width
         if len(tokens) == 1:
@@ -100,6 +102,8 @@ class ExampleDomain:
         self.examples, self._evaluated = parts[0], parts[-1]
         self.is_templated: bool = index.summary["is_templated"]
         self.fingerprint: str = index.summary["fingerprint"]
+        self.report = ContentReport()
+        self.report.merge(index.summary.get("findings", ()))
         self._order, self._bounds, self._held_out = index.order, index.bounds, index.held_out
         self.train, self.held_out = len(self._bounds) - 1, len(self._held_out)
         self.shortage = (
@@ -153,7 +157,7 @@ def open_domain(
     cache, where = cache_folder(config.cache_dir), f"data.domains.{name}"
     bos, verify = bos_prefix(tokenizer) if add_bos else [], preparation is not None
     workers, out = preparation or Preparation(1, {})
-    lookup = TokenLookup(config.domains[name], where, cache, tokenizer, bos)
+    lookup = TokenLookup(config.domain(name), where, cache, tokenizer, bos)
 
     def tokenize(field: str, source: Source) -> TokenFiles | Examples:
         if isinstance(source, TokenFiles):
@@ -162,23 +166,27 @@ def open_domain(
             return source.open(config, tokenizer, bos, verify=verify)
         if isinstance(source, MegatronFiles):
             return source.open(config, tokenizer, verify=verify)
-        settings, suffix = config.domains[name], ".eval_files" if field == "eval_files" else ""
+        settings, suffix = config.domain(name), ".eval_files" if field == "eval_files" else ""
         writer = ShardWriter(cache, name + suffix, workers, out.get(field), selection(settings))
         if is_plain_text(source):
             tokens = stored_tokens(source, tokenizer, config.tokenizer, bos, where + suffix, writer)
             lookup.record(field, tokens)
             return tokens
         width = config.sequence_length + 1
-        return stored_examples(source, tokenizer, settings.row_format, width, where + suffix, writer)
+        return stored_examples(
+            source, tokenizer, settings.row_format, width, where + suffix, writer, settings.column_map
+        )
 
+    report = ContentReport()
     domain: TextDomain | ExampleDomain
     try:
-        sources = read_datasets(config, name, cluster, cache, workers, None if out else lookup)
+        sources = read_datasets(config, name, cluster, cache, workers, None if out else lookup, report)
         fields = list(config.paths(name, cluster)) or ["builtin"]
         parts = list(map(tokenize, fields, sources))
         if tokens := [part for part in parts if isinstance(part, TokenFiles)]:
             fingerprint = "+".join(part.fingerprint for part in tokens)
             domain = TextDomain(tokens, fingerprint, config, tokenizer.eos_token_id)
+            domain.report = report
         else:
             examples = [part for part in parts if isinstance(part, Examples)]
             index = stored_index(examples, config, cache, export=fields[0] in out, verify=verify)
@@ -203,13 +211,14 @@ def read_datasets(
     cache: Path,
     workers: int = 1,
     lookup: TokenLookup | None = None,
+    report: ContentReport | None = None,
 ) -> list[Source]:
     """Load the datasets configured under `data.domains.<name>`, with up to `workers` processes.
 
     Return `[training dataset]` or `[training dataset, evaluation dataset]`. Files whose tokens `lookup` finds are not
-    loaded, and their tokens are returned instead.
+    loaded, and their tokens are returned instead. `report` receives the unused columns of downloaded plain text.
     """
-    domain, where = config.domains[name], f"data.domains.{name}"
+    domain, where = config.domain(name), f"data.domains.{name}"
     if domain.source == "builtin":
         return [BUILTIN[name]()]
     paths, column, row_format = config.paths(name, cluster), domain.text_column, domain.row_format
@@ -217,6 +226,8 @@ def read_datasets(
         "data_files": config.data_files(name, cluster),
         "revision": domain.revision,
         "workers": workers,
+        "mapped": domain.mapped_columns,
+        "report": report,
     }
     datasets = [
         find_pretokenized(config, name, field, path)
@@ -225,7 +236,14 @@ def read_datasets(
             hub_documents(path, domain.name, domain.split, column, where, cache, row_format=row_format, **hub)
             if field == "path"
             else file_documents(
-                path, column, where, cache, row_format=row_format, field=field, workers=workers
+                path,
+                column,
+                where,
+                cache,
+                row_format=row_format,
+                field=field,
+                workers=workers,
+                mapped=domain.mapped_columns,
             )
         )
         for field, path in paths.items()

@@ -20,6 +20,7 @@ import pyarrow as pa
 
 from moe_fragment.data.corpus import permutation, stable_hash
 from moe_fragment.data.examples import Examples, pack
+from moe_fragment.data.report import ContentReport
 from moe_fragment.data.shards import read_table
 from moe_fragment.data.shared_cache import get_or_create, write_atomically
 from moe_fragment.schema import ConfigError
@@ -34,7 +35,7 @@ class ExampleIndex:
     Attributes:
         order, bounds: training sequence i consists of the examples `order[bounds[i] : bounds[i + 1]]`.
         held_out: the numbers of the evaluation examples.
-        summary: the dataset's `fingerprint` and `statistics`, and whether it `is_templated` with a chat template.
+        summary: the dataset's `fingerprint`, `statistics` and any `findings`, and whether it `is_templated`.
     """
 
     def __init__(self, path: Path) -> None:
@@ -96,6 +97,7 @@ def _build(parts: Sequence[Examples], config: DataConfig) -> pa.Table:
     summary = {
         "fingerprint": stable_hash(digests),
         "is_templated": any(table["templated"].to_numpy().any() for table in tables),
+        "findings": _report(tables).findings(),
         "usable": len(usable[0]),
         "statistics": {
             "format": ", ".join(tables[0]["format"].unique().to_pylist()),
@@ -108,9 +110,20 @@ def _build(parts: Sequence[Examples], config: DataConfig) -> pa.Table:
             "dropped": sum(map(len, tables)) - sum(map(len, usable)),
         },
     }
+    if not summary["findings"]:  # An index of an earlier release must still pass verification.
+        del summary["findings"]
     arrays = {"order": order, "bounds": bounds, "held_out": held_out}
     lists = {name: pa.LargeListArray.from_arrays([0, len(array)], array) for name, array in arrays.items()}
     return pa.table({**lists, "summary": [json.dumps(summary)]})
+
+
+def _report(tables: Sequence[pa.Table]) -> ContentReport:
+    report = ContentReport()
+    for table in tables:
+        if "findings" in table.column_names:
+            for findings in table["findings"].drop_null().to_pylist():
+                report.merge(json.loads(findings))
+    return report
 
 
 def _usable(table: pa.Table, width: int, where: str) -> npt.NDArray[np.int64]:

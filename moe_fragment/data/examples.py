@@ -6,7 +6,6 @@ A dataset is tokenized once per machine. The ranks then memory-map the tokens.
 from __future__ import annotations
 
 import bisect
-import contextlib
 import hashlib
 import itertools
 import json
@@ -21,19 +20,22 @@ import transformers
 from datasets import Dataset
 from transformers import PreTrainedTokenizerBase
 
+from moe_fragment.data.arrow_rows import table_rows
 from moe_fragment.data.batch import EXAMPLE_START, NO_LOSS
 from moe_fragment.data.chat import ExampleEncoder, default_template
 from moe_fragment.data.corpus import stable_hash
-from moe_fragment.data.rows import Conversation, RowError, parse_row, without_nulls
+from moe_fragment.data.report import ContentReport
+from moe_fragment.data.rows import ColumnMap, Conversation, Example, RowError, parse_row
 from moe_fragment.data.shard_writer import ShardWriter
-from moe_fragment.data.shards import Manifest, open_table, read_table
+from moe_fragment.data.shards import Manifest, open_table
 from moe_fragment.data.text_cache import ROW
-from moe_fragment.data.token_cache import storage_key, stored_fingerprint
+from moe_fragment.data.token_cache import stored_fingerprint
 from moe_fragment.data.tokenizer import tokenizer_fingerprint
 from moe_fragment.schema import ConfigError
 
-_CACHE_VERSION = 2  # Increment when the same row would give different tokens.
+_CACHE_VERSION = 3  # Increment when the same row would give different tokens or findings.
 _BATCH_EXAMPLES = 1000  # per Arrow record batch. Reading stored shards depends on the value.
+_READ_ROWS = 256
 _PACKING_WINDOW = 1000
 _SCHEMA = pa.schema(
     {
@@ -44,6 +46,7 @@ _SCHEMA = pa.schema(
         "templated": pa.bool_(),
         "format": pa.string(),
         "digest": pa.uint64(),
+        "findings": pa.string(),  # as JSON, in the first example of each batch; absent in shards of earlier releases
     }
 )
 
@@ -90,7 +93,7 @@ class Examples:
             for shard in range(len(self._names))
             for batch in range(self._file(shard).num_record_batches)
         ]
-        return pa.Table.from_batches(batches, _SCHEMA)
+        return pa.Table.from_batches(batches, None if batches else _SCHEMA)
 
     def _file(self, shard: int) -> pa.RecordBatchFileReader:
         if shard not in self._files:
@@ -115,6 +118,36 @@ class Examples:
         )
 
 
+class RowEncoder:
+    """Parses and tokenizes the rows of the dataset `where`, and counts their findings in `report`."""
+
+    def __init__(
+        self, tokenizer: PreTrainedTokenizerBase, row_format: str, columns: ColumnMap | None, where: str
+    ) -> None:
+        self.report = ContentReport()
+        self._encoder = ExampleEncoder(tokenizer)
+        self._row_format = row_format
+        self._columns = columns
+        self._where = where
+
+    def encode(self, location: str, row: Any) -> tuple[str, bool, list[Example]]:
+        """Return a row's format, whether it uses the chat template, and its untruncated examples.
+
+        Raises:
+            ConfigError: the row is malformed, or the chat template rejects it.
+        """
+        findings: list[str] = []
+        try:
+            name, parsed = parse_row(row, self._row_format, self._columns, findings.append)
+            examples = self._encoder.encode(parsed, findings.append)
+        except RowError as error:
+            raise ConfigError(f"{self._where}: {location}: {error}") from None
+        if not any(any(example.loss_mask[1:]) for example in examples):
+            findings.append("rows without a token to train on are dropped")
+        self.report.add(findings, location)
+        return name, isinstance(parsed, Conversation), examples
+
+
 def example_encoding(tokenizer: PreTrainedTokenizerBase, width: int) -> dict[str, Any]:
     """Return the settings that determine the tokens of supervised examples of at most `width` tokens."""
     return {
@@ -131,6 +164,7 @@ def stored_examples(
     width: int,
     where: str,
     writer: ShardWriter,
+    columns: ColumnMap | None = None,
 ) -> Examples:
     """Return a dataset's examples, first tokenizing the rows that `writer` has not stored yet.
 
@@ -138,23 +172,20 @@ def stored_examples(
     `where`, the file and the line.
     """
     encoding = example_encoding(tokenizer, width)
-    if writer.out is None:  # Earlier releases cached a dataset as one file.
-        settings = [transformers.__version__, encoding["tokenizer"], tokenizer.chat_template]
-        key = stable_hash(_CACHE_VERSION, storage_key(dataset), settings, row_format, width)
-        with contextlib.suppress(FileNotFoundError, ValueError):
-            single = writer.cache / f"examples-{key}.arrow"
-            return Examples(writer.cache, {single.name: len(read_table(single))}, key, where)
-    plain, encoder = dataset.with_format(None), ExampleEncoder(tokenizer)
+    arrow = dataset.with_format("arrow")
+    encoder = RowEncoder(tokenizer, row_format, columns, where)
 
     def write_shard(path: Path, rows: range) -> Iterator[int]:
-        records = _records(plain, rows, encoder, row_format, width, where)
+        records = _records(arrow, rows, encoder, width)
         with pa.OSFile(str(path), "wb") as file, pa.ipc.new_file(file, _SCHEMA) as table:
             while group := list(itertools.islice(records, _BATCH_EXAMPLES)):
+                group[0]["findings"] = json.dumps(encoder.report.findings())
+                encoder.report = ContentReport()
                 table.write_batch(pa.RecordBatch.from_pylist(group, _SCHEMA))
                 yield group[-1]["row"] + 1 - rows.start
 
     contents = stored_fingerprint(dataset, writer.cache)
-    source = stable_hash(_CACHE_VERSION, transformers.__version__, contents, row_format)
+    source = stable_hash(_CACHE_VERSION, transformers.__version__, contents, row_format, columns or {})
     manifest = Manifest(kind="examples", source=source, encoding=encoding)
     directory, complete = writer.write(dataset, manifest, write_shard)
     return Examples(directory, complete.lengths, complete.key, where)
@@ -180,30 +211,33 @@ def pack(lengths: Sequence[int], width: int) -> Iterator[list[int]]:
         yield from sequences
 
 
-def _records(
-    dataset: Dataset, rows: range, encoder: ExampleEncoder, row_format: str, width: int, where: str
-) -> Iterator[dict[str, Any]]:
-    for number in rows:
-        stored = dataset[number]
-        location, row = (
-            json.loads(stored[ROW]) if ROW in stored else (f"row {number + 1}", without_nulls(stored))
-        )
-        try:
-            name, parsed = parse_row(row, row_format)
-            examples = encoder.encode(parsed)
-        except RowError as error:
-            raise ConfigError(f"{where}: {location}: {error}") from None
+def _located_rows(dataset: Dataset, rows: range) -> Iterator[tuple[str, Any]]:
+    for first in rows[::_READ_ROWS]:
+        table = dataset[first : min(first + _READ_ROWS, rows.stop)]
+        if ROW in table.column_names:
+            yield from map(json.loads, table[ROW].to_pylist())
+        else:
+            yield from (
+                (f"row {number}", row) for number, row in enumerate(table_rows(table), start=first + 1)
+            )
+
+
+def _records(dataset: Dataset, rows: range, encoder: RowEncoder, width: int) -> Iterator[dict[str, Any]]:
+    for number, (location, row) in zip(rows, _located_rows(dataset, rows), strict=True):
+        name, is_templated, examples = encoder.encode(location, row)
+        if any(len(example.input_ids) > width for example in examples):
+            encoder.report.add(["tokens beyond data.sequence_length are cut off"], location)
         for example in examples:
             length = min(width, len(example.input_ids)) if any(example.loss_mask[1:width]) else 0
             tokens = np.array(example.input_ids[:length], dtype=np.uint32)
-            tokens[np.logical_not(example.loss_mask[:length])] |= NO_LOSS
+            tokens[~np.frombuffer(bytes(example.loss_mask[:length]), dtype=bool)] |= NO_LOSS
             tokens[:1] |= EXAMPLE_START | NO_LOSS
             yield {
                 "tokens": tokens,
                 "length": length,
                 "row": number,
                 "truncated": len(example.input_ids) > width,
-                "templated": isinstance(parsed, Conversation),
+                "templated": is_templated,
                 "format": name,
                 "digest": int.from_bytes(hashlib.blake2b(tokens.tobytes(), digest_size=8).digest()),
             }

@@ -10,32 +10,46 @@ import difflib
 import io
 import itertools
 import json
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
+from moe_fragment.data.arrow_rows import table_rows
 from moe_fragment.data.delimited import find_header, read_cells
 from moe_fragment.data.json_files import json_rows
 from moe_fragment.data.plain_text import HEAD_BYTES, NotText, TextFile, check_signature, file_ending
-from moe_fragment.data.rows import COLUMNS, column_name, detect_format, without_nulls
+from moe_fragment.data.report import PREFERENCE_COLUMNS
+from moe_fragment.data.rows import (
+    COLUMNS,
+    MAPPING_ADVICE,
+    PREFERENCE_ADVICE,
+    column_name,
+    detect_format,
+    is_header,
+)
 
 _BATCH_CHARACTERS = 8_000_000
 _BATCH_ROWS = 10_000
 
 
-def read_texts(file: TextFile, column: str) -> Iterator[pa.Array]:
+RowObserver = Callable[[str, Any], object]
+"""Receives the location of a row within its file, and the row."""
+
+
+def read_texts(file: TextFile, column: str, observe: RowObserver | None = None) -> Iterator[pa.Array]:
     """Yield the documents of `file` in batches, each an Arrow array of type `large_string`.
 
     JSON, CSV, TSV, Parquet and Arrow files have one document per row, in `column`. A row without text gives a null. Any
     other file is one document. Raises `NotText` if the file is unreadable or the column is missing or empty.
+    `observe` sees each row of a JSON, CSV or TSV file.
     """
     if file.ending in ARROW_ENDINGS:
         batches = _arrow(file, column)
     else:
-        batches = _grouped(_plain(file, column))
+        batches = _grouped(_plain(file, column, observe))
     rows, empty = 0, file.ending in TABLE_ENDINGS
     for batch in batches:
         rows += len(batch)
@@ -63,14 +77,15 @@ def has_format(name: str, builder: str) -> bool:
     return file_ending(name) in endings.get(builder, ())
 
 
-def read_rows(file: TextFile) -> Iterator[pa.Array]:
+def read_rows(file: TextFile, mapped: Collection[str] = ()) -> Iterator[pa.Array]:
     """Yield the rows of a supervised dataset file in batches. Raises `NotText` on failure.
 
     Each row is the JSON string of `[location, row]`, where the location is, for example, "chat.jsonl line 3".
+    `mapped` has the columns that the recipe maps, by which the header of a CSV file is recognized.
     """
     return _grouped(
         json.dumps([f"{file.name} {location}", row], ensure_ascii=False, default=str)
-        for location, row in _rows(file)
+        for location, row in _rows(file, mapped)
     )
 
 
@@ -91,31 +106,40 @@ def read_columns(file: TextFile, text_column: str) -> list[str] | None:
     return None
 
 
-def _rows(file: TextFile) -> Iterator[tuple[str, Any]]:
+def _rows(file: TextFile, mapped: Collection[str]) -> Iterator[tuple[str, Any]]:
     if file.ending in ARROW_ENDINGS:
-        batches = record_batches(
-            file, lambda schema: [name for name in schema.names if column_name(name) in COLUMNS]
+        batches = record_batches(file, lambda schema: _distinct(schema.names, mapped))
+        slices = (
+            batch.slice(start, _BATCH_ROWS)
+            for batch in batches
+            for start in range(0, len(batch), _BATCH_ROWS)
         )
-        for number, row in enumerate((row for batch in batches for row in batch.to_pylist()), start=1):
-            yield f"row {number}", without_nulls(row)
+        for number, row in enumerate(itertools.chain.from_iterable(map(table_rows, slices)), start=1):
+            yield f"row {number}", row
     elif file.ending in JSON_ENDINGS:
         with file.open_text() as stream:
-            for unit, number, row in json_rows(stream, "text", file.ending == ".json"):
+            for unit, number, row in json_rows(stream, next(iter(mapped), "text"), file.ending == ".json"):
                 yield f"{unit} {number}", row
     elif file.ending not in DELIMITED_ENDINGS:
         raise NotText(
             "is not in a format that can hold supervised examples; use a path pattern such as *.jsonl to "
             "select only the JSON, CSV, Parquet or Arrow files"
         )
-    elif header := find_header(file, lambda names: bool(detect_format(names))):
-        names = list(map(column_name, header.names))
-        if repeated := [name for name in names if name in COLUMNS and names.count(name) > 1]:
-            raise NotText(
-                f"has {names.count(repeated[0])} columns called {repeated[0]!r}; give them distinct names"
-            )
+    elif header := find_header(file, lambda names: is_header(names, mapped)):
+        names = _distinct(header.names, mapped)
         for line, cells in read_cells(file, header, skip_spaces=header.is_spaced):
             if "".join(cells).strip() and cells != header.names:
                 yield f"line {line}", dict(zip(names, cells, strict=False))
+
+
+def _distinct(names: list[str], mapped: Collection[str]) -> list[str]:
+    """Return the column names of a table. Raise `NotText` if a column that may be read occurs twice."""
+    normalized = list(map(column_name, names))
+    read = COLUMNS.union(map(column_name, mapped))
+    for name in normalized:
+        if name in read and normalized.count(name) > 1:
+            raise NotText(f"has {normalized.count(name)} columns called {name!r}; give them distinct names")
+    return names
 
 
 def missing_text_message(column: str, kinds: Mapping[str, str]) -> str:
@@ -135,9 +159,12 @@ def missing_text_message(column: str, kinds: Mapping[str, str]) -> str:
     )
     if detected := detect_format(kinds):
         hint = f"to train on these rows, give them a domain with 'format: {detected}' and no 'text_column'"
+    elif PREFERENCE_COLUMNS.issubset(map(column_name, kinds)):
+        hint = PREFERENCE_ADVICE
     elif not near or near[0] in COLUMNS:  # such as a prompt that lacks its completion
         hint += " Fine-tuning" if near else ", and fine-tuning"
         hint += " needs messages, conversations, instruction/output, prompt/completion or input_ids"
+        hint += f"; {MAPPING_ADVICE}"
     return f"no text under {column!r}, only {listing}; {hint}"
 
 
@@ -208,13 +235,15 @@ def record_batches(file: TextFile, select: Callable[[pa.Schema], list[str]]) -> 
             raise NotText(f"cannot be read as {file.ending[1:]} ({_first_line(error)})") from None
 
 
-def _plain(file: TextFile, column: str) -> Iterator[str | None]:
+def _plain(file: TextFile, column: str, observe: RowObserver | None) -> Iterator[str | None]:
     with file.open_text() as stream:
         if file.ending in JSON_ENDINGS:
             for unit, number, row in json_rows(stream, column, file.ending == ".json"):
+                if observe:
+                    observe(f"{unit} {number}", row)
                 yield row_text(row, column, f"{unit} {number}")
         elif file.ending in DELIMITED_ENDINGS:
-            yield from _separated(file, column)
+            yield from _separated(file, column, observe)
         else:
             yield stream.read()
 
@@ -240,7 +269,7 @@ def _json_kind(value: Any) -> str:
     return names.get(type(value), "a number")
 
 
-def _separated(file: TextFile, column: str) -> Iterator[str | None]:
+def _separated(file: TextFile, column: str, observe: RowObserver | None) -> Iterator[str | None]:
     header = find_header(file, lambda names: column in names)
     if header is None:
         return
@@ -250,7 +279,9 @@ def _separated(file: TextFile, column: str) -> Iterator[str | None]:
             f"has {several if count else missing_text_message(column, dict.fromkeys(header.names, 'text'))}"
         )
     position = header.names.index(column)
-    for _, cells in read_cells(file, header):
+    for line, cells in read_cells(file, header):
+        if observe:
+            observe(f"line {line}", dict(zip(header.names, cells, strict=False)))
         yield cells[position] if position < len(cells) else None
 
 

@@ -74,6 +74,7 @@ class _Scanner:
         """Skip whitespace and return the next character, or "" at the end of the file."""
         while not (match := _NON_SPACE.search(self._text, self._position)):
             if not self._read_more():
+                self._advance(len(self._text))
                 return ""
         self._advance(match.start())
         return match[0]

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
-from dataclasses import dataclass
-from pathlib import Path
+import dataclasses
+import json
+from collections.abc import Sequence
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
-from moe_fragment.data.chat import ExampleEncoder
 from moe_fragment.data.corpus import BUILTIN, TEXT
-from moe_fragment.data.examples import Examples
+from moe_fragment.data.examples import Examples, RowEncoder
 from moe_fragment.data.formats import row_text
 from moe_fragment.data.megatron import sequence_lengths
-from moe_fragment.data.plain_text import NotText
 from moe_fragment.data.pretokenized import MegatronFiles, PreparedShards, find_pretokenized, reading
-from moe_fragment.data.rows import RowError, detect_format, is_supervised, parse_row
-from moe_fragment.data.sampling.files import FileSampler
-from moe_fragment.data.sampling.hub import sample_hub
+from moe_fragment.data.report import ContentReport
+from moe_fragment.data.rows import is_supervised
+from moe_fragment.data.sampling.domain import check_text, sample_rows
 from moe_fragment.data.sampling.sample import Excerpt, RowSample, mix, spread
-from moe_fragment.data.text_source import directory_files, is_saved, matching_files
 from moe_fragment.data.token_cache import token_arrays
 from moe_fragment.data.tokenizer import bos_prefix, working_copy
 from moe_fragment.schema import ConfigError
@@ -31,7 +28,7 @@ _MIN_ROWS = 50
 _MEGATRON_FILES = 16
 
 
-@dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True)
 class LengthSample:
     """The token counts of rows that were sampled evenly across the training data."""
 
@@ -43,6 +40,8 @@ class LengthSample:
     """Whether all rows are supervised examples, such as chats. Plain text fills every sequence."""
     examples_per_row: float = 1.0
     """Above 1 if the chat template splits conversations, and below 1 if some rows have nothing to train on."""
+    report: ContentReport = dataclasses.field(default_factory=ContentReport, compare=False)
+    """The content of the sample that would not be trained on as written. `report.lines()` describes it."""
 
 
 def sample_lengths(data: DataConfig, tokenizer: PreTrainedTokenizerBase, limit: int = 2000) -> LengthSample:
@@ -59,11 +58,15 @@ def sample_lengths(data: DataConfig, tokenizer: PreTrainedTokenizerBase, limit: 
     ]
     sizes = [sample.rows or 1 for sample in samples]
     examples = sum(size * sample.examples_per_row for size, sample in zip(sizes, samples, strict=True))
+    report = ContentReport()
+    for sample in samples:
+        report.merge(sample.report.findings())
     return LengthSample(
         lengths=tuple(mix([sample.lengths for sample in samples], weights, limit)),
         rows=None if any(sample.rows is None for sample in samples) else sum(sizes),
         is_examples=all(sample.is_examples for sample in samples),
         examples_per_row=examples / sum(sizes),
+        report=report,
     )
 
 
@@ -76,7 +79,7 @@ def sample_domain(
 ) -> LengthSample:
     """Like `sample_lengths`, for the dataset `name`. `cluster` selects a copy; the default is one on this host."""
     where = f"data.domains.{name}"
-    domain = data.domains[name]
+    domain = data.domain(name)
     cluster = cluster or _local_cluster(data, name)
     if domain.source == "builtin":
         documents = [(name, text) for text in BUILTIN[name]()[TEXT]]
@@ -92,33 +95,22 @@ def sample_domain(
     if is_examples:
         characters = sum(len(str(row)) for _, row in rows)
         rows = spread(rows, max(_MIN_ROWS, len(rows) * _TOKENIZED_CHARACTERS // max(1, characters)))
-        lengths = _example_lengths(rows, domain.row_format, tokenizer, where)
+        encoder = RowEncoder(tokenizer, domain.row_format, domain.column_map, where)
+        examples = (
+            example for location, row in rows for example in encoder.encode(location, _repaired(row))[2]
+        )
+        lengths = [len(example.input_ids) for example in examples if any(example.loss_mask)]
+        report = encoder.report
+        report.is_partial = len(rows) != sample.total
     else:
-        lengths = _document_lengths(rows, domain.text_column, data.tokenizer, tokenizer, where)
+        report = check_text(sample, domain.text_column, where)
+        lengths = _document_lengths(rows, domain.text_column, data.tokenizer, tokenizer)
     if not lengths:
         raise ConfigError(
             f"{where}: none of the {len(rows)} sampled rows has a token to train on; check the data"
         )
     total = None if sample.total is None else round(sample.total)
-    return LengthSample(tuple(lengths), total, is_examples, len(lengths) / len(rows))
-
-
-def sample_rows(data: DataConfig, name: str, cluster: str, field: str, limit: int) -> RowSample:
-    """Sample the rows that `cluster` reads from `data.domains.<name>.<field>`."""
-    where = f"data.domains.{name}"
-    domain = data.domains[name]
-    path = data.paths(name, cluster)[field]
-
-    def is_wanted(columns: Collection[str]) -> bool:
-        return domain.text_column in columns or detect_format(columns) is not None
-
-    sampler = FileSampler(limit, domain.text_column, is_wanted)
-    if field == "path":
-        return sample_hub(domain, path, data.data_files(name, cluster), where, sampler)
-    files = matching_files(path, f"{where}.{field}")
-    if is_saved(Path(path).expanduser()):
-        files = [file for split in (directory_files(path, None, {}) or {}).values() for file in split]
-    return sampler.sample(files, f"{where}.{field}")
+    return LengthSample(tuple(lengths), total, is_examples, len(lengths) / len(rows), report)
 
 
 def _local_cluster(data: DataConfig, name: str) -> str:
@@ -129,22 +121,13 @@ def _local_cluster(data: DataConfig, name: str) -> str:
     return next(local, clusters[0])
 
 
-def _example_lengths(
-    rows: Sequence[tuple[str, Any]], row_format: str, tokenizer: PreTrainedTokenizerBase, where: str
-) -> list[int]:
-    encoder = ExampleEncoder(tokenizer)
-    lengths = []
-    for location, row in rows:
-        try:
-            examples = encoder.encode(parse_row(row, row_format)[1])
-        except RowError as error:
-            raise ConfigError(f"{where}: {location}: {error}") from None
-        lengths += [len(example.input_ids) for example in examples if any(example.loss_mask)]
-    return lengths
+def _repaired(row: Any) -> Any:
+    """Replace unpaired surrogates, as the readers of whole files do."""
+    return json.loads(json.dumps(row, ensure_ascii=False, default=str).encode(errors="replace"))
 
 
 def _document_lengths(
-    rows: Sequence[tuple[str, Any]], column: str, kind: str, tokenizer: PreTrainedTokenizerBase, where: str
+    rows: Sequence[tuple[str, Any]], column: str, kind: str, tokenizer: PreTrainedTokenizerBase
 ) -> list[int]:
     bos = bos_prefix(tokenizer)
     tokenizer = working_copy(tokenizer)
@@ -152,10 +135,7 @@ def _document_lengths(
     special = len(bos) + 1
     lengths = []
     for location, row in rows:
-        try:
-            text, scale = row if isinstance(row, Excerpt) else (row_text(row, column, location), 1.0)
-        except NotText as error:
-            raise ConfigError(f"{where}: {error}") from None
+        text, scale = row if isinstance(row, Excerpt) else (row_text(row, column, location), 1.0)
         if text:
             excerpt = text[:excerpt_characters].encode(errors="replace").decode()
             tokens = sum(map(len, token_arrays([excerpt], tokenizer, kind, bos)))

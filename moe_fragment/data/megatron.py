@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import logging
+import re
 import struct
 from collections.abc import Sequence
 from pathlib import Path
@@ -28,6 +29,8 @@ from moe_fragment.schema import ConfigError
 
 log = logging.getLogger(__name__)
 
+_CHECKS_VERSION = 2
+_PARTITION = re.compile(r"_\d+(?=_.+_(?:document|sentence)\.bin$)")
 _MAGIC = b"MMIDIDX\0\0"
 _HEADER = struct.Struct("<9sQBQQ")  # magic, version, dtype code, sequences, document boundaries
 _DTYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}  # 6 and 7 are floating-point types
@@ -76,7 +79,7 @@ def open_megatron(
     def write(temporary: Path) -> None:
         temporary.write_text(_summarize(indexes, vocabulary, eos, where).model_dump_json())
 
-    stored = cache / f"megatron-{stable_hash(states, vocabulary, eos)}.json"
+    stored = cache / f"megatron-{stable_hash(_CHECKS_VERSION, states, vocabulary, eos)}.json"
     summary = get_or_create(stored, write, lambda path: _Summary.model_validate_json(path.read_bytes()))
     if summary.unterminated:
         path = paths[summary.unterminated[0]]
@@ -100,18 +103,51 @@ def sequence_lengths(index: Path) -> StoredArray:
 
 def _summarize(indexes: Sequence[Path], vocabulary: int, eos: int, where: str) -> _Summary:
     arrays, unterminated, digest = [], [], hashlib.sha256()
+    files = []
     for number, index in enumerate(indexes):
         try:
             file, last_tokens = _read_index(index)
         except ValueError as error:
             raise ConfigError(f"{where}: {error}") from None
+        files.append(file)
         arrays.append((file.dtype.str, file.length))
         digest.update(struct.pack("<Q", file.length))
         for start in _spaced(max(1, file.length - _SAMPLE_TOKENS + 1)):
             digest.update(read_tokens(file, start, start + _SAMPLE_TOKENS, vocabulary, where).tobytes())
         if last_tokens and eos not in last_tokens:
             unterminated.append(number)
+    _refuse_merged_parts(files, where)
     return _Summary(fingerprint=digest.hexdigest()[:32], arrays=arrays, unterminated=unterminated)
+
+
+def _refuse_merged_parts(files: Sequence[StoredArray], where: str) -> None:
+    """Raise `ConfigError` if a file repeats the beginning or the end of a file that it may have been merged into."""
+    by_path = {file.path: file for file in files}
+    largest = max(files, key=lambda file: file.length)
+    for part in files:
+        name = part.path.name
+        paths = [
+            part.path.with_name(name[: at.start()] + name[at.end() :]) for at in _PARTITION.finditer(name)
+        ]
+        candidates = [by_path[path] for path in paths if path in by_path]
+        if part.length >= _SAMPLE_TOKENS:  # A shorter file could match by chance.
+            candidates.append(largest)
+        for merged in candidates:
+            offsets = (0, merged.length - part.length) if 0 < part.length < merged.length else ()
+            if any(_repeats(part, merged, offset) for offset in offsets):
+                raise ConfigError(
+                    f"{where}: {merged.path} already contains {part.path}, as after preprocess_data.py --partitions, "
+                    "so the corpus would be read twice and its held-out end would be trained on; name only "
+                    f"{merged.path.with_suffix('')}, or move its parts elsewhere"
+                )
+
+
+def _repeats(part: StoredArray, merged: StoredArray, offset: int) -> bool:
+    size = min(part.length, _SAMPLE_TOKENS)
+    return all(
+        np.array_equal(part.read(start, start + size), merged.read(offset + start, offset + start + size))
+        for start in _spaced(part.length - size + 1)
+    )
 
 
 def _read_index(index: Path) -> tuple[StoredArray, set[int]]:

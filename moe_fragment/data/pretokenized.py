@@ -127,7 +127,7 @@ def find_pretokenized(
         ConfigError: the shards are incomplete, or the dataset's other fields do not apply to them.
     """
     where, path, domain = f"data.domains.{name}.{field}", Path(pattern).expanduser(), config.domains[name]
-    wanted = selection(domain, exclude_defaults=True) if field != "eval_files" else {}
+    wanted = selection(config.domain(name), exclude_defaults=True) if field != "eval_files" else {}
     with reading(where):
         files = [path / MANIFEST] if os.path.isfile(path / MANIFEST) else _matches(path)
         directories = {file.parent for file in files if file.name == MANIFEST or SHARD_NAME.match(file.name)}
@@ -151,6 +151,8 @@ def selection(domain: DomainConfig, *, exclude_defaults: bool = False) -> dict[s
     """Return the fields that select a dataset's rows and columns, such as `split` and `text_column`."""
     unrelated = {"source", "weight", "streaming", *PATH_FIELDS}
     fields = domain.model_dump(mode="json", exclude=unrelated, exclude_defaults=exclude_defaults)
+    if not domain.columns:
+        fields.pop("columns", None)
     if fields.get("data_files"):  # URLs can contain credentials, and manifests are copied to other sites.
         fields["data_files"] = stable_hash(fields["data_files"])
     return fields

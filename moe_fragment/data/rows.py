@@ -2,53 +2,66 @@
 
 from __future__ import annotations
 
-import json
 import logging
 import reprlib
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from moe_fragment.data.cells import RowError as RowError
+from moe_fragment.data.cells import as_flag, as_nested, as_text, expected
+from moe_fragment.data.messages import REASONING, Message, holds_messages, parse_messages
+from moe_fragment.data.report import PREFERENCE_COLUMNS, Report, ignore, is_filled, unused_column
+from moe_fragment.settings.data import MAPPED
+
 log = logging.getLogger(__name__)
 
-REQUIRED_COLUMNS = {
-    "input_ids": ("input_ids",),
-    "messages": ("messages",),
-    "sharegpt": ("conversations",),
-    "prompt_completion": ("prompt", "completion"),
-    "alpaca": ("instruction", "output"),
+_FORMATS: dict[tuple[str, ...], str] = {
+    ("input_ids",): "input_ids",
+    ("messages",): "messages",
+    ("conversations",): "sharegpt",
+    ("prompt", "completion"): "prompt_completion",
+    ("instruction", "output"): "alpaca",
+    ("user", "assistant"): "question_answer",
+    ("instruction", "response"): "question_answer",
+    ("question", "response"): "question_answer",
+    ("question", "answer"): "question_answer",
+    ("query", "response"): "question_answer",
+    ("query", "answer"): "question_answer",
+    ("prompt", "response"): "question_answer",
+    ("problem", "solution"): "question_answer",
+    ("conversation",): "messages",
 }
 """The columns that identify each format, in order of precedence."""
 _MASKS = ("completion_mask", "assistant_masks")
-COLUMNS = frozenset(
-    {
-        "labels",
-        "attention_mask",
-        *_MASKS,
+_LIST_COLUMNS = frozenset(
+    {"input_ids", "labels", "attention_mask", *_MASKS, "messages", "conversations", "conversation"}
+)
+COLUMNS = _LIST_COLUMNS.union(
+    (
         "input",
+        "context",
+        "reasoning",
         "system",
         "history",
         "tools",
         "documents",
         "chat_template_kwargs",
-    }
-).union(*REQUIRED_COLUMNS.values())
+        "label",
+    ),
+    *_FORMATS,
+)
 """Names of all columns that any supported row format uses."""
+MERGED_OBJECTS = "\0merged"
+"""A key that readers add to a row whose tool arguments or parameters were stored as Arrow structs."""
+MAPPING_ADVICE = "map other columns with `data.columns: {user: COLUMN, assistant: COLUMN}`"
+PREFERENCE_ADVICE = (
+    "the columns 'chosen' and 'rejected' hold preference data, which supervised fine-tuning does not train on; to "
+    "train on the chosen answers alone, map them, as in `data.columns: {user: prompt, assistant: chosen}`"
+)
 
-_ROLES = ("system", "developer", "user", "assistant", "tool", "tool_response", "ipython")
-_ROLE_ALIASES = {
-    "human": "user",
-    **dict.fromkeys(("gpt", "chatgpt", "model", "bot", "function_call"), "assistant"),
-    **dict.fromkeys(("observation", "function", "function_response"), "tool"),
-}
-_ROLE_KEYS = ("role", "from")
-_CONTENT_KEYS = ("content", "value")
-
-Message = dict[str, Any]
-
-
-class RowError(ValueError):
-    """A row that cannot be trained on. The caller adds the file and line."""
+ColumnMap = Mapping[str, Sequence[str]]
+"""For each standard column, the dataset's columns that hold it."""
 
 
 @dataclass(frozen=True)
@@ -88,8 +101,21 @@ def detect_format(columns: Collection[str]) -> str | None:
 
     Return the name of the first format whose required columns are all present, or None.
     """
-    names = set(map(column_name, columns))
-    return next((name for name, required in REQUIRED_COLUMNS.items() if names.issuperset(required)), None)
+    return _FORMATS.get(_identifying_columns(set(map(column_name, columns)), "auto"))
+
+
+def is_header(names: Collection[str], mapped: Collection[str]) -> bool:
+    """Return whether `names` has all `mapped` columns or, if there are none, the columns of a known format."""
+    if mapped:
+        return set(map(column_name, mapped)) <= set(map(column_name, names))
+    return detect_format(names) is not None
+
+
+def _identifying_columns(names: Collection[str], row_format: str) -> tuple[str, ...]:
+    for columns, name in _FORMATS.items():
+        if row_format in ("auto", name) and all(map(names.__contains__, columns)):
+            return columns
+    return ()
 
 
 def is_supervised(columns: Collection[str], text_column: str, row_format: str, where: str) -> bool:
@@ -107,64 +133,145 @@ def is_supervised(columns: Collection[str], text_column: str, row_format: str, w
     return detected is not None
 
 
-def without_nulls(value: Any) -> Any:
-    """Remove the null fields that Arrow adds to give all objects of a column the same keys."""
-    if isinstance(value, dict):
-        return {key: without_nulls(inner) for key, inner in value.items() if inner is not None}
-    if isinstance(value, list) and value and isinstance(value[0], (dict, list)):
-        return list(map(without_nulls, value))
-    return value
-
-
-def parse_row(row: Any, row_format: str = "auto") -> tuple[str, Conversation | Completion | Example]:
+def parse_row(
+    row: Any, row_format: str = "auto", columns: ColumnMap | None = None, report: Report = ignore
+) -> tuple[str, Conversation | Completion | Example]:
     """Parse one row of a supervised fine-tuning dataset.
 
-    Return the name of the row's format, such as "alpaca", and the parsed contents. Raise `RowError` if the row is
-    malformed.
+    Return the name of the row's format, such as "alpaca", and the parsed contents. `report` receives each kind of
+    content that is not trained on as written. Raise `RowError` if the row is malformed.
     """
     if not isinstance(row, dict):
-        raise _expected("row", "an object", row)
-    row = {column_name(key): value for key, value in row.items() if value is not None}
-    name = detect_format(row) if row_format == "auto" else row_format
-    if name is None or not row.keys() >= set(REQUIRED_COLUMNS[name]):
-        options = [REQUIRED_COLUMNS[name]] if name else REQUIRED_COLUMNS.values()
-        wanted = ", or ".join(" and ".join(map(repr, columns)) for columns in options)
-        raise RowError(
-            f"missing required columns: expected {wanted}; the non-null columns of this dataset row are "
-            f"{reprlib.repr(list(row))}"
-        )
+        raise expected("row", "an object", row)
+    # Each parser removes the cells that it reads, so that whatever remains can be reported.
+    cells = _cells(row, report)
+    if columns:
+        _apply_mapping(cells, columns, report)
+    row_format = "auto" if row_format == MAPPED else row_format
+    keys = _identifying_columns(columns, row_format) if columns else ()
+    keys = keys or _identifying_columns(cells, row_format)
+    if not keys or not all(key in cells for key in keys):
+        raise _missing_columns(row, row_format, columns)
+    name = _FORMATS[keys]
+    is_wanted = _is_wanted(cells)
+    parsed: Conversation | Completion | Example
     if name == "input_ids":
-        return name, _pretokenized(row)
-    if name == "alpaca":
-        return name, _conversation(row, _alpaca_messages(row))
-    if name != "prompt_completion":
-        return name, _conversation(row, _messages(row, REQUIRED_COLUMNS[name][0]))
-    if not isinstance(row["prompt"], list) and not isinstance(row["completion"], list):
-        return name, Completion(_text(row["prompt"], "prompt"), _text(row["completion"], "completion"))
-    prompt, completion = (
-        _messages(row, key)
-        if isinstance(row[key], list)
-        else [{"role": role, "content": _text(row[key], key)}]
-        for key, role in (("prompt", "user"), ("completion", "assistant"))
-    )
-    return name, _conversation(row, [*({**message, "weight": 0} for message in prompt), *completion])
+        parsed = _pretokenized(cells)
+    elif len(keys) == 1:
+        parsed = _conversation(cells, parse_messages(cells.pop(keys[0]), keys[0], report), report)
+    elif name != "alpaca" and any(holds_messages(cells[key]) for key in keys):
+        parsed = _conversation(cells, _continued_messages(cells, keys, report), report)
+    elif name == "prompt_completion":
+        parsed = Completion(*(as_text(cells.pop(key), key) for key in keys))
+    else:
+        parsed = _conversation(cells, _instruction_messages(cells, keys), report)
+    for column, value in cells.items():
+        if is_filled(value):
+            report(unused_column(column))
+    if not is_wanted:
+        report("rows with a false `label` have no loss")
+        return name, Example([], [])
+    return name, parsed
 
 
-def _conversation(row: Mapping[str, Any], messages: list[Message]) -> Conversation:
-    if row.get("system") and not any(message["role"] == "system" for message in messages):
-        messages.insert(0, {"role": "system", "content": _text(row["system"], "system")})
-    weights = [message.pop("weight", 1) for message in messages]
-    answers = [index for index, message in enumerate(messages) if index and message["role"] == "assistant"]
-    if not answers:
-        raise RowError(
-            "the conversation has no assistant message that follows a prompt; add one or remove the row"
+def _cells(row: Mapping[str, Any], report: Report) -> dict[str, Any]:
+    """Return the non-null cells by their normalized names. In a CSV file, a missing list is an empty cell."""
+    cells: dict[str, Any] = {}
+    for key, value in row.items():
+        name = column_name(key)
+        if value is None or (value == "" and name in _LIST_COLUMNS):
+            continue
+        if name in cells and cells[name] != value:
+            report(f"of several columns called {name[:80]!r}, only the last is read")
+        cells[name] = value
+    if cells.pop(MERGED_OBJECTS, False):
+        report(
+            "tool arguments or parameters are stored as Arrow structs, which lose their key order and null values; "
+            "store them as JSON text"
         )
-    variables = dict(_nested(row.get("chat_template_kwargs") or {}, dict, "chat_template_kwargs"))
+    return cells
+
+
+def _apply_mapping(cells: dict[str, Any], columns: ColumnMap, report: Report) -> None:
+    sources = {target: list(map(column_name, names)) for target, names in columns.items()}
+    taken = {name: cells.pop(name) for names in sources.values() for name in names if name in cells}
+    for target, names in sources.items():
+        if is_filled(cells.pop(target, None)):
+            report(unused_column(target))
+        for name in names:
+            if name not in taken or taken[name] == "":
+                report(f"the mapped column {name!r} is missing or empty")
+        present = [name for name in names if name in taken]
+        if len(present) == 1:
+            cells[target] = taken[present[0]]
+        elif present:
+            cells[target] = "\n\n".join(filter(None, (as_text(taken[name], name) for name in present)))
+
+
+def _missing_columns(row: Mapping[str, Any], row_format: str, columns: ColumnMap | None) -> RowError:
+    present = [column_name(key) for key, value in row.items() if value is not None and key != MERGED_OBJECTS]
+    found = f"the non-null columns of this dataset row are {', '.join(map(repr, present[:20])) or 'none'}"
+    mapped = [name for names in (columns or {}).values() for name in names]
+    if absent := [name for name in mapped if column_name(name) not in present]:
+        return RowError(f"missing the column {absent[0]!r}, which `columns` names; {found}")
+    if PREFERENCE_COLUMNS.issubset(present):
+        return RowError(PREFERENCE_ADVICE)
+    options: dict[str, str] = {}
+    for keys, name in _FORMATS.items():
+        if row_format in ("auto", name):
+            options.setdefault(name, " and ".join(map(repr, keys)))
+    return RowError(
+        f"missing required columns: expected {', or '.join(options.values())}; {found}; {MAPPING_ADVICE}"
+    )
+
+
+def _is_wanted(cells: dict[str, Any]) -> bool:
+    """Read the `label` of unpaired preference data. A number is left alone, because it may name a class."""
+    if str(cells.get("label")).strip().lower() not in ("true", "false"):
+        return True
+    return as_flag(cells.pop("label"), "label")
+
+
+def _conversation(cells: dict[str, Any], messages: list[Message], report: Report) -> Conversation:
+    if cells.get("system"):
+        own = [message["content"] for message in messages if message["role"] == "system"]
+        if not own:
+            messages.insert(0, {"role": "system", "content": as_text(cells.pop("system"), "system")})
+        elif cells["system"] in own:
+            del cells["system"]
+    is_answered = bool(messages) and messages[-1]["role"] == "assistant"
+    if not is_answered and all(is_filled(cells.get(column)) for column in PREFERENCE_COLUMNS):
+        raise RowError(PREFERENCE_ADVICE)
+    if not any(message["role"] == "assistant" for message in messages[1:]):
+        roles = reprlib.repr([message["role"] for message in messages])
+        raise RowError(
+            f"the conversation has no assistant message that follows a prompt, only the roles {roles}; add one or "
+            "remove the row"
+        )
+    trained = []
+    for index, message in enumerate(messages):
+        if not message.pop("weight", 1) or message["role"] != "assistant":
+            continue
+        if not index:
+            report("an assistant message that opens the conversation has no loss")
+        elif _is_blank(message):
+            report("empty answers have no loss")
+        else:
+            trained.append(index)
+    return Conversation(messages, trained, _template_variables(cells, report))
+
+
+def _template_variables(cells: dict[str, Any], report: Report) -> dict[str, Any]:
+    variables = dict(as_nested(cells.pop("chat_template_kwargs", None) or {}, dict, "chat_template_kwargs"))
+    variables = {name: value for name, value in variables.items() if value is not None}
     for key in ("tools", "documents"):
-        if values := _nested(row.get(key) or [], list, key):
-            variables[key] = [_nested(value, dict, f"{key}[{index}]") for index, value in enumerate(values)]
-    trained = [index for index in answers if weights[index] and not _is_blank(messages[index])]
-    return Conversation(messages, trained, variables)
+        inner = as_nested(variables.pop(key, None) or [], list, key)
+        values = as_nested(cells.pop(key, None) or [], list, key) or inner
+        if inner and inner != values:
+            report(f"the column {key!r} replaces the {key} in chat_template_kwargs")
+        if values:
+            variables[key] = [as_nested(value, dict, f"{key}[{index}]") for index, value in enumerate(values)]
+    return variables
 
 
 def _is_blank(answer: Message) -> bool:
@@ -173,112 +280,64 @@ def _is_blank(answer: Message) -> bool:
     Such a message usually comes from a missing value in the dataset. Training on it would teach the model to say
     nothing.
     """
-    return not answer["content"].strip() and "tool_calls" not in answer
+    return not (answer["content"].strip() or answer.get("tool_calls") or answer.get("function_calls"))
 
 
-def _messages(row: Mapping[str, Any], column: str) -> list[Message]:
-    return [
-        _message(raw, f"{column}[{index}]") for index, raw in enumerate(_nested(row[column], list, column))
-    ]
+def _continued_messages(cells: dict[str, Any], keys: Sequence[str], report: Report) -> list[Message]:
+    """Return the messages of a prompt and its completion, of which at least one is a list of messages."""
+    sides = []
+    for key, role in zip(keys, ("user", "assistant"), strict=True):
+        value = cells.pop(key)
+        if isinstance(value, dict):
+            value = [value]
+        if holds_messages(value):
+            sides.append(parse_messages(value, key, report))
+        else:
+            sides.append([{"role": role, "content": as_text(value, key)}])
+    prompt, completion = sides
+    if completion[: len(prompt)] == prompt:  # Preference datasets often repeat the prompt in each answer.
+        completion = completion[len(prompt) :]
+    return [*({**message, "weight": 0} for message in prompt), *completion]
 
 
-def _message(raw: Any, where: str) -> Message:
-    message = {key: value for key, value in _nested(raw, dict, where).items() if value is not None}
-    speaker = next((message.pop(key) for key in _ROLE_KEYS if key in message), None)
-    content = next((message.pop(key) for key in _CONTENT_KEYS if key in message), None)
-    name = str(speaker).strip().lower()
-    role = _ROLE_ALIASES.get(name, name)
-    if role not in _ROLES:
-        if "value" in raw or "from" in raw:
-            raise _expected(f"{where}.from", "system, human, gpt, function_call or observation", speaker)
-        raise _expected(f"{where}.role", "system, user, assistant or tool", speaker)
-    if message.get("weight", 1) not in (0, 1):
-        raise _expected(f"{where}.weight", "0 or 1", message["weight"])
-    calls = message.pop("tool_calls", None) or message.pop("function_call", None)
-    if name == "function_call":
-        calls, content = content, None
-    if calls := _nested(calls or [], (list, dict), f"{where}.tool_calls"):
-        calls = calls if isinstance(calls, list) else [calls]
-        message["tool_calls"] = [
-            _tool_call(call, f"{where}.tool_calls[{at}]") for at, call in enumerate(calls)
-        ]
-        content = content or ""
-    if isinstance(content, list) and all(
-        isinstance(part, dict) and part.get("type") == "text" for part in content
-    ):
-        content = "".join(_text(part.get("text"), f"{where}.content") for part in content)
-    elif role == "tool" and isinstance(content, (list, dict)):
-        content = json.dumps(content, ensure_ascii=False)
-    return {"role": role, "content": _text(content, f"{where}.content"), **message}
-
-
-def _tool_call(raw: Any, where: str) -> dict[str, Any]:
-    call = _nested(raw, dict, where)
-    function = _nested(call.get("function", call), dict, f"{where}.function")
-    name = _text(function.get("name"), f"{where}.name")
-    arguments = _nested(
-        function.get("arguments") or function.get("parameters") or {}, dict, f"{where}.arguments"
-    )
-    identity = {"id": call["id"]} if call.get("id") else {}
-    return {**identity, "type": "function", "function": {"name": name, "arguments": arguments}}
-
-
-def _alpaca_messages(row: Mapping[str, Any]) -> list[Message]:
+def _instruction_messages(cells: dict[str, Any], keys: Sequence[str]) -> list[Message]:
+    question, answer = keys
+    is_alpaca = answer == "output"
     texts = []
-    for index, pair in enumerate(_nested(row.get("history") or [], list, "history")):
+    for index, pair in enumerate(as_nested(cells.pop("history", None) or [], list, "history")):
         if not isinstance(pair, list) or len(pair) != 2:
-            raise _expected(f"history[{index}]", "a two-item list [instruction, response]", pair)
-        texts += [_text(text, f"history[{index}]") for text in pair]
-    prompt = [_text(row.get(key, ""), key) for key in ("instruction", "input")]
-    texts += ["\n\n".join(filter(None, prompt)), _text(row["output"], "output")]
-    return [{"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(texts)]
+            raise expected(f"history[{index}]", "a two-item list [instruction, response]", pair)
+        texts += [as_text(text, f"history[{index}]") for text in pair]
+    prompt = [as_text(cells.pop(key, ""), key) for key in (question, "input")]
+    if not is_alpaca and not isinstance(cells.get("context"), list | dict):
+        prompt.append(as_text(cells.pop("context", ""), "context"))
+    texts += ["\n\n".join(filter(None, prompt)), as_text(cells.pop(answer), answer)]
+    messages = [
+        {"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(texts)
+    ]
+    if not is_alpaca and cells.get("reasoning") and isinstance(cells["reasoning"], str):
+        messages[-1][REASONING] = cells.pop("reasoning")
+    return messages
 
 
-def _pretokenized(row: Mapping[str, Any]) -> Example:
+def _pretokenized(cells: dict[str, Any]) -> Example:
     columns: dict[str, list[int]] = {}
     for key in ("input_ids", "labels", "attention_mask", *_MASKS):
-        if key in row:
-            columns[key] = values = _nested(row[key], list, key)
+        if key in cells:
+            columns[key] = values = as_nested(cells.pop(key), list, key)
             for index, value in enumerate(values):
                 if not isinstance(value, int):
-                    raise _expected(f"{key}[{index}]", "an integer", value)
+                    raise expected(f"{key}[{index}]", "an integer", value)
             if len(values) != len(columns["input_ids"]):
-                raise _expected(key, f"{len(columns['input_ids'])} entries, as in input_ids", len(values))
+                raise expected(key, f"{len(columns['input_ids'])} entries, as in input_ids", len(values))
     ids = columns["input_ids"]
     labels = columns.get("labels", ids)
     kept = [index for index, attends in enumerate(columns.get("attention_mask", [1] * len(ids))) if attends]
     for index in kept:
         if labels[index] not in (-100, ids[index]):
-            raise _expected(f"labels[{index}]", f"-100 or the unshifted input id {ids[index]}", labels[index])
+            raise expected(f"labels[{index}]", f"-100 or the unshifted input id {ids[index]}", labels[index])
     masks = [columns[key] for key in _MASKS if key in columns]
     return Example(
         [ids[index] for index in kept],
         [labels[index] != -100 and all(mask[index] for mask in masks) for index in kept],
     )
-
-
-def _text(value: Any, where: str) -> str:
-    if type(value) is int:  # the answer to an arithmetic task
-        return str(value)
-    if not isinstance(value, str):
-        raise _expected(where, "text", value)
-    return value
-
-
-def _nested(value: Any, kind: type | tuple[type, ...], where: str) -> Any:
-    """Return a dataset field as a list or dict, or raise `RowError` if it is not of type `kind`.
-
-    A string is parsed as JSON first, because tabular files often store nested values that way. `where` names the field
-    in the error message.
-    """
-    try:
-        parsed = json.loads(value) if isinstance(value, str) else value
-    except (ValueError, RecursionError):
-        parsed = None
-    if not isinstance(parsed, kind):
-        raise _expected(where, "a JSON object" if kind is dict else "a JSON list", value)
-    return parsed
-
-
-def _expected(where: str, wanted: str, value: Any) -> RowError:
-    return RowError(f"{where}: expected {wanted}, got {'nothing' if value is None else reprlib.repr(value)}")

@@ -31,6 +31,7 @@ from moe_fragment.schema import ConfigError
 ROW = "located_row"
 """Name of the single column of a supervised dataset read from files. It holds JSON `[location, row]`."""
 _CACHE_VERSION = 1  # Increment when the same file would be read differently.
+_ROWS_VERSION = 2  # The same for supervised datasets only, so that large corpora are not copied again.
 _DETECTION_FILES = 100
 _BATCH_BYTES = 8_000_000
 _MIN_GROUP_BYTES = 1 << 24
@@ -40,28 +41,36 @@ _END = b"\xff\xff\xff\xff\0\0\0\0"
 
 
 def cached_dataset(
-    paths: Sequence[Path], column: str, where: str, cache: Path, row_format: str, workers: int
+    paths: Sequence[Path],
+    column: str,
+    where: str,
+    cache: Path,
+    row_format: str,
+    workers: int,
+    mapped: Sequence[str] = (),
 ) -> Dataset:
     """Load data files as a memory-mapped dataset.
 
     Up to `workers` processes first copy the files that are not yet in the directory `cache`. `column` names the text
-    column, and `where` is the recipe field to name in a `ConfigError`.
+    column, and `where` is the recipe field to name in a `ConfigError`. `mapped` has the columns that the recipe maps.
     """
     states = _states(paths, where)
     whole = cache / f"text-{stable_hash(_CACHE_VERSION, column, row_format, states)}.arrow"
     with contextlib.suppress(FileNotFoundError, ValueError):
-        return _read(whole)  # Earlier releases wrote one file for a dataset of any size.
+        if TEXT in (dataset := _read(whole)).column_names:
+            return dataset  # Earlier releases wrote one file for a dataset of any size.
 
-    def detect(temporary: Path) -> None:  # Only one rank does this, because it may parse a whole JSON array.
+    def detect(temporary: Path) -> None:  # Only one rank does this, because it may parse a whole JSON file.
         temporary.write_text(str(int(are_supervised(paths, column, row_format, where))))
 
     supervised = get_or_create(
-        cache / f"is-supervised-{whole.stem}", detect, lambda path: int(path.read_text())
+        cache / f"is-supervised-{_ROWS_VERSION}-{whole.stem}", detect, lambda path: int(path.read_text())
     )
     schema = pa.schema({ROW if supervised else TEXT: pa.large_string()})
     groups = _groups([size_bytes for _, size_bytes, _, _ in states])
-    keys = (stable_hash(_CACHE_VERSION, column, supervised, states[group]) for group in groups)
-    copies = [cache / f"text-{key}.arrow" for key in keys] if len(groups) > 1 else [whole]
+    reading = [_ROWS_VERSION, *mapped] if supervised else supervised
+    keys = (stable_hash(_CACHE_VERSION, column, reading, states[group]) for group in groups)
+    copies = [cache / f"text-{key}.arrow" for key in keys] if supervised or len(groups) > 1 else [whole]
     rows_done = np.frombuffer(mmap.mmap(-1, 8 * len(groups)), np.int64)  # shared with the forked workers
     parent = os.getpid()
 
@@ -71,7 +80,7 @@ def cached_dataset(
 
     def write(index: int, temporary: Path) -> None:
         with pa.OSFile(str(temporary), "wb") as file, pa.ipc.new_stream(file, schema) as writer:
-            for batch in _batches(paths[groups[index]], None if supervised else column, where):
+            for batch in _batches(paths[groups[index]], None if supervised else column, where, mapped):
                 writer.write_batch(pa.record_batch([batch], schema=schema))
                 rows_done[index] += len(batch)
                 show_progress()
@@ -141,7 +150,9 @@ def _read(copy: Path) -> Dataset:
         raise ValueError(str(error)) from None  # Arrow reports corrupt sizes as OSError.
 
 
-def _batches(paths: Sequence[Path], column: str | None, where: str) -> Iterator[pa.Array]:
+def _batches(
+    paths: Sequence[Path], column: str | None, where: str, mapped: Sequence[str]
+) -> Iterator[pa.Array]:
     """Read the files and yield their documents in batches.
 
     `column` names the text column. If it is None, whole fine-tuning examples are read instead. Small files share a
@@ -154,7 +165,7 @@ def _batches(paths: Sequence[Path], column: str | None, where: str) -> Iterator[
         try:
             for file in text_files(path):
                 name = file.name
-                for texts in read_rows(file) if column is None else read_texts(file, column):
+                for texts in read_rows(file, mapped) if column is None else read_texts(file, column):
                     waiting.append(texts)
                     size += texts.nbytes
                     if size > _BATCH_BYTES:

@@ -27,7 +27,8 @@ from moe_fragment.coordination.object_store.s3_files import register_s3
 from moe_fragment.data.corpus import TEXT
 from moe_fragment.data.formats import arrow_kinds, has_format, missing_text_message
 from moe_fragment.data.plain_text import file_ending, text_files
-from moe_fragment.data.rows import COLUMNS, column_name, is_supervised
+from moe_fragment.data.report import ContentReport, unused_column
+from moe_fragment.data.rows import is_supervised
 from moe_fragment.data.text_cache import are_supervised, cached_dataset
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import FILE_FORMATS
@@ -42,6 +43,7 @@ def file_documents(
     row_format: str = "text",
     field: str = "files",
     workers: int = 1,
+    mapped: Sequence[str] = (),
 ) -> Dataset:
     """Load local files as a dataset, in order of file name.
 
@@ -64,7 +66,9 @@ def file_documents(
             return _select_columns(saved, text_column, f"{where}: {pattern}", row_format)
     except OSError as error:
         raise ConfigError(f"{where}: {pattern!r} cannot be read ({error.strerror or error})") from None
-    return cached_dataset(matching_files(pattern, where), text_column, where, cache, row_format, workers)
+    return cached_dataset(
+        matching_files(pattern, where), text_column, where, cache, row_format, workers, mapped
+    )
 
 
 def has_supervised_rows(pattern: str, text_column: str, row_format: str, where: str) -> bool:
@@ -104,7 +108,9 @@ def hub_documents(
     row_format: str = "text",
     data_files: str | Sequence[str] | None = None,
     revision: str | None = None,
+    report: ContentReport | None = None,
     workers: int = 1,
+    mapped: Sequence[str] = (),
 ) -> Dataset:
     """Load one split of a Hugging Face dataset.
 
@@ -112,7 +118,8 @@ def hub_documents(
     `save_to_disk` directory or a directory of data files. Plain text is returned in the `TEXT` column. Fine-tuning
     examples, such as chats, have no such column.
 
-    `where` is the recipe field to name in a `ConfigError`.
+    `where` is the recipe field to name in a `ConfigError`. `mapped` has the columns that the recipe maps. `report`
+    receives the unused columns of downloaded plain text.
     """
     folder = Path(path).expanduser()
     with loading_options(path, split, where, cache, data_files, revision) as options:
@@ -129,7 +136,9 @@ def hub_documents(
         if files := split_files(path, name, options):
 
             def read(part: str) -> Dataset:
-                return cached_dataset(files[part], text_column, f"{where}.path", cache, row_format, workers)
+                return cached_dataset(
+                    files[part], text_column, f"{where}.path", cache, row_format, workers, mapped
+                )
 
             return _select_split(list(files), read, split, where)
         if path == "csv":
@@ -137,7 +146,11 @@ def hub_documents(
         elif path == "text":
             options["encoding"] = "utf-8-sig"  # drops a byte-order mark
         dataset = load_dataset(str(folder) if folder.is_dir() else path, name, split=split, **options)
-    return _select_columns(dataset, text_column, f"{where}.text_column: {path!r}", row_format)
+    selected = _select_columns(dataset, text_column, f"{where}.text_column: {path!r}", row_format)
+    if report is not None and TEXT in selected.column_names:
+        unused = [unused_column(column) for column in dataset.column_names if column != text_column]
+        report.add(unused, f"{path} row 1", len(dataset))
+    return selected
 
 
 @contextmanager
@@ -254,7 +267,8 @@ def split_files(path: str, name: str | None, options: dict[str, Any]) -> dict[st
 
 def _select_columns(dataset: Dataset, column: str, where: str, row_format: str) -> Dataset:
     if is_supervised(dataset.column_names, column, row_format, where):
-        return dataset.select_columns([name for name in dataset.column_names if column_name(name) in COLUMNS])
+        # A column named exactly `TEXT` marks plain text. Parsing a row strips the space again.
+        return dataset.rename_column(TEXT, f"{TEXT} ") if TEXT in dataset.column_names else dataset
     kinds = arrow_kinds(dataset.features.arrow_schema)
     if kinds.get(column) != "text":
         raise ConfigError(f"{where} has {missing_text_message(column, kinds)}")

@@ -14,10 +14,14 @@ from typing import Any
 
 import numpy as np
 import numpy.typing as npt
+import pyarrow as pa
+import pyarrow.compute as pc
 from datasets import Dataset
-from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
+from transformers import PreTrainedTokenizerBase
 
+from moe_fragment.data.cells import without_eos
 from moe_fragment.data.corpus import TEXT, corpus_fingerprint, rows_fingerprint, stable_hash
+from moe_fragment.data.segment_tokenizer import has_standard_encoding
 from moe_fragment.data.shard_writer import ShardWriter
 from moe_fragment.data.shards import Manifest, locate_array
 from moe_fragment.data.shared_cache import get_or_create
@@ -58,6 +62,27 @@ def stored_fingerprint(documents: Dataset, cache: Path) -> str:
     return get_or_create(path, make, read)
 
 
+def written_eos(tokenizer: PreTrainedTokenizerBase) -> str:
+    """Return the text that is tokenized as EOS within a document, or "" if there is none."""
+    return "" if tokenizer.split_special_tokens else str(tokenizer.eos_token)
+
+
+def _source_hash(documents: Dataset, eos: str, cache: Path) -> str:
+    """Hash plain text. Earlier releases doubled a document's final `eos`, so only such datasets get a new hash."""
+    fingerprint = stored_fingerprint(documents, cache)
+    if not eos:
+        return fingerprint
+    corrected = stable_hash(fingerprint, eos)
+
+    def search(partial: Path) -> None:
+        batches = documents.with_format("arrow").iter(batch_size=1000)
+        texts = (pc.utf8_rtrim_whitespace(pc.cast(batch[TEXT], pa.large_string())) for batch in batches)
+        partial.write_text(str(int(any(pc.any(pc.ends_with(batch, eos)).as_py() for batch in texts))))
+
+    has_eos = get_or_create(cache / f"ends-in-eos-{corrected}", search, lambda path: int(path.read_text()))
+    return corrected if has_eos else fingerprint
+
+
 def text_encoding(tokenizer: PreTrainedTokenizerBase, bos: Sequence[int]) -> dict[str, Any]:
     """Return the settings that determine the tokens of plain text."""
     return {"tokenizer": tokenizer_fingerprint(tokenizer), "bos": list(bos)}
@@ -81,7 +106,7 @@ def stored_tokens(
     vocabulary = vocabulary_size(tokenizer)
     manifest = Manifest(
         kind="text",
-        source=stored_fingerprint(documents, writer.cache),
+        source=_source_hash(documents, written_eos(tokenizer), writer.cache),
         encoding=text_encoding(tokenizer, bos),
         dtype="<u2" if vocabulary <= 1 << 16 else "<u4",
     )
@@ -115,7 +140,7 @@ def token_arrays(
 ) -> Iterator[npt.NDArray[Any]]:
     """Tokenize `texts` and yield the token ids as a stream of arrays.
 
-    One text may span several arrays. An EOS token is appended to each text. Empty texts are skipped.
+    One text may span several arrays. Each text ends with one EOS token. Empty texts are skipped.
     """
     documents = (text for text in texts if text)
     end = np.array([tokenizer.eos_token_id])
@@ -124,6 +149,8 @@ def token_arrays(
             yield np.frombuffer(text.encode(), dtype=np.uint8)
             yield end
         return
+    if eos := written_eos(tokenizer):
+        documents = (without_eos(text, eos) for text in documents)
     is_first = True
     for group in _groups(documents):
         encoded = _encode([piece for piece, _ in group], tokenizer)
@@ -138,11 +165,7 @@ def token_arrays(
 
 def _encode(texts: list[str], tokenizer: PreTrainedTokenizerBase) -> Iterable[list[int]]:
     """Return the token ids of each text, without special tokens."""
-    is_standard = all(
-        getattr(type(tokenizer), method, None) is getattr(PreTrainedTokenizerFast, method)
-        for method in ("__call__", "_encode_plus")
-    )
-    if not is_standard:
+    if not has_standard_encoding(tokenizer):
         return list(tokenizer(texts, add_special_tokens=False, verbose=False)["input_ids"])
     # The transformers wrapper would also compute character offsets and attention masks.
     backend = tokenizer.backend_tokenizer

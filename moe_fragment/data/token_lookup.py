@@ -13,11 +13,12 @@ from pathlib import Path
 
 from transformers import PreTrainedTokenizerBase
 
+from moe_fragment.data.corpus import stable_hash
 from moe_fragment.data.shards import Manifest
 from moe_fragment.data.shared_cache import write_atomically
 from moe_fragment.data.text_cache import files_key
 from moe_fragment.data.text_source import matching_files
-from moe_fragment.data.token_cache import text_encoding
+from moe_fragment.data.token_cache import text_encoding, written_eos
 from moe_fragment.data.token_files import TokenFiles
 from moe_fragment.data.tokenizer import vocabulary_size
 from moe_fragment.settings.data import DomainConfig
@@ -42,6 +43,8 @@ class TokenLookup:
         """Return the tokens of the files `pattern`, or None unless all are cached. `field` is `pattern`'s field."""
         where, domain = f"{self._where}.{field}", self._domain
         key = files_key(matching_files(pattern, where), domain.text_column, domain.row_format, where)
+        if eos := written_eos(self._tokenizer):
+            key = stable_hash(key, eos)
         entry = self._entries[field] = self._cache / f"files-{key}.hash"
         with contextlib.suppress(FileNotFoundError, ValueError):
             source = entry.read_text()

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import BaseModel, Field, field_validator, model_validator
+from pydantic import BaseModel, BeforeValidator, Field, field_validator, model_validator
 
 from moe_fragment.schema import ConfigError, Count, FieldError, Section
 
@@ -23,6 +23,38 @@ HUB_OPTIONS = ("data_files", "revision", "streaming")
 """The fields of `DomainConfig` that clusters compare through the dataset's fingerprint instead of by value."""
 FILE_FORMATS = ("json", "csv", "text", "parquet", "arrow")
 """The values of `DomainConfig.path` that name the format of `data_files` instead of a dataset."""
+MAPPED = "mapped"
+"""The row format of supervised examples whose format is detected after `columns` has been applied."""
+_STANDARD_COLUMNS = (
+    *("user", "assistant", "system", "reasoning", "history", "messages", "tools", "documents"),
+    *(
+        "chat_template_kwargs",
+        "prompt",
+        "completion",
+        "instruction",
+        "input",
+        "output",
+        "label",
+        "input_ids",
+        "labels",
+    ),
+)
+
+
+def _check_columns(value: Any) -> Any:
+    for target, given in value.items() if isinstance(value, dict) else ():
+        if target not in _STANDARD_COLUMNS:
+            raise ValueError(
+                f"unknown key {target!r}, expected one of {', '.join(_STANDARD_COLUMNS)}. The dataset's own columns "
+                "are the values, as in {user: english, assistant: french}. For plain text, set `text_column`"
+            )
+        names = given if given and isinstance(given, list) else [given]
+        if not all(name and isinstance(name, str) for name in names):
+            raise ValueError(f"expected a column name or a list of names for {target!r}, got {given!r}")
+    return value
+
+
+Columns = Annotated[dict[str, str | list[str]] | None, BeforeValidator(_check_columns)]
 
 
 def path_exists(pattern: str) -> bool:
@@ -59,12 +91,14 @@ class DomainConfig(Section):
     shards from `moe-fragment prepare --out`, and Megatron `.bin`/`.idx` files."""
     eval_files: str | dict[str, str] | None = None
     """Held-out data, given like `files`. Default: `data.eval_fraction` of the domain is held out."""
-    format: Literal["auto", "text", "messages", "sharegpt", "alpaca", "prompt_completion", "input_ids"] = (
-        "auto"
-    )
+    format: Literal[
+        "auto", "text", "messages", "sharegpt", "alpaca", "prompt_completion", "question_answer", "input_ids"
+    ] = "auto"
     """Row format. `auto` selects `text` if the rows have `text_column`, or infers the format from the columns."""
     text_column: str = "text"
     """Column or key that holds the text in `hub` datasets and tabular files."""
+    columns: Columns = None
+    """Replaces `data.columns` for this dataset. `{}` maps nothing."""
 
     @field_validator(*PATH_FIELDS, mode="before")
     @classmethod
@@ -84,7 +118,7 @@ class DomainConfig(Section):
 
     @model_validator(mode="after")
     def _reject_unused_fields(self) -> DomainConfig:
-        rows = {"text_column", "format", "eval_files"}
+        rows = {"text_column", "format", "columns", "eval_files"}
         used = {"hub": {"path", "name", "split", *HUB_OPTIONS, *rows}, "files": {"files", *rows}}
         allowed = {"source", "weight"} | used.get(self.source, set())
         for field in sorted(self.model_fields_set - allowed):
@@ -99,6 +133,8 @@ class DomainConfig(Section):
                 raise FieldError(field, f"required with source '{source}', but not given")
         if "text_column" in self.model_fields_set and self.format not in ("auto", "text"):
             raise FieldError("text_column", f"has no effect with format '{self.format}'")
+        if self.columns and not self.may_hold_examples:
+            raise FieldError("columns", "has no effect on plain text; name its column with `text_column`")
         return self
 
     @model_validator(mode="after")
@@ -118,7 +154,26 @@ class DomainConfig(Section):
     @property
     def row_format(self) -> str:
         """The format of the dataset's examples: `text` if `text_column` is set, otherwise the `format` field."""
-        return "text" if "text_column" in self.model_fields_set else self.format
+        if "text_column" in self.model_fields_set:
+            return "text"
+        return MAPPED if self.columns and self.format == "auto" else self.format
+
+    @property
+    def may_hold_examples(self) -> bool:
+        """Whether the settings allow supervised examples, as opposed to only plain text."""
+        return self.source != "builtin" and not self.streaming and self.row_format != "text"
+
+    @property
+    def column_map(self) -> dict[str, list[str]]:
+        """`columns`, with a list for every value."""
+        return {
+            key: [given] if isinstance(given, str) else given for key, given in (self.columns or {}).items()
+        }
+
+    @property
+    def mapped_columns(self) -> list[str]:
+        """The dataset's columns that `columns` names."""
+        return [name for names in self.column_map.values() for name in names]
 
 
 class DataConfig(Section):
@@ -132,6 +187,9 @@ class DataConfig(Section):
     """The datasets (domains) by name. The default is the built-in corpus, which needs no download."""
     mixture: dict[str, dict[str, Weight]] = Field(default_factory=dict)
     """Sampling weights per cluster, as `{cluster: {domain: weight}}`. A cluster needs only the datasets it lists."""
+    columns: Columns = None
+    """The columns that hold each part of an example, such as `{user: english, assistant: french}`. A list of columns is
+    joined with blank lines. Applies to every dataset that is not set to plain text and has no `columns` of its own."""
     tokenizer: str = BYTES
     """`bytes`, or a directory or hub name for `AutoTokenizer`. Default: `model.pretrained`, otherwise bytes."""
     trust_remote_code: bool = False
@@ -165,6 +223,10 @@ class DataConfig(Section):
                     f"domains.{name}",
                     f"the built-in corpus has the datasets {known} only; for other data, set `source` to hub or files",
                 )
+        if self.columns and all(self.domain(name) is domain for name, domain in self.domains.items()):
+            raise FieldError(
+                "columns", "has no effect, because every dataset is plain text or has its own `columns`"
+            )
         if "eval_fraction" in self.model_fields_set and len(self.streamed) == len(self.domains):
             raise FieldError(
                 "eval_fraction",
@@ -188,6 +250,13 @@ class DataConfig(Section):
     def streamed(self) -> list[str]:
         """The names of the datasets that are streamed."""
         return [name for name, domain in self.domains.items() if domain.streaming]
+
+    def domain(self, name: str) -> DomainConfig:
+        """Return the settings of the dataset `name`, including `data.columns` if that applies to it."""
+        domain = self.domains[name]
+        if self.columns and domain.columns is None and domain.may_hold_examples:
+            return domain.model_copy(update={"columns": self.columns})
+        return domain
 
     def mixtures(self, clusters: Sequence[str]) -> dict[str, dict[str, float]]:
         """Return the sampling weights as `{cluster: {dataset: weight}}`, in configuration order.

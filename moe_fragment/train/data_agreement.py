@@ -10,8 +10,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from moe_fragment.data.batch import Layout
-from moe_fragment.data.domains import ExampleDomain
+from moe_fragment.data.domains import ExampleDomain, TextDomain
 from moe_fragment.data.mixture import BOS_MARK, FEISTEL_MARK, ClusterData
+from moe_fragment.data.sampling.domain import check_local_text
 from moe_fragment.data.tokenizer import bos_prefix, recorded_revisions, run_tokenizer
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.packing import isolates_examples
@@ -128,6 +129,8 @@ def data_notes(recipe: Recipe, data: ClusterData) -> list[tuple[str, str]]:
     for name, stream in data.streams.items():
         commit = f" of commit {stream.files.commit}" if stream.files.commit else ""
         notes.append(f"dataset {name}: streamed from {len(stream.files.urls):,} file(s){commit}")
+    for name in (*data.opened, *data.streams):
+        notes += [f"dataset {name}: {line}" for line in _findings(data, name)]
     if data.uses_default_template:
         notes.append(
             "the tokenizer has no chat template, so a plain one is used and exported; see data.chat_template"
@@ -141,6 +144,17 @@ def data_notes(recipe: Recipe, data: ClusterData) -> list[tuple[str, str]]:
             f"train.epochs: {recipe.train.epochs:g} takes {recipe.train.steps:,} steps (passes: {passes})"
         )
     return [("data", note) for note in notes]
+
+
+def _findings(data: ClusterData, name: str) -> list[str]:
+    """Describe the content of the dataset `name` that is not trained on as written."""
+    domain = data.streams.get(name) or data.opened[name]
+    if domain.report.counts or not isinstance(domain, TextDomain):
+        return domain.report.lines()
+    try:
+        return check_local_text(data.config, name, data.cluster).lines()
+    except ConfigError as error:  # The text is already tokenized, so the run does not depend on the files.
+        return [f"its columns could not be checked ({error})"]
 
 
 def _compare_copies(reports: Sequence[Mapping[str, Any]]) -> None:

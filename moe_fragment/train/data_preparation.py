@@ -26,7 +26,8 @@ def prepare_data(
 
     Yields:
         `name`, `status` (`tokenized`, `verified` or `skipped`), `summary`, and the recipe `overrides` that select the
-        shards in `out`. Unless skipped, also `fingerprint` and the number of training `sequences` and `tokens`.
+        shards in `out`. Unless skipped, also `fingerprint`, the number of training `sequences` and `tokens`, and the
+        `findings` of `ContentReport`.
 
     Raises:
         ConfigError: data is missing or malformed, or the shards cannot be written.
@@ -74,6 +75,7 @@ def prepare_data(
                 "fingerprint": domain.fingerprint,
                 "sequences": domain.train,
                 "tokens": tokens,
+                "findings": domain.report.findings(),
             }
 
 

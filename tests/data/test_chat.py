@@ -98,11 +98,10 @@ def test_rewritten_turns_are_trained_as_they_are_generated() -> None:
     ]
 
 
-@pytest.mark.parametrize("template", [TEMPLATE + "{{ 'hm' if add_generation_prompt }}", PROMPT + TEMPLATE])
-def test_a_generation_prompt_that_is_no_prefix_puts_no_loss_on_the_user(template: str) -> None:
-    assert render({"messages": turns("Q", "A")}, template) == [
-        "<turn>user: Q<end>\n<turn>assistant: «A<end>\n»"
-    ]
+def test_a_generation_prompt_that_is_no_prefix_puts_no_loss_on_the_user() -> None:
+    row = {"messages": turns("Q", "A")}
+    assert render(row, TEMPLATE + "{{ 'hm' if add_generation_prompt }}") == render(row)
+    assert render(row, PROMPT + TEMPLATE) == ["<turn>assistant: " + render(row)[0]]
 
 
 def test_a_turn_without_a_terminator_ends_at_the_next_role_token() -> None:
@@ -163,7 +162,12 @@ def test_a_template_that_needs_null_content_is_refused() -> None:
 
 def test_a_template_that_drops_text_is_refused() -> None:
     with pytest.raises(RowError, match="drops the text of messages"):
-        render({"messages": turns("Q", "A")}, TEMPLATE.replace("m.content", "m.content[0].text"))
+        render({"messages": turns("Q", "A")}, TEMPLATE.replace("m.content", "m.text"))
+
+
+def test_a_template_that_takes_only_content_parts_gets_them() -> None:
+    row = {"messages": turns("Q", "A")}
+    assert render(row, TEMPLATE.replace("m.content", "m.content[0].text")) == render(row)
 
 
 def test_the_byte_tokenizer_ends_a_turn_with_its_eos_token() -> None:

@@ -101,7 +101,11 @@ def test_a_text_column_takes_precedence_unless_a_format_is_set(
     [
         ({"messages": turns("Q")}, "the conversation has no assistant message"),
         ({"messages": "Q"}, "messages: expected a JSON list, got 'Q'"),
-        ({"messages": [{"role": "robot", "content": "A"}]}, "messages[0].role: expected system, user"),
+        ({"messages": [{"content": "A"}]}, "messages[0].role: expected a role such as system, user"),
+        (
+            {"messages": [{"role": "robot", "content": "A"}]},
+            "the conversation has no assistant message that follows a prompt, only the roles ['robot']",
+        ),
         (
             {"messages": [*turns("Q"), {"role": "assistant"}]},
             "messages[1].content: expected text, got nothing",
@@ -111,8 +115,8 @@ def test_a_text_column_takes_precedence_unless_a_format_is_set(
             "messages[0].content: expected text",
         ),
         (
-            {"messages": [{"role": "assistant", "tool_calls": [{"name": "f", "arguments": "{"}]}]},
-            "messages[0].tool_calls[0].arguments: expected a JSON object",
+            {"messages": [{"role": "assistant", "tool_calls": [{"arguments": "{}"}]}]},
+            "messages[0].tool_calls[0].name: expected text",
         ),
         ({"instruction": "Q"}, "missing required columns: expected"),
         ({"input_ids": [1, 10**6]}, "input_ids: 1000000 is outside the vocabulary"),
@@ -204,8 +208,9 @@ def test_preview_shows_the_mask_and_counts_truncation(
         {"messages": turns(*texts)} for texts in (("[/b]", "\x1b[0m"), ("Q", "A" * 99), ("Q" * 99, "A"))
     ]
     print_preview(json.loads(json.dumps(preview(chat_recipe(tmp_path, [*special, *conversations(3)])))))
-    summary, prompt, answer, _ = capsys.readouterr().out.splitlines()
+    summary, note, prompt, answer, _ = capsys.readouterr().out.splitlines()
     assert "2 truncated by data.sequence_length, 1 dropped" in summary
+    assert note.endswith(f"are cut off (2 rows, first: {tmp_path}/chat.jsonl line 2).")
     assert prompt == r"  no loss    30 tokens  '### User:\n[/b]\n### Assistant:\n'"
     assert answer == r"  loss        5 tokens  '\x1b[0m<|eos|>'"
     with pytest.raises(ConfigError, match=r"none of the 1 examples .* raise data\.sequence_length"):

@@ -10,6 +10,8 @@ import numpy as np
 import pytest
 import torch
 
+from moe_fragment.data.lengths import sample_lengths
+from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.data_agreement import open_data
 from moe_fragment.train.preflight.data_preview import data_errors
@@ -50,6 +52,21 @@ def test_sequences_equal_those_of_the_raw_text(tmp_path: Path, dtype: str) -> No
     (tmp_path / "parts" / "README.md").write_text("not data")
     for path in ("web.v1", "web.v1.bin", "web.v1.idx", "parts", "parts/*.bin"):
         assert samples(recipe_with(tmp_path, {"files": str(tmp_path / path)}, packing=True))[1] == expected
+
+
+@pytest.mark.parametrize(("merged", "count"), [("web_text_document", 4), ("all", 40)])
+def test_partitions_beside_their_merged_pair_are_refused(tmp_path: Path, merged: str, count: int) -> None:
+    folder = tmp_path / "corpus"
+    for number, part in enumerate((TOKENS[: count // 2], TOKENS[count // 2 : count])):
+        write_megatron(folder / f"web_{number}_text_document", part)
+    recipe = recipe_with(tmp_path, {"files": str(folder)}, sequence_length=8)
+    assert data_errors(recipe, ["ada"]) == []
+    write_megatron(folder / merged, TOKENS[:count])
+    (error,) = data_errors(recipe, ["ada"])
+    assert f"{merged}.bin already contains {folder}/web_0_text_document.bin" in error
+    advised = recipe_with(tmp_path, {"files": str(folder / merged)}, sequence_length=8)
+    assert data_errors(advised, ["ada"]) == []
+    assert sample_lengths(advised.data, byte_tokenizer()).lengths == tuple(map(len, TOKENS[:count]))
 
 
 def test_the_fingerprint_depends_on_the_tokens_and_not_on_the_path(tmp_path: Path) -> None:

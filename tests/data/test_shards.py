@@ -76,7 +76,8 @@ def test_cache_and_copied_shards_give_the_unsharded_sequences(
 
 
 @pytest.mark.parametrize("kind", ROWS)
-def test_single_file_caches_are_still_read(tmp_path: Path, kind: str) -> None:
+def test_single_file_caches_are_still_read_for_plain_text(tmp_path: Path, kind: str) -> None:
+    """Cached examples of earlier releases were not checked for dropped content, so they are tokenized again."""
     recipe, cache = recipe_with(tmp_path, raw_files(tmp_path, kind)), tmp_path / "cache"
     expected, tokenizer = samples(recipe), tokenizer_fingerprint(byte_tokenizer())
     (dataset,), (shard,) = read_datasets(recipe.data, "web", "ada", cache), cache.glob("tokens-*/tokens-*")
@@ -87,7 +88,7 @@ def test_single_file_caches_are_still_read(tmp_path: Path, kind: str) -> None:
         name = "examples-" + stable_hash(2, token_cache.storage_key(dataset), encoding, "auto", 97)
     single = shard.rename(cache / f"{name}{shard.suffix}")
     shutil.rmtree(shard.parent)
-    assert (samples(recipe), shard.exists()) == (expected, False)
+    assert (samples(recipe), shard.exists()) == (expected, kind != "text")
     os.truncate(single, 200)
     assert (samples(recipe), shard.exists()) == (expected, True)
 
@@ -288,7 +289,7 @@ def test_files_are_copied_in_parallel_and_a_kill_keeps_finished_copies(
 
 def test_a_single_copy_of_many_files_is_still_read(tmp_path: Path) -> None:
     """The names of older token caches depend on that copy."""
-    raw_files(tmp_path, "chat", eval_files=True)
+    raw_files(tmp_path, "text", eval_files=True)
     recipe = recipe_with(tmp_path, {"files": str(tmp_path / "raw")})
     expected = samples(recipe)
     with mock.patch.multiple(text_cache, _MIN_GROUP_BYTES=1, _batches=None):

@@ -18,11 +18,11 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from moe_fragment.data.arrow_rows import table_rows
 from moe_fragment.data.delimited import find_header, read_cells
 from moe_fragment.data.formats import ARROW_ENDINGS, DELIMITED_ENDINGS, JSON_ENDINGS, record_batches
 from moe_fragment.data.json_files import json_rows
 from moe_fragment.data.plain_text import NotText, TextFile, text_files
-from moe_fragment.data.rows import without_nulls
 from moe_fragment.data.sampling.sample import Excerpt, RowSample, concatenate, spread
 from moe_fragment.data.sampling.windows import WINDOW_BYTES, csv_parser, json_parser, sample_windows
 from moe_fragment.schema import ConfigError
@@ -57,6 +57,10 @@ class FileSampler:
         return concatenate(
             samples, self.limit, sum(sizes_bytes[path] for path in paths) / max(1, chosen_bytes)
         )
+
+    def _quota(self) -> int:
+        """Return how many rows to convert: ample for this file's part of the sample."""
+        return int(self.limit * min(2.0, 16 * self.share)) + 1
 
     def _part(self, fraction: float) -> FileSampler:
         return dataclasses.replace(self, share=self.share * max(fraction, 1 / _MAX_FILES))
@@ -151,7 +155,7 @@ class FileSampler:
         if isinstance(reader, pa.RecordBatchStreamReader):  # as `save_to_disk` writes; reading copies nothing
             table = reader.read_all()
             return RowSample(
-                _take(name, table.to_batches(), 0, spread(range(len(table)), self.limit)), len(table)
+                _take(name, table.to_batches(), 0, spread(range(len(table)), self._quota())), len(table)
             )
         batches = reader.num_record_batches
         if not batches:
@@ -162,7 +166,7 @@ class FileSampler:
         samples = []
         for number in chosen:
             batch = reader.get_batch(number)
-            indices = spread(range(len(batch)), 2 * self.limit // len(chosen) + 1)
+            indices = spread(range(len(batch)), self._quota() // len(chosen) + 1)
             samples.append(RowSample(_take(name, [batch], number * len(first), indices), len(batch)))
         return concatenate(samples, self.limit, batches / len(chosen))
 
@@ -178,7 +182,7 @@ class FileSampler:
         samples = []
         for number in chosen:
             size = groups[number].num_rows
-            count = int(2 * self.limit * self.share * size / chosen_rows) + 1
+            count = self._quota() * size // chosen_rows + 1
             indices = spread(range(min(size, max(count, int(size * depth)))), count)
             batches = parquet.iter_batches(1024, [number], use_threads=False)
             samples.append(RowSample(_take(name, batches, starts[number], indices), size))
@@ -200,8 +204,7 @@ def _take(
     start = 0
     for batch in batches:
         while len(rows) < len(indices) and (index := indices[len(rows)]) < start + len(batch):
-            (row,) = batch.slice(index - start, 1).to_pylist()
-            cells = {column: without_nulls(value) for column, value in row.items()}
+            (cells,) = table_rows(batch.slice(index - start, 1))
             rows.append((f"{name} row {first_row + index + 1}", cells))
         if len(rows) == len(indices):
             break

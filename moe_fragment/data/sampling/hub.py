@@ -10,7 +10,7 @@ from pathlib import Path
 
 from datasets import DatasetBuilder, ReadInstruction, load_dataset_builder
 
-from moe_fragment.data.rows import without_nulls
+from moe_fragment.data.arrow_rows import table_rows
 from moe_fragment.data.sampling.files import FileSampler
 from moe_fragment.data.sampling.sample import RowSample, concatenate, spread
 from moe_fragment.data.text_source import loading_options, split_files, split_names
@@ -58,18 +58,16 @@ def sample_hub(
 
 def _sample_stream(builder: DatasetBuilder, split: str, limit: int, *, is_whole_split: bool) -> RowSample:
     stream = builder.as_streaming_dataset(split)
-    if stream.features:
-        stream = stream.decode(False)  # Images and audio need libraries that may be missing.
     shards = spread(range(stream.num_shards), min(limit, _REMOTE_FILES))
     quota = limit // len(shards)
     rows = []
     is_complete = len(shards) == stream.num_shards
     for shard in shards:
-        head = list(itertools.islice(stream.shard(stream.num_shards, shard), quota))
+        tables = stream.shard(stream.num_shards, shard).with_format("arrow").iter(quota)
+        head = [row for table in itertools.islice(tables, 1) for row in table_rows(table)]
         is_complete = is_complete and len(head) < quota
         for number, row in enumerate(head, start=1):
-            cells = {column: without_nulls(value) for column, value in row.items()}
-            rows.append((f"file {shard + 1} of split {split}, row {number}", cells))
+            rows.append((f"file {shard + 1} of split {split}, row {number}", row))
     if is_complete:
         return RowSample(rows, len(rows))
     declared = (builder.info.splits or {}).get(split) if is_whole_split else None

@@ -49,6 +49,7 @@ class StreamedDomain:
         revision: the Hugging Face Hub commit to read instead of the revision in `config`.
 
     Attributes:
+        report: the findings in the first rows. Other kinds are logged when training reaches them.
         settings: everything that determines the training sequences, keyed by a description for error messages.
         indexes: the seek indexes that make resuming fast. To store them, replace this before the first read.
 
@@ -97,6 +98,7 @@ class StreamedDomain:
             if (first_trained := next(rows, None)) is None:
                 raise self._too_small(cluster)
         self._first_file, self._first_row, _ = first_trained
+        self.report = self.files.take_report()
         self.fingerprint = stable_hash(self.files.fingerprint, held_out.tolist())
         self._held_out = TextDomain(
             [held_out[:0], held_out], self.fingerprint, config, tokenizer.eos_token_id

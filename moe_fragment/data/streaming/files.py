@@ -7,6 +7,7 @@ column types, which changes texts such as `NA`. It parses other formats, and tho
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import gzip
 import logging
@@ -38,6 +39,7 @@ from moe_fragment.data.formats import (
     read_texts,
 )
 from moe_fragment.data.plain_text import NotText, TextFile, file_ending, unpacked
+from moe_fragment.data.report import ContentReport, unused_beside_text
 from moe_fragment.data.rows import detect_format
 from moe_fragment.data.streaming.listing import LISTING_THREADS, is_remote, list_bucket
 from moe_fragment.data.text_source import directory_files, error_reason, loading_options, without_credentials
@@ -141,6 +143,8 @@ class DatasetFiles:
     def __init__(self, config: DomainConfig, path: str, where: str, cache: Path) -> None:
         self._column = config.text_column
         self._where = where
+        self._report = ContentReport(is_partial=True)
+        self._announced: int | None = None
         patterns = [config.data_files] if isinstance(config.data_files, str) else config.data_files
         has_remote_files = any(map(is_remote, patterns or ()))
         backoff = _Backoff()
@@ -232,6 +236,18 @@ class DatasetFiles:
                 if is_reloaded:
                     _reload_credentials(url)
 
+    def take_report(self) -> ContentReport:
+        """Return the findings in the rows read so far. From now on, each new kind of finding is logged."""
+        self._announced = len(self._report.counts)
+        return copy.deepcopy(self._report)
+
+    def _observe(self, name: str, location: str, row: object, rows: int = 1) -> None:
+        self._report.add(unused_beside_text(row, self._column), f"{name} {location}", rows)
+        if self._announced is not None and self._announced < len(self._report.counts):
+            for line in self._report.lines()[self._announced :]:
+                log.warning("%s: %s", self._where, line)
+            self._announced = len(self._report.counts)
+
     def _label(self, file: int) -> str:
         return without_credentials(self.urls[file])
 
@@ -240,7 +256,7 @@ class DatasetFiles:
         first = 0
         if self._dataset is not None:
             for table in self._dataset.shard(len(self.urls), file).with_format("arrow").iter(_BATCH_ROWS):
-                self._check_column(file, table.schema)
+                self._check_column(file, table.schema, len(table))
                 yield first, table.column(self._column)
                 first += len(table)
             return
@@ -254,7 +270,7 @@ class DatasetFiles:
             first += len(texts)
 
     def _parse_parquet(self, file: int, parquet: pq.ParquetFile, row: int) -> Iterator[tuple[int, pa.Array]]:
-        self._check_column(file, parquet.schema_arrow)
+        self._check_column(file, parquet.schema_arrow, parquet.metadata.num_rows)
         first = 0
         for group in range(parquet.num_row_groups):
             if (end := first + parquet.metadata.row_group(group).num_rows) <= row:
@@ -273,7 +289,9 @@ class DatasetFiles:
                     source = dataclasses.replace(source, assumed_ending=_ENDINGS[self._format])
                 try:
                     yield from (
-                        read_lines(source) if source.ending == ".txt" else read_texts(source, self._column)
+                        read_lines(source)
+                        if source.ending == ".txt"
+                        else read_texts(source, self._column, partial(self._observe, source.name))
                     )
                 except NotText as error:
                     if not _transient_cause(error):
@@ -285,7 +303,7 @@ class DatasetFiles:
                 raise cause from cause.__cause__
             raise ConfigError(f"{self._where}: {source.name} {error}") from None
 
-    def _check_column(self, file: int, schema: pa.Schema) -> None:
+    def _check_column(self, file: int, schema: pa.Schema, rows: int) -> None:
         kinds = arrow_kinds(schema)
         if (count := schema.names.count(self._column)) > 1:
             raise ConfigError(
@@ -293,6 +311,7 @@ class DatasetFiles:
                 "names"
             )
         if kinds.get(self._column) in ("text", "null"):
+            self._observe(self._label(file), "row 1", kinds, rows)
             return
         self._refuse_examples(file, kinds)
         raise ConfigError(

@@ -13,18 +13,22 @@ from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.data.batch import NO_LOSS, TOKEN_BITS
 from moe_fragment.data.domains import ExampleDomain, is_plain_text, open_domain, read_datasets
+from moe_fragment.data.lengths import sample_domain
 from moe_fragment.data.pretokenized import PreparedShards, find_pretokenized
+from moe_fragment.data.report import describe_finding
+from moe_fragment.data.sampling.domain import check_local_text, is_local
 from moe_fragment.data.shared_cache import cache_folder
 from moe_fragment.data.streaming.domain import StreamedDomain
 from moe_fragment.data.text_source import has_supervised_rows
 from moe_fragment.data.tokenizer import recorded_revisions, run_tokenizer
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.data import path_exists
+from moe_fragment.settings.data import DataConfig, path_exists
 from moe_fragment.settings.epochs import steps_for_epochs, total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.streams import recorded_commits
 
 _SHOWN_CHARACTERS = 1000
+_REMOTE_ROWS = 200
 
 
 def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, Any]:
@@ -38,7 +42,7 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
 
     Returns:
         `steps` (None if it depends on data elsewhere) and `domains`, with one entry per dataset in `data.domains`.
-        Each domain has `name`, `clusters` and `summary`.
+        Each domain has `name`, `clusters` and `summary`, and the `findings` of `ContentReport` if it was checked.
         Supervised domains also have `ExampleDomain.statistics` and an `example`: a list of spans, each with its `text`,
         its number of `tokens`, and whether it counts towards the `loss`.
 
@@ -83,8 +87,12 @@ def data_errors(recipe: Recipe, clusters: Sequence[str]) -> list[str]:
         }
         for paths, reader in copies.items():
             try:
-                if all(map(_is_accessible, paths)) and not _reason_to_skip(recipe, name, reader):
+                if not all(map(_is_accessible, paths)):
+                    continue
+                if not _reason_to_skip(recipe, name, reader):
                     _describe(recipe, name, reader, tokenizer)
+                elif name not in recipe.data.streamed:
+                    check_local_text(recipe.data, name, reader)
             except ConfigError as error:
                 errors.append(str(error))
     return errors
@@ -97,6 +105,8 @@ def print_preview(report: Mapping[str, Any]) -> None:
         console.print(
             Text(f"Dataset {domain['name']} ({', '.join(domain['clusters'])}): {domain['summary']}.")
         )
+        for finding in domain.get("findings", ()):
+            console.print(Text(f"  Note: {describe_finding(finding)}.", "yellow"))
         for run in domain.get("example", ()):
             text, half = run["text"], _SHOWN_CHARACTERS // 2
             pieces = [text] if len(text) <= _SHOWN_CHARACTERS else [text[:half], text[-half:]]
@@ -128,22 +138,50 @@ def _describe(recipe: Recipe, name: str, cluster: str, tokenizer: PreTrainedToke
     if name in config.streamed:  # Opening a stream lists its files and reads the held-out documents.
         commit = recorded_commits(recipe, cluster).get(name)
         stream = StreamedDomain(config, name, cluster, users, tokenizer, revision=commit)
-        return {"summary": f"plain text, streamed from {len(stream.files.urls):,} file(s) during training"}
+        return {
+            "summary": f"plain text, streamed from {len(stream.files.urls):,} file(s) during training",
+            "findings": stream.report.findings(),
+        }
     for field, path in config.paths(name, cluster).items():
         if isinstance(shards := find_pretokenized(config, name, field, path), PreparedShards):
             shards.check_files()  # Training checks most shards only when it reads them.
     if not recipe.train.epochs and (reason := _reason_to_skip(recipe, name, cluster)):
-        return {"summary": reason}
+        return _describe_sample(config, name, cluster, reason, tokenizer)
     domain = open_domain(config, name, cluster, len(users), tokenizer)
     if not isinstance(domain, ExampleDomain):
-        return {"summary": f"plain text in {domain.train:,} training sequences", "sequences": domain.train}
+        report = domain.report if domain.report.counts else check_local_text(config, name, cluster)
+        return {
+            "summary": f"plain text in {domain.train:,} training sequences",
+            "sequences": domain.train,
+            "findings": report.findings(),
+        }
     example = []
     first = next(filter(len, domain.examples)).tolist()
     for has_loss, run in itertools.groupby(first, lambda token: not token & NO_LOSS):
         ids = [token & TOKEN_BITS for token in run]
         text = tokenizer.decode(ids, clean_up_tokenization_spaces=False)
         example.append({"text": text, "tokens": len(ids), "loss": has_loss})
-    return {"summary": domain.summary(), **domain.statistics, "example": example}
+    return {
+        "summary": domain.summary(),
+        **domain.statistics,
+        "example": example,
+        "findings": domain.report.findings(),
+    }
+
+
+def _describe_sample(
+    config: DataConfig, name: str, cluster: str, summary: str, tokenizer: PreTrainedTokenizerBase
+) -> dict[str, Any]:
+    """Check a sample of a dataset that the preview does not tokenize."""
+    if is_local(config, name, cluster):
+        return {"summary": summary, "findings": check_local_text(config, name, cluster).findings()}
+    try:
+        sample = sample_domain(config, name, tokenizer, _REMOTE_ROWS, cluster)
+    except ConfigError as error:
+        if not isinstance(error.__cause__, ConnectionError):
+            raise
+        return {"summary": summary}  # This host is offline, but the run may find the dataset in its cache.
+    return {"summary": summary, "findings": sample.report.findings()}
 
 
 def _reason_to_skip(recipe: Recipe, name: str, cluster: str) -> str | None:
@@ -152,7 +190,7 @@ def _reason_to_skip(recipe: Recipe, name: str, cluster: str) -> str | None:
     The preview skips untokenized plain text, and datasets whose format is unknown until they are downloaded.
     """
     config, plain = recipe.data, "plain text, with a loss on every token"
-    domain, paths = config.domains[name], config.paths(name, cluster)
+    domain, paths = config.domain(name), config.paths(name, cluster)
     if domain.streaming:
         return "plain text, streamed during training"
     if domain.source == "builtin":
@@ -168,7 +206,7 @@ def _reason_to_skip(recipe: Recipe, name: str, cluster: str) -> str | None:
         )
     if domain.row_format != "auto":
         return plain if domain.row_format == "text" else None
-    if not path_exists(paths["path"]):
+    if not is_local(config, name, cluster):
         return "downloaded when the run starts; set its `format` to download and check it now"
     dataset, *_ = read_datasets(config, name, cluster, cache_folder(config.cache_dir))
     return plain if is_plain_text(dataset) else None

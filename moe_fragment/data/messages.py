@@ -1,0 +1,158 @@
+"""Convert the messages of OpenAI, ShareGPT and similar datasets to the form that chat templates take."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from moe_fragment.data.cells import RowError, as_flag, as_nested, as_text, decoded, expected
+from moe_fragment.data.report import Report, is_filled
+
+Message = dict[str, Any]
+
+REASONING = "reasoning_content"
+REASONING_KEYS = (REASONING, "thinking", "reasoning")
+SYSTEM_ROLES = ("system", "developer")
+TOOL_ROLES = ("tool", "tool_response", "ipython", "environment")
+_ROLES = frozenset({"user", "assistant", *SYSTEM_ROLES, *TOOL_ROLES})
+_CALL_ROLES = ("function_call", "tool_call")
+_ROLE_ALIASES = {
+    "human": "user",
+    **dict.fromkeys(("gpt", "chatgpt", "model", "bot", "chatbot", *_CALL_ROLES), "assistant"),
+    **dict.fromkeys(("observation", "function", "function_response", "tool_result"), "tool"),
+}
+_MESSAGE_KEYS = ({"role", "content"}, {"role", "tool_calls"}, {"from", "value"})
+_LOSS_KEYS = ("weight", "loss", "train", "training")
+_TEXT_PARTS = ("text", "input_text", "output_text")
+_REASONING_PARTS = ("thinking", "reasoning")
+_MEDIA_PARTS = ("image", "video", "audio")
+
+
+def parse_messages(value: Any, column: str, report: Report) -> list[Message]:
+    """Parse the list of messages in `column`. A message that is excluded from the loss gets `weight: 0`."""
+    messages: list[Message] = []
+    for index, raw in enumerate(as_nested(value, list, column)):
+        speaker, message = _message(raw, f"{column}[{index}]", report)
+        if speaker == "tool_call" and messages and _continues(messages[-1], message):
+            messages[-1].setdefault("tool_calls", []).extend(message["tool_calls"])
+        else:
+            messages.append(message)
+    return messages
+
+
+def holds_messages(value: Any) -> bool:
+    """Return whether a cell is a list, one message, or the text of a list of messages."""
+    if isinstance(value, dict):
+        return any(value.keys() >= keys for keys in _MESSAGE_KEYS)
+    if not isinstance(value, str):
+        return isinstance(value, list)
+    parsed = decoded(value) if value.lstrip().startswith("[") else None
+    if not parsed or not isinstance(parsed, list):
+        return False
+    return all(
+        isinstance(item, dict) and any(item.keys() >= keys for keys in _MESSAGE_KEYS) for item in parsed
+    )
+
+
+def _continues(previous: Message, call: Message) -> bool:
+    """Return whether a message of role `tool_call` belongs to the previous turn, as parallel calls do."""
+    is_plain_call = call.keys() - {"weight"} == {"role", "content", "tool_calls"} and not call["content"]
+    return is_plain_call and previous["role"] == "assistant" and previous.get("weight") == call.get("weight")
+
+
+def _message(raw: Any, where: str, report: Report) -> tuple[str, Message]:
+    """Return the role as the dataset names it, and the message."""
+    fields = {key: value for key, value in as_nested(raw, dict, where).items() if value is not None}
+    role_key = "from" if "role" not in fields and ("from" in fields or "value" in fields) else "role"
+    speaker = fields.pop(role_key, None)
+    if not isinstance(speaker, str) or not speaker.strip():
+        raise expected(f"{where}.{role_key}", "a role such as system, user, assistant or tool", speaker)
+    name = speaker.strip().lower()
+    role = _ROLE_ALIASES.get(name, name)
+    if role not in _ROLES:
+        role = speaker
+        report(f"messages with the unknown role {speaker[:80]!r} have no loss")
+    content = fields.pop("content" if "content" in fields else "value", None)
+    if name in _CALL_ROLES and not fields.get("tool_calls"):
+        fields["tool_calls"] = as_nested(content, (list, dict), f"{where}.content")
+        content = ""
+    if fields:
+        _normalize_fields(fields, where, report)
+    if content is None and fields.keys() - {"weight", "text", "message"}:
+        content = ""
+    if isinstance(content, list | dict):
+        content = _flatten(content, role, fields, f"{where}.content", report)
+    return name, {"role": role, "content": as_text(content, f"{where}.content"), **fields}
+
+
+def _normalize_fields(fields: dict[str, Any], where: str, report: Report) -> None:
+    """Give the loss flag, the reasoning and the tool calls among a message's `fields` their standard form."""
+    flags = [as_flag(fields.pop(key), f"{where}.{key}") for key in _LOSS_KEYS if key in fields]
+    if not all(flags):
+        fields["weight"] = 0
+    if reasoning := [fields.pop(key) for key in REASONING_KEYS if isinstance(fields.get(key), str)]:
+        fields[REASONING] = "\n\n".join(dict.fromkeys(filter(None, reasoning)))
+    elif REASONING in fields:
+        fields[REASONING] = as_text(fields[REASONING], f"{where}.{REASONING}")
+    calls = fields.pop("tool_calls", None) or fields.pop("function_call", None)
+    if calls := as_nested(calls or [], (list, dict), f"{where}.tool_calls"):
+        calls = calls if isinstance(calls, list) else [calls]
+        fields["tool_calls"] = [
+            _tool_call(call, f"{where}.tool_calls[{at}]", report) for at, call in enumerate(calls)
+        ]
+
+
+def _flatten(
+    content: list[Any] | dict[str, Any], role: str, fields: dict[str, Any], where: str, report: Report
+) -> str:
+    """Return the text of structured content. Reasoning and tool calls among its parts are added to `fields`."""
+    parts = content if isinstance(content, list) else [content]
+    kinds = [part.get("type") if isinstance(part, dict) else None for part in parts]
+    is_text = isinstance(content, list) and bool(kinds) and all(kind in _TEXT_PARTS for kind in kinds)
+    if role in TOOL_ROLES and not is_text:
+        return json.dumps(content, ensure_ascii=False, default=str)
+    text = ""
+    for kind, part in zip(kinds, parts, strict=True):
+        if isinstance(part, str):
+            text += part
+        elif kind in _TEXT_PARTS:
+            text += _part_text(part, where, report)
+        elif kind in _REASONING_PARTS:
+            fields[REASONING] = fields.get(REASONING, "") + _part_text(part, where, report)
+        elif kind in ("tool_call", "tool_use"):
+            fields.setdefault("tool_calls", []).append(_tool_call(part.get("value") or part, where, report))
+        elif any(medium in str(kind) for medium in _MEDIA_PARTS):
+            raise RowError(
+                f"{where}: expected text, got a part of type {kind!r}; only text can be trained on"
+            )
+        else:
+            raise expected(where, "text", content)
+    return text
+
+
+def _part_text(part: dict[str, Any], where: str, report: Report) -> str:
+    source = next(
+        (key for key in ("text", "value", "content", part["type"]) if part.get(key) is not None), "text"
+    )
+    _report_unused(part, ("type", source), "content parts", report)
+    return as_text(part.get(source), where)
+
+
+def _tool_call(raw: Any, where: str, report: Report) -> dict[str, Any]:
+    call = as_nested(raw, dict, where)
+    function = as_nested(call.get("function") or call, dict, f"{where}.function")
+    name = as_text(function.get("name"), f"{where}.name")
+    source = next(filter(function.get, ("arguments", "parameters", "args", "input")), "arguments")
+    given = function.get(source) or {}
+    if not isinstance(arguments := decoded(given), dict):
+        arguments = given if isinstance(given, str) else json.dumps(given, ensure_ascii=False)
+        report("arguments of tool calls are not a JSON object, and are passed to the chat template as text")
+    _report_unused(call | function, ("id", "index", "type", "function", "name", source), "tool calls", report)
+    identity = {"id": call["id"]} if call.get("id") else {}
+    return {**identity, "type": "function", "function": {"name": name, "arguments": arguments}}
+
+
+def _report_unused(fields: dict[str, Any], used: tuple[str, ...], owner: str, report: Report) -> None:
+    for key, value in fields.items():
+        if key not in used and is_filled(value):
+            report(f"the field {key[:80]!r} of {owner} is not used")

@@ -1,0 +1,77 @@
+"""Sample the rows of a recipe's dataset, and check plain text, which can be too large to check in full."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from pathlib import Path
+
+from moe_fragment.data.formats import row_text
+from moe_fragment.data.plain_text import NotText
+from moe_fragment.data.pretokenized import find_pretokenized
+from moe_fragment.data.report import ContentReport, unused_beside_text
+from moe_fragment.data.rows import is_header
+from moe_fragment.data.sampling.files import FileSampler
+from moe_fragment.data.sampling.hub import sample_hub
+from moe_fragment.data.sampling.sample import Excerpt, RowSample
+from moe_fragment.data.text_source import directory_files, is_saved, matching_files
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.data import FILE_FORMATS, DataConfig, path_exists
+
+_CHECKED_ROWS = 2000
+_CHECK_SHARE = 1 / 8  # of the sampler's budget, because every launch checks
+
+
+def sample_rows(
+    data: DataConfig, name: str, cluster: str, field: str, limit: int, share: float = 1.0
+) -> RowSample:
+    """Sample the rows that `cluster` reads from `data.domains.<name>.<field>`, with `share` of the usual budget."""
+    where = f"data.domains.{name}"
+    domain = data.domain(name)
+    path = data.paths(name, cluster)[field]
+
+    def is_wanted(columns: Collection[str]) -> bool:
+        return (domain.text_column in columns and not domain.columns) or is_header(
+            columns, domain.mapped_columns
+        )
+
+    sampler = FileSampler(limit, domain.text_column, is_wanted, share)
+    if field == "path":
+        return sample_hub(domain, path, data.data_files(name, cluster), where, sampler)
+    files = matching_files(path, f"{where}.{field}")
+    if is_saved(Path(path).expanduser()):
+        files = [file for split in (directory_files(path, None, {}) or {}).values() for file in split]
+    return sampler.sample(files, f"{where}.{field}")
+
+
+def is_local(data: DataConfig, name: str, cluster: str) -> bool:
+    """Return whether `cluster` reads the dataset `name` without downloading it."""
+    path = data.paths(name, cluster).get("path")
+    if path in FILE_FORMATS and (patterns := data.data_files(name, cluster)):
+        return not any("://" in pattern for pattern in patterns)
+    return path is None or path_exists(path)
+
+
+def check_text(sample: RowSample, column: str, where: str) -> ContentReport:
+    """Return the findings in a sample of plain text. Raise `ConfigError` if a row lacks the text `column`."""
+    report = ContentReport(is_partial=len(sample.rows) != sample.total)
+    for location, row in sample.rows:
+        if isinstance(row, Excerpt):
+            continue
+        try:
+            row_text(row, column, location)
+        except NotText as error:
+            raise ConfigError(f"{where}: {error}") from None
+        report.add(unused_beside_text(row, column), location)
+    return report
+
+
+def check_local_text(data: DataConfig, name: str, cluster: str) -> ContentReport:
+    """Check a sample of each local path of the plain-text dataset `name`. Raise `ConfigError` if it is malformed."""
+    report = ContentReport()
+    for field, path in data.paths(name, cluster).items():
+        is_download = field == "path" and not is_local(data, name, cluster)
+        if not is_download and not find_pretokenized(data, name, field, path):
+            sample = sample_rows(data, name, cluster, field, _CHECKED_ROWS, _CHECK_SHARE)
+            where = f"data.domains.{name}.{field}"
+            report.merge(check_text(sample, data.domains[name].text_column, where).findings())
+    return report
