@@ -62,6 +62,7 @@ def prepare(
 
     loaded = Recipe.load(recipe, overrides or [])
     with heavy_imports():
+        from moe_fragment.data.report import describe_finding
         from moe_fragment.data.shared_cache import cache_folder
         from moe_fragment.train.data_preparation import prepare_data
 
@@ -71,6 +72,8 @@ def prepare(
             reports.append(report)
             if not as_json:
                 print("Dataset {name} {status}: {summary}.".format(**report), flush=True)
+                for finding in report.get("findings", ()):
+                    print(f"  Note: {describe_finding(finding)}.", flush=True)
     except KeyboardInterrupt:
         print("Completed shards are kept.", file=sys.stderr)
         raise

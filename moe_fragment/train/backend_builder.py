@@ -38,8 +38,9 @@ def build_backend(
     """
     topology, train = recipe.fleet(), recipe.train
     base = agree_on_base(recipe, fabric, data)
-    for kind, message in data_notes(recipe, data):
-        log_event(kind, message)
+    if rank.is_first:  # Only this rank writes the log, and checking plain text reads its files.
+        for kind, message in data_notes(recipe, data):
+            log_event(kind, message)
     with fabric.busy(recipe.fabric.load_timeout_s, loading=True):
         model, weights = build_deferred_model(recipe.model, data.tokenizer, base)
         adapters = select_trainable(model, recipe.model, base.lora_layout if base else None)
