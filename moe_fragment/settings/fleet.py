@@ -43,7 +43,7 @@ from moe_fragment.settings.train import ScriptTrainConfig, TrainConfig
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
 
-OBJECT_STORE_FOLDER = ".fleets"
+OBJECT_STORE_FOLDER = "_messages"
 """Holds the clusters' messages if `fabric.object_store` and `train.remote_storage` are the same whole bucket."""
 _DEFAULT_BACKUP_FRACTION = 0.1
 _DEFAULT_REFRESH_STEPS = 10

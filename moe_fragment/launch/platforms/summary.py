@@ -60,14 +60,14 @@ def _pods(job: Job) -> str:
 
 
 def _price(cluster: Cluster) -> str:
-    if cluster.usd_per_hour is not None:
-        return f"{cluster.size * cluster.usd_per_hour:.2f} USD per hour, according to the topology"
+    """Describe the range of list prices. The price in a topology may be only the lowest of any cloud."""
     catalogue = accelerators()
     try:
         prices = catalogue[find_accelerator(catalogue, cluster.accelerator)].usd_per_hour
     except ValueError:
         prices = None
     if prices is None:
-        return "unknown"
+        given = cluster.usd_per_hour
+        return "unknown" if given is None else f"{cluster.size * given:.2f} USD per hour in the topology"
     lowest, highest = (cluster.size * price for price in prices)
-    return f"{lowest:.2f} to {highest:.2f} USD per hour, by on-demand list prices of several clouds"
+    return f"{lowest:.2f} to {highest:.2f} USD per hour on demand at the clouds in the catalogue; check yours"

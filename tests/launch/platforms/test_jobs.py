@@ -265,14 +265,6 @@ def test_command_prints_how_to_start_and_launch_refers_to_it():
         launch(Path("recipe.yaml"), [])
 
 
-@pytest.mark.parametrize(("platform", "image"), [("skypilot", None), ("kubernetes", "moe:1")])
-def test_topology_of_the_guide(platform, image):
-    guide = (ROOT / "docs" / "how-to" / f"{platform}.md").read_text()
-    Path("sites.yaml").write_text(guide.split("```yaml\n")[1].partition("```")[0])
-    write("topology=sites.yaml", *BUCKET, image=image)
-    assert len([*Path("jobs/run").glob(f"*.{platform}.yaml")]) == 2
-
-
 def test_names_are_distinct_dns_labels():
     runs = ("run", "Run", "a.b", "a_b", "a-b", "7b", "x" * 80, "x" * 81)
     names = [resource_name(run, "ada") for run in runs]

@@ -40,7 +40,7 @@ def run_tool(command: Sequence[str], *, stdin: str = "", timeout_s: float | None
     except subprocess.TimeoutExpired:
         raise PlatformError(f"{command[0]} has not answered within {timeout_s:g} s") from None
     if result.returncode:
-        lines = f"{result.stdout}\n{result.stderr}".strip().splitlines()
+        lines = (result.stderr.strip() or result.stdout.strip()).splitlines()
         reason = "\n".join(lines[-_ERROR_LINES:])
         raise PlatformError(f"{command[0]} exited with {result.returncode}: {reason}")
     return result.stdout
