@@ -29,8 +29,8 @@ with heavy_imports():
     from moe_fragment.settings.data import DataConfig
 
 LENGTH = 8192
-WORKLOADS = {"short": 4000, "long": 300, "multi-turn": 500, "tools": 500}
-"""The number of rows of each kind of conversation."""
+WORKLOADS = {"short": 4000, "long": 300, "multi-turn": 500, "tools": 500, "agent": 60}
+"""The number of rows of each kind of conversation. Nearly every `agent` row has another sequence of roles."""
 TEMPLATES = {
     "own": [],
     "qwen3": ["<|im_start|>", "<|im_end|>", "<think>", "</think>", "<tool_call>", "</tool_call>"],
@@ -46,12 +46,14 @@ def conversation(workload: str, words: list[str], generator: random.Random) -> d
         return " ".join(generator.choices(words, k=count))
 
     question_words, answer_words = {"short": (10, 15), "long": (200, 800)}.get(workload, (25, 60))
-    turns = {"multi-turn": generator.randint(2, 8), "tools": generator.randint(1, 3)}.get(workload, 1)
+    turns = generator.randint(
+        *{"multi-turn": (2, 8), "tools": (1, 3), "agent": (5, 10)}.get(workload, (1, 1))
+    )
     messages: list[dict[str, Any]] = []
     tools = []
     for _ in range(turns):
         messages.append({"role": "user", "content": text(question_words)})
-        if workload == "tools":
+        for _ in range({"tools": 1, "agent": generator.randint(0, 2)}.get(workload, 0)):
             name = f"tool_{generator.randrange(10**6)}"
             parameters = {
                 "type": "object",

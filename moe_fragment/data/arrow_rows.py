@@ -12,7 +12,8 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from moe_fragment.data.rows import MERGED_OBJECTS, column_name
+from moe_fragment.data.report import MERGED_OBJECTS
+from moe_fragment.data.rows import column_name
 
 _TOOL_OBJECTS = ("arguments", "parameters", "properties")
 _CHAT_COLUMNS = ("messages", "conversations", "conversation", "prompt", "completion", "tools")

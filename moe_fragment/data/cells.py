@@ -27,8 +27,10 @@ def as_text(value: Any, where: str) -> str:
     """Return a field as text. Numbers, such as the answer to an arithmetic task, are written as in a CSV file."""
     if isinstance(value, str):
         return value
-    if isinstance(value, int | decimal.Decimal | datetime.date) or (
-        isinstance(value, float) and math.isfinite(value)
+    if (
+        isinstance(value, int | decimal.Decimal)
+        or type(value) is datetime.date
+        or (isinstance(value, float) and math.isfinite(value))
     ):
         return str(value)
     raise expected(where, "text", value)

@@ -5,6 +5,7 @@ A dataset is tokenized once per machine. The ranks then memory-map the tokens.
 
 from __future__ import annotations
 
+import array
 import bisect
 import hashlib
 import itertools
@@ -229,7 +230,9 @@ def _records(dataset: Dataset, rows: range, encoder: RowEncoder, width: int) -> 
             encoder.report.add(["tokens beyond data.sequence_length are cut off"], location)
         for example in examples:
             length = min(width, len(example.input_ids)) if any(example.loss_mask[1:width]) else 0
-            tokens = np.array(example.input_ids[:length], dtype=np.uint32)
+            tokens = np.frombuffer(
+                array.array("I", example.input_ids[:length]), dtype=np.uint32
+            )  # faster than np.array
             tokens[~np.frombuffer(bytes(example.loss_mask[:length]), dtype=bool)] |= NO_LOSS
             tokens[:1] |= EXAMPLE_START | NO_LOSS
             yield {

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 from moe_fragment.data.cells import RowError, as_flag, as_nested, as_text, decoded, expected
@@ -22,6 +23,7 @@ _ROLE_ALIASES = {
     **dict.fromkeys(("observation", "function", "function_response", "tool_result"), "tool"),
 }
 _MESSAGE_KEYS = ({"role", "content"}, {"role", "tool_calls"}, {"from", "value"})
+_OBJECT_LIST = re.compile(r"\s*\[\s*\{")
 _LOSS_KEYS = ("weight", "loss", "train", "training")
 _TEXT_PARTS = ("text", "input_text", "output_text")
 _REASONING_PARTS = ("thinking", "reasoning")
@@ -46,7 +48,7 @@ def holds_messages(value: Any) -> bool:
         return any(value.keys() >= keys for keys in _MESSAGE_KEYS)
     if not isinstance(value, str):
         return isinstance(value, list)
-    parsed = decoded(value) if value.lstrip().startswith("[") else None
+    parsed = decoded(value) if _OBJECT_LIST.match(value) else None
     if not parsed or not isinstance(parsed, list):
         return False
     return all(

@@ -12,6 +12,8 @@ Report = Callable[[str], object]
 _MAX_KINDS = 50  # Kinds contain column names, of which malformed data can have millions.
 _OTHER_KINDS = "further kinds of content are not used"
 _MEDIA_COLUMNS = frozenset({"image", "images", "image_url", "video", "videos", "audio", "audios"})
+MERGED_OBJECTS = "\0merged"
+"""A key that readers add to a row whose tool arguments or parameters were stored as Arrow structs."""
 PREFERENCE_COLUMNS = frozenset({"chosen", "rejected"})
 
 
@@ -38,7 +40,11 @@ def unused_column(name: str) -> str:
 def unused_beside_text(row: Any, text_column: str) -> list[str]:
     """Return the findings in a row of plain text."""
     cells = row.items() if isinstance(row, dict) else ()
-    return [unused_column(name) for name, value in cells if name != text_column and is_filled(value)]
+    return [
+        unused_column(name)
+        for name, value in cells
+        if name not in (text_column, MERGED_OBJECTS) and is_filled(value)
+    ]
 
 
 @dataclass

@@ -11,7 +11,14 @@ from typing import Any
 from moe_fragment.data.cells import RowError as RowError
 from moe_fragment.data.cells import as_flag, as_nested, as_text, expected
 from moe_fragment.data.messages import REASONING, Message, holds_messages, parse_messages
-from moe_fragment.data.report import PREFERENCE_COLUMNS, Report, ignore, is_filled, unused_column
+from moe_fragment.data.report import (
+    MERGED_OBJECTS,
+    PREFERENCE_COLUMNS,
+    Report,
+    ignore,
+    is_filled,
+    unused_column,
+)
 from moe_fragment.settings.data import MAPPED
 
 log = logging.getLogger(__name__)
@@ -52,8 +59,6 @@ COLUMNS = _LIST_COLUMNS.union(
     *_FORMATS,
 )
 """Names of all columns that any supported row format uses."""
-MERGED_OBJECTS = "\0merged"
-"""A key that readers add to a row whose tool arguments or parameters were stored as Arrow structs."""
 MAPPING_ADVICE = "map other columns with `data.columns: {user: COLUMN, assistant: COLUMN}`"
 PREFERENCE_ADVICE = (
     "the columns 'chosen' and 'rejected' hold preference data, which supervised fine-tuning does not train on; to "

@@ -49,7 +49,8 @@ class SegmentTokenizer:
             and sum(token.content in other.content for other in added) == 1
         ]
         self._chunk_start = re.compile("|".join(independent)) if independent else None
-        self._chunks: dict[str, tuple[list[int], Any]] = {}
+        self._ids: dict[str, list[int]] = {}
+        self._encodings: dict[str, Any] = {}
         self._cached_characters = 0
 
     def tokenize(self, segments: Segments) -> Example:
@@ -79,40 +80,52 @@ class SegmentTokenizer:
         starts = [0]
         if self._chunk_start:
             starts += [match.start() for match in self._chunk_start.finditer(text, 1)]
-        ids: list[int] = []
-        chunks = []
-        for start, end in itertools.pairwise([*starts, len(text)]):
-            chunk = text[start:end]
-            chunk_ids, encoding = self._chunks.get(chunk) or self._encode(chunk)
-            chunks.append((len(ids), encoding))
-            ids += chunk_ids
+        starts.append(len(text))
+        chunks = [text[start:end] for start, end in itertools.pairwise(starts)]
+        if self._cached_characters > _CACHED_CHARACTERS:
+            self._ids.clear()
+            self._encodings.clear()
+            self._cached_characters = 0
 
-        def tokens_before(position: int, *, partly: bool) -> int:
+        def locate(position: int, *, partly: bool) -> tuple[int, int]:
+            """Return the chunk at `position`, and how many of its tokens lie wholly or partly before that."""
             number = bisect.bisect_right(starts, position) - 1
-            first, encoding = chunks[number]
+            if position == starts[number]:
+                return number, 0
+            encoding = self._encode_with_offsets(chunks[number])
 
-            def last_character(token: int) -> int:
+            def character(token: int) -> int:
                 start, end = encoding.token_to_chars(token)
                 return int(min(start, end - 1) if partly else end - 1)  # trimmed spaces have no width
 
-            offset = position - starts[number]
-            return first + (
-                bisect.bisect_left(range(len(encoding)), offset, key=last_character) if offset else 0
-            )
+            return number, bisect.bisect_left(range(len(encoding)), position - starts[number], key=character)
 
-        return ids, [
-            (tokens_before(start, partly=False), tokens_before(end, partly=True)) for start, end in spans
-        ]
+        located = [(*locate(start, partly=False), *locate(end, partly=True)) for start, end in spans]
+        ids: list[int] = []
+        firsts = [0]
+        for chunk in chunks:
+            ids += self._ids.get(chunk) or self._encode(chunk)
+            firsts.append(len(ids))
+        return ids, [(firsts[first] + start, firsts[last] + end) for first, start, last, end in located]
 
-    def _encode(self, chunk: str) -> tuple[list[int], Any]:
+    def _encode(self, chunk: str) -> list[int]:
+        """Tokenize a chunk in which the loss neither starts nor ends. Skipping the offsets is faster."""
         if self._backend is None:
-            encoding = self._tokenizer(chunk, return_offsets_mapping=True, **_OPTIONS).encodings[0]
+            self._encode_with_offsets(chunk)
         else:
             self._backend.encode_special_tokens = False
-            encoding = self._backend.encode(chunk, add_special_tokens=False)
-        if self._cached_characters > _CACHED_CHARACTERS:
-            self._chunks.clear()
-            self._cached_characters = 0
-        self._cached_characters += len(chunk)
-        self._chunks[chunk] = (encoding.ids, encoding)
-        return self._chunks[chunk]
+            self._ids[chunk] = self._backend.encode_batch_fast([chunk], add_special_tokens=False)[0].ids
+            self._cached_characters += len(chunk)
+        return self._ids[chunk]
+
+    def _encode_with_offsets(self, chunk: str) -> Any:
+        if chunk not in self._encodings:
+            if self._backend is None:
+                encoding = self._tokenizer(chunk, return_offsets_mapping=True, **_OPTIONS).encodings[0]
+            else:
+                self._backend.encode_special_tokens = False
+                encoding = self._backend.encode(chunk, add_special_tokens=False)
+            self._encodings[chunk] = encoding
+            self._ids[chunk] = encoding.ids
+            self._cached_characters += len(chunk)
+        return self._encodings[chunk]

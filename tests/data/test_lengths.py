@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import statistics
 from pathlib import Path
 
@@ -45,6 +46,15 @@ def test_unknown_columns_are_refused(ending: str, tmp_path: Path) -> None:
     path = write_rows(tmp_path, [{"english": "yes", "french": "oui"}], ending)
     with pytest.raises(ConfigError, match=r"data\.domains\.own.*'english'"):
         sample_lengths(files_config(path), TOKENIZER)
+
+
+def test_a_large_wrapped_array_is_not_parsed_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(files, "_PARSED_BYTES", 1 << 18)
+    monkeypatch.delattr(files, "json_rows")
+    path = tmp_path / "rows.json"
+    path.write_text(json.dumps({"version": 1, "data": [{"prompt": "Q" * 500, "completion": "A"}] * 10_000}))
+    sample = sample_lengths(files_config(path), TOKENIZER, 10)
+    assert (sample.lengths, sample.rows) == ((502,) * 10, pytest.approx(10_000, rel=0.05))
 
 
 def test_datasets_are_mixed_by_weight(tmp_path: Path) -> None:

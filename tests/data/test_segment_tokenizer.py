@@ -7,7 +7,7 @@ import random
 
 import pytest
 from tokenizers import AddedToken, Tokenizer, models, normalizers, pre_tokenizers, processors, trainers
-from transformers import PreTrainedTokenizerFast
+from transformers import ByT5Tokenizer, PreTrainedTokenizerFast
 
 from moe_fragment.data.segment_tokenizer import SegmentTokenizer
 
@@ -43,3 +43,8 @@ def test_chunks_give_the_tokens_of_the_whole_text(kind: str, option: str | None)
         ]
         example = chunked.tokenize(segments)
         assert (example.input_ids, example.loss_mask) == (whole["input_ids"], mask), segments
+
+
+def test_a_tokenizer_without_offsets_gets_a_mask_too() -> None:
+    example = SegmentTokenizer(ByT5Tokenizer(), ["</s>"]).tokenize(["Q:", "A</s>", "R"])
+    assert example.loss_mask == [False, False, True, True, False]

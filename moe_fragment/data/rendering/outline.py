@@ -48,7 +48,6 @@ class Outline:
         self.settings: list[tuple[int, str]] = []
         self._source = template.source
         self._links: dict[str, str] = {}
-        self.messages = [self._message(index, message) for index, message in enumerate(messages)]
         self.variables = dict(template.variables)
         if tools := self.variables.get("tools"):
             placeholder = self._add(tools, TOOLS)
@@ -59,6 +58,7 @@ class Outline:
                 {key: self._text(value, f"the {key!r} of documents") for key, value in document.items()}
                 for document in documents
             ]
+        self.messages = [self._message(index, message) for index, message in enumerate(messages)]
 
     def _add(self, value: Any, label: str | None, index: int | None = None, is_output: bool = False) -> str:
         self.pieces.append(Piece(value, label, index, is_output))

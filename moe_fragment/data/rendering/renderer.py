@@ -17,7 +17,7 @@ from moe_fragment.data.rendering.conventions import Conventions
 from moe_fragment.data.rendering.outline import Outline
 from moe_fragment.data.rendering.pattern import Pattern
 from moe_fragment.data.rendering.template import Template
-from moe_fragment.data.rendering.turns import Segments, marked_segments, merge_turns, render_turn
+from moe_fragment.data.rendering.turns import Segments, Turn, marked_segments, merge_turns, render_turn
 from moe_fragment.data.rows import Conversation
 
 if TYPE_CHECKING:
@@ -69,6 +69,7 @@ class ChatRenderer:
         """The added tokens that the templates write."""
         self._delimiter = re.compile("|".join(map(re.escape, self.delimiters)))
         self._conventions: dict[str, Conventions] = {}
+        self._turns: dict[str, Turn] = {}
         self._analyses: dict[str, _Analysis] = {}
         self._cached_characters = 0
 
@@ -143,6 +144,7 @@ class ChatRenderer:
         if key not in self._analyses:
             if self._cached_characters > _CACHED_CHARACTERS:
                 self._analyses.clear()
+                self._turns.clear()
                 self._cached_characters = 0
             self._cached_characters += len(key) * len(trained)
             try:
@@ -153,10 +155,19 @@ class ChatRenderer:
                 self._analyses[key] = _Analysis([], _trains_all(outline.messages, trained), None)
         return self._analyses[key]
 
+    def _outlined_turn(self, template: Template, messages: Sequence[Message], index: int) -> Turn:
+        """Render a turn of an outline. Outlines that begin alike share their first turns."""
+        key = repr(
+            (messages[: index + 2], index, template.variables, template.defaults, template.reasoning_form)
+        )
+        if key not in self._turns:
+            self._turns[key] = render_turn(template, messages, index)
+        return self._turns[key]
+
     def _analyze(self, template: Template, outline: Outline, trained: Sequence[int]) -> _Analysis:
         messages = outline.messages
         whole = template.render(messages)
-        turns = [render_turn(template, messages, index) for index in trained]
+        turns = [self._outlined_turn(template, messages, index) for index in trained]
         examples = merge_turns(whole, turns)
         findings = audit_outline(outline.pieces, trained, examples)
         marked = marked_segments(template, messages) if _trains_all(messages, trained) else []

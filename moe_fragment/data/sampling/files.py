@@ -9,6 +9,8 @@ from __future__ import annotations
 import codecs
 import dataclasses
 import itertools
+import json
+import re
 import zipfile
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -31,6 +33,8 @@ _MAX_FILES = 64
 _PARSED_BYTES = 1 << 23
 _DECOMPRESSED_BYTES = 1 << 29
 _SLOWDOWNS = {b"BZ": 16, b"\xfd7": 4}  # of bzip2 and xz, relative to gzip
+_WRAPPER_CHARACTERS = 1 << 20
+_WRAPPED_ROWS = re.compile(r"\s*\{[^\[]*\[\s*(?=\{)")
 _EXCERPT_BYTES = 1 << 16
 
 
@@ -107,11 +111,22 @@ class FileSampler:
 
     def _row_test(self, file: TextFile) -> Callable[[dict[str, Any]], bool]:
         """Return a function that tells the rows of a JSON file from nested objects, such as content parts."""
-        _, first = next(self._rows(file), ("", None))
+        first = self._first_row(file)
         has_text = isinstance(first, dict) and self.text_column in first
         if has_text:
             return lambda row: self.text_column in row and 2 * len(row.keys() & first.keys()) > len(row)
         return lambda row: self.is_wanted(row.keys() - {self.text_column})
+
+    def _first_row(self, file: TextFile) -> Any:
+        """Return the first row of a large JSON file, without parsing all of an object that wraps the rows."""
+        if file.ending == ".json":
+            with file.open_text() as stream:
+                head = stream.read(_WRAPPER_CHARACTERS)
+            if (match := _WRAPPED_ROWS.match(head)) and _leading_value(head.lstrip()) is None:
+                first = _leading_value(head[match.end() :])
+                if first and self.is_wanted(first):
+                    return first
+        return next((row for _, row in self._rows(file)), None)
 
     def _measure(self, file: TextFile, stored_bytes: int, trial_bytes: int) -> tuple[int, int]:
         """Return a file's estimated size after decompression, and how many of these bytes may be sampled."""
@@ -187,6 +202,14 @@ class FileSampler:
             batches = parquet.iter_batches(1024, [number], use_threads=False)
             samples.append(RowSample(_take(name, batches, starts[number], indices), size))
         return concatenate(samples, self.limit, starts[-1] / chosen_rows)
+
+
+def _leading_value(text: str) -> Any:
+    """Return the JSON value that `text` begins with, or None if it is incomplete."""
+    try:
+        return json.JSONDecoder().raw_decode(text)[0]
+    except ValueError:
+        return None
 
 
 def _stored_bytes(path: Path, file: TextFile) -> int:

@@ -178,9 +178,10 @@ def _describe_sample(
     try:
         sample = sample_domain(config, name, tokenizer, _REMOTE_ROWS, cluster)
     except ConfigError as error:
-        if not isinstance(error.__cause__, ConnectionError):
+        if error.__cause__ is None:
             raise
-        return {"summary": summary}  # This host is offline, but the run may find the dataset in its cache.
+        # The download failed. The run may still find the dataset in its cache, or have other credentials.
+        return {"summary": f"{summary}. Its rows could not be sampled: {error}"}
     return {"summary": summary, "findings": sample.report.findings()}
 
 
