@@ -52,6 +52,35 @@ def assert_is_fine_tuned(export, base):
     assert not any("norm" in name for name in changed)
 
 
+def train_in_two_clouds(cloud, model, overrides, within_s=300.0):
+    """Run `init` and `jobs --submit`. The jobs cannot see the user's files, and their disks are then deleted."""
+    clusters = "--cluster aws:us-west-2:cpu:spot --cluster gcp:us-central1:cpu"
+    run(
+        f"moe-fragment init tune --model {model} --data chats.jsonl {clusters} --bucket s3://{BUCKET} {overrides}"
+    )
+    run("moe-fragment jobs tune --submit --yes")
+    machines = cloud.machines
+    assert sorted(machines) == ["tune-aws", "tune-gcp"]
+    project = Path.cwd()
+    hidden = project.rename(project.with_name("hidden"))
+    cloud.run_jobs(within_s)
+    hidden.rename(project)
+    for machine in machines.values():
+        shutil.rmtree(machine["variables"]["HOME"])
+
+
+def test_init_submit_and_export(cloud):
+    base = save_base(Path("base"), max_position_embeddings=512)
+    train_in_two_clouds(cloud, base, "train.epochs=1")
+    step = run(f"moe-fragment export s3://{BUCKET}/tune --out tuned --json").json["step"]
+    assert_is_fine_tuned("tuned", base)
+    assert run(f"moe-fragment status s3://{BUCKET} --json").json["step"] == step > 0
+    assert f"already finished at step {step}" in run("moe-fragment jobs tune --submit").output
+    assert not cloud.machines
+    run("moe-fragment jobs tune train.epochs=2 --submit --yes")
+    assert all(f"resumed after step {step}" in output for output in cloud.run_jobs().values())
+
+
 def test_pod_and_this_machine_train_after_a_cancelled_submission(cloud):
     base = save_base(Path("base"))
     clusters = [
