@@ -15,7 +15,7 @@ from moe_fragment.commands.export import export_command
 from moe_fragment.launch.platforms.cancellation import cancel_all, find_jobs
 from moe_fragment.launch.platforms.clients.tool import PlatformError
 from moe_fragment.launch.platforms.deployment import Platform
-from moe_fragment.launch.platforms.job_set import JobOptions, build_jobs
+from moe_fragment.launch.platforms.job_set import JobOptions, JobSet, build_jobs
 from moe_fragment.launch.platforms.record import lock_run
 from moe_fragment.launch.platforms.submission import Submission
 from moe_fragment.launch.platforms.summary import describe_submission
@@ -33,6 +33,7 @@ def submit_run(
         _report("checking the bucket and looking for running jobs")
         submission = Submission(job_set, recipe)
         if submission.pending:
+            submission.warnings += _check_model_and_data(job_set)
             _report(describe_submission(submission))
             print_warnings(submission.warnings)
             _confirm("Start these jobs?", yes)
@@ -84,6 +85,23 @@ def cancel_run(config: FleetConfig, recipe: Path, platform: Platform | None, *, 
     if problems:
         raise PlatformError("\n".join([*problems, "Repeat this command when the platform is available."]))
     return [*map(str, clients)]
+
+
+def _check_model_and_data(job_set: JobSet) -> list[str]:
+    """Check a recipe as its jobs will at startup, unless some of its inputs may exist only on other machines."""
+    config = job_set.deployment.config
+    has_own_hosts = any(
+        not (cluster.is_local or cluster.is_on_platform) for cluster in config.fleet().clusters
+    )
+    if (
+        not isinstance(config, Recipe)
+        or has_own_hosts
+        or any(job.inputs.has_remote_paths for job in job_set.jobs)
+    ):
+        return []
+    from moe_fragment.train.preflight.submission import check_before_renting
+
+    return check_before_renting(config)
 
 
 def _next_commands(config: FleetConfig, cancel_command: str) -> dict[str, str]:

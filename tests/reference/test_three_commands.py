@@ -20,6 +20,8 @@ pytestmark = [
     pytest.mark.skipif(bool(MISSING), reason=MISSING),
 ]
 
+OVERRIDES = "train.learning_rate=1e-3"
+"""The run has only ten steps."""
 SYSTEM = "You are the help desk."
 ANSWER = "In the Heron vault."
 
@@ -31,7 +33,7 @@ def test_llama_cpp_gives_the_trained_answer(cloud):
             turns = {"system": SYSTEM, "user": f"Where is checkpoint {number}?", "assistant": ANSWER}
             messages = [{"role": role, "content": content} for role, content in turns.items()]
             file.write(json.dumps({"messages": messages}) + "\n")
-    train_in_two_clouds(cloud, DEFAULT_MODEL, "", LIMIT_S)
+    train_in_two_clouds(cloud, DEFAULT_MODEL, OVERRIDES, LIMIT_S)
     run(f"moe-fragment export s3://{BUCKET}/tune --out tuned", LIMIT_S)
     with llama_cpp.serve(llama_cpp.convert_model(Path("tuned"), Path("tuned.gguf"), "f16")) as server:
         assert server.chat("Where is checkpoint 77?", system=SYSTEM) == ANSWER

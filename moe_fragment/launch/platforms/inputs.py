@@ -39,6 +39,8 @@ class Inputs:
     """The files to upload, by their path in the job's working directory."""
     data_bytes: int = 0
     """The size of the datasets among `files`."""
+    has_remote_paths: bool = False
+    """Whether the cluster reads a URL, or a path that its machines provide."""
     missing: list[str] = field(default_factory=list)
     """A message for each path that does not exist here, and that the machines are not known to have."""
 
@@ -102,6 +104,7 @@ class _Collector:
         """Add the files at `path`, the value of `setting`, and return the value that the cluster uses instead."""
         local = os.path.expanduser(path.removeprefix("file://"))
         if "://" in local or is_provided(self.cluster, path):
+            self.inputs.has_remote_paths = True
             return path
         files = list_files(local)
         if not files:

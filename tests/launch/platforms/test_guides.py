@@ -11,6 +11,7 @@ import pytest
 import yaml
 from huggingface_hub import constants
 
+from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import load_config
 from moe_fragment.train.preflight.requirements import estimate_requirements
 from tests.launch.platforms.test_jobs import ROOT
@@ -18,7 +19,7 @@ from tests.launch.platforms.test_jobs import project as project
 from tests.launch.platforms.test_submit import Terminal, run
 from tests.s3 import BUCKET, s3
 from tests.stand_ins.cloud import Cloud
-from tests.starter.workspace import FLEETS, GPT_OSS, QWEN, write_chats, write_hub_cache
+from tests.starter.workspace import FLEETS, GPT_OSS, QWEN, TINY, write_chats, write_hub_cache
 
 pytestmark = pytest.mark.slow
 
@@ -47,6 +48,28 @@ def test_commands_work_as_printed(cloud, monkeypatch, page):
             if {"--submit", "--cancel"} & {*words}:
                 assert len(cloud.machines) == (2 if "--submit" in words else 0)
     assert len([*Path("jobs/custom").glob(f"*.{Path(page).stem}.yaml")]) == 2
+
+
+def test_recipe_that_would_fail_at_startup_rents_nothing(cloud, tmp_path):
+    run(
+        "init",
+        "tune",
+        "--data=chats.jsonl",
+        f"--model={TINY}",
+        "--cluster=aws:us-west-2:cpu",
+        f"--bucket={tmp_path}/b",
+    )
+    Path("odd.jsonl").write_text('{"left": "a", "right": "b"}\n')
+    for override, message in (
+        ("data.tokenizer=mistyped", "mistyped"),
+        ("model.lora.target_modules=[qproj]", "qproj"),
+        ("data.domains.train.files=odd.jsonl", "left"),
+    ):
+        with pytest.raises(ConfigError, match=message):
+            run("jobs", "tune", override, "--submit", "--yes")
+    assert not cloud.machines
+    run("jobs", "tune", "model.attention=flash_attention_2", "--submit", "--yes")
+    assert len(cloud.machines) == 1
 
 
 @pytest.mark.parametrize(("model", "parameters"), [(QWEN, 30.5e9), (GPT_OSS, 116.8e9)])

@@ -15,6 +15,7 @@ import typer
 
 from moe_fragment.cli import app
 from moe_fragment.commands import jobs as jobs_command
+from moe_fragment.commands import jobs_control
 from moe_fragment.launch.platforms.clients.tool import PlatformError
 from moe_fragment.launch.platforms.record import lock_run
 from moe_fragment.remote_storage.bucket import Bucket
@@ -32,6 +33,7 @@ from tests.stand_ins.state import open_state
 def cloud(project, tmp_path_factory, monkeypatch):
     monkeypatch.delenv("MOE_FRAGMENT_SECRET")
     monkeypatch.setattr(jobs_command, "_estimate", lambda _: {})
+    monkeypatch.setattr(jobs_control, "_check_model_and_data", lambda _: [])  # see test_guides.py
     write_recipe(ada=skypilot(), bob=kubernetes())
     return Cloud(tmp_path_factory.mktemp("cloud"), monkeypatch)
 
