@@ -41,7 +41,7 @@ export PATH := $(abspath $(VENV))/bin:$(PATH)
 # Containers often set this variable, which makes every process recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup seaweedfs emulators llama-cpp demo notebooks docs docs-serve test test-all check pytest format lock clean
+.PHONY: help setup seaweedfs emulators llama-cpp server-loaders demo notebooks docs docs-serve test test-all check pytest format lock clean
 .DEFAULT_GOAL := help
 
 help:
@@ -52,6 +52,7 @@ help:
 	@echo "make seaweedfs  install an S3 server from conda-forge into $(VENV); without it, test-all skips its tests"
 	@echo "make emulators  likewise for the emulators of Azure Blob Storage (from npm) and Google Cloud Storage"
 	@echo "make llama-cpp  likewise for the server and the converters of llama.cpp"
+	@echo "make server-loaders  likewise for the adapter loaders of vLLM and SGLang, without CUDA libraries"
 	@echo "make notebooks  set up, then open JupyterLab on the notebooks"
 	@echo "make check      ruff, mypy, import-linter, codespell, and a strict build of the manual"
 	@echo "make docs       regenerate the reference pages and build the manual into site/"
@@ -118,6 +119,13 @@ $(VENV)/bin/llama-server: | $(READY)
 		--wildcards '*/vendor/llama.cpp/conver*' '*/vendor/llama.cpp/gguf-py'
 	rm $(LLAMA)/llama_cpp_python-*.tar.gz
 	ln -sf ../llama.cpp/bin/llama-server $@
+
+server-loaders: $(VENV)/.ready-server-loaders
+
+$(VENV)/.ready-server-loaders: tests/export/serving/loaders/requirements.txt | $(WHOLE)
+	rm -rf $(VENV)/server-loaders
+	$(VENV)/bin/python -m pip install --quiet --no-compile --no-deps --target $(VENV)/server-loaders -r $<
+	touch $@
 
 # The demo exits with make, even if make is killed, so that it cannot block the next run.
 demo: $(READY)

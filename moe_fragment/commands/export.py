@@ -5,12 +5,15 @@ from __future__ import annotations
 import shlex
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from moe_fragment.commands import Json, print_json, print_warnings, run_directories
 from moe_fragment.import_speedup import heavy_imports
+
+if TYPE_CHECKING:
+    from moe_fragment.export import Serving
 
 
 class Dtype(StrEnum):
@@ -45,10 +48,10 @@ def export(
             "pretrained model's data type. For a LoRA adapter or a model trained from scratch, `auto` "
             "means fp32.",
         ),
-    ] = Dtype.fp32,
+    ] = Dtype.auto,
     as_json: Json = False,
     adapter: Annotated[
-        bool, typer.Option("--adapter", help="Write the LoRA adapter for peft instead of the merged model.")
+        bool, typer.Option("--adapter", help="Write the LoRA adapter, for peft and inference servers, instead of the merged model.")
     ] = False,
     base: Annotated[
         str | None,
@@ -59,10 +62,10 @@ def export(
         ),
     ] = None,
 ) -> None:
-    """Write a model for transformers, or an adapter for peft.
+    """Write a model or an adapter, and show how to serve it.
 
     \b
-      moe-fragment export runs/demo --out exports/demo --dtype auto
+      moe-fragment export runs/demo --out exports/demo
       moe-fragment export runs/finetune --out exports/adapter --adapter
     """
     with heavy_imports():
@@ -86,7 +89,22 @@ def export(
             print(f"  after `import moe_fragment`: {exported.why}")
         for omission in exported.left_out:
             print(f"left out: {omission}")
+        _print_serving(exported.serving)
     print_warnings(exported.warnings)
+
+
+def _print_serving(serving: list[Serving]) -> None:
+    refusals: dict[str, list[str]] = {}
+    for entry in serving:
+        if not entry.commands:
+            refusals.setdefault(entry.note, []).append(entry.server)
+            continue
+        note = f" ({entry.note})" if entry.note else ""
+        print(f"serve with {entry.server}{note}:")
+        for command in entry.commands:
+            print(f"  {command}")
+    for reason, servers in refusals.items():
+        print(f"not for {', '.join(servers)}: {reason}")
 
 
 def export_command(run: str | Path) -> str:

@@ -30,14 +30,16 @@ from moe_fragment.export.files import copy_base_files, copy_run_files
 from moe_fragment.export.finetuned import FineTunedModel, write_finetuned
 from moe_fragment.export.initial_experts import UnsavedExperts
 from moe_fragment.export.remote import downloaded_run
-from moe_fragment.export.result import Exported
+from moe_fragment.export.result import Exported, Serving
 from moe_fragment.export.script_runs import is_script_run, unsaved_parameters
+from moe_fragment.export.serving.adapters import write_server_adapters
+from moe_fragment.export.serving.commands import serve_model
 from moe_fragment.export.standalone import write_standalone
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.observe.run_warnings import newest_logged_save, run_warnings
 from moe_fragment.remote_storage.address import remote_address
 
-__all__ = ["Exported", "export", "open_checkpoints", "summary", "whole_state"]
+__all__ = ["Exported", "Serving", "export", "open_checkpoints", "summary", "whole_state"]
 
 
 def export(
@@ -57,7 +59,8 @@ def export(
         step: the step of the checkpoint to export. Default: the step from which the run would resume.
         dtype: the dtype of the written weights. "auto" uses the dtype of the pretrained base model. For an adapter or
             a model trained from scratch, "auto" means fp32.
-        adapter: write only the LoRA adapter, in peft's format.
+        adapter: write only the LoRA adapter, in peft's format, with a subdirectory in the layout of each inference
+            server that can load it.
         base: directory or hub name of the base model, if it has moved since training. If a custom training script
             froze parameters, the default is the name that the script passed to `from_pretrained`.
 
@@ -112,10 +115,14 @@ def _write(
         if pretrained is None:
             exported = write_standalone(joined, first, out, cast)
         elif adapter:
-            exported = write_adapter(FineTunedModel(pretrained, joined, first), out, cast)
+            model = FineTunedModel(pretrained, joined, first)
+            exported = write_adapter(model, out, cast)
+            exported.serving.extend(write_server_adapters(model, out, cast))
         else:
             left_out += copy_base_files(pretrained.source, out)
             exported = write_finetuned(FineTunedModel(pretrained, joined, first), out, cast)
+        if not exported.adapter:
+            exported.serving.extend(serve_model(exported, pretrained))
         exported.left_out.extend(left_out)
         if not (out / "tokenizer_config.json").exists():
             exported.left_out.append(

@@ -7,6 +7,18 @@ from pathlib import Path
 
 
 @dataclass(frozen=True)
+class Serving:
+    """Describes how one inference server runs an export."""
+
+    server: str
+    """`vLLM`, `SGLang` or `llama.cpp`."""
+    commands: list[str] = field(default_factory=list)
+    """Shell commands to run in order. The list is empty if the server cannot run the export."""
+    note: str = ""
+    """How to use the server, or the reason why there are no commands."""
+
+
+@dataclass(frozen=True)
 class Exported:
     """Describes an exported model or adapter."""
 
@@ -24,3 +36,5 @@ class Exported:
     """Files, tensors and settings that did not reach the export, with the reasons."""
     warnings: list[str] = field(default_factory=list)
     """Warnings to show to the user of the exported model."""
+    serving: list[Serving] = field(default_factory=list)
+    """How each inference server runs the export."""

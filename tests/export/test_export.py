@@ -237,7 +237,8 @@ def test_suggested_command_keeps_the_dtypes_of_the_base() -> None:
     finetune(HOME, BASE)
     run = RUN.rename("-it's a $run")
     result = CliRunner().invoke(app, shlex.split(export_command(run))[1:], catch_exceptions=False)
-    assert (result.exit_code, result.stderr, result.stdout.count("\n")) == (0, "", 1)
+    assert (result.exit_code, result.stderr) == (0, "")
+    assert result.stdout.splitlines()[1] == "serve with vLLM:", "nothing is left out"
     assert layout("exports" / run) == layout(BASE)
     assert config_of("exports" / run)["dtype"] == "bfloat16"
     result = CliRunner().invoke(app, ["export", f"./{run}", "--out", "out", "--dtype", "FP32", "--json"])

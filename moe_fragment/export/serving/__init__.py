@@ -1,0 +1,1 @@
+"""Prepares an export for the inference servers vLLM, SGLang and llama.cpp."""

@@ -1,0 +1,124 @@
+"""What an export writes and prints for inference servers. No server is needed."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from torch.testing import assert_close
+from typer.testing import CliRunner
+
+from moe_fragment.cli import app
+from moe_fragment.export import export
+from moe_fragment.export.serving.layouts import FAMILIES, LLAMA_CPP, SGLANG, VLLM
+from tests.export.serving.exports import TARGETS, commands
+from tests.train.published import finetune, offline_hub, publish, tensors_of
+
+HOME = Path()
+BASE = Path("base")
+OUT = Path("out")
+WEIGHTS = "adapter_model.safetensors"
+
+
+@pytest.fixture(autouse=True)
+def _work_in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def printed(*options: str) -> list[str]:
+    result = CliRunner().invoke(app, ["export", "run", *options], catch_exceptions=False)
+    assert result.exit_code == 0
+    return result.stdout.splitlines()
+
+
+@pytest.mark.parametrize("targets", TARGETS)
+def test_factors_turn_the_base_into_the_merged_model(targets: str) -> None:
+    finetune(HOME, publish(BASE), lora={"r": 3, "lora_alpha": 7, **TARGETS[targets]})
+    merged = export("run", "merged").path
+    export("run", OUT, adapter=True)
+    assert (OUT / "vllm" / WEIGHTS).samefile(OUT / "llama.cpp" / WEIGHTS)
+    config = json.loads((OUT / "vllm" / "adapter_config.json").read_text())
+    factors = load_file(OUT / "vllm" / WEIGHTS)
+    weights = tensors_of(BASE)
+    for key, weight in weights.items():
+        module = f"base_model.model.{key.removesuffix('.weight')}"
+        if (a := factors.pop(f"{module}.lora_A.weight", None)) is not None:
+            assert len(a) == config["r"] == config["lora_alpha"]
+            weight.add_(factors.pop(f"{module}.lora_B.weight") @ a)
+    assert not factors
+    assert_close(weights, tensors_of(merged))
+
+
+def test_default_export_keeps_the_dtype_and_prints_commands() -> None:
+    finetune(HOME, publish(BASE, dtype=torch.bfloat16), lora={})
+    assert printed("--out=-my $model")[1:] == [
+        "serve with vLLM:",
+        "  vllm serve './-my $model'",
+        "serve with SGLang:",
+        "  sglang serve --model-path './-my $model'",
+        "serve with llama.cpp:",
+        "  python llama.cpp/convert_hf_to_gguf.py './-my $model' --outfile './-my $model/model.gguf'",
+        "  llama-server --model './-my $model/model.gguf'",
+    ]
+    assert {tensor.dtype for tensor in tensors_of(Path("-my $model")).values()} == {torch.bfloat16}
+    serving = json.loads("".join(printed("--out", "out", "--json")))["serving"]
+    assert serving[0] == {"server": "vLLM", "commands": ["vllm serve out"], "note": ""}
+
+
+def test_commands_name_revision_rank_and_stop_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    revision = "a" * 40
+    offline_hub(tmp_path, publish(BASE), monkeypatch)(revision)
+    finetune(HOME, "lab/tiny", lora={"r": 20}, config={"router_aux_loss_coef": 0.0})
+    Path("run/ada/generation_config.json").write_text('{"eos_token_id": 33}')
+    exported = export("run", OUT, adapter=True)
+    assert " ".join(commands(exported, VLLM)[0]) == (
+        f"vllm serve lab/tiny --revision {revision} --enable-lora --max-lora-rank 32 --lora-modules tuned=out/vllm "
+        "--tokenizer out --generation-config out"
+    )
+    assert commands(exported, SGLANG)[0][-1] == '{"eos_token_id": [33]}'
+    assert commands(exported, LLAMA_CPP)[0] == ["hf", "download", "lab/tiny", "--revision", revision]
+
+
+@pytest.mark.parametrize(
+    ("family", "model", "reason"),
+    [
+        ("qwen3_moe", {"lora": {"trainable_token_indices": [5]}}, "rows of the embedding"),
+        ("qwen3_moe", {"lora": {}, "config": {"num_experts_per_tok": 1}}, "changes num_experts_per_tok"),
+        ("flex_olmo", {"lora": {}}, "known to work for flex_olmo"),
+    ],
+)
+def test_no_server_gets_a_partial_adapter(family: str, model: dict[str, Any], reason: str) -> None:
+    finetune(HOME, publish(BASE, family), **model)
+    last = printed("--out", "out", "--adapter")[-1]
+    assert last.startswith("not for vLLM, SGLang, llama.cpp: export the merged model")
+    assert last.endswith(reason)
+    assert list(OUT.rglob(WEIGHTS)) == [OUT / WEIGHTS]
+
+
+def test_one_server_may_need_the_merged_model() -> None:
+    finetune(HOME, publish(BASE, "deepseek_v3"), lora={})
+    last = printed("--out", "out", "--adapter")[-1]
+    assert last.startswith("not for llama.cpp:")
+    assert "kv_b_proj" in last
+    assert {path.parent.name for path in OUT.rglob(WEIGHTS)} == {"out", "vllm", "sglang"}
+
+
+def test_file_system_without_hard_links(monkeypatch: pytest.MonkeyPatch) -> None:
+    finetune(HOME, publish(BASE), lora={})
+    monkeypatch.setattr(os, "link", Mock(side_effect=PermissionError))
+    export("run", OUT, adapter=True)
+    assert (OUT / "sglang" / WEIGHTS).read_bytes() == (OUT / "vllm" / WEIGHTS).read_bytes()
+
+
+def test_the_manual_lists_every_family_with_its_limits() -> None:
+    page = (Path(__file__).parents[3] / "docs" / "how-to" / "serve.md").read_text()
+    for family, servers in FAMILIES.items():
+        (row,) = (line for line in page.splitlines() if line.startswith("|") and f"`{family}`" in line)
+        for server, cell in zip((VLLM, SGLANG, LLAMA_CPP), row.split("|")[2:5], strict=True):
+            assert tuple(cell.split("`")[1::2]) == servers[server].unsupported
