@@ -15,6 +15,7 @@ from moe_fragment.callbacks.log_writer import LogWriter
 from moe_fragment.callbacks.metrics import measure
 from moe_fragment.callbacks.trackers import TrackerContext, Trackers
 from moe_fragment.callbacks.utilization import UtilizationMeter
+from moe_fragment.launch.startup_phases import STEP_COMPLETED, reached_phases
 from moe_fragment.observe.layout import COORDINATOR_OUTAGE, WEIGHTS_CHANGED
 from moe_fragment.sync import SyncReport
 from moe_fragment.units import format_duration
@@ -90,6 +91,7 @@ class RunLogger(Callback):
         absent = [name for index, name in enumerate(names) if index not in fleet.fabric.present]
         self._writer.step(number, step.report, metrics, step.learning_rate, absent)
         step.metrics, self._step = metrics.scalars, number
+        reached_phases.add(STEP_COMPLETED)
         self._log_coordinator_outages()
 
     def post_sync(self, reports: Sequence[SyncReport]) -> None:

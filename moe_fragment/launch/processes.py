@@ -31,6 +31,7 @@ LAUNCHER = (sys.executable, "-u", "-m", "deepspeed.launcher.launch")
 """DeepSpeed's per-node launcher. It is called directly because the placement of ranks is already known."""
 _GRACE_S = 10.0
 _SHOWN_LINES = 25
+OUT_OF_MEMORY = "out of device memory"
 _MAX_ERROR_LINES = 3
 ERROR_PREFIX = "moe-fragment: "
 """Prefix of the one-line error messages that ranks write to the launcher log."""
@@ -185,6 +186,8 @@ class Launcher:
             if line.startswith(ERROR_PREFIX)
         )
         message = next(errors, f"it ended with code {self.process.returncode}")
+        if OUT_OF_MEMORY in message:  # The line ends with the settings that would help.
+            return message
         return textwrap.shorten(message, _MAX_CAUSE_CHARS, placeholder=" …")
 
     def _known_cause(self) -> str:

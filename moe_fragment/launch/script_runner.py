@@ -21,6 +21,7 @@ from typing import NoReturn
 
 from moe_fragment.coordination import FleetError
 from moe_fragment.launch.exit_codes import input_error_code
+from moe_fragment.launch.out_of_memory import explain_out_of_memory
 from moe_fragment.launch.processes import ERROR_PREFIX
 from moe_fragment.launch.startup_phases import PHASES, reached_phases, write_log
 from moe_fragment.run_directory import mark_script_finished
@@ -76,6 +77,8 @@ def main() -> NoReturn:
     except Exception as error:
         if isinstance(error, ValueError) and type(error).__module__.startswith("moe_fragment."):
             _exit(input_error_code(error), str(error))
+        if script and (explained := explain_out_of_memory(error, config, options.cluster, int(rank))):
+            _exit(*explained)
         lines = [
             frame.lineno for frame in traceback.extract_tb(error.__traceback__) if frame.filename == script
         ]

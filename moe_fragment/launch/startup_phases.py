@@ -18,9 +18,10 @@ PHASES = (
     "taking the first step",
 )
 """The phases before training, in order. Every rank starts in the first one."""
+STEP_COMPLETED = "step completed"
 _PREFIX = "phase: "
 reached_phases: set[str] = set()
-"""The phases that this process has announced."""
+"""The phases that this process has announced, and `STEP_COMPLETED` after its first step."""
 
 
 def announce_phase(phase: str) -> None:

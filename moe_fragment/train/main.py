@@ -13,6 +13,7 @@ import warnings
 from moe_fragment import ConfigError, FleetError, Recipe, World, init_world
 from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.launch.exit_codes import input_error_code
+from moe_fragment.launch.out_of_memory import explain_out_of_memory
 from moe_fragment.launch.startup_phases import announce_phase, write_log
 from moe_fragment.observe.run_warnings import run_warnings
 
@@ -69,6 +70,9 @@ def main(argv: list[str] | None = None) -> None:
     except KeyboardInterrupt:
         _exit("moe-fragment: interrupted", 130, None)
     except Exception as error:
+        if world and (explained := explain_out_of_memory(error, recipe, world.cluster, world.local_rank)):
+            code, message = explained
+            _exit(f"moe-fragment: {message}", code, world, on_every_rank=True)
         location = f"cluster {world.cluster}, rank {world.local_rank}" if world else "before joining"
         summary = f"{type(error).__name__}: {error}".splitlines()[
             0
