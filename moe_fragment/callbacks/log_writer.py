@@ -169,6 +169,9 @@ class LogWriter:
                 "grad_norm": report.grad_norm,
                 **metrics.scalars,
             }
+            if not report.cluster_tokens:
+                # All clusters of a pipeline process the same tokens, which count where their loss is computed.
+                scalars["input_tokens"] = 0
             self._writer.step(
                 step,
                 scalars,
@@ -185,7 +188,8 @@ class LogWriter:
             self._progress.show(
                 step,
                 loss=report.loss,
-                tokens_per_s=sum(item.tokens for item in reports) / sum(item.step_s for item in reports),
+                tokens_per_s=sum(map(_fleet_input_tokens, reports, period))
+                / sum(item.step_s for item in reports),
                 remote_fraction=remote_fraction(period),
                 wan_bytes=sum(item.sent_bytes for item in period) / len(period),
                 exchange_every=every,
@@ -203,3 +207,11 @@ class LogWriter:
         if self._trackers is not None:
             self._trackers.close()
             self._trackers = None
+
+
+def _fleet_input_tokens(report: StepReport, metrics: Measurements) -> float:
+    """Estimate a step's input tokens in the fleet. Of other clusters, a rank knows only the tokens with a loss."""
+    own = metrics.scalars.get("input_tokens")
+    if not own:
+        return report.tokens
+    return own * report.tokens / report.cluster_tokens if report.cluster_tokens else own

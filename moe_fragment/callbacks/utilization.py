@@ -53,7 +53,8 @@ class UtilizationMeter:
         if layers and self._top_k and step["step_s"]:
             # Routers see every input token in any training loop, whereas the loss omits prompts.
             pairs = step["local_pairs"] + step["remote_pairs"] + step["dropped_pairs"]
-            rate = pairs / (layers * self._top_k) / step["step_s"] / len(observed)
+            scalars["input_tokens"] = round(pairs / (layers * self._top_k))
+            rate = scalars["input_tokens"] / step["step_s"] / len(observed)
             scalars["tokens_per_s_per_device"] = rate
             if self._peak_flops:
                 scalars["mfu"] = rate * flops / self._peak_flops

@@ -51,7 +51,11 @@ def export(
     ] = Dtype.auto,
     as_json: Json = False,
     adapter: Annotated[
-        bool, typer.Option("--adapter", help="Write the LoRA adapter, for peft and inference servers, instead of the merged model.")
+        bool,
+        typer.Option(
+            "--adapter",
+            help="Write the LoRA adapter, for peft and inference servers, instead of the merged model.",
+        ),
     ] = False,
     base: Annotated[
         str | None,

@@ -41,7 +41,9 @@ def explain_out_of_memory(
         remedies += ["a lower data.sequence_length"] if in_step else []
         remedies += ["model.lora"] if config.model.pretrained and config.model.lora is None else []
     advice = " or ".join(filter(None, [", ".join(remedies), "more or larger devices"]))
-    message = f"cluster {cluster}, rank {rank}: {OUT_OF_MEMORY} {activity}; try {advice}\n{ERROR_PREFIX}{detail}"
+    message = (
+        f"cluster {cluster}, rank {rank}: {OUT_OF_MEMORY} {activity}; try {advice}\n{ERROR_PREFIX}{detail}"
+    )
     return 1 if STEP_COMPLETED in reached_phases else BAD_INPUT, message
 
 

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 
 from tqdm import tqdm
 
-from moe_fragment.units import format_size
+from moe_fragment.units import format_duration, format_size
 
 _EVERY_S = 30.0
 """Seconds between progress lines when stderr is not a terminal."""
+_WINDOW = 200
+"""The number of recent updates from which the time left is estimated."""
 _MIN_BAR_COLUMNS = 8
 _FORMAT = "{desc} {percentage:3.0f}%|{bar}| {n_fmt}/{total_fmt}, {remaining} left{postfix}"
 
@@ -31,6 +35,8 @@ class ProgressLine:
         self._bar: tqdm | None = None
         self._activity = ""
         self._written = -_EVERY_S
+        self._updates: deque[tuple[int, float]] = deque(maxlen=_WINDOW)
+        """Recent steps, each with the time at which it was shown."""
 
     @property
     def _terminal(self) -> bool:
@@ -69,7 +75,7 @@ class ProgressLine:
         Args:
             step: number of completed steps.
             loss: training loss.
-            tokens_per_s: training throughput.
+            tokens_per_s: input tokens per second, with or without a loss.
             remote_fraction: fraction of token-to-expert assignments that go to another cluster.
             wan_bytes: bytes sent between clusters per step.
             missing: the first step that each absent cluster missed, by cluster name.
@@ -87,6 +93,8 @@ class ProgressLine:
         ]
         if not self._terminal:
             now = time.monotonic()
+            if left_s := self._estimate_time_left_s(step, now):
+                figures.append(f"{format_duration(math.ceil(left_s))} left")
             if now - self._written >= _EVERY_S or step == self._steps:
                 self._written = now
                 self.note(f"{self._name}: step {step} of {self._steps}, {', '.join(figures)}")
@@ -94,7 +102,12 @@ class ProgressLine:
         if self._bar is None:
             self._end_waiting()
             self._bar = tqdm(
-                total=self._steps, initial=step, desc=self._name, bar_format=_FORMAT, dynamic_ncols=True
+                total=self._steps,
+                initial=step,
+                desc=self._name,
+                bar_format=_FORMAT,
+                dynamic_ncols=True,
+                smoothing=2 / _WINDOW,
             )
         room = os.get_terminal_size(sys.stderr.fileno()).columns - _MIN_BAR_COLUMNS
         room -= len(f"{self._name} 100%|| {self._steps}/{self._steps}, 00:00 left")
@@ -116,6 +129,16 @@ class ProgressLine:
             self._bar.refresh()
             self._bar.close()
             self._bar = None
+
+    def _estimate_time_left_s(self, step: int, now_s: float) -> float | None:
+        """Record a step, and extrapolate the recent wall-clock time, which includes saves and evaluations."""
+        if self._updates and step <= self._updates[-1][0]:  # The run has resumed from an earlier step.
+            self._updates.clear()
+        self._updates.append((step, now_s))
+        first_step, first_s = self._updates[0]
+        if step == first_step or step >= self._steps:
+            return None
+        return (now_s - first_s) / (step - first_step) * (self._steps - step)
 
     def _end_waiting(self) -> None:
         if self._waiting is not None:

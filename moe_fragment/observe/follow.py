@@ -37,7 +37,7 @@ _FIELDS: dict[str, dict[str, Any]] = {
         "tokens": _NUMBER,
         ABSENT: (list, NoneType),
         _EVERY: (int, NoneType),
-        **dict.fromkeys(("loss", "step_s", "remote_pairs", "local_pairs"), _OPTIONAL_NUMBER),
+        **dict.fromkeys(("loss", "input_tokens", "step_s", "remote_pairs", "local_pairs"), _OPTIONAL_NUMBER),
     },
     EVALUATIONS_FILE: {"step": int, "loss": _OPTIONAL_NUMBER, "tokens": _NUMBER},
     EVENTS_FILE: {"step": int, "kind": str, "message": str},
@@ -53,6 +53,7 @@ class FleetStatus:
     loss: float
     """Token-weighted mean loss in nats; NaN if any cluster's loss is not finite."""
     tokens_per_s: float
+    """Input tokens per second, with or without a loss."""
     remote_fraction: float
     """Fraction of (token, expert) pairs that were computed in another cluster."""
     wan_bytes: float
@@ -115,7 +116,7 @@ class Follower:
         return FleetStatus(
             step=step,
             loss=sum(_loss_sum(row) for row in last) / max(sum(row["tokens"] for row in last), 1),
-            tokens_per_s=sum(row["tokens"] for rows in period for row in rows) / max(*took_s, 1e-9),
+            tokens_per_s=sum(input_tokens(row) for rows in period for row in rows) / max(*took_s, 1e-9),
             remote_fraction=remote / max(remote + local, 1),
             wan_bytes=sum(_sent_bytes(self._clusters[name], step, every) for name in complete),
             time=max(row["time"] for row in last),
@@ -173,6 +174,11 @@ class Follower:
 def read_tail(directory: Path, file: str, size_bytes: int) -> list[dict[str, Any]]:
     """Return the valid rows in the last `size_bytes` of a cluster's metrics, evaluations or events."""
     return _JsonlTail(directory / file, _FIELDS[file], size_bytes).new()
+
+
+def input_tokens(row: Mapping[str, Any]) -> float:
+    """Return the tokens that a cluster processed in a logged step. Older logs count only tokens with a loss."""
+    return float(row.get("input_tokens") or row["tokens"])
 
 
 def is_waiting(directory: Path) -> bool:

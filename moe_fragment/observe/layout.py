@@ -118,7 +118,8 @@ SCALARS = (
     "data_surprise",  # bigram surprisal of the batch given earlier batches, nats; missing early in an attempt
     "data_order",  # additional surprisal if the same tokens were paired at random, nats
     "applied_learning_rate",  # rate the optimizer actually used, on the rank furthest from the schedule
-    "tokens_per_s_per_device",  # input tokens, including prompts and padding
+    "input_tokens",  # all tokens of this cluster in the step, including prompts and padding
+    "tokens_per_s_per_device",  # input tokens
     "mfu",  # model FLOPs utilization from 0 to 1; only if the device's peak rate is known
     "peak_memory_bytes",  # highest of any rank since its process started
 )

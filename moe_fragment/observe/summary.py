@@ -38,6 +38,7 @@ def summarise(log: RunLog) -> dict[str, Any]:
     * `run`, `emulated`: the run's name, and whether its links were emulated.
     * `clusters`, `missing_clusters`: all clusters in topology order, and the clusters without a log.
     * `steps`, `events`, `tokens`: the recorded totals. `last_step` is the number of the last step.
+    * `input_tokens`: all processed tokens, on which throughput is based. `tokens` counts those with a loss.
     * `final_loss`, `eval_loss`: nats per token at the last complete step and at the last evaluation.
     * `elapsed_s`, `tokens_per_second`: total time and throughput. Each step counts the slowest cluster's time.
     * `wan_bytes`: bytes sent between clusters, by traffic category.
@@ -72,6 +73,8 @@ def summarise(log: RunLog) -> dict[str, Any]:
     fleet = steps.drop_duplicates("step")  # fleet-wide metrics are identical on all clusters
     absences, absent = _absences(log), absent_experts(log)
     tokens = int(steps["tokens"].sum())
+    # Older logs count only tokens with a loss.
+    input_tokens = int(steps.get("input_tokens", steps["tokens"]).fillna(steps["tokens"]).sum())
     sent_K = log.wan_bytes()[..., 0].sum(axis=(0, 1, 2))
     return {
         "run": log.name,
@@ -81,10 +84,11 @@ def summarise(log: RunLog) -> dict[str, Any]:
         "steps": len(log.step_numbers),
         "last_step": int(log.step_numbers[-1]),
         "tokens": tokens,
+        "input_tokens": input_tokens,
         "final_loss": _weighted_loss(last),
         "eval_loss": _weighted_loss(final),
         "elapsed_s": _or_none(elapsed),
-        "tokens_per_second": _ratio(tokens, elapsed),
+        "tokens_per_second": _ratio(input_tokens, elapsed),
         "wan_bytes": {name: int(sent) for name, sent in zip(log.channels, sent_K, strict=True)},
         "remote_fraction": _ratio(remote, remote + local),
         "exchange_every": _mean(fleet, "exchange_every"),

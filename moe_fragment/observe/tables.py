@@ -55,10 +55,13 @@ def overview(summary: Mapping[str, Any]) -> TextTable:
     residual = format_number(summary["error_feedback_norm"], "{:.3f}")
     if summary.get("replica_exchange"):
         wan = {"trunk and frozen replicas" if name == "trunk" else name: sent for name, sent in wan.items()}
+    tokens = f"{summary['tokens']:,}"
+    if summary.get("input_tokens", 0) > summary["tokens"]:
+        tokens = f"{summary['input_tokens']:,} ({tokens} with a loss)"
     rows = [
         ("clusters", ", ".join(summary["clusters"])),
         ("steps", f"{summary['steps']:,}"),
-        ("tokens", f"{summary['tokens']:,}"),
+        ("tokens", tokens),
         ("final loss (nats per token)", format_number(summary["final_loss"], "{:.4f}")),
         ("evaluation loss (nats per token)", format_number(summary["eval_loss"], "{:.4f}")),
         (f"tokens per second{emulated}", format_number(summary["tokens_per_second"], "{:,.0f}")),

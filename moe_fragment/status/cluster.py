@@ -9,14 +9,14 @@ from typing import Any
 from moe_fragment.catalog.disk import read_identity
 from moe_fragment.catalog.identity import Identity
 from moe_fragment.catalog.pieces import Kind, Listing, Piece
-from moe_fragment.observe.follow import read_tail
+from moe_fragment.observe.follow import input_tokens, read_tail
 from moe_fragment.observe.layout import ABSENT, EVALUATIONS_FILE, EVENTS_FILE, GONE, METRICS_FILE, WAITING
 from moe_fragment.run_directory import final_path
 
 TAIL_BYTES = 1 << 18
 """Read from the end of each log. This covers about 200 steps, over which speeds are averaged."""
 _SHORTEST_S, _LARGEST = 1e-9, 1e18
-_NUMBERS = ("time", "step", "resume_step", "tokens", "loss", "step_s")
+_NUMBERS = ("time", "step", "resume_step", "tokens", "input_tokens", "loss", "step_s")
 Row = dict[str, Any]
 
 
@@ -30,7 +30,7 @@ class ClusterTail:
         """The metrics of the latest steps, by step."""
         self.step = 0
         self._intervals: list[tuple[float, float]] = []
-        """The tokens of recent steps, each with the time since the step before."""
+        """The input tokens of recent steps, each with the time since the step before."""
         pauses = [event["time"] for event in self.events if event.get("kind") == WAITING]
         previous: Row | None = None
         for row in _read(directory, METRICS_FILE):
@@ -39,12 +39,12 @@ class ClusterTail:
                 self.rows = {step: kept for step, kept in self.rows.items() if step <= self.step}
                 continue
             if previous is not None and not any(previous["time"] <= at <= row["time"] for at in pauses):
-                self._intervals.append((row["tokens"], row["time"] - previous["time"]))
+                self._intervals.append((input_tokens(row), row["time"] - previous["time"]))
             self.step, previous = row["step"], row
             self.rows[self.step] = row
         self.last: Row = self.rows[max(self.rows)] if self.rows else {}
         if not self._intervals and self.last.get("step_s"):
-            self._intervals = [(self.last["tokens"], self.last["step_s"])]
+            self._intervals = [(input_tokens(self.last), self.last["step_s"])]
 
     @property
     def step_s(self) -> float | None:

@@ -10,6 +10,7 @@ import struct
 import subprocess
 import sys
 import termios
+from types import SimpleNamespace
 
 import pytest
 
@@ -87,6 +88,19 @@ def test_lines_are_throttled_without_a_terminal(capsys: pytest.CaptureFixture[st
         "demo: step 1 of 260, loss 2.500, 1,000 tok/s, 1 kB/step, 50% remote",
         "demo: step 260 of 260, loss 2.500, 1,000 tok/s, 1 kB/step, 50% remote",
     ]
+
+
+def test_lines_show_the_time_left(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The run resumes at step 50, and later rolls back to step 40 after a long pause."""
+    times_s = iter([0, 60, 1000, 1040])
+    monkeypatch.setattr("moe_fragment.launch.progress.time", SimpleNamespace(monotonic=times_s.__next__))
+    progress = ProgressLine(100, "demo")
+    for step in (50, 52, 40, 44):
+        progress.show(step, loss=2.5, tokens_per_s=1000.0, remote_fraction=0.5, wan_bytes=1000)
+    endings = [line.rpartition(", ")[2] for line in capsys.readouterr().err.splitlines()]
+    assert endings == ["50% remote", "24 min left", "50% remote", "9 min 20 s left"]
 
 
 def test_periodic_dispatch_is_shown(capsys: pytest.CaptureFixture[str]) -> None:

@@ -18,9 +18,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from moe_fragment.coordination import SECRET
+from moe_fragment.observe import RunLog
+from moe_fragment.observe.follow import Follower
 from moe_fragment.observe.layout import WAITING
 from moe_fragment.run_directory import RunLock, final_path
 from moe_fragment.status import fleet_status, render_status
+from moe_fragment.viz.data.progress import read_progress
 from tests.patience import scale_timeout
 from tests.remote_storage.disks import (
     CLUSTERS,
@@ -239,3 +242,17 @@ def test_status_imports_neither_torch_nor_pandas(run: Path) -> None:
         "assert not {'torch', 'pandas'} & sys.modules.keys()"
     )
     subprocess.run([sys.executable, "-c", code, str(run)], check=True, timeout=scale_timeout(60))
+
+
+@pytest.mark.parametrize(("fields", "expected"), [({"input_tokens": 1000}, 1000), ({}, 200)])
+def test_all_views_report_processed_tokens(tmp_path: Path, clock: Clock, fields: Any, expected: int) -> None:
+    """Older logs have no `input_tokens`."""
+    train(tmp_path, clock, range(1, 5), step_s=2.0, **fields)
+    summary = RunLog(tmp_path).summary()
+    assert (summary["tokens"], summary["tokens_per_second"]) == (1600, expected)
+    assert fleet_status(tmp_path)["tokens_per_s"] == expected
+    assert Follower(tmp_path, CLUSTERS, since=0).latest_status().tokens_per_s == expected
+
+    train(tmp_path, clock, range(5, 6), step_s=2.0, input_tokens=500)
+    assert RunLog(tmp_path).summary()["input_tokens"] == 8 * expected + 1000
+    assert read_progress(RunLog(tmp_path)).metric("input_tokens").sum() == 8 * expected + 1000

@@ -18,7 +18,7 @@ _GROUPS = (
     (r".*_s", "time"),
     (r"trunk_.*|codec_error|error_feedback_norm", "sync"),
     (r".*_pairs|.*rows.*|exchange_every", "experts"),
-    (r"tokens_per_s_per_device|mfu|peak_memory_bytes", "device"),
+    (r"input_tokens|tokens_per_s_per_device|mfu|peak_memory_bytes", "device"),
     (r"bubble.*", "pipeline"),
     (r"framing_bytes", "wan"),
     (r"data_surprise|data_order|applied_learning_rate", "evidence"),

@@ -19,7 +19,14 @@ from moe_fragment.export.serving.factors import Factors, ServerFactors
 from moe_fragment.export.serving.layouts import FAMILIES, LLAMA_CPP, SERVERS, SGLANG, VLLM, Layout
 from moe_fragment.models.pretrained.source import Source
 
-_TRAINING_ONLY = ("_dropout", "_loss_coef", "_loss_alpha", "_jitter_noise", "output_router_logits", "use_cache")
+_TRAINING_ONLY = (
+    "_dropout",
+    "_loss_coef",
+    "_loss_alpha",
+    "_jitter_noise",
+    "output_router_logits",
+    "use_cache",
+)
 """Suffixes of the configuration fields that do not change a model's output in inference."""
 
 
@@ -30,7 +37,9 @@ def write_server_adapters(model: FineTunedModel, out: Path, dtype: torch.dtype |
     serving = []
     for server in SERVERS:
         if reason := _change_outside_factors(model) or _server_limit(server, model, factors.rank, out):
-            serving.append(Serving(server, note=f"export the merged model (omit --adapter), because {reason}"))
+            serving.append(
+                Serving(server, note=f"export the merged model (omit --adapter), because {reason}")
+            )
             continue
         layout = FAMILIES[model.base.config_json["model_type"]][server].layout
         directory = adapter_directory(out, server)

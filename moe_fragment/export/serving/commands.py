@@ -69,7 +69,14 @@ def _vllm_adapter(out: Path, base: Pretrained, rank: int) -> Serving:
 
 
 def _sglang_adapter(out: Path, base: Pretrained) -> Serving:
-    command: Command = ["sglang", "serve", "--model-path", *_base_arguments(base), "--served-model-name", "base"]
+    command: Command = [
+        "sglang",
+        "serve",
+        "--model-path",
+        *_base_arguments(base),
+        "--served-model-name",
+        "base",
+    ]
     command += ["--lora-paths", f"{_ADAPTER_NAME}={adapter_directory(out, SGLANG)}", "--lora-strict-loading"]
     if any(".shared_expert" in key for key in base.tensors):
         # A shared expert that is fused with the routed experts has no module that could take its adapter.
@@ -96,7 +103,9 @@ def _llama_cpp_adapter(out: Path, base: Pretrained) -> Serving:
     if base.source.revision:  # The cache may hold only the weights.
         commands.append(["hf", "download", *_base_arguments(base)])
     commands.append([*_CONVERT_MODEL, base.source.directory, "--outfile", base_gguf])
-    commands.append([*_CONVERT_ADAPTER, directory, "--base", base.source.directory, "--outfile", adapter_gguf])
+    commands.append(
+        [*_CONVERT_ADAPTER, directory, "--base", base.source.directory, "--outfile", adapter_gguf]
+    )
     commands.append(server)
     return Serving(LLAMA_CPP, [_shell(command) for command in commands])
 

@@ -91,7 +91,7 @@ class RunSnapshot:
             "tokens": tokens,
             "final_loss": _ratio(last.metric("losses").sum(), last.metric("learned").sum()),
             "eval_loss": float(held_out[-1]) if len(held_out) else float("nan"),
-            "tokens_per_second": _ratio(tokens, progress.elapsed_s.sum()),
+            "tokens_per_second": _ratio(progress.metric("input_tokens").sum(), progress.elapsed_s.sum()),
             "wan_bytes": float(progress.sent.sum()),
             "remote_fraction": _ratio(remote, remote + local),
         }

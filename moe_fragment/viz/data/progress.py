@@ -33,6 +33,7 @@ SUMMED = (
     "wan_hidden_s",
     "remote_pairs",
     "local_pairs",
+    "input_tokens",
 )
 """Logged metrics that are summed over each bin of steps."""
 # Derived sums: steps `recorded` and `absent`, token-weighted `losses`, and tokens with a finite loss (`learned`).
@@ -146,6 +147,8 @@ def read_progress(log: RunLog, since: int = 0) -> Progress:
     }
     known = np.isfinite(measured["loss"])
     measured |= {
+        # Older logs count only tokens with a loss.
+        "input_tokens": np.where(measured["input_tokens"] > 0, measured["input_tokens"], measured["tokens"]),
         "recorded": np.ones(len(frame)),
         "losses": measured["loss"] * measured["tokens"],
         "learned": known * measured["tokens"],

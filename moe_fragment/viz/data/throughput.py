@@ -57,6 +57,6 @@ def current_status(run: RunTracker) -> RunStatus | None:
         time=float(last.time[-1]),
         loss=float(last.metric("losses")[-1].sum() / learned) if learned else float("nan"),
         step_s=step_s,
-        tokens_per_s=float(last.metric("tokens").sum(axis=1).mean() / step_s),
+        tokens_per_s=float(last.metric("input_tokens").sum(axis=1).mean() / step_s),
         without=f" without {missing}" if missing else "",
     )

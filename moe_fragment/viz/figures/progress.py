@@ -162,7 +162,8 @@ def bar_limits(parts: Iterable[Floats], factor: float) -> tuple[float, float] | 
 
 def throughput(progress: Progress, spans: Sequence[Span] = (), *, emulated: bool) -> Lines:
     """Plot the fleet's throughput in tokens per second, shading the outages in `spans`."""
-    tokens, seconds = progress.metric("tokens").sum(axis=1), progress.elapsed_s
+    tokens = progress.metric("input_tokens").sum(axis=1)
+    seconds = progress.elapsed_s
     tokens_per_s = ratio(tokens, seconds)
     return Lines(
         title="Throughput" + emulated_suffix(emulated),

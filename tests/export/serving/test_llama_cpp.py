@@ -22,7 +22,9 @@ from tests.train.published import TOKENS, load_plain, logits
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(bool(llama_cpp.MISSING), reason=llama_cpp.MISSING),
-    pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::DeprecationWarning"),  # from the converters
+    pytest.mark.filterwarnings(
+        "ignore::ResourceWarning", "ignore::DeprecationWarning"
+    ),  # from the converters
 ]
 _FULL_PRECISION = ("--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off")
 

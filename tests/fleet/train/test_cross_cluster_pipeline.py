@@ -180,7 +180,7 @@ def test_matches_single_process(fleets: Fleets, tmp_path: Path, name: str) -> No
         )
         assert own[0] == pytest.approx(fleet_losses(losses, recipe)[0], abs=1e-5)
     log = RunLog(tmp_path / "run")
-    assert log.summary()["tokens"] == STEPS * 7 * 16
+    assert log.summary()["tokens"] == log.summary()["input_tokens"] == STEPS * 7 * 16
     exported = AutoModelForCausalLM.from_pretrained(export(tmp_path / "run", tmp_path / "out").path)
     held_out = Batch.of(ClusterData(load(recipe).data, NAMES[: len(case.sizes)], 0).evaluation(), 0)
     with torch.no_grad():

@@ -83,7 +83,9 @@ def assert_matches_one_process(home: Path, recipe: dict[str, Any]) -> None:
     held_out = Batch.of(ClusterData(everything, ["one"], 0).evaluation(), 0)
     with torch.no_grad():
         loss = micro_batch_losses(model.eval(), held_out, auxiliary=False).cross_entropy / held_out.tokens
-    assert RunLog(home / "run").summary()["eval_loss"] == pytest.approx(float(loss), abs=2e-5)
+    summary = RunLog(home / "run").summary()
+    assert summary["eval_loss"] == pytest.approx(float(loss), abs=2e-5)
+    assert summary["input_tokens"] > summary["tokens"], "prompts count towards throughput"
 
 
 def test_clusters_train_on_files_that_the_other_cannot_read(fleets: Fleets, tmp_path: Path) -> None:

@@ -54,7 +54,9 @@ def _merge_adapter(model: Any, config: Any, arguments: Any, adapter: Any) -> Non
     from sglang.srt.lora.layers import FusedMoEWithLoRA
     from sglang.srt.lora.lora_manager import LoRAManager
 
-    manager = LoRAManager(model, config.hf_config, 2, LoadConfig(), config.dtype, arguments, lora_paths=[adapter])
+    manager = LoRAManager(
+        model, config.hf_config, 2, LoadConfig(), config.dtype, arguments, lora_paths=[adapter]
+    )
     manager.fetch_new_loras({adapter.lora_id})
     slot = manager.memory_pool.get_buffer_id(adapter.lora_id)
     assert manager.loras[adapter.lora_id].scaling == 1
