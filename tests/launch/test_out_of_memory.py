@@ -1,0 +1,104 @@
+"""Running out of device memory gives advice that applies to the recipe."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from moe_fragment.launch import out_of_memory
+from moe_fragment.launch.out_of_memory import explain_out_of_memory, memory_overrides
+from moe_fragment.launch.startup_phases import PHASES, STEP_COMPLETED
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.spelling import apply_override
+
+EXPERT_PARALLEL = "experts.expert_parallel=true"
+CHECKPOINTING = "model.activation_checkpointing=true"
+ACCUMULATION = "train.gradient_accumulation_steps="
+ZERO = "deepspeed.config.zero_optimization.stage="
+OFFLOAD = "deepspeed.config.zero_optimization.offload_optimizer.device=cpu"
+CUDA = "CUDA out of memory. Tried to allocate 2.00 GiB."
+
+
+def recipe_with(*overrides: str, accelerator: str = "h100") -> Recipe:
+    data = {
+        "name": "run",
+        "topology": {"clusters": [{"name": "ada", "processes": 2, "accelerator": accelerator}]},
+        "train": {"steps": 1, "global_batch_size": 8, "learning_rate": 0.1},
+        "deepspeed": {"config": {"zero_optimization": {"stage": 1}, "bf16": {"enabled": True}}},
+    }
+    for override in overrides:
+        apply_override(data, override)
+    return Recipe.from_dict(data)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "in_step", "expected"),
+    [
+        ([], False, [EXPERT_PARALLEL, f"{ZERO}2", OFFLOAD]),
+        ([], True, [CHECKPOINTING, f"{ACCUMULATION}2", EXPERT_PARALLEL, f"{ZERO}2", OFFLOAD]),
+        ([CHECKPOINTING, f"{ACCUMULATION}4", f"{ZERO}3", OFFLOAD], True, []),
+        (["model={pretrained: lab/tiny, lora: {}}", EXPERT_PARALLEL], False, [f"{ZERO}3"]),
+        (["deepspeed.config.pipeline.stages=2"], False, []),
+        (
+            ["deepspeed.clusters={ada: {zero_optimization: {stage: 3}}}", EXPERT_PARALLEL],
+            False,
+            ["deepspeed.clusters.ada.bf16.enabled=true"],
+        ),
+    ],
+)
+def test_only_new_and_valid_settings_are_named(
+    overrides: list[str], in_step: bool, expected: list[str]
+) -> None:
+    assert memory_overrides(recipe_with(*overrides), "ada", in_step=in_step) == expected
+
+
+def test_frozen_replicas_can_be_quantized() -> None:
+    recipe = Recipe.load("demo", ["experts.exchange=replicas", "sync.strategy=diloco"])
+    assert "experts.replica_quantization=int4" in memory_overrides(
+        recipe, recipe.fleet().names[0], in_step=False
+    )
+
+
+@pytest.mark.parametrize(
+    ("phases", "code", "advice"),
+    [
+        (set(), 2, f"while loading the model; try {EXPERT_PARALLEL}"),
+        ({*PHASES}, 2, f"in a training step; try {CHECKPOINTING}"),
+        ({*PHASES, STEP_COMPLETED}, 1, f"in a training step; try {CHECKPOINTING}"),
+    ],
+)
+def test_only_a_rank_that_has_trained_is_restarted(
+    phases: set[str], code: int, advice: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(out_of_memory, "reached_phases", phases)
+    actual, message = explain_out_of_memory(torch.OutOfMemoryError(CUDA), recipe_with(), "ada", 1)
+    assert actual == code
+    assert message.startswith(f"cluster ada, rank 1: out of device memory {advice}")
+    assert message.endswith(CUDA)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["CUDA error: out of memory", "CUBLAS_STATUS_ALLOC_FAILED", "NCCL error\nCuda failure 2 'out of memory'"],
+)
+def test_wrapped_errors_of_libraries_are_recognized(text: str) -> None:
+    error = ValueError("cleanup failed")
+    assert explain_out_of_memory(error, recipe_with(), "ada", 0) is None
+    error.__context__ = RuntimeError(text)
+    assert explain_out_of_memory(error, recipe_with(), "ada", 0)
+
+
+def test_host_memory_is_device_memory_only_on_a_cpu() -> None:
+    with pytest.raises(RuntimeError) as raised:
+        torch.empty(2**58)
+    assert explain_out_of_memory(raised.value, recipe_with(), "ada", 0) is None
+    _, message = explain_out_of_memory(raised.value, recipe_with(accelerator="cpu"), "ada", 0)
+    assert "offload" not in message
+
+
+def test_a_script_gets_no_recipe_fields() -> None:
+    config = FleetConfig.from_dict({"name": "run", "topology": recipe_with().topology})
+    _, message = explain_out_of_memory(torch.OutOfMemoryError(CUDA), config, "ada", 0)
+    assert "a higher ZeRO stage" in message
+    assert "=" not in message
