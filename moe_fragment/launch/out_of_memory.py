@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Iterator
 
-from moe_fragment.launch.processes import ERROR_PREFIX, OUT_OF_MEMORY
+from moe_fragment.launch.processes import ERROR_PREFIX, IN_FIRST_STEP, OUT_OF_MEMORY
 from moe_fragment.launch.restart_policy import BAD_INPUT
 from moe_fragment.launch.startup_phases import PHASES, STEP_COMPLETED, reached_phases
 from moe_fragment.schema import ConfigError, FieldError, parse_yaml
@@ -32,7 +32,12 @@ def explain_out_of_memory(
     if detail is None:
         return None
     in_step = PHASES[-1] in reached_phases
-    activity = "in a training step" if in_step else "while loading the model"
+    if STEP_COMPLETED in reached_phases:
+        code = 1
+        activity = "during training"
+    else:
+        code = BAD_INPUT
+        activity = IN_FIRST_STEP if in_step else "while loading the model"
     if not isinstance(config, Recipe):
         remedies = ["smaller micro-batches", "activation checkpointing"] if in_step else []
         remedies.append("a higher ZeRO stage")
@@ -40,11 +45,11 @@ def explain_out_of_memory(
         remedies = memory_overrides(config, cluster, in_step=in_step)
         remedies += ["a lower data.sequence_length"] if in_step else []
         remedies += ["model.lora"] if config.model.pretrained and config.model.lora is None else []
-    advice = " or ".join(filter(None, [", ".join(remedies), "more or larger devices"]))
+    advice = ", ".join([*remedies, "or more devices"]) if remedies else "more devices"
     message = (
         f"cluster {cluster}, rank {rank}: {OUT_OF_MEMORY} {activity}; try {advice}\n{ERROR_PREFIX}{detail}"
     )
-    return 1 if STEP_COMPLETED in reached_phases else BAD_INPUT, message
+    return code, message
 
 
 def memory_overrides(recipe: Recipe, cluster: str, *, in_step: bool) -> list[str]:

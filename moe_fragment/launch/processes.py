@@ -32,6 +32,7 @@ LAUNCHER = (sys.executable, "-u", "-m", "deepspeed.launcher.launch")
 _GRACE_S = 10.0
 _SHOWN_LINES = 25
 OUT_OF_MEMORY = "out of device memory"
+IN_FIRST_STEP = "in the first step"
 _MAX_ERROR_LINES = 3
 ERROR_PREFIX = "moe-fragment: "
 """Prefix of the one-line error messages that ranks write to the launcher log."""

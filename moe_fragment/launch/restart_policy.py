@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Sequence
 
 from moe_fragment.launch.completion import ScriptAttempt
 from moe_fragment.launch.interruption import is_retrying
-from moe_fragment.launch.processes import Launcher
+from moe_fragment.launch.processes import IN_FIRST_STEP, OUT_OF_MEMORY, Launcher
 
 _FIRST_WAIT_S = 1.0
 _MAX_STARTS = 6
@@ -98,6 +98,10 @@ class RestartPolicy:
         ]
         for launcher in self._failed:
             is_broken = self._script is not None and self._script.failed_in_first_step(launcher)
+            if (
+                launcher.cluster not in self._starts
+            ):  # A restarted cluster has already shown that the recipe fits.
+                is_broken |= f"{OUT_OF_MEMORY} {IN_FIRST_STEP}" in launcher.output()
             can_start = (self._has_trained(launcher) and not is_broken) or launcher.cluster in self._optional
             if not can_start or len(running) < self._min_clusters:
                 return self._failed[0]  # the root cause; later failures may follow from it

@@ -64,8 +64,8 @@ def test_frozen_replicas_can_be_quantized() -> None:
     ("phases", "code", "advice"),
     [
         (set(), 2, f"while loading the model; try {EXPERT_PARALLEL}"),
-        ({*PHASES}, 2, f"in a training step; try {CHECKPOINTING}"),
-        ({*PHASES, STEP_COMPLETED}, 1, f"in a training step; try {CHECKPOINTING}"),
+        ({*PHASES}, 2, f"in the first step; try {CHECKPOINTING}"),
+        ({*PHASES, STEP_COMPLETED}, 1, f"during training; try {CHECKPOINTING}"),
     ],
 )
 def test_only_a_rank_that_has_trained_is_restarted(

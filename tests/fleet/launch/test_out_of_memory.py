@@ -29,18 +29,18 @@ if os.environ.get("LOCAL_RANK") == "1" and "ada" in sys.argv:
     ("function", "advice"),
     [
         ("torch.optim.Optimizer.__init__", "while loading the model; try experts.expert_parallel=true"),
-        ("torch.Tensor.backward", "in a training step; try model.activation_checkpointing=true"),
+        ("torch.Tensor.backward", "in the first step; try model.activation_checkpointing=true"),
     ],
     ids=["loading", "step"],
 )
 def test_advice_replaces_the_traceback(function: str, advice: str, tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(FAULT.format(function=function))
-    (tmp_path / "recipe.yaml").write_text(yaml.safe_dump(recipe_for(tmp_path)))
+    (tmp_path / "recipe.yaml").write_text(yaml.safe_dump(recipe_for(tmp_path, steps=100_000)))
     path = os.pathsep.join([str(tmp_path), os.environ.get("PYTHONPATH", "")])
     with no_leaked_processes(tmp_path):
         launch = Command(tmp_path, "moe-fragment", "launch", "recipe.yaml", cold=True, PYTHONPATH=path)
         assert launch.wait() != 0, launch.output
     assert f"cluster ada, rank 1: out of device memory {advice}" in launch.output
-    assert "more or larger devices" in launch.output
+    assert "or more devices" in launch.output
     assert "Traceback" not in launch.output
     assert "restarts" not in launch.output
