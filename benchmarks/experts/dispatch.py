@@ -111,7 +111,7 @@ def forward_backward(rank: Rank, method: str) -> Any:
     """Clear the gradients, run forward and backward with one method, and return the output."""
     from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
 
-    from moe_fragment.experts.interface import LOCAL_IMPLEMENTATION, cross_cluster_experts_forward
+    from moe_fragment.experts.interface import cross_cluster_experts_forward
 
     keep = rank.keep
     for module in (keep["whole"], keep["part"]):
@@ -119,7 +119,7 @@ def forward_backward(rank: Rank, method: str) -> Any:
     keep["hidden"].grad = keep["weights"].grad = None
     inputs = keep["hidden"], keep["ids"], keep["weights"]
     if method == "local":
-        output = ALL_EXPERTS_FUNCTIONS[LOCAL_IMPLEMENTATION](keep["whole"], *inputs)
+        output = ALL_EXPERTS_FUNCTIONS["grouped_mm"](keep["whole"], *inputs)
     elif method == "pairs":
         output = pairs.experts_forward(keep["part"], rank.fabric, keep["tables"], *inputs)
     else:

@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from typing import Any
 
 import torch
+import torch.nn.functional as F
 
 from moe_fragment.experts.dispatcher import ExpertPath
 from moe_fragment.experts.expert_parallel import ParallelPath
@@ -17,7 +18,6 @@ from moe_fragment.experts.permutation import sum_by_token, true_at
 from moe_fragment.experts.shared_overlap import run_overlapped_work
 
 IMPLEMENTATION = "cross_cluster"
-LOCAL_IMPLEMENTATION = "grouped_mm"
 FP64_IMPLEMENTATION = "batched_mm"
 """Experts implementation for fp64 reference runs, because torch's grouped matmul does not support fp64."""
 ATTRIBUTE = "cross_cluster_path"
@@ -155,8 +155,6 @@ def experts(
     `pairs` is the number of choices that are not skipped. Passing it avoids a device synchronization. The outputs are
     summed without atomic additions, so the summation order is deterministic.
     """
-    from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
-
     # A cluster or rank without experts still takes part in every exchange, backward included.
     if not module.num_experts:
         return _zero_outputs(hidden_TD, weights_TK)
@@ -164,8 +162,6 @@ def experts(
     token_P, choice_P = true_at(held_TK, int(held_TK.sum()) if pairs is None else pairs).unbind(1)
     slots_P = slots_TK[token_P, choice_P]
     name = FP64_IMPLEMENTATION if hidden_TD.dtype == torch.float64 else kernel_of(module).implementation
-    if name == "sonicmoe" and not len(slots_P):  # it is not known to accept empty inputs
-        name = LOCAL_IMPLEMENTATION
     by_token_P = torch.arange(len(slots_P), device=slots_P.device)
     if name is None or has_frozen_weights(module):
         slots_P, order_P = slots_P.sort(stable=True)
@@ -174,7 +170,22 @@ def experts(
         outputs_PD = frozen_experts_forward(module, hidden_TD[token_P], slots_P)
         outputs_PD = (outputs_PD * weights_TK[token_P, choice_P].unsqueeze(1)).to(hidden_TD.dtype)
     else:
-        outputs_PD = ALL_EXPERTS_FUNCTIONS[name](
-            module, hidden_TD[token_P], slots_P.unsqueeze(1), weights_TK[token_P, choice_P].unsqueeze(1)
+        outputs_PD = _run_implementation(
+            name, module, hidden_TD[token_P], slots_P.unsqueeze(1), weights_TK[token_P, choice_P].unsqueeze(1)
         )
     return sum_by_token(outputs_PD, token_P, held_TK.sum(dim=1), by_token_P)
+
+
+def _run_implementation(
+    name: str, module: Any, hidden_PD: torch.Tensor, slots_P1: torch.Tensor, weights_P1: torch.Tensor
+) -> torch.Tensor:
+    """Apply one of transformers' experts implementations to P token-expert pairs, where P may be 0."""
+    from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
+
+    forward = ALL_EXPERTS_FUNCTIONS[name]
+    if len(hidden_PD):
+        return forward(module, hidden_PD, slots_P1, weights_P1)
+    # transformers 5.27 fails on empty inputs. Skipping the call would leave the experts without the zero gradients
+    # that other ranks wait to reduce, so one row of zeros is computed and discarded.
+    padded = [F.pad(tensor, (0, 0, 0, 1)) for tensor in (hidden_PD, slots_P1, weights_P1)]
+    return forward(module, *padded)[:0]
