@@ -56,7 +56,7 @@ class StagingBuffers:
         """Free the buffers."""
         self._buffers.clear()
         if self._is_pinned:
-            torch.accelerator.memory.empty_host_cache()
+            _empty_host_cache()
 
     def _reserve(self, sizes: Sequence[int]) -> Iterator[torch.Tensor]:
         """Yield a separate range of memory for each size, and add buffers as needed."""
@@ -90,6 +90,14 @@ class StagingBuffers:
             memory.madvise(mmap.MADV_DONTFORK)  # a data loader's workers would keep old snapshots alive
             memory.madvise(mmap.MADV_HUGEPAGE)
         return torch.frombuffer(memory, dtype=torch.uint8)
+
+
+def _empty_host_cache() -> None:
+    """Return the pinned memory that torch has cached to the operating system."""
+    if hasattr(torch.accelerator.memory, "empty_host_cache"):
+        torch.accelerator.memory.empty_host_cache()
+    elif torch.cuda.is_initialized():  # torch 2.11 has only this private function, and only for CUDA
+        torch._C._host_emptyCache()
 
 
 def spare_memory_bytes(ranks: int) -> int:

@@ -223,7 +223,7 @@ class DeferredInit(TorchDispatchMode):
         if args and self._is_deferred(args[0]):
             if func.is_view:
                 return func(*args, **kwargs)
-            if torch.Tag.inplace in func.tags:
+            if _is_in_place(func):
                 self._record(func, args[0], self._materialize(args[1:]), self._materialize(kwargs))
                 return args[0]
         return func(*self._materialize(args), **self._materialize(kwargs))
@@ -283,6 +283,12 @@ class DeferredWeights:
     def read_range(self, name: str, rows: Sequence[int] | None, low: int, high: int) -> torch.Tensor:
         """Compute only elements [low, high) of the flattened result of `read`. `name` must be on the meta device."""
         return self._deferred.read_range(self._tensors[name], rows, low, high)
+
+
+def _is_in_place(op: Any) -> bool:
+    """Return whether an operator modifies its first argument. torch 2.11 has no tag for this."""
+    first = op._schema.arguments[0]
+    return op._schema.name.endswith("_") and first.alias_info is not None and first.alias_info.is_write
 
 
 def _storage(tensor: torch.Tensor) -> int:

@@ -80,6 +80,19 @@ def test_snapshots_of_a_host_take_at_most_half_of_its_spare_memory(monkeypatch: 
         staging.StagingBuffers().snapshot({"a": torch.ones(101)})
 
 
+def test_pinned_buffers_can_be_released(monkeypatch: pytest.MonkeyPatch) -> None:
+    """torch's function for this depends on its version, and no run on CPUs calls it."""
+    calls = []
+    for name in ("_accelerator_emptyHostCache", "_host_emptyCache"):
+        if hasattr(torch._C, name):
+            monkeypatch.setattr(torch._C, name, lambda: calls.append("emptied"))
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    buffers = staging.StagingBuffers()
+    buffers._is_pinned = True
+    buffers.release()
+    assert calls == ["emptied"]
+
+
 def test_limits_of_enclosing_cgroups_apply(tmp_path: Path) -> None:
     for name, text in {
         "proc/self/cgroup": "0::/job/task\n3:cpu:/\n4:memory:/docker/1\n",
