@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -20,3 +22,10 @@ def heavy_imports() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
+
+
+@atexit.register
+def _release_triton() -> None:
+    """Let the final collection free Triton's objects, which its bindings would otherwise list as leaks on stderr."""
+    if "triton" in sys.modules:
+        gc.unfreeze()
