@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 import torch
-from transformers import ErgoConfig, ErgoForCausalLM
 
 from moe_fragment.experts import IMPLEMENTATION
 from moe_fragment.fabric import Fabric
@@ -142,7 +141,8 @@ def test_does_not_break_tuple_construction_in_other_threads(fabric: Fabric) -> N
 
 def test_experts_that_are_more_than_their_projections_are_refused(fabric: Fabric) -> None:
     """Ergo normalizes each expert's output outside of the dispatched computation."""
-    config = ErgoConfig(
+    ergo = pytest.importorskip("transformers.models.ergo", reason="Ergo needs transformers 5.25")
+    config = ergo.ErgoConfig(
         vocab_size=64,
         hidden_size=32,
         num_hidden_layers=2,
@@ -156,7 +156,7 @@ def test_experts_that_are_more_than_their_projections_are_refused(fabric: Fabric
         num_experts_per_tok=2,
     )
     with pytest.raises(ValueError, match=r"experts of ErgoForCausalLM .* also have post_expert_norm\.weight"):
-        fragment(ErgoForCausalLM(config), placed(layers={1: HELD}), fabric)
+        fragment(ergo.ErgoForCausalLM(config), placed(layers={1: HELD}), fabric)
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
+from transformers.integrations.moe import ALL_EXPERTS_FUNCTIONS
 
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.modeling import FragmentMoeForCausalLM
@@ -43,7 +44,8 @@ def test_experts_implementations_agree_and_are_really_selected(
     make_model: MakeModel, tokens: torch.Tensor
 ) -> None:
     model = make_model()
-    assert model.config._experts_implementation == "grouped_mm"
+    default = "auto" if "auto" in ALL_EXPERTS_FUNCTIONS else "grouped_mm"  # transformers 5.27 has `auto`
+    assert model.config._experts_implementation == default
     logits, grads = {}, {}
     for name in ("eager", "grouped_mm", "batched_mm"):
         model.set_experts_implementation(name)

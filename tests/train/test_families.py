@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 
 import pytest
+from transformers import CONFIG_MAPPING
 
 from benchmarks.experts.families import compare, in_stages, small
 from moe_fragment.schema import ConfigError
@@ -31,6 +32,11 @@ REFUSED = {
 }
 
 
+def skip_if_unknown(family: str) -> None:
+    if family not in CONFIG_MAPPING:
+        pytest.skip(f"{family} needs a newer transformers")
+
+
 @pytest.mark.parametrize("family", SUPPORTED)
 def test_fragments_compute_what_the_whole_does(family: str) -> None:
     result = compare(family)
@@ -40,6 +46,7 @@ def test_fragments_compute_what_the_whole_does(family: str) -> None:
 
 @pytest.mark.parametrize("family", REFUSED)
 def test_unsupported_family_is_refused(family: str) -> None:
+    skip_if_unknown(family)
     refused = compare(family).refused
     assert re.match(REFUSED[family], refused), refused
     assert "\n" not in refused
@@ -61,4 +68,5 @@ def test_pipeline_stages_match_the_whole_model(family: str) -> None:
 
 @pytest.mark.parametrize("family", ["zaya", "kolibri1_1"])
 def test_layers_with_extra_outputs_cannot_be_pipelined(family: str) -> None:
+    skip_if_unknown(family)
     assert in_stages(family) is None
