@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from importlib import metadata
+
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
+from packaging.version import InvalidVersion, Version
 
 from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.finding import MORE_TIME, Finding, error, skipped, unknown, warning
 from moe_fragment.doctor.registry import check
 
-_WATCHED = ("torch", "deepspeed", "transformers", "datasets", "safetensors", "tokenizers")
+_WATCHED = ("torch", "deepspeed", "transformers", "peft", "datasets", "safetensors", "tokenizers")
 """Dependencies whose versions matter because ranks use their internals or file formats."""
 
 
@@ -25,11 +28,12 @@ def versions(_context: CheckContext) -> Iterator[Finding]:
             "in its source directory, run: pip install -e .",
         )
         return
-    for line in ranges:
-        name, bounds = re.fullmatch(r"([\w.-]+)\s*([^;]*).*", line, flags=re.DOTALL).groups()  # type: ignore[union-attr]
-        if name not in _WATCHED or "extra ==" in line:
+    for requirement in map(Requirement, ranges):
+        name = requirement.name
+        bounds = requirement.specifier
+        if name not in _WATCHED or requirement.marker is not None:
             continue
-        fix = f"pip install '{name}{bounds.strip()}'"
+        fix = f"pip install '{name}{bounds}'"
         try:
             version = metadata.version(name)
         except metadata.PackageNotFoundError:
@@ -37,7 +41,7 @@ def versions(_context: CheckContext) -> Iterator[Finding]:
             continue
         if not _is_within(version, bounds):
             yield warning(
-                f"{name} {version} is outside the supported range ({bounds.strip()}), and internals that moe_fragment "
+                f"{name} {version} is outside the supported range ({bounds}), and internals that moe_fragment "
                 "uses may have changed",
                 fix,
             )
@@ -60,12 +64,9 @@ def trainer(context: CheckContext) -> Iterator[Finding]:
         )
 
 
-def _is_within(version: str, bounds: str) -> bool:
-    """Return whether a version satisfies all `>=` and `<` bounds of a requirement."""
-    installed = _numbers(version.partition("+")[0])
-    lower = all(installed >= _numbers(bound) for bound in re.findall(r">=\s*([\d.]+)", bounds))
-    return lower and all(installed < _numbers(bound) for bound in re.findall(r"<\s*([\d.]+)", bounds))
-
-
-def _numbers(version: str) -> tuple[int, ...]:
-    return tuple(int(part) for part in re.findall(r"\d+", version)[:3])
+def _is_within(version: str, bounds: SpecifierSet) -> bool:
+    """Return whether pip would keep an installed version, which may be a pre-release."""
+    try:
+        return bounds.contains(Version(version), prereleases=True)
+    except InvalidVersion:
+        return False
