@@ -169,9 +169,6 @@ class LogWriter:
                 "grad_norm": report.grad_norm,
                 **metrics.scalars,
             }
-            if not report.cluster_tokens:
-                # All clusters of a pipeline process the same tokens, which count where their loss is computed.
-                scalars["input_tokens"] = 0
             self._writer.step(
                 step,
                 scalars,
@@ -212,6 +209,6 @@ class LogWriter:
 def _fleet_input_tokens(report: StepReport, metrics: Measurements) -> float:
     """Estimate a step's input tokens in the fleet. Of other clusters, a rank knows only the tokens with a loss."""
     own = metrics.scalars.get("input_tokens")
-    if not own:
+    if not own or not report.cluster_tokens:
         return report.tokens
-    return own * report.tokens / report.cluster_tokens if report.cluster_tokens else own
+    return own * report.tokens / report.cluster_tokens

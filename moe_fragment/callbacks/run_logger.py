@@ -80,6 +80,10 @@ class RunLogger(Callback):
             observations=self.integrity.observe(),
             utilization=self._utilization,
         )
+        if fleet.config.chain is not None and "input_tokens" in metrics.scalars:
+            # All clusters of a pipeline process the same tokens. Each logs its share, as for tokens with a loss.
+            share = step.report.cluster_tokens / max(step.report.tokens, 1)
+            metrics.scalars["input_tokens"] = round(share * metrics.scalars["input_tokens"])
         metrics.scalars.update(self.integrity.scalars(metrics.observations, step.learning_rate))
         metrics.scalars.update(self._replicas.scalars(number))
         for change in self.integrity.changes(metrics.observations):
