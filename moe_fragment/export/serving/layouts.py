@@ -71,7 +71,7 @@ FAMILIES: dict[str, dict[str, Support]] = {
     "qwen3_moe": _STANDARD,
     "qwen3_next": {
         VLLM: Support(),
-        SGLANG: Support(unsupported=("linear_attn", "shared_expert_gate")),
+        SGLANG: Support(unsupported=("linear_attn", "self_attn", "shared_expert_gate")),
         LLAMA_CPP: Support(unsupported=("in_proj_qkvz",)),
     },
     "qwen3_vl_moe": _STANDARD | {VLLM: Support(_PEFT)},

@@ -45,7 +45,7 @@ _YARN = {
 }
 _SIGMOID = {"scoring_func": "sigmoid", "topk_method": "noaux_tc"}
 _SPECIAL: dict[str, dict[str, Any]] = {
-    "deepseek_v2": {"moe_layer_freq": 1, "rope_parameters": _YARN},
+    "deepseek_v2": {"scoring_func": "softmax", "moe_layer_freq": 1, "rope_parameters": _YARN},
     "deepseek_v3": {"moe_layer_freq": 1, "rope_parameters": _YARN, **_SIGMOID},
     "ernie4_5_moe": {"intermediate_size": 128},
     "glm4_moe": {"head_dim": 32, "num_nextn_predict_layers": 0},
