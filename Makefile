@@ -22,12 +22,14 @@ REFERENCE := $(VENV)/.ready-reference
 CONSTRAINTS := $(addprefix -c ,$(LOCKED))
 # Byte-compiling all packages takes longer than the demo; Python compiles modules on first import.
 PIP := DS_BUILD_OPS=0 $(VENV)/bin/python -m pip install --quiet --no-compile $(CONSTRAINTS)
-UV := index=$${PIP_INDEX_URL:-$$($(VENV)/bin/python -m pip config get global.index-url 2>/dev/null)}; \
-	DS_BUILD_OPS=0 $(VENV)/bin/uv pip install --quiet --python $(VENV)/bin/python $(CONSTRAINTS) \
-	$${index:+--default-index "$$index"}
+USE_PIP_INDEX := index=$${PIP_INDEX_URL:-$$($(VENV)/bin/python -m pip config get global.index-url 2>/dev/null)}; \
+	[ -z "$$index" ] || export UV_DEFAULT_INDEX="$$index";
+UV_INSTALL := $(USE_PIP_INDEX) DS_BUILD_OPS=0 $(VENV)/bin/uv pip install --quiet
+UV := $(UV_INSTALL) --python $(VENV)/bin/python $(CONSTRAINTS)
 INSTALL := $(if $(filter uv,$(INSTALLER)),$(UV),$(PIP))
 # Fleets spend much of their time waiting, so two workers keep two cores busy. tests/conftest.py groups the tests.
-PYTEST := $(VENV)/bin/python -m pytest --dist loadgroup --no-loadscope-reorder --durations=20
+PYTEST_OPTIONS := --dist loadgroup --no-loadscope-reorder --durations=20
+PYTEST := $(VENV)/bin/python -m pytest $(PYTEST_OPTIONS)
 WORKERS ?= 2
 BUILD_DOCS := zensical build --clean --strict
 CONDA_CREATE := $(CONDA) create --yes --quiet --override-channels -c conda-forge
@@ -42,6 +44,7 @@ export PATH := $(abspath $(VENV))/bin:$(PATH)
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup seaweedfs emulators llama-cpp server-loaders demo notebooks docs docs-serve test test-all check pytest format lock clean
+.PHONY: setup-lowest setup-newest
 .DEFAULT_GOAL := help
 
 help:
@@ -169,6 +172,24 @@ $(VENV)/.ready-platforms: $(WHOLE)
 # One test at a time: each holds several copies of the reference model in memory.
 piece-reference: $(REFERENCE)
 	$(PYTEST) -n 0 --piece=reference $(ARGS)
+
+piece-resolve: $(WHOLE)
+	$(USE_PIP_INDEX) $(PYTEST) -n 0 --piece=resolve $(ARGS)
+
+# The default tests at both ends of the ranges in pyproject.toml, each in an environment of its own.
+piece-lowest piece-newest: piece-%: setup-%
+	PATH="$(abspath $(VENV))/$*/bin:$$PATH" \
+		$(VENV)/$*/bin/python -m pytest $(PYTEST_OPTIONS) -n $(WORKERS) --piece=default $(ARGS)
+
+# Both environments are resolved again on every run, because new releases change them.
+setup-lowest: $(READY)
+	$(PYTHON) -m venv $(VENV)/lowest
+	$(VENV)/bin/python -m tests.requirements > $(VENV)/lowest/constraints.txt
+	$(UV_INSTALL) --python $(VENV)/lowest/bin/python --upgrade -c $(VENV)/lowest/constraints.txt -e '.[dev]'
+
+setup-newest: $(READY)
+	$(PYTHON) -m venv $(VENV)/newest
+	$(UV_INSTALL) --python $(VENV)/newest/bin/python --upgrade -e '.[dev]'
 
 check: $(WHOLE)
 	ruff check .

@@ -14,7 +14,7 @@ import pytest
 from moe_fragment.import_speedup import heavy_imports
 from tests.fleet.harness import Fleets
 from tests.patience import FACTOR, scale_timeout
-from tests.pieces import PIECES, REFERENCE, find_piece, is_listed_slow
+from tests.pieces import ONLINE, PIECES, REFERENCE, find_piece, is_listed_slow
 from tests.warm import warm
 
 # Libraries read these on import. With more than one thread each, the ranks of a fleet compete for the cores.
@@ -41,7 +41,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "reference: downloads the reference model; needs --piece reference")
+    for piece, reason in ONLINE.items():
+        config.addinivalue_line("markers", f"{piece}: {reason}; needs --piece {piece}")
     # `nohup` and `&` ignore these signals, and commands under test would inherit that. A handler is not inherited.
     for number in (signal.SIGHUP, signal.SIGINT):
         if signal.getsignal(number) == signal.SIG_IGN:
@@ -132,8 +133,8 @@ def _select_piece(config: pytest.Config, items: list[pytest.Item]) -> None:
         if is_listed_slow(item.nodeid):
             item.add_marker(pytest.mark.slow)
         piece = find_piece(item.nodeid, {marker.name for marker in item.iter_markers()})
-        if piece == REFERENCE and requested is None:
-            item.add_marker(pytest.mark.skip(reason="downloads the reference model; pass --piece reference"))
+        if piece in ONLINE and requested is None:
+            item.add_marker(pytest.mark.skip(reason=f"{ONLINE[piece]}; pass --piece {piece}"))
         (selected if requested in (None, piece) else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected

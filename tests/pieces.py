@@ -11,7 +11,12 @@ import tomllib
 from collections.abc import Collection
 from pathlib import Path
 
-DEFAULT, REFERENCE = "default", "reference"
+DEFAULT = "default"
+REFERENCE = "reference"
+ONLINE = {"resolve": "asks the package index", REFERENCE: "downloads the reference model"}
+"""The pieces that need the network, and why. Each has a marker of the same name, and runs only on request."""
+ENVIRONMENTS = ("lowest", "newest")
+"""The pieces of `make test-all` that repeat the default tests with other versions of the dependencies."""
 
 _TABLE = tomllib.loads(Path(__file__).with_name("slow.toml").read_text(encoding="utf-8"))
 SLOW: frozenset[str] = frozenset(_TABLE["modules"]) | {
@@ -31,7 +36,7 @@ PREFIXES = {
     "unit": ("",),
 }
 """A slow test belongs to the first piece with a prefix of its path. The last prefix matches every path."""
-PIECES = (DEFAULT, *PREFIXES, REFERENCE)
+PIECES = (DEFAULT, *PREFIXES, *ONLINE)
 
 
 def is_listed_slow(node_id: str) -> bool:
@@ -42,12 +47,13 @@ def is_listed_slow(node_id: str) -> bool:
 
 def find_piece(node_id: str, markers: Collection[str]) -> str:
     """Return the piece of a test, given the names of its markers."""
-    if REFERENCE in markers:
-        return REFERENCE
+    for piece in ONLINE:
+        if piece in markers:
+            return piece
     if "slow" not in markers:
         return DEFAULT
     return next(name for name, prefixes in PREFIXES.items() if node_id.startswith(prefixes))
 
 
 if __name__ == "__main__":
-    sys.stdout.write(" ".join(PIECES) + "\n")
+    sys.stdout.write(" ".join(PIECES + ENVIRONMENTS) + "\n")

@@ -86,8 +86,8 @@ def test_bad_usage_exits_with_code_2(
     for words, message in (
         (["lunch"], "No such command 'lunch'"),
         (["launch"], "Missing argument 'RECIPE'"),
-        (["coordinator", "--clusters", "0"], "'--clusters': Input should be greater"),
-        (["coordinator", "--clusters", "2", "--port", "99999"], "'--port': Input should be less"),
+        (["coordinator", "--clusters", "0"], "Invalid value for '--clusters'"),
+        (["coordinator", "--clusters", "2", "--port", "99999"], "Invalid value for '--port'"),
         (["export", str(tmp_path), "--out", "x", "--dtype", "fp8"], "'fp8' is not one of"),
         (["report", str(tmp_path / "none")], str(tmp_path / "none")),
         (["export", str(tmp_path), "--out", str(tmp_path / "x")], "no checkpoints found"),

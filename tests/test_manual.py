@@ -36,6 +36,9 @@ def code_blocks(text: str, language: str) -> list[str]:
 
 @pytest.mark.parametrize("name", generate.PAGES)
 def test_generated_page_is_current(name: str) -> None:
+    pins = (ROOT / "constraints.txt").read_text().splitlines()
+    if name == "cli.md" and f"typer=={typer.__version__}" not in pins:
+        pytest.skip("the page has the usage format of the typer release in constraints.txt")
     committed = (generate.DIRECTORY / name).read_text(encoding="utf-8")
     assert committed == generate.PAGES[name]() + generate.NOTICE, "run `make docs`"
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.pieces import EXCEPTIONS, PIECES, PREFIXES, SLOW, find_piece, is_listed_slow
+from tests.pieces import ENVIRONMENTS, EXCEPTIONS, PIECES, PREFIXES, SLOW, find_piece, is_listed_slow
 
 ROOT = Path(__file__).parents[1]
 
@@ -53,6 +53,7 @@ def test_exceptions_override_slow_entries() -> None:
         ("tests/fleet/parity/test_parity.py", ["slow"], "parity"),
         ("tests/fleet/test_new.py", ["slow"], "fleet"),
         ("tests/new/test_new.py", ["slow"], "unit"),
+        ("tests/test_new.py", ["resolve"], "resolve"),
         ("tests/fleet/test_new.py", ["reference"], "reference"),
         ("tests/fleet/test_new.py", ["slow", "reference"], "reference"),
     ],
@@ -64,7 +65,9 @@ def test_piece_of_a_test(module: str, markers: list[str], piece: str) -> None:
 def test_make_test_all_runs_every_piece(tmp_path: Path) -> None:
     command = ["make", "--dry-run", "test-all", f"PYTHON={sys.executable}", f"VENV={tmp_path}"]
     printed = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
-    assert tuple(re.findall(r"--piece=(\w+)", printed)) == PIECES
+    expected = [(str(tmp_path), piece) for piece in PIECES]
+    expected += [(str(tmp_path / name), "default") for name in ENVIRONMENTS]
+    assert re.findall(r"(\S+)/bin/python -m pytest .*--piece=(\w+)", printed) == expected
 
 
 def test_hub_is_disabled_and_its_cache_is_hidden() -> None:
