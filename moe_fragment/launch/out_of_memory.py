@@ -98,7 +98,7 @@ def _state_overrides(recipe: Recipe, cluster: str) -> Iterator[str]:
 
 def _data_parallel_size(recipe: Recipe, cluster: str) -> int:
     topology = recipe.fleet()
-    ranks = topology.clusters[topology.index(cluster)].processes
+    ranks = topology.clusters[topology.index(cluster)].size
     return ranks // (recipe.stages_of(cluster) * recipe.tensor_parallel_size(cluster))
 
 
