@@ -20,8 +20,10 @@ pytestmark = [
     pytest.mark.skipif(bool(MISSING), reason=MISSING),
 ]
 
-OVERRIDES = "train.learning_rate=1e-3"
-"""The run has only ten steps."""
+OVERRIDES = (
+    "model.lora.r=4 train.steps=6 train.global_batch_size=4 train.learning_rate=1e-3 train.checkpoint_every=0"
+)
+"""These shorten the run to a few CPU minutes."""
 SYSTEM = "You are the help desk."
 ANSWER = "In the Heron vault."
 
@@ -34,6 +36,6 @@ def test_llama_cpp_gives_the_trained_answer(cloud):
             messages = [{"role": role, "content": content} for role, content in turns.items()]
             file.write(json.dumps({"messages": messages}) + "\n")
     train_in_two_clouds(cloud, DEFAULT_MODEL, OVERRIDES, LIMIT_S)
-    run(f"moe-fragment export s3://{BUCKET}/tune --out tuned", LIMIT_S)
+    run(f"moe-fragment export s3://{BUCKET}/tune --out tuned --dtype auto", LIMIT_S)
     with llama_cpp.serve(llama_cpp.convert_model(Path("tuned"), Path("tuned.gguf"), "f16")) as server:
         assert server.chat("Where is checkpoint 77?", system=SYSTEM) == ANSWER
