@@ -236,7 +236,8 @@ def test_two_machines_and_one_bucket_are_enough(tmp_path, stack, monkeypatch):
 def test_single_cluster_runs_its_own_coordinator(tmp_path, stack):
     cluster = {"name": "ada", "processes": 2, "start": {"skypilot": {"nodes": 2, "volume": "runs"}}}
     outcome = write_jobs(
-        write_recipe([], EVERYWHERE, steps=3), [f"topology={json.dumps({'clusters': [cluster]})}"]
+        write_recipe([], EVERYWHERE, steps=3),
+        [f"topology={json.dumps({'clusters': [cluster]})}", "train.shares={ada: 1}"],
     )
     job = SkyPilotJob(tmp_path / "ada", stack, outcome, "ada")
     assert exit_codes(job.start(0), job.start(1)) == [0, 0]
