@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.coordination import FleetError, check_store
+from moe_fragment.coordination import check_store
 from moe_fragment.doctor import before_start
 from moe_fragment.launch.cluster_supervisor import KILL_S, MULTINODE_KILL_S, ClusterSupervisor
 from moe_fragment.launch.completion import has_finished, total_steps
@@ -71,8 +71,7 @@ def join(
         ConfigError: the config, hosts, run directory or object store are unusable, or the cluster is already running.
         FleetError: the coordinator or the object store does not respond.
         LaunchError: the cluster failed and is not restarted, or it exceeded the grace period.
-        ClusterLeftError: on SkyPilot or Kubernetes, the cluster left before the run was complete, or the object store
-            does not respond.
+        ClusterLeftError: on SkyPilot or Kubernetes, the cluster left before the run was complete.
         ClusterReplacedError: another launcher has taken over the cluster.
         KeyboardInterrupt: the cluster left after Ctrl-C, or a second signal arrived.
     """
@@ -138,7 +137,7 @@ def _supervise(
     cluster, directory = spec.name, config.run_directory / spec.name
     check_cluster_list(config)
     report: Callable[[str], None] = (lambda _: None) if quiet else write_log
-    _wait_for_store(config, spec, report)
+    _wait_for_store(config, report)
     wait_for_previous_fleet(config, cluster, address, report)
     if spec.is_on_platform:
         wait_for_unlock(directory)
@@ -176,7 +175,7 @@ def _supervise(
                 mark_not_training(directory)
                 if not supervisor.was_interrupted:
                     supervisor.wait_for_fleet_exit()
-                _wait_for_store(config, spec, progress.note if progress else report)
+                _wait_for_store(config, progress.note if progress else report)
             if supervisor.finished_run.step is not None:
                 supervisor.finished_run.conclude(progress.note if progress else report)
             elif supervisor.is_complete:
@@ -200,13 +199,7 @@ def _supervise(
             raise KeyboardInterrupt
 
 
-def _wait_for_store(config: FleetConfig, spec: Cluster, report: Callable[[str], object]) -> None:
+def _wait_for_store(config: FleetConfig, report: Callable[[str], object]) -> None:
     """Check the fleet's object store, if it has one, and wait out an outage for up to `fabric.join_timeout`."""
-    if config.object_store_path is None:
-        return
-    try:
+    if config.object_store_path is not None:
         check_store(config.object_store_path, config.fabric.join_timeout_s, report)
-    except FleetError as error:
-        if spec.is_on_platform:
-            raise ClusterLeftError(f"{error}; this job restarts") from None
-        raise

@@ -36,8 +36,9 @@ def server(monkeypatch):
     ("start", "error", "code"),
     [
         (None, "SlowDown", 1),
-        ({"skypilot": {}}, "SlowDown", 75),
-        ({"kubernetes": {"image": "moe:1"}}, "SlowDown", 75),
+        # Platforms retry this code a few times, but would retry 75 without a limit.
+        ({"skypilot": {}}, "SlowDown", 1),
+        ({"kubernetes": {"image": "moe:1"}}, "SlowDown", 1),
         ({"skypilot": {}}, "AccessDenied", 2),
     ],
 )
