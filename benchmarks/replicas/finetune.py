@@ -107,9 +107,9 @@ def cluster(home: Path, name: str, address: str, *overrides: str) -> Iterator[ps
         process.wait()
 
 
-def wait_for_step(home: Path, step: int, *processes: psutil.Popen) -> None:
-    """Wait until alpha has logged `step`."""
-    path = home / "alpha/finetune/alpha/metrics.jsonl"
+def wait_for_step(home: Path, name: str, step: int, *processes: psutil.Popen) -> None:
+    """Wait until cluster `name` has logged `step`."""
+    path = home / name / "finetune" / name / "metrics.jsonl"
     while not path.exists() or all(
         json.loads(line).get("step") != step for line in path.read_text().split("\n")[:-1]
     ):
@@ -126,8 +126,10 @@ def run_fleet(home: Path, *overrides: str, outage_steps: int = 0) -> None:
     ):
         if outage_steps:
             with cluster(home, "beta", coordinator.address, *overrides) as beta:
-                wait_for_step(home, KILLED_AFTER, alpha, beta)
-            wait_for_step(home, KILLED_AFTER + outage_steps - 1, alpha)  # loading takes longer than one step
+                # The twin is derived from the logs, so beta must log the committed step before it is killed.
+                wait_for_step(home, "beta", KILLED_AFTER, alpha, beta)
+            # Beta starts one step early, because loading takes longer than a step.
+            wait_for_step(home, "alpha", KILLED_AFTER + outage_steps - 1, alpha)
         with cluster(home, "beta", coordinator.address, *overrides) as beta:
             if alpha.wait() or beta.wait(600):
                 raise RuntimeError(f"the run failed; see the logs in {home}")
