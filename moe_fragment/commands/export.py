@@ -48,7 +48,7 @@ def export(
             "pretrained model's data type. For a LoRA adapter or a model trained from scratch, `auto` "
             "means fp32.",
         ),
-    ] = Dtype.auto,
+    ] = Dtype.fp32,
     as_json: Json = False,
     adapter: Annotated[
         bool,
@@ -69,7 +69,7 @@ def export(
     """Write a model or an adapter, and show how to serve it.
 
     \b
-      moe-fragment export runs/demo --out exports/demo
+      moe-fragment export runs/demo --out exports/demo --dtype auto
       moe-fragment export runs/finetune --out exports/adapter --adapter
     """
     with heavy_imports():
