@@ -96,7 +96,9 @@ def jobs(
         else:
             print(f"cancelled {', '.join(cancelled)}" if cancelled else f"run {config.name} has no jobs")
         return
-    options = JobOptions(platform=platform, image=image, source=source, out=out, estimate=_estimate)
+    options = JobOptions(
+        platform=platform, image=image, source=source, out=out, estimate=_estimate, review=_review
+    )
     if submit:
         cancel_command = shlex.join(["moe-fragment", "jobs", path_argument(recipe), *overrides, "--cancel"])
         outcome = submit_run(config, find(recipe, "recipe"), options, cancel_command, yes=yes)
@@ -119,3 +121,9 @@ def _estimate(recipe: Recipe) -> dict[str, dict[str, float]]:
     from moe_fragment.train.preflight.disk_space import estimate_machine_bytes
 
     return estimate_machine_bytes(recipe)
+
+
+def _review(recipe: Recipe) -> list[str]:
+    from moe_fragment.train.preflight.review import check_recipe
+
+    return check_recipe(recipe)

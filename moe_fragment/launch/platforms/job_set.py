@@ -40,6 +40,8 @@ class JobOptions:
     """The directory to write to; by default, `jobs/NAME`."""
     estimate: Estimator | None = None
     """Sizes the machines."""
+    review: Callable[[Recipe], list[str]] | None = None
+    """Returns warnings about a recipe that would waste its GPUs, and raises `ConfigError` if it cannot fit."""
 
 
 @dataclass(frozen=True)
@@ -94,6 +96,8 @@ def build_jobs(config: FleetConfig, options: JobOptions, *, for_submission: bool
         inputs[cluster.name], doubts = _check_inputs(deployment, cluster, image, for_submission)
         warnings += doubts
     estimates, size_warnings = _estimate(deployment.config, clusters, options.estimate, for_submission)
+    if options.review is not None and isinstance(deployment.config, Recipe):
+        warnings += options.review(deployment.config)
     archive = b"" if all(images.values()) else pack_source(find_checkout(options.source))
     jobs = []
     for cluster in clusters:
