@@ -353,3 +353,16 @@ def test_an_s3_bucket_gives_the_sequences_of_local_files(
                 remote.sequences(900, 1)
         finally:
             fsspec.get_filesystem_class("s3").clear_instance_cache()  # Its clients are bound to this server.
+
+
+def test_text_that_ends_in_eos_holds_out_the_rows_of_earlier_releases(open_web, tmp_path):
+    (tmp_path / OLD).mkdir(exist_ok=True)
+    write_jsonl(tmp_path / OLD / "train.jsonl", [{"text": "ab<end>"}] * 100)
+    tokenizer = make_tokenizer()
+    data = open_web(tokenizer=tokenizer, data={"tokenizer": "test"})
+    # With two EOS, 17 documents filled the four held-out sequences of 17 tokens.
+    settings = data.streams["web"].settings
+    assert settings["the held-out rows (data.eval_sequences or eval_files)"] == [0, 17]
+    for sequences in (data.evaluation(), data.sequences(0, 2)):
+        assert "<end>ab<end>" in tokenizer.decode(sequences[0])
+        assert "<end><end>" not in tokenizer.decode(sequences[0])

@@ -26,7 +26,7 @@ from moe_fragment.data.streaming.files import DatasetFiles
 from moe_fragment.data.streaming.index import Cursor, SeekIndexes
 from moe_fragment.data.streaming.reader import Blocks, StreamReader, Tokens
 from moe_fragment.data.text_source import file_documents
-from moe_fragment.data.token_cache import token_arrays
+from moe_fragment.data.token_cache import token_arrays, written_eos
 from moe_fragment.data.tokenizer import bos_prefix, tokenizer_fingerprint, working_copy
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DataConfig
@@ -142,10 +142,17 @@ class StreamedDomain:
 
     def _tokenize_held_out(self, texts: Iterable[str]) -> Tokens:
         """Consume only as many documents as the evaluation needs, and return their tokens."""
-        parts, missing = [self._tokenize([])], self._config.eval_sequences * self._width
+        parts = [self._tokenize([])]
+        missing = self._config.eval_sequences * self._width
+        eos = written_eos(self._tokenizer)
         for text in texts:
-            parts.append(self._tokenize([text])[:missing])
-            if not (missing := missing - len(parts[-1])):
+            tokens = self._tokenize([text])
+            parts.append(tokens[:missing])
+            if eos and text.rstrip().endswith(eos):
+                # Stored runs counted the document's own EOS too, and resume only with the same held-out rows.
+                tokens = self._tokenize([text + eos])
+            missing -= len(tokens)
+            if missing <= 0:
                 break
         return np.concatenate(parts)
 
