@@ -171,14 +171,13 @@ class FleetConfig(RecipeSection):
                 )
         if self.fabric.through is None:
             return
-        has_peers = len(topology.names) > 1
-        if has_peers and self.sync.is_gradient:
+        if self.sync.is_gradient:
             raise FieldError(
                 "fabric.object_store",
                 f"too slow to reduce gradients in every step (sync.strategy: {self.sync.strategy}); choose a strategy "
                 "with local steps, such as diloco",
             )
-        if has_peers and self.experts.uses_remote_experts:
+        if self.experts.uses_remote_experts:
             raise FieldError(
                 "fabric.object_store",
                 "too slow for sending tokens to remote experts; set experts.exchange: replicas",

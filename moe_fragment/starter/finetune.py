@@ -20,6 +20,7 @@ from moe_fragment.planning.search.recommend import NoPlanError, describe_missing
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.files import apply_overrides
+from moe_fragment.settings.fleet import OBJECT_STORE_FOLDER
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.spelling import standard_path
 from moe_fragment.shipped import RECIPE_FILE
@@ -38,6 +39,7 @@ _FULL_LEARNING_RATE = 1e-5
 _WARMUP_FRACTION = 0.03
 _EVALUATIONS = 10
 _MIN_EVAL_STEPS = 50
+_MIN_CHECKPOINT_INTERVAL_S = 60.0
 _LOCAL_MEMORY_FRACTION = 0.6
 """The part of this machine's memory that CPU ranks may plan to fill with tensors."""
 _REMOTE_CPU_BYTES = 32e9
@@ -136,8 +138,8 @@ def _default_fields(request: Request) -> dict[str, Any]:
                 "--bucket: required for clusters in a cloud or on Kubernetes, which find each other and keep their "
                 "checkpoints there; give a URL such as s3://my-bucket"
             )
-        # No run is named like this folder, so it never overlaps with a run's checkpoints.
-        fields["fabric"] = {"object_store": f"{request.bucket.rstrip('/')}/_messages"}
+        if len(topology.names) > 1:
+            fields["fabric"] = {"object_store": f"{request.bucket.rstrip('/')}/{OBJECT_STORE_FOLDER}"}
     if len(topology.names) > 1 and ("fabric" in fields or request.sets("fabric.object_store")):
         fields["sync"] = {"strategy": "diloco"}
         fields["experts"] = {"exchange": "replicas"}
@@ -230,5 +232,5 @@ def _schedule(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
         fields["eval_every"] = max(_MIN_EVAL_STEPS, steps // _EVALUATIONS)
     saves_by_default = recipe.train.checkpoint_every is None
     if row.fleet.interruptions_per_hour and saves_by_default and row.checkpoint_interval_s:
-        fields["checkpoint_interval"] = f"{row.checkpoint_interval_s:.0f} s"
+        fields["checkpoint_interval"] = f"{max(_MIN_CHECKPOINT_INTERVAL_S, row.checkpoint_interval_s):.0f} s"
     return fields

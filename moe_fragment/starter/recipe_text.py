@@ -57,6 +57,7 @@ _REASONS = {
     "sync.every": "steps between syncs; more wait less, but raise the loss",
     "sync.fragments": "parts of the model, which are synced in turn",
     "sync.overlap": "training steps that hide the transfer of a part",
+    "sync.outer.auto_scale": "with syncs this frequent, full outer momentum would overshoot",
     "sync.codec": "compresses the updates",
     "cross_cluster_pipeline.layers": "exact: each cluster holds only some layers",
     "cross_cluster_pipeline.rows": "activations cross the link unchanged",

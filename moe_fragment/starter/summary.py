@@ -7,13 +7,12 @@ from collections.abc import Iterator
 from statistics import fmean
 from typing import Any
 
+from moe_fragment.launch.platforms.deployment import platform_field
 from moe_fragment.planning.search.recommend import is_exact
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.starter.finetune import Proposal, count_steps
 from moe_fragment.starter.workload import truncated_fraction
-from moe_fragment.train.preflight.review import (
-    describe_single_cluster,
-)
+from moe_fragment.train.preflight.review import describe_single_cluster
 from moe_fragment.units import format_duration, format_size
 
 
@@ -87,8 +86,17 @@ def summary_notes(proposal: Proposal) -> Iterator[str]:
 
 
 def summary_warnings(proposal: Proposal) -> Iterator[str]:
-    """Yield the proposal's warnings, including one about truncated examples."""
+    """Yield the proposal's warnings, the volumes that it lacks, and the data that it would not train on."""
     yield from proposal.warnings
+    for cluster in proposal.recipe.fleet().clusters:
+        job = cluster.start.platform if cluster.start else None
+        if job is not None and job.nodes > 1 and job.volume is None:
+            yield (
+                f"the {job.nodes} nodes of cluster {cluster.name} need a shared file system; create a ReadWriteMany "
+                f"volume, and set {platform_field(cluster).removeprefix('topology.')}.volume in topology.yaml"
+            )
+    if proposal.sample is not None:
+        yield from proposal.sample.report.lines()
     length = proposal.recipe.data.sequence_length
     if proposal.sample is not None and (fraction := truncated_fraction(proposal.sample, length)):
         yield f"{fraction:.2%} of the sampled examples are truncated to data.sequence_length, {length:,} tokens"

@@ -77,6 +77,7 @@ def test_short_run_through_a_bucket_syncs_several_times(run):
     run(*INIT, TINY, *FLEETS["two-clouds"], "train.steps=8")
     recipe = Recipe.load("tune")
     assert (recipe.sync.strategy, recipe.sync.every) == ("diloco", 2)
+    assert recipe.sync.fitted(steps=8, inner_momentum=0.9).outer.momentum == 0
     assert recipe.remote_storage_path == "s3://mine/tune"
 
 
@@ -127,3 +128,15 @@ def test_unreadable_data_is_refused_only_for_named_hardware(run):
     Path("chats.jsonl").write_text('{"left": 1, "right": 2}\n')
     assert "left" in run(*INIT, TINY, "--cluster=H100", code=2).err
     assert "general defaults instead of a plan" in run(*INIT, TINY).err
+
+
+def test_unused_content_is_reported(run):
+    row = {"prompt": "Where?", "completion": "Here.", "image": "map.png"}
+    Path("chats.jsonl").write_text(f"{json.dumps(row)}\n" * 40)
+    assert "the column 'image' is not used" in run(*INIT, TINY, "--cluster=H100").err
+
+
+def test_several_nodes_need_a_volume(run):
+    warnings = run(*INIT, TINY, "--cluster=kubernetes:16xH100", BUCKET).err
+    assert "set clusters.kubernetes.start.kubernetes.volume" in warnings
+    assert Recipe.load("tune").object_store_path is None
