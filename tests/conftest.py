@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import signal
+import sys
 import tempfile
 from collections.abc import Generator, Iterator
 
@@ -52,6 +53,10 @@ def pytest_configure(config: pytest.Config) -> None:
         cache = tempfile.TemporaryDirectory(prefix="hub-")
         config.add_cleanup(cache.cleanup)
         os.environ.update(HF_HUB_OFFLINE="1", HF_HUB_CACHE=cache.name)
+        # The conftest.py of a path on the command line is imported before this hook runs.
+        if constants := sys.modules.get("huggingface_hub.constants"):
+            constants.HF_HUB_OFFLINE = True
+            constants.HF_HUB_CACHE = cache.name
 
 
 @pytest.hookimpl(wrapper=True)
