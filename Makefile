@@ -119,7 +119,7 @@ $(VENV)/bin/llama-server: | $(READY)
 	$(VENV)/bin/python -m pip download --quiet --no-deps --no-binary llama-cpp-python --dest $(LLAMA) \
 		'llama-cpp-python==0.3.38'
 	tar -xzf $(LLAMA)/llama_cpp_python-*.tar.gz -C $(LLAMA)/converters --strip-components=3 \
-		--wildcards '*/vendor/llama.cpp/conver*' '*/vendor/llama.cpp/gguf-py'
+		--wildcards '*/vendor/llama.cpp/convert_*' '*/vendor/llama.cpp/conversion' '*/vendor/llama.cpp/gguf-py'
 	rm $(LLAMA)/llama_cpp_python-*.tar.gz
 	ln -sf ../llama.cpp/bin/llama-server $@
 

@@ -50,6 +50,19 @@ def test_commands_work_as_printed(cloud, monkeypatch, page):
     assert len([*Path("jobs/custom").glob(f"*.{Path(page).stem}.yaml")]) == 2
 
 
+def test_readme_starts_two_jobs_and_exports_their_run(cloud, monkeypatch):
+    text = (ROOT / "README.md").read_text().replace("\\\n", "")
+    text = text.replace("Qwen/Qwen3-30B-A3B", QWEN).replace("s3://mine", f"s3://{BUCKET}")
+    lines = re.findall(r"^moe-fragment (.*)", text, flags=re.MULTILINE)
+    init, submit, export = (shlex.split(line, comments=True) for line in lines[:3])
+    monkeypatch.setattr(sys, "stdin", Terminal("y\n"))
+    with s3(monkeypatch.setenv):
+        assert run(*init) is None
+        assert run(*submit) is None
+    assert len(cloud.machines) == 2
+    assert export[:2] == ["export", load_config("tune").remote_storage_path]
+
+
 def test_recipe_that_would_fail_at_startup_rents_nothing(cloud, tmp_path):
     run(
         "init",
