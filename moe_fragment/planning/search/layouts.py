@@ -72,10 +72,22 @@ class Layouts:
     Args:
         recompute: whether to use activation checkpointing. None tries both.
         offload: whether to offload the optimizer. None tries both if every cluster's host memory size is known.
+        recompute_zero3: whether ZeRO-3 requires activation checkpointing. Without it, all experts stay gathered until
+            backward, which the memory estimate omits.
     """
 
-    def __init__(self, job: Job, *, recompute: bool | None = None, offload: bool | None = None) -> None:
-        self._job, self._recompute, self._offload = job, recompute, offload
+    def __init__(
+        self,
+        job: Job,
+        *,
+        recompute: bool | None = None,
+        offload: bool | None = None,
+        recompute_zero3: bool = False,
+    ) -> None:
+        self._job = job
+        self._recompute = recompute
+        self._offload = offload
+        self._recompute_zero3 = recompute_zero3
         self._cache: dict[tuple[object, ...], ClusterCost] = {}
         self._site_ids: dict[Site, int] = {}
         """A cache ID for each cluster. Clusters that differ only in name share an ID."""
@@ -222,8 +234,9 @@ class Layouts:
             offloads = [] if self._offload else [False]
             if may_offload and layout.zero == 3 and not layout.local_parallel:
                 offloads.append(True)
+            required = True if self._recompute_zero3 and layout.zero == 3 else self._recompute
             for offload in offloads:
-                for recompute in (False, True) if self._recompute is None else (self._recompute,):
+                for recompute in (False, True) if required is None else (required,):
                     yield replace(layout, offload=offload, recompute=recompute)
 
     def _splits(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:

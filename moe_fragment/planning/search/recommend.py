@@ -103,7 +103,9 @@ def _search(job: Job, fleet: Fleet, *, object_store: bool, offload: bool) -> Sea
     if object_store and steps < LEAST_ROUNDS * min(EVERY):
         # The search would find no strategy for so short a run. `_adjust` shortens the sync interval instead.
         job = job.model_copy(update={"tokens": float(LEAST_ROUNDS * min(EVERY) * job.tokens_per_step)})
-    return Search(job, fleet, "fastest", is_allowed, layouts=Layouts(job, offload=offload))
+    return Search(
+        job, fleet, "fastest", is_allowed, layouts=Layouts(job, offload=offload, recompute_zero3=True)
+    )
 
 
 def _adjust(row: PlanRow, job: Job) -> PlanRow:
@@ -116,8 +118,6 @@ def _adjust(row: PlanRow, job: Job) -> PlanRow:
     else:
         candidate = replace(candidate, batches=tuple(max(1, batch) for batch in candidate.batches))
         candidate = replace(candidate, batches=padded_batches(row.fleet, candidate))
-    if candidate.zero == 3:  # Otherwise all experts stay gathered, which the memory estimate omits.
-        candidate = replace(candidate, recompute=True)
     job = job.model_copy(update={"batch": candidate.sequences})
     if job.tokens is not None:
         longest_interval = max(1, int(job.tokens / job.tokens_per_step / LEAST_ROUNDS))
