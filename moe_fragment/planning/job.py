@@ -40,6 +40,8 @@ class Job(Section):
     optimizer: OptimizerName = "adamw"
     activation_checkpointing: bool = True
     """Whether to use activation checkpointing for candidates that leave `recompute` unset."""
+    eager_attention: bool = False
+    """Whether attention stores its score matrices instead of using a fused kernel. This only affects memory."""
     rows: RowLevel = "exact"
     """Quantization of tokens that are sent to other clusters (`experts.dispatch_quantization`)."""
     link_bytes: Positive | None = None

@@ -27,7 +27,7 @@ from moe_fragment.shipped import RECIPE_FILE
 from moe_fragment.starter.hardware import Hardware
 from moe_fragment.starter.workload import choose_batch, choose_epochs, sequence_lengths
 from moe_fragment.topology import Topology
-from moe_fragment.train.model_builder import configuration_of
+from moe_fragment.train.model_builder import build_meta_model, configuration_of
 from moe_fragment.train.preflight.data_lengths import read_sample, sampled_job
 from moe_fragment.train.preflight.planned_recipe import PLANNED_SECTIONS, plan_recipe, written_fields
 from moe_fragment.train.preflight.planner_inputs import fleet_from_recipe
@@ -91,6 +91,7 @@ def propose(request: Request) -> Proposal:
     if recipe.model.lora is None:
         recipe = _update(recipe, request, "train", learning_rate=_FULL_LEARNING_RATE)
     try:
+        recipe = _with_supported_attention(recipe, request)
         return _plan(recipe, request)
     except ConfigError as error:
         if request.hardware.is_given:
@@ -156,6 +157,16 @@ def _update(recipe: Recipe, request: Request, section: str, **values: Any) -> Re
     fields = written_fields(recipe)
     fields[section] |= values
     return _build(fields, request)
+
+
+def _with_supported_attention(recipe: Recipe, request: Request) -> Recipe:
+    """Fall back to eager attention for a model that has no SDPA implementation, such as gpt-oss."""
+    try:
+        build_meta_model(configuration_of(recipe), "sdpa")
+    except ConfigError:
+        build_meta_model(configuration_of(recipe), "eager")  # raises if attention was not the cause
+        return _update(recipe, request, "model", attention="eager")
+    return recipe
 
 
 def _plan(recipe: Recipe, request: Request) -> Proposal:

@@ -39,6 +39,7 @@ _REASONS = {
     "model.lora.lora_alpha": "scales the adapters by lora_alpha / r",
     "model.activation_checkpointing=True": "saves memory for one more forward pass",
     "model.activation_checkpointing=False": "the activations fit, so they are not recomputed",
+    "model.attention": "this model does not support PyTorch's fused attention",
     "data.domains.train.source": "the format of the rows is detected",
     "data.domains.train.files": "the last 5% is held out, unless you add eval_files",
     "data.sequence_length": "tokens; longer examples are truncated",

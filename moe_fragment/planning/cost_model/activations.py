@@ -1,7 +1,7 @@
 """Estimates the activation memory that a layer saves for its backward pass.
 
 The formulas are adapted from Korthikanti et al. (arXiv:2205.05198, section 4.1). They assume fp32 RMSNorm,
-grouped-query attention, gated feed-forward blocks and no dropout. Attention is fused and saves no score matrix.
+grouped-query attention, gated feed-forward blocks and no dropout. Only eager attention saves a score matrix.
 
 In all functions, `itemsize` is the number of bytes per element.
 """
@@ -36,6 +36,11 @@ def attention_bytes(shape: ModelShape, itemsize: int) -> float:
     queries, keys = shape.num_heads * shape.head_width, shape.num_kv_heads * shape.head_width
     norms = (4 + itemsize) * (queries + keys) if shape.qk_norm != "none" else 0.0
     return itemsize * (2 * queries + 2 * keys) + 4 * shape.num_heads + norms
+
+
+def score_bytes(shape: ModelShape, sequence_length: int, itemsize: int) -> float:
+    """Return the bytes per token of the probabilities that eager attention saves, in fp32 and the compute dtype."""
+    return shape.num_heads * sequence_length * (4 if itemsize == 4 else 4 + itemsize)
 
 
 def _common_bytes(shape: ModelShape, itemsize: int) -> float:

@@ -6,7 +6,6 @@ assumes the longest sequences. `benchmarks/planning/memory.py` compares it with 
 The estimate has not been checked on a GPU, and has these known errors:
 
 * It is too high for the activations of frozen layers.
-* It is too low for unfused attention.
 * It is too low for ZeRO-3 without activation checkpointing, where all experts stay gathered until backward.
 """
 
@@ -174,6 +173,13 @@ class _Rank:
         return chunk + (4.0 + self.item) * self.tokens * self.job.model.hidden_size
 
     @property
+    def scores(self) -> float:
+        """Bytes of the attention scores of one layer and micro-batch."""
+        if not self.job.eager_attention:
+            return 0.0
+        return self.tokens * activations.score_bytes(self.job.model, self.job.tokens_per_sequence, self.item)
+
+    @property
     def staged(self) -> float:
         """Bytes of host memory for the tokens and expert outputs that one MoE layer exchanges with other clusters.
 
@@ -302,9 +308,9 @@ class _Rank:
         """Return the bytes of activations saved for backward."""
         shape, item = self.job.model, self.item
         others = self.tokens * (self.candidate.tensor_parallel - 1)  # The rest of the group's tokens.
-        dense = self.tokens * activations.dense_layer_bytes(shape, item)
+        dense = self.tokens * activations.dense_layer_bytes(shape, item) + self.scores
         dense = dense + others * activations.unsplit_bytes(shape, item, sparse=False) if stage.dense else 0.0
-        sparse = self.tokens * activations.sparse_layer_bytes(shape, item)
+        sparse = self.tokens * activations.sparse_layer_bytes(shape, item) + self.scores
         sparse += others * activations.unsplit_bytes(shape, item, sparse=True)
         sparse = sparse + self.rows * activations.row_bytes(shape, item) if stage.sparse else 0.0
         outputs = 0.0 if stage.is_last else stage.in_flight * self.tokens * item * shape.hidden_size
@@ -353,7 +359,7 @@ class _Rank:
         gradient = max(
             self.rows * item * (4 * inner + shape.hidden_size) if stage.sparse else 0.0,
             self.tokens * item * 4 * (shape.intermediate_size or 0) if stage.dense else 0.0,
-            self.tokens * item * 4 * shape.num_heads * shape.head_width,
+            self.tokens * item * 4 * shape.num_heads * shape.head_width + 2 * self.scores,
         )
         total = gradient + (item * self.shard_experts * trained.one_expert if stage.sparse else 0.0)
         if not zero or self.has_bf16_optimizer:

@@ -76,6 +76,7 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
             dtype="bf16" if is_bf16(deepspeed) else "fp32",
             optimizer=train.optimizer,
             activation_checkpointing=recipe.model.activation_checkpointing,
+            eager_attention=recipe.model.attention == "eager",
             groups=(
                 getattr(configuration, "n_group", None) or 1,
                 getattr(configuration, "topk_group", None) or 1,

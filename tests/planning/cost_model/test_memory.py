@@ -264,6 +264,39 @@ def test_activations_are_what_autograd_keeps(dtype: Any, hidden: int, experts: i
     assert predicted == pytest.approx((three - one) / 2 / 128, rel=0.02)
 
 
+@pytest.mark.parametrize(("family", "least"), [("qwen3_moe", 0.99), ("gpt_oss", 0.3)])
+def test_scores_bound_what_eager_attention_saves(family: str, least: float) -> None:
+    import torch
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "moe_intermediate_size": 16, "vocab_size": 16}
+    heads = {"num_attention_heads": 4, "num_key_value_heads": 4, "head_dim": 4}
+    experts = {"num_local_experts": 4, "num_experts_per_tok": 2}
+    config = AutoConfig.for_model(family, num_hidden_layers=1, **sizes, **heads, **experts)
+    model = AutoModelForCausalLM.from_config(config, attn_implementation="eager", dtype=torch.bfloat16)
+    length = 100
+    saved = {}
+
+    def pack(tensor: torch.Tensor) -> torch.Tensor:
+        if tensor.dim() > 2 and min(tensor.shape[-2:]) >= length:
+            saved[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(pack, lambda tensor: tensor):
+        model(input_ids=torch.zeros(1, length, dtype=torch.int64), use_cache=False)
+    predicted = length * activations.score_bytes(from_transformers(config.to_dict()), length, 2)
+    assert least * predicted <= sum(saved.values()) <= predicted
+
+
+def test_eager_attention_needs_more_memory() -> None:
+    job, candidate = single_cluster(CATALOGUE["Mixtral-8x7B"].shape, zero=3)
+    fused = memory(job, site(), candidate, experts_held=8, cluster=0)
+    eager = memory(
+        job.model_copy(update={"eager_attention": True}), site(), candidate, experts_held=8, cluster=0
+    )
+    assert eager.activations - fused.activations == pytest.approx(8 * 32 * 1024**2 * 6)
+
+
 def test_checkpointing_keeps_a_layer_and_inputs() -> None:
     job, candidate = single_cluster(CATALOGUE["Mixtral-8x7B"].shape, zero=3)
     without = job.model_copy(update={"activation_checkpointing": False})
