@@ -19,13 +19,7 @@ from collections.abc import Callable
 
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.coordination.async_socket import AsyncSocket
-from moe_fragment.coordination.membership_state import (
-    RECONNECT_GRACE_S,
-    Gateway,
-    MembershipState,
-    RendezvousRequest,
-    Request,
-)
+from moe_fragment.coordination.membership_state import RECONNECT_GRACE_S, MembershipState
 from moe_fragment.coordination.network import bind, is_loopback, without_mapping
 from moe_fragment.coordination.object_store import StoreEndpoint
 from moe_fragment.coordination.protocol import (
@@ -38,6 +32,7 @@ from moe_fragment.coordination.protocol import (
     unpack,
     unpack_size,
 )
+from moe_fragment.coordination.records import Gateway, RendezvousRequest, Request
 from moe_fragment.coordination.refusals import RefusalLog
 from moe_fragment.coordination.run_end import RunEnd
 from moe_fragment.coordination.secret import AuthenticationError, handshake

@@ -11,8 +11,9 @@ import pytest
 
 from moe_fragment.coordination import Coordinator, FleetError, Member, Quorum, is_fleet_training
 from moe_fragment.coordination.coordinator import listen
-from moe_fragment.coordination.membership_state import Gateway, MembershipState, RendezvousRequest, Request
+from moe_fragment.coordination.membership_state import MembershipState
 from moe_fragment.coordination.protocol import HEAD
+from moe_fragment.coordination.records import Gateway, RendezvousRequest, Request
 from tests.coordination.gateways import NAMES, at_once, member
 from tests.patience import scale_timeout
 

@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 from moe_fragment.coordination import Coordinator, FleetError
-from moe_fragment.coordination.membership_state import Gateway, MembershipState, RendezvousRequest, Request
+from moe_fragment.coordination.membership_state import MembershipState
 from moe_fragment.coordination.protocol import Message
+from moe_fragment.coordination.records import Gateway, RendezvousRequest, Request
 from moe_fragment.fabric.membership import join_fleet
 from tests.coordination.gateways import NAMES, at_once, member
 from tests.coordination.test_coordinator import all_gather, rendezvous, shut_down

@@ -11,8 +11,9 @@ import pytest
 import torch
 
 from moe_fragment.coordination import activity
-from moe_fragment.coordination.membership_state import Gateway, MembershipState, RendezvousRequest, Request
+from moe_fragment.coordination.membership_state import MembershipState
 from moe_fragment.coordination.protocol import Message
+from moe_fragment.coordination.records import Gateway, RendezvousRequest, Request
 from moe_fragment.fabric import Fabric, link, nccl, threads
 from moe_fragment.fabric.wire import Frame
 from moe_fragment.settings.fabric import FabricConfig
