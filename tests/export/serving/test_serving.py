@@ -55,9 +55,9 @@ def test_factors_turn_the_base_into_the_merged_model(targets: str) -> None:
     assert_close(weights, tensors_of(merged))
 
 
-def test_default_export_keeps_the_dtype_and_prints_commands() -> None:
+def test_merged_export_prints_commands() -> None:
     finetune(HOME, publish(BASE, dtype=torch.bfloat16), lora={})
-    assert printed("--out=-my $model")[1:] == [
+    assert printed("--out=-my $model", "--dtype=auto")[1:] == [
         "serve with vLLM:",
         "  vllm serve './-my $model'",
         "serve with SGLang:",
@@ -68,6 +68,7 @@ def test_default_export_keeps_the_dtype_and_prints_commands() -> None:
     ]
     assert {tensor.dtype for tensor in tensors_of(Path("-my $model")).values()} == {torch.bfloat16}
     serving = json.loads("".join(printed("--out", "out", "--json")))["serving"]
+    assert {tensor.dtype for tensor in tensors_of(Path("out")).values()} == {torch.float32}
     assert serving[0] == {"server": "vLLM", "commands": ["vllm serve out"], "note": ""}
 
 
