@@ -54,6 +54,8 @@ class MembershipState:
         """Whether the clusters have stopped waiting for each other to arrive."""
         self._dismissed: dict[str, str] = {}
         """The reason for each dismissal, by attempt."""
+        self._replaced: set[str] = set()
+        """The members of the quorum whose replacement by a new attempt has yet to be announced."""
         self._link_failures: dict[frozenset[str], int] = {}
         """The pairs of clusters that failed to connect, with their number of consecutive failures."""
         self.stop_requested = False
@@ -108,19 +110,20 @@ class MembershipState:
         if is_new_attempt and not reconnects and self._needs_new_start(gateway.cluster):
             self._reset(f"cluster {gateway.cluster} has restarted, so the fleet starts again")
         if quorum_id > self.quorum_id:  # this coordinator was restarted
-            self.quorum_id = quorum_id
-            self._has_started = True
-            for name in members:
-                # Members that are alive will reconnect shortly.
-                missing = ClusterState(
-                    lost_at_s=self._now() + self._grace_s, reason="it did not reconnect to the coordinator"
-                )
-                self._states.setdefault(name, missing).member = True
+            self._recover_quorum(quorum_id, members)
+        if quorum_id == self.quorum_id:
+            self._repeat_announcements(members)
         state = self._states.setdefault(gateway.cluster, ClusterState())
         if state.attempt != gateway.attempt:
+            if state.member and not state.attempt and not quorum_id:
+                self._replaced.add(gateway.cluster)
             state.member = state.member and not state.attempt and bool(quorum_id)
-            state.attempt, state.gateways, state.rails = gateway.attempt, {}, rails
-            state.lost_at_s, state.loss_announced = None, False
+            state.is_first_connection = not reconnects and not quorum_id
+            state.attempt = gateway.attempt
+            state.gateways = {}
+            state.rails = rails
+            state.lost_at_s = None
+            state.loss_announced = False
             state.last_gather = {}
             self._pending.pop(gateway.cluster, None)
             for topic in self._topics.values():
@@ -131,6 +134,30 @@ class MembershipState:
         gateway.last_seen_s = self._now()
         if len(state.gateways) == state.rails:
             state.lost_at_s = None
+
+    def _recover_quorum(self, quorum_id: int, members: Collection[str]) -> None:
+        """Adopt the last quorum of the previous coordinator."""
+        newcomers = [
+            name for name, state in self._states.items() if state.is_first_connection and not state.member
+        ]
+        if not self.quorum_id:  # they were told that no fleet is training
+            for name in newcomers:
+                self._dismiss(name, f"the fleet is already training without cluster {name}")
+        self.quorum_id = quorum_id
+        self._has_started = True
+        for name in members:
+            # Members that are alive will reconnect shortly.
+            missing = ClusterState(
+                lost_at_s=self._now() + self._grace_s, reason="it did not reconnect to the coordinator"
+            )
+            self._states.setdefault(name, missing).member = name not in newcomers
+
+    def _repeat_announcements(self, members: Collection[str]) -> None:
+        """Announce again which of the quorum's `members` are gone, for a gateway that was disconnected."""
+        for name in self._states.keys() & members:
+            self._states[name].loss_announced = False
+            if not self._states[name].member:
+                self._replaced.add(name)
 
     def _needs_new_start(self, cluster: str) -> bool:
         """Return whether a new attempt of `cluster` can neither take part in the current start nor join later."""
@@ -151,6 +178,7 @@ class MembershipState:
         self._states = {}
         self._topics = {}
         self._pending = {}
+        self._replaced = set()
         self._initial_members = None
         self._has_started = False
 
@@ -368,6 +396,12 @@ class MembershipState:
 
     def _announce(self, gone: dict[str, str]) -> None:
         """Notify the fleet of newly lost clusters and of clusters that are waiting to join."""
+        # Over an object store, no closed connection tells the peers that the earlier attempt has ended.
+        for name in sorted(self._replaced):
+            self.broadcast(
+                name, {"absent": name, "why": "it has restarted", "meeting": self.quorum_id, "silent": True}
+            )
+        self._replaced.clear()
         for name, reason in gone.items():
             if not self._states[name].loss_announced:
                 self._states[name].loss_announced = True

@@ -42,6 +42,8 @@ class ClusterState:
     rails: int = 1
     member: bool = False
     """Whether the cluster belongs to the current quorum."""
+    is_first_connection: bool = False
+    """Whether this attempt has never been connected to an earlier coordinator."""
     lost_at_s: float | None = None
     """When one of the cluster's gateways disconnected; None while all are connected."""
     reason: str = "it has not joined"

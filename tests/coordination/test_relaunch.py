@@ -260,3 +260,25 @@ def test_peer_that_leaves_a_quorum_is_an_interruption() -> None:
     rendezvous(ada, 2, least=1)
     shut_down(coordinator, ada)
     assert reasons == ["cluster bob is gone: it has left"]
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(NAMES)), ids="-".join)
+def test_new_coordinator_tells_all_survivors_that_a_member_was_replaced(order: tuple[str, ...]) -> None:
+    """Bob hosted the coordinator. The others wait for its messages in an object store."""
+    fleet = Fleet()
+    inboxes: dict[str, list[Message]] = {"ada": [], "cyd": []}
+    for name in order:
+        if name == "bob":
+            bob = Attempt(fleet, name)
+        else:
+            gateway = Gateway(name, 0, "old-" + name, name, inboxes[name].append)
+            fleet.state.register(gateway, rails=1, quorum_id=3, members=NAMES, reconnects=True)
+            assert not inboxes[name], "a gateway's first message must be the reply to its registration"
+        fleet.wait(0.1)
+    for inbox in inboxes.values():
+        assert {(message["absent"], message["meeting"], message["silent"]) for message in inbox} == {
+            ("bob", 3, True)
+        }
+    # A replacement that arrived first expects a new start, so it must begin again to join.
+    assert bob.is_late == (order[0] != "bob")
+    assert bool(bob.refusal) == (order[0] == "bob")

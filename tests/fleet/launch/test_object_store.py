@@ -156,9 +156,11 @@ def test_clusters_join_through_an_unreliable_store(home: Path, server: S3) -> No
 
 
 @pytest.mark.timeout(LIMIT_S)
-def test_dead_leader_is_replaced_and_rejoins(home: Path) -> None:
-    """The leader stops writing. Its peer becomes the leader, continues training and later readmits it."""
-    fabric = {**limits(heartbeat=2, exchange=20, quorum=30, join=60), "through": str(home / "shared")}
+@pytest.mark.parametrize("heartbeat_s", [2, 15], ids=["after-the-election", "during-the-election"])
+def test_dead_leader_is_replaced_and_rejoins(home: Path, heartbeat_s: float) -> None:
+    """The leader stops writing. Its peer continues training and readmits it, without waiting for any other timeout."""
+    timeouts = limits(heartbeat=heartbeat_s, exchange=1000, quorum=2000, join=3000)
+    fabric = {**timeouts, "through": str(home / "shared")}
     path = write(
         home,
         "lost",
