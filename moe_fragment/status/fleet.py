@@ -79,7 +79,9 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
     if state == "training" and is_finished and not source.knows_processes:
         state = "finished"
     step_s = max((log.step_s for log in present if log.step_s), default=None)
-    evaluation = newest.evaluation()
+    # A cluster on a new disk lacks earlier evaluations, and an absent one may have some that were rolled back.
+    evaluations = filter(None, (log.evaluation() for log in (newest, *present)))
+    evaluation = max(evaluations, key=lambda row: row["step"], default=None)
 
     def describe(name: str) -> dict[str, Any]:
         log, own = logs.get(name), states.get(name, state)

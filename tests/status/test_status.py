@@ -256,3 +256,11 @@ def test_all_views_report_processed_tokens(tmp_path: Path, clock: Clock, fields:
     train(tmp_path, clock, range(5, 6), step_s=2.0, input_tokens=500)
     assert RunLog(tmp_path).summary()["input_tokens"] == 8 * expected + 1000
     assert read_progress(RunLog(tmp_path)).metric("input_tokens").sum() == 8 * expected + 1000
+
+
+@pytest.mark.parametrize("steps", [(4, 8), (8, 4)])
+def test_evaluation_is_the_latest_of_any_cluster(run: Path, steps: tuple[int, int]) -> None:
+    for name, step in zip(CLUSTERS, steps, strict=True):
+        with contextlib.closing(open_writer(run / name, 10)) as writer:
+            writer.evaluation(step, 1 / step, 100)
+    assert fleet_status(run)["evaluation"] == {"step": 8, "loss": 0.125}
