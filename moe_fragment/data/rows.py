@@ -214,8 +214,9 @@ def _apply_mapping(cells: dict[str, Any], columns: ColumnMap, report: Report) ->
 
 
 def _missing_columns(row: Mapping[str, Any], row_format: str, columns: ColumnMap | None) -> RowError:
-    present = [column_name(key) for key, value in row.items() if value is not None and key != MERGED_OBJECTS]
-    found = f"the non-null columns of this dataset row are {', '.join(map(repr, present[:20])) or 'none'}"
+    written = [key for key, value in row.items() if value is not None and key != MERGED_OBJECTS]
+    present = list(map(column_name, written))
+    found = f"the non-null columns of this dataset row are {', '.join(map(repr, written[:20])) or 'none'}"
     mapped = [name for names in (columns or {}).values() for name in names]
     if absent := [name for name in mapped if column_name(name) not in present]:
         return RowError(f"missing the column {absent[0]!r}, which `columns` names; {found}")

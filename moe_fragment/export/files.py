@@ -70,7 +70,8 @@ def copy_base_files(source: Source, out: Path) -> list[str]:
     paths = {name: source.find(name) for name in sorted(names) if top[name] not in stale}
     if replaced := _replaced_tokenizer_files(list(paths), source.directory, out):
         left_out.append(
-            f"files of the base's tokenizer, because training used another one: {', '.join(replaced)}"
+            f"the base's versions of these files, because the run has its own tokenizer or chat template: "
+            f"{', '.join(replaced)}"
         )
         paths = {name: path for name, path in paths.items() if name not in replaced}
     if has_custom_code(str(out)):

@@ -79,8 +79,8 @@ class Proposal:
 def propose(request: Request) -> Proposal:
     """Return a recipe for the request, without downloading weights or writing a file.
 
-    Without named hardware, a recipe that cannot be planned is returned with general defaults and a warning, because it
-    may be meant for other machines.
+    If the request names only a model and data, a recipe that cannot be planned is returned with general defaults and
+    a warning, because it may be meant for other machines.
 
     Raises:
         ConfigError: an input is invalid, or the model does not fit the named hardware.
@@ -94,10 +94,14 @@ def propose(request: Request) -> Proposal:
         recipe = _with_supported_attention(recipe, request)
         return _plan(recipe, request)
     except ConfigError as error:
-        if request.hardware.is_given:
+        if request.hardware.is_given or request.overrides or request.bucket:
             raise
         return Proposal(
-            recipe=recipe, warnings=[f"the recipe has general defaults instead of a plan: {error}"]
+            recipe=recipe,
+            warnings=[
+                f"the recipe has general defaults instead of a plan: {error}. Edit it, or "
+                "delete these files and run init again"
+            ],
         )
 
 

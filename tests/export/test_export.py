@@ -228,7 +228,7 @@ def test_training_tokenizer_replaces_that_of_the_base() -> None:
     (publish(BASE) / "chat_template.jinja").write_text("unused")
     finetune(HOME, BASE)
     (omission,) = export(RUN, OUT).left_out
-    assert "training used another one: chat_template.jinja" in omission
+    assert "its own tokenizer or chat template: chat_template.jinja" in omission
     assert AutoTokenizer.from_pretrained(OUT).chat_template is None
 
 

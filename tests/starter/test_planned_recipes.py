@@ -124,9 +124,10 @@ def test_overridden_placement_does_not_mask_experts(run):
     assert Recipe.load("tune").experts.exchange == "tokens"
 
 
-def test_unreadable_data_is_refused_only_for_named_hardware(run):
+def test_unreadable_data_is_refused_unless_only_model_and_data_are_named(run):
     Path("chats.jsonl").write_text('{"left": 1, "right": 2}\n')
     assert "left" in run(*INIT, TINY, "--cluster=H100", code=2).err
+    assert "'lfet'" in run(*INIT, TINY, "data.columns={user: lfet, assistant: right}", code=2).err
     assert "general defaults instead of a plan" in run(*INIT, TINY).err
 
 
