@@ -26,7 +26,6 @@ from tests.starter.workspace import FLEETS, QWEN, write_chats, write_hub_cache, 
 
 ROWS = 1_000_000
 STEPS = 4
-MODES = {"planned": (), "token-dispatch": ("placement.policy=even",)}
 
 
 def run(*words: str) -> tuple[dict, float]:
@@ -55,18 +54,19 @@ def measure_time() -> None:
 
 
 def compare_traffic(data: Path, layers: int | None) -> None:
-    """Print the predicted and the measured bytes per step in each mode."""
-    cut = [f"model.config.num_hidden_layers={layers}"] if layers else []
-    for name, overrides in MODES.items():
-        run("init", name, f"--data={data}", f"train.steps={STEPS}", "data.eval_sequences=2", *cut, *overrides)
-        report, _ = run("launch", name, "--dry-run")
-        run("launch", name, "--quiet")
-        predicted = sum(link["bytes_per_step"] for link in report["links"])
-        measured = RunLog(Path("runs", name)).wan_bytes()[..., 0].sum() / STEPS
-        print(
-            f"{name}: predicted {predicted / 1e6:.1f} MB per step, measured {measured / 1e6:.1f} "
-            f"({predicted / measured - 1:+.1%}); predicted step time: {report['step_s']}"
-        )
+    """Print the predicted and the measured bytes per step with token dispatch, whose traffic depends on the data."""
+    overrides = [f"train.steps={STEPS}", "data.eval_sequences=2", "placement.policy=even"]
+    if layers:
+        overrides.append(f"model.config.num_hidden_layers={layers}")
+    run("init", "traffic", f"--data={data}", *overrides)
+    report, _ = run("launch", "traffic", "--dry-run")
+    run("launch", "traffic", "--quiet")
+    predicted = sum(link["bytes_per_step"] for link in report["links"])
+    measured = RunLog(Path("runs/traffic")).wan_bytes()[..., 0].sum() / STEPS
+    print(
+        f"predicted {predicted / 1e6:.1f} MB per step, measured {measured / 1e6:.1f} "
+        f"({predicted / measured - 1:+.1%}); predicted step time: {report['step_s']}"
+    )
 
 
 def main() -> None:
