@@ -6,6 +6,7 @@ assumes the longest sequences. `benchmarks/planning/memory.py` compares it with 
 The estimate has not been checked on a GPU, and has these known errors:
 
 * It is too high for the activations of frozen layers.
+* It omits a second copy of the experts' outputs, which the `grouped_mm` kernel of transformers 5.27 saves.
 * It is too low for ZeRO-3 without activation checkpointing, where all experts stay gathered until backward.
 """
 
