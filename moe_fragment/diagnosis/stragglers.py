@@ -137,7 +137,7 @@ def _saving(timing: StepTimes) -> Iterator[Suspect]:
         if event.step in saves.index:
             saves.loc[event.step, event.cluster] = as_float(event.fields.get("took_s"))
     for cluster, column in saves.items():
-        baseline = np.fmin(column.quantile(0.25), saves.drop(columns=cluster).median().median())
+        baseline = np.fmin(column.quantile(0.25), saves.drop(columns=cluster).median().dropna().median())
         lost = (column - baseline)[(column > 5 * baseline) & (column > _MIN_LOST_S / 2)]
         if (len(lost) > 1 or lost.sum() > _STALL_S) and timing.is_significant(lost):
             text = f"{len(lost)} of {column.count()} checkpoints stalled training"

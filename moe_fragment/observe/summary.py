@@ -207,7 +207,7 @@ def _fleet_count(events: pd.DataFrame, kind: str, absences: list[dict[str, Any]]
     )
     matching = events[events["kind"] == kind]
     since = np.searchsorted(changes, matching["step"], side="right")
-    counts = matching.groupby([since, "cluster"]).size()
+    counts = matching.groupby([since, "cluster"], observed=True).size()
     return int(counts.groupby(level=0).max().sum())
 
 

@@ -56,6 +56,8 @@ NAMED = {
 }
 
 
+# The CSV reader of the oldest supported `datasets` leaves its file to the garbage collector.
+@pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning:pandas.io.common")
 @pytest.mark.parametrize("name", NAMED)
 def test_data_files_of_a_named_format(tmp_path: Path, name: str) -> None:
     path, content = NAMED[name]

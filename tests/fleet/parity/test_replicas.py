@@ -64,7 +64,7 @@ def test_matches_single_process(fleets, tmp_path, case):
             name, _, expert = key.split()[-1].partition("#")
             expected = weights[name][int(expert)] if expert else weights[name]
             torch.testing.assert_close(values, expected.flatten(), rtol=0, atol=1e-4)
-    sent = RunLog(tmp_path / "run").wan.groupby("channel")["sent_bytes"].sum()
+    sent = RunLog(tmp_path / "run").wan.groupby("channel", observed=True)["sent_bytes"].sum()
     assert sent["trunk"] == sent.sum()  # no tokens
 
 
