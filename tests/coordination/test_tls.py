@@ -185,14 +185,16 @@ def test_renewed_certificate_is_used_without_a_restart(stack, tmp_path):
 def test_coordinator_serves_its_fleet_after_refusing_others(stack, monkeypatch, hosts, caplog):
     monkeypatch.setenv(SECRET, "secret")
     monkeypatch.setenv(TLS, hosts["issued"].tls)
-    coordinator = stack.enter_context(contextlib.closing(Coordinator(2)))
-    members = [member(coordinator, name) for name in ("ada", "bob")]
-    address, limit_s = split_address(coordinator.address), scale_timeout(20.0)
+    limit_s = scale_timeout(20.0)
+    coordinator = stack.enter_context(contextlib.closing(Coordinator(2, heartbeat_timeout_s=limit_s)))
+    members = [member(coordinator, name, heartbeat_timeout_s=limit_s) for name in ("ada", "bob")]
+    address = split_address(coordinator.address)
     for name in ("expired", "plain", "foreign") * 2:
         with pytest.raises(AuthenticationError):
             hosts[name].secure(socket.create_connection(address, limit_s), connecting=True)
     large = "x" * 5_000_000  # fills the socket buffers in both directions
     quorums = at_once(*(lambda one=one: one.rendezvous(large, limit_s, least=2) for one in members))
+    assert not [error for error in quorums if isinstance(error, FleetError)]
     assert [quorum.reports for quorum in quorums] == [{"ada": large, "bob": large}] * 2
     assert query_status(socket.create_connection(address), limit_s, limit_s).trains
     for one in members:
