@@ -120,9 +120,10 @@ class RestartPolicy:
     def _has_trained(self, launcher: Launcher) -> bool:
         """Return whether the cluster has started training at least once during this launch.
 
-        If so, its setup works, and restarting it after a failure is worthwhile.
+        If so, its setup works, and restarting it after a failure is worthwhile. A cluster whose log was deleted with
+        its run directory may have trained since the last poll, so it counts too.
         """
-        if launcher.cluster not in self._trained and launcher.started_training:
+        if launcher.cluster not in self._trained and (launcher.started_training or not launcher.log.exists()):
             self._trained.add(launcher.cluster)
         return launcher.cluster in self._trained
 

@@ -88,6 +88,22 @@ def test_startup_failure_is_not_retried(tmp_path: Path) -> None:
     assert failed is launchers[1]
 
 
+def test_cluster_that_lost_its_log_between_two_polls_is_restarted(tmp_path: Path) -> None:
+    messages = list[str]()
+    launchers = [
+        start(tmp_path / "log", "print('phase: taking the first step'); exit(247)"),
+        start(tmp_path / "other", "import time; time.sleep(60)"),
+    ]
+    launchers[0].process.wait()
+    launchers[0].log.unlink()
+    policy = RestartPolicy(launchers, lambda _: launchers[0], 1, frozen_s=60.0, report=messages.append)
+    failed = policy.poll()
+    with keep_handlers():
+        stop(launchers)
+    assert failed is None
+    assert messages[0].startswith("cluster ada restarts in 1 s")
+
+
 def test_failed_restart_is_retried_while_other_clusters_continue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
