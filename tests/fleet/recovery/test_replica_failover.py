@@ -1,9 +1,11 @@
 """Frozen replicas when a cluster is really killed. Unless a test uses `launch`, each site has its own directory."""
 
+import contextlib
 import json
 import os
 import signal
 
+import psutil
 import pytest
 import torch
 import yaml
@@ -50,7 +52,8 @@ def home(tmp_path):
     with no_leaked_processes(tmp_path):
         yield tmp_path
         for process in processes_in(tmp_path):
-            process.kill()
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.kill()
 
 
 class Sites:
