@@ -104,13 +104,12 @@ def agree_on_schedule(
                     f"{name} is {value} on cluster {cluster}, but cluster {peer} started with {theirs[name]}; pass "
                     "the same value to FleetManager.prepare() on all clusters"
                 )
-    fields = {
-        "steps": counts["steps"],
-        "batch": counts["global_batch_size"],
-        "accumulation": counts["gradient_accumulation_steps"],
-        "clip_norm": max_grad_norm,
-    }
-    return config.model_copy(update={"train": config.train.model_copy(update=fields)})
+    return config.with_schedule(
+        steps=counts["steps"],
+        global_batch_size=counts["global_batch_size"],
+        gradient_accumulation_steps=counts["gradient_accumulation_steps"],
+        max_grad_norm=max_grad_norm,
+    )
 
 
 def describe_model(model: Any) -> ModelInfo:

@@ -39,6 +39,16 @@ class DeepSpeedConfig(Section):
     """DeepSpeed configurations for individual clusters. All clusters must use the same precision."""
 
 
+DEFAULT_DEEPSPEED = DeepSpeedConfig(
+    config={
+        "bf16": {"enabled": AUTO},
+        "data_types": {"grad_accum_dtype": "fp32"},
+        "zero_optimization": {"stage": 1},
+    }
+)
+"""Applies to a script whose configuration has no `deepspeed` section."""
+
+
 def load_deepspeed_config(path: Path) -> dict[str, Any]:
     """Read a DeepSpeed JSON file; raise `ConfigError` if it is missing or malformed."""
     config = load_json(path)

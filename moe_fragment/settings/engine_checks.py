@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.deepspeed import (
@@ -14,8 +14,10 @@ from moe_fragment.settings.deepspeed import (
     pipeline_stages,
     tensor_parallel_size,
 )
-from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Topology
+
+if TYPE_CHECKING:
+    from moe_fragment.settings.fleet import FleetConfig
 
 Engines = Mapping[str, Mapping[str, Any]]
 """The resolved DeepSpeed configuration of each cluster, by cluster name."""

@@ -1,4 +1,4 @@
-"""The configuration of a fleet: every setting that is independent of the model, the data and DeepSpeed.
+"""The configuration of a fleet: every setting that is independent of the model and the data.
 
 A user's training script runs with a plain `FleetConfig`; `Recipe` extends it for the built-in trainer. Each section
 validates its own fields. This module rejects combinations of sections before any process starts.
@@ -26,9 +26,20 @@ from moe_fragment.schema import (
     parse_yaml,
 )
 from moe_fragment.settings.cross_cluster_pipeline import CrossClusterPipelineConfig
+from moe_fragment.settings.deepspeed import (
+    DEFAULT_DEEPSPEED,
+    DeepSpeedConfig,
+    check_deepspeed_config,
+    is_bf16,
+    pipeline_stages,
+    tensor_parallel_size,
+)
+from moe_fragment.settings.deepspeed_auto import resolve_config, written_config
+from moe_fragment.settings.engine_checks import Engines, check_engines
 from moe_fragment.settings.experts import ExpertsConfig, PlacementConfig
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.settings.files import read_recipe
+from moe_fragment.settings.overlap import resolve_overlap
 from moe_fragment.settings.script import reject_trainer_fields
 from moe_fragment.settings.spelling import (
     VALUES,
@@ -68,6 +79,7 @@ class FleetConfig(RecipeSection):
     chain: CrossClusterPipelineConfig | None = None
     fabric: FabricConfig = FabricConfig()
     train: TrainConfig = ScriptTrainConfig()
+    deepspeed: DeepSpeedConfig | None = None
 
     _written: dict[str, Any] = PrivateAttr(default_factory=dict)
     _site_specific: ClassVar[dict[str, Any]] = {
@@ -141,11 +153,17 @@ class FleetConfig(RecipeSection):
             raise FieldError("script_args", "has no effect without script; set script, or remove script_args")
         shares = self.train.shares if isinstance(self.train.shares, dict) else {}
         check_cluster_names("train.shares", shares, topology)
+        self._check_engines(topology)
         self._check_fabric(topology)
         self._check_remote_storage()
         self._check_retirement(topology)
         if self.sync.is_asynchronous:
             self._check_asynchronous()
+        return self._apply_batch_size(topology)
+
+    def _apply_batch_size(self, topology: Topology) -> Self:
+        """Check and resolve the settings that depend on the batch size, which a script provides only in `prepare`."""
+        shares = self.train.shares if isinstance(self.train.shares, dict) else {}
         batches: Sequence[float] = self.batches(topology)
         if not self.train.batch:  # A script has not provided its batch size yet.
             batches = [shares.get(name, 1) for name in topology.names]
@@ -156,7 +174,21 @@ class FleetConfig(RecipeSection):
                 f"because with experts.exchange: {self.experts.exchange} a cluster computes only its own sequences. "
                 "Raise its share of the batch or the global batch size",
             )
-        return self
+        return resolve_overlap(self, self._engines(topology), topology) if self.train.batch else self
+
+    def _check_engines(self, topology: Topology) -> None:
+        section = self._deepspeed_or_default
+        check_cluster_names("deepspeed.clusters", section.clusters, topology)
+        check_cluster_names("experts.expert_parallel", self._local_shares, topology)
+        check_cluster_names("cross_cluster_pipeline.layers", self.given_layers or {}, topology)
+        for cluster in topology.clusters:
+            suffix = f".clusters.{cluster.name}" if cluster.name in section.clusters else ""
+            written = written_config(section, cluster.name)
+            try:
+                check_deepspeed_config(written, f"deepspeed{suffix}", on_cpu=cluster.accelerator == "cpu")
+            except ConfigError as error:
+                raise FieldError(*str(error).split(": ", 1)) from None
+        check_engines(self, self._engines(topology), topology)
 
     def _check_fabric(self, topology: Topology) -> None:
         if self.fabric.emulate and not topology.is_local:
@@ -261,16 +293,49 @@ class FleetConfig(RecipeSection):
         return self.stages_of(self.fleet().names[0])
 
     def stages_of(self, cluster: str) -> int:
-        """Return the number of pipeline stages inside a cluster.
-
-        This base class, used by custom training scripts, always returns 1. The `Recipe` subclass reads the number from
-        the DeepSpeed configuration.
-        """
-        return 1
+        """Return the number of pipeline stages inside a cluster; 1 means no pipeline."""
+        return pipeline_stages(self.deepspeed_config(cluster))
 
     def tensor_parallel_size(self, cluster: str) -> int:
-        """Return the number of ranks per tensor-parallel group of a cluster, which is 1 in a custom script."""
-        return 1
+        """Return the number of ranks per tensor-parallel group of a cluster; 1 means no tensor parallelism."""
+        return tensor_parallel_size(self.deepspeed_config(cluster))
+
+    def deepspeed_config(self, cluster: str, hidden_size: int | None = None) -> dict[str, Any]:
+        """Return a cluster's DeepSpeed configuration with its `auto` values resolved."""
+        return resolve_config(self._deepspeed_or_default, cluster, self.fleet, hidden_size).config
+
+    def deepspeed_notes(self, clusters: Sequence[str], hidden_size: int) -> list[str]:
+        """Return messages that describe automatic changes to the user's DeepSpeed configuration.
+
+        The configuration is resolved for each of `clusters`. A message that applies to several clusters appears once.
+        """
+        resolved = [
+            resolve_config(self._deepspeed_or_default, name, self.fleet, hidden_size) for name in clusters
+        ]
+        return list(dict.fromkeys(note for result in resolved for note in result.notes))
+
+    @property
+    def _deepspeed_or_default(self) -> DeepSpeedConfig:
+        return self.deepspeed or DEFAULT_DEEPSPEED
+
+    def _engines(self, topology: Topology) -> Engines:
+        return {name: self.deepspeed_config(name) for name in topology.names}
+
+    @property
+    def engine_settings(self) -> list[str]:
+        """The given settings that work only with a model from `FleetManager.build` on the built-in engine."""
+        is_given = {
+            "deepspeed": self.deepspeed is not None,
+            "cross_cluster_pipeline": self.chain is not None,
+            "experts.exchange: weights": self.experts.exchange == "weights",
+            "experts.expert_parallel": bool(self.experts.local_parallel),
+            "experts.interleave": self.experts.interleave > 1,
+            "experts.overlap_forward_backward": self.experts.ahead,
+            "experts.delay_wgrad": self.experts.defer > 0,
+            "sync.overlap_grad_reduce": self.sync.early,
+            "train.overlap": self.train.overlap == "auto",
+        }
+        return [name for name, given in is_given.items() if given]
 
     @property
     def given_layers(self) -> dict[str, int] | None:
@@ -330,6 +395,26 @@ class FleetConfig(RecipeSection):
     def with_steps(self, steps: int) -> Self:
         """Return a copy with `train.steps` set, for example to the number derived from `train.epochs`."""
         return self.model_copy(update={"train": self.train.model_copy(update={"steps": steps})})
+
+    def with_schedule(
+        self, *, steps: int, global_batch_size: int, gradient_accumulation_steps: int, max_grad_norm: float
+    ) -> Self:
+        """Return a copy with the values that were passed to `FleetManager.prepare`, and `train.overlap` resolved.
+
+        Raises:
+            ConfigError: the batch size does not suit the other settings.
+        """
+        schedule = {
+            "steps": steps,
+            "global_batch_size": global_batch_size,
+            "gradient_accumulation_steps": gradient_accumulation_steps,
+            "max_grad_norm": max_grad_norm,
+        }
+        config = self.model_copy(update={"train": self.train.model_copy(update=schedule)})
+        try:
+            return config._apply_batch_size(self.fleet())
+        except FieldError as error:
+            raise ConfigError(f"FleetManager.prepare: {error}") from None
 
     def with_failover(self, clusters: Collection[str]) -> Self:
         """Return a copy of the configuration that marks `clusters` as failed over.
@@ -453,6 +538,11 @@ class FleetConfig(RecipeSection):
             else:
                 facts[f"recipe {section}"] = value
         facts["recipe topology"] = [list(topology.names), list(topology.sizes), topology.num_rails]
+        if self.deepspeed is None:
+            del facts["recipe deepspeed"]  # Stored fingerprints of script runs do not include this key.
+        else:
+            # `auto` depends on the accelerators in each site's copy of the topology.
+            facts["recipe deepspeed bf16.enabled"] = is_bf16(self.deepspeed_config(topology.names[0]))
         return facts
 
     def fingerprint(self) -> str:

@@ -6,18 +6,20 @@ The choice depends on the recipe alone, never on a measurement, so it is the sam
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.engine_checks import Engines, check_overlap
-from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Topology
+
+if TYPE_CHECKING:
+    from moe_fragment.settings.fleet import FleetConfig
 
 # With these values, ranks wait for less than a tenth of a step in `benchmarks.experts.slow_links`.
 _MAX_INTERLEAVE = 4
 _DELAYED_LAYERS = 4
 
-Config = TypeVar("Config", bound=FleetConfig)
+Config = TypeVar("Config", bound="FleetConfig")
 
 
 def resolve_overlap(recipe: Config, engines: Engines, topology: Topology) -> Config:

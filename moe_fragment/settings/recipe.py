@@ -1,4 +1,4 @@
-"""A recipe: the fleet configuration plus the model, data and DeepSpeed sections of the built-in trainer."""
+"""A recipe: the fleet configuration plus the model and data sections of the built-in trainer."""
 
 from __future__ import annotations
 
@@ -15,18 +15,11 @@ from moe_fragment.schema import (
 from moe_fragment.settings.data import BYTES, HUB_OPTIONS, PATH_FIELDS, DataConfig
 from moe_fragment.settings.deepspeed import (
     DeepSpeedConfig,
-    check_deepspeed_config,
-    is_bf16,
-    pipeline_stages,
-    tensor_parallel_size,
 )
-from moe_fragment.settings.deepspeed_auto import resolve_config, written_config
-from moe_fragment.settings.engine_checks import check_engines
 from moe_fragment.settings.files import read_recipe
-from moe_fragment.settings.fleet import FleetConfig, check_cluster_names
+from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.fleet import split_batch as split_batch
 from moe_fragment.settings.model import ModelConfig
-from moe_fragment.settings.overlap import resolve_overlap
 from moe_fragment.settings.train import TrainConfig
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
@@ -88,20 +81,11 @@ class Recipe(FleetConfig):
         return [*paths, data.chat_template and data.resolve(data.chat_template)]
 
     def _finalize(self, topology: Topology) -> Self:
-        check_cluster_names("deepspeed.clusters", self.deepspeed.clusters, topology)
-        check_cluster_names("experts.expert_parallel", self._local_shares, topology)
-        check_cluster_names("cross_cluster_pipeline.layers", self.given_layers or {}, topology)
         try:
             self._check_data(topology)
-            for cluster in topology.clusters:
-                suffix = f".clusters.{cluster.name}" if cluster.name in self.deepspeed.clusters else ""
-                written = written_config(self.deepspeed, cluster.name)
-                check_deepspeed_config(written, f"deepspeed{suffix}", on_cpu=cluster.accelerator == "cpu")
         except ConfigError as error:
             raise FieldError(*str(error).split(": ", 1)) from None
-        engines = {name: self.deepspeed_config(name) for name in topology.names}
-        check_engines(self, engines, topology)
-        return resolve_overlap(super()._finalize(topology), engines, topology)
+        return super()._finalize(topology)
 
     def _check_data(self, topology: Topology) -> None:
         readers, shares, replay = self.data_readers(), self.train.shares, self.train.replay
@@ -135,35 +119,9 @@ class Recipe(FleetConfig):
             return f"data.domains.{streamed[0]} is streamed, and dividing it among other clusters would repeat text"
         return super().fixed_clusters_reason
 
-    def stages_of(self, cluster: str) -> int:
-        """Return the number of pipeline stages inside a cluster; 1 means no pipeline."""
-        return pipeline_stages(self.deepspeed_config(cluster))
-
-    def tensor_parallel_size(self, cluster: str) -> int:
-        """Return the number of ranks per tensor-parallel group of a cluster; 1 means no tensor parallelism."""
-        return tensor_parallel_size(self.deepspeed_config(cluster))
-
-    def deepspeed_config(self, cluster: str, hidden_size: int | None = None) -> dict[str, Any]:
-        """Return a cluster's DeepSpeed configuration with its `auto` values resolved."""
-        return resolve_config(self.deepspeed, cluster, self.fleet, hidden_size).config
-
-    def deepspeed_notes(self, clusters: Sequence[str], hidden_size: int) -> list[str]:
-        """Return messages that describe automatic changes to the user's DeepSpeed configuration.
-
-        The configuration is resolved for each of `clusters`. A message that applies to several clusters appears once.
-        """
-        resolved = [resolve_config(self.deepspeed, name, self.fleet, hidden_size) for name in clusters]
-        return list(dict.fromkeys(note for result in resolved for note in result.notes))
-
     def data_readers(self) -> dict[str, list[str]]:
         """Map each dataset to the clusters that load it. In a cross-cluster pipeline, all clusters load all data."""
         return self.data.readers(self.fleet().names, everywhere=self.chain is not None)
-
-    def facts(self) -> dict[str, Any]:
-        """Return the settings that must be equal on all clusters, including the resolved precision."""
-        # `auto` depends on the accelerators in each site's copy of the topology.
-        bf16 = is_bf16(self.deepspeed_config(self.fleet().names[0]))
-        return {**super().facts(), "recipe deepspeed bf16.enabled": bf16}
 
 
 def load_config(path: str | Path, overrides: Sequence[str] = ()) -> FleetConfig:

@@ -9,7 +9,7 @@ from moe_fragment.schema import FieldError
 from moe_fragment.settings.spelling import standard_path
 
 _REASONS = {
-    "the script builds its own model, data loader and engine": "model data deepspeed",
+    "the script builds its own model and data loader": "model data",
     "the script sets the number of steps and the batch size": "train.steps train.epochs train.batch train.accumulation",
     "the script sets up the optimizer, the learning rate schedule and gradient clipping": (
         "train.optimizer train.learning_rate train.min_learning_rate train.warmup_steps train.schedule train.betas "
@@ -17,13 +17,6 @@ _REASONS = {
     ),
 }
 _TRAINER_FEATURES = {
-    "chain": None,
-    "experts.local_parallel": False,
-    "experts.interleave": 1,
-    "experts.ahead": False,
-    "experts.defer": 0,
-    "sync.early": False,
-    "train.overlap": "manual",
     "train.replay": None,
     "train.only_measure": False,
 }
@@ -46,11 +39,6 @@ def reject_trainer_fields(data: Mapping[str, Any]) -> None:
                 raise FieldError(
                     standard_path(path), f"has no effect with a script, because {reason}; remove it"
                 )
-    if str(given.get("experts.exchange")).lower() == "weights":
-        raise FieldError(
-            "experts.exchange",
-            "`weights` is not supported with a script; remove this setting, or use the built-in trainer",
-        )
     for path, off in _TRAINER_FEATURES.items():
         if given.get(path, off) != off:
             raise FieldError(

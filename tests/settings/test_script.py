@@ -48,19 +48,12 @@ def test_dump_omits_what_the_script_provided(file: Path) -> None:
     [
         "model={}",
         "data={}",
-        "deepspeed=zero1-fp32",
         "train.steps=3",
         "train.global_batch_size=3",
         "train.learning_rate=3e-4",
         "train.max_grad_norm=0",
         "train.replay={run: x, step: 1}",
-        "train.overlap=auto",
-        "cross_cluster_pipeline={}",
-        "experts.expert_parallel=true",
-        "experts.interleave=2",
-        "experts.delay_wgrad=1",
-        "experts.overlap_forward_backward=true",
-        "sync.overlap_grad_reduce=true",
+        "train.profile_only=true",
     ],
 )
 def test_trainer_fields_are_rejected(file: Path, override: str) -> None:
@@ -73,3 +66,48 @@ def test_fleet_settings_are_validated(file: Path) -> None:
         load_config(file, ["train.checkpoint_every=-1"])
     with pytest.raises(ConfigError, match=r"set experts\.exchange: replicas"):
         load_config(file, ["sync.strategy=decoupled"])
+
+
+@pytest.mark.parametrize(
+    "override",
+    [
+        "deepspeed=zero3-fp32",
+        "experts.exchange=weights",
+        "train.overlap=auto",
+        "cross_cluster_pipeline={}",
+        "experts.expert_parallel=true",
+        "experts.interleave=2",
+        "experts.delay_wgrad=1",
+        "experts.overlap_forward_backward=true",
+        "sync.overlap_grad_reduce=true",
+    ],
+)
+def test_engine_settings_are_accepted_and_listed(file: Path, override: str) -> None:
+    (setting,) = load_config(file, [override]).engine_settings
+    assert override.replace("=", ": ").startswith(setting)
+
+
+def test_default_engine(file: Path) -> None:
+    config = load_config(file)
+    assert config.engine_settings == []
+    assert not any("deepspeed" in name for name in config.facts())
+    assert config.deepspeed_config(config.fleet().names[0])["zero_optimization"]["stage"] == 1
+
+
+def test_layout_is_validated_as_in_a_recipe(file: Path) -> None:
+    with pytest.raises(ConfigError, match=r"experts\.interleave: .*ZeRO-3"):
+        load_config(file, ["deepspeed=zero3-fp32", "experts.interleave=2"])
+
+
+def test_schedule_resolves_overlap(file: Path) -> None:
+    config = load_config(file, ["train.overlap=auto"]).with_schedule(
+        steps=3, global_batch_size=64, gradient_accumulation_steps=2, max_grad_norm=1.0
+    )
+    assert config.experts.interleave == 4
+    assert config.experts.overlap_forward_backward
+
+
+def test_schedule_must_give_every_cluster_work(file: Path) -> None:
+    config = load_config(file, ["sync.strategy=diloco", "experts.exchange=replicas"])
+    with pytest.raises(ConfigError, match=r"prepare: train\.shares: .* gets 0 sequences"):
+        config.with_schedule(steps=3, global_batch_size=1, gradient_accumulation_steps=1, max_grad_norm=1.0)
