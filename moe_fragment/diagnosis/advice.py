@@ -44,7 +44,7 @@ def _options(evidence: Evidence, config: FleetConfig, suspect: Suspect) -> Itera
         yield from _outage_options(config, suspect)
     elif cause == "harmful_merge" and sync.outer.momentum:
         yield "A lower sync.outer.learning_rate or sync.outer.momentum also helps."
-    elif cause == "slow_link" and config.chain is None:
+    elif cause == "slow_link" and config.mode.replicates_trunk:
         yield "A sync.codec with fewer bits or a longer sync interval reduces the trunk's traffic."
     if cause in _SETTINGS and not (cause == "coarse_codec" and sync.error_feedback):
         override, purpose = _SETTINGS[cause]
@@ -61,9 +61,9 @@ def _outage_options(config: FleetConfig, suspect: Suspect) -> Iterator[str]:
     experts, topology = config.experts, config.fleet()
     if suspect.response == "masked":
         yield f"If the loss has not recovered, resume from a checkpoint before step {suspect.first_step}."
-        if experts.exchange == "local":
+        if config.mode.masks_remote_experts:
             yield "Set experts.exchange=replicas to keep all experts available."
-    if config.chain is not None:
+    if config.mode.on_cluster_loss == "roll_back":
         if suspect.first_step < suspect.last_step and suspect.response == "waited":
             yield "More frequent checkpoints shorten the rollback."
     elif suspect.response in ("masked", "waited") and experts.on_cluster_loss != "replicas":

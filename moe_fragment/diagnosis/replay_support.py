@@ -17,9 +17,9 @@ from moe_fragment.settings.fleet import FleetConfig
 
 def uncompressed_overrides(recipe: FleetConfig) -> list[str]:
     """Return overrides that turn off all lossy compression in the recipe."""
-    overrides = ["experts.rows=exact"] * (recipe.experts.rows != "exact")
-    if recipe.chain is not None and recipe.chain.rows != "exact":
-        overrides.append("chain.rows=exact")
+    overrides = []
+    if recipe.mode.activation_quantization != "exact":
+        overrides.append(f"{recipe.mode.quantization_setting}=none")
     if not read_codec(recipe.sync.codec).lossless:
         excluded = {"preset", "codec", "error_feedback", "divide_by"}
         sync = recipe.sync.model_dump(mode="json", include=recipe.sync.model_fields_set - excluded)
@@ -52,11 +52,11 @@ def replay_refusal(recipe: FleetConfig, log: RunLog, step: int, how: ReplayMode)
         return ""
     if len(log.members) == 1:
         return f"--how elsewhere: run {log.name} has only one cluster"
-    if recipe.chain is not None:
+    if not recipe.mode.replicates_trunk:
         return f"--how elsewhere: run {log.name} is a cross-cluster pipeline, in which only one cluster has each layer"
     experts = recipe.experts
     replicated = recipe.placement.policy == "replicated"
-    if experts.exchange == "replicas" and experts.replica_quantization != "none" and not replicated:
+    if recipe.mode.keeps_replicas and experts.replica_quantization != "none" and not replicated:
         return f"--how elsewhere: each cluster of run {log.name} computes different experts from quantized replicas"
     if (
         not recipe.sync.is_gradient
@@ -78,14 +78,14 @@ def _unreproducible_state(recipe: FleetConfig, log: RunLog, step: int) -> str:
     a cluster may have been down during the steps that must be rerun.
     """
     # Replicas of frozen experts have no age, and are the same at every start.
-    if recipe.experts.exchange == "replicas" and REPLICA_AGE in log.steps and log.steps[REPLICA_AGE].any():
+    if recipe.mode.keeps_replicas and REPLICA_AGE in log.steps and log.steps[REPLICA_AGE].any():
         return "checkpoints do not hold the frozen replicas of experts.exchange: replicas"
     saved = [number for directory in log.directories for number in saved_steps(directory)]
     if not recipe.fleet().is_local:
         saved += log.events.loc[log.events["kind"] == "checkpoint", "step"].tolist()
     start = max((number for number in saved if number < step), default=0)
     absent = log.absent[log.absent["step"].between(start + 1, step + 1)]
-    if absent.empty or recipe.chain is not None:
+    if absent.empty or recipe.mode.needs_all_clusters:
         return ""
     return (
         f"the replay would include step {absent['step'].iloc[0]}, which ran without cluster "

@@ -190,11 +190,13 @@ def _script_failure_notes(config: FleetConfig) -> Iterator[str]:
         return
     if config.min_clusters == len(topology.names):
         response = "save and stop (fabric.min_clusters)"
-    elif experts.exchange == "replicas":
+    elif config.mode.on_cluster_loss == "roll_back":
+        response = "wait for it, and then all clusters roll back to their last common checkpoint"
+    elif config.mode.on_cluster_loss == "keep_replicas":
         response = "continue with the frozen replicas that they hold"
-    elif experts.exchange == "local" or experts.on_cluster_loss == "mask":
+    elif config.mode.on_cluster_loss == "mask":
         response = "continue with its experts masked"
-    elif experts.on_cluster_loss == "wait":
+    elif config.mode.on_cluster_loss == "wait":
         response = "save and wait for it (experts.on_cluster_loss)"
     else:
         remote = "its expert backup" if config.backup_rates(topology.names[0]) else "any pretrained weights"

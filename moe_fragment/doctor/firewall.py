@@ -49,7 +49,8 @@ def firewall_rules(config: FleetConfig, coordinator: str | None) -> list[Firewal
     rules = [FirewallRule(cluster="", host=host, first_port=port, last_port=port)]
     if len(topology.clusters) > 1:
         for cluster in topology.clusters:
-            rules += _gateway_rules(cluster, topology.num_rails, config.stages_of(cluster.name))
+            groups = config.mode.rail_groups(config.stages_of(cluster.name))
+            rules += _gateway_rules(cluster, topology.num_rails, groups)
     return rules
 
 

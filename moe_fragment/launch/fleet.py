@@ -335,7 +335,7 @@ def _run_attempt(
             start_cluster,
             config.min_clusters,
             optional=optional,
-            needs_all=config.chain is not None and config.fabric.adopt_after_s is None,
+            needs_all=config.mode.needs_all_clusters and config.fabric.adopt_after_s is None,
             is_waiting=lambda name: config.fabric.adopt_after_s is None and is_waiting(run / name),
             frozen_s=config.fabric.heartbeat_timeout_s,
             report=progress.note if progress else lambda _: None,

@@ -63,7 +63,9 @@ def _activation_overrides(recipe: Recipe, cluster: str) -> Iterator[str]:
     if not recipe.model.activation_checkpointing:
         yield "model.activation_checkpointing=true"
     topology = recipe.fleet()
-    sequences = recipe.train.batch if recipe.chain else recipe.batches(topology)[topology.index(cluster)]
+    sequences = (
+        recipe.batches(topology)[topology.index(cluster)] if recipe.mode.splits_batch else recipe.train.batch
+    )
     sequences_per_rank = math.ceil(sequences / _data_parallel_size(recipe, cluster))
     if sequences_per_rank > recipe.train.accumulation:
         yield f"train.gradient_accumulation_steps={min(2 * recipe.train.accumulation, sequences_per_rank)}"
@@ -90,7 +92,7 @@ def _state_overrides(recipe: Recipe, cluster: str) -> Iterator[str]:
         if not offloads(engine):
             yield f"{section}.zero_optimization.offload_optimizer.device=cpu"
     if len(recipe.fleet().clusters) > 1:
-        if recipe.experts.exchange == "replicas" and recipe.experts.replica_quantization != "int4":
+        if recipe.mode.keeps_replicas and recipe.experts.replica_quantization != "int4":
             yield "experts.replica_quantization=int4"
         if recipe.placement.policy == "replicated":
             yield "placement.policy=even"

@@ -39,6 +39,7 @@ from moe_fragment.settings.engine_checks import Engines, check_engines
 from moe_fragment.settings.experts import ExpertsConfig, PlacementConfig
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.settings.files import read_recipe
+from moe_fragment.settings.mode import Mode, resolve_mode
 from moe_fragment.settings.overlap import resolve_overlap
 from moe_fragment.settings.script import reject_trainer_fields
 from moe_fragment.settings.spelling import (
@@ -260,7 +261,7 @@ class FleetConfig(RecipeSection):
     @property
     def fixed_clusters_reason(self) -> str:
         """Why this run cannot change its list of clusters, or an empty string if it can."""
-        if self.chain is not None:
+        if self.mode.partition_unit == "layers":
             return "a cross-cluster pipeline cannot change its clusters"
         if self.sync.is_asynchronous:
             return f"an asynchronous run (sync.strategy: {self.sync.strategy}) has no common step to change clusters at"
@@ -283,6 +284,11 @@ class FleetConfig(RecipeSection):
                     f"needs all clusters at the same step, but sync.strategy: {self.sync.strategy} is "
                     f"asynchronous; {advice}",
                 )
+
+    @property
+    def mode(self) -> Mode:
+        """What the settings imply for the work of each cluster."""
+        return resolve_mode(self.experts, self.chain)
 
     @property
     def stages(self) -> int:
@@ -479,7 +485,7 @@ class FleetConfig(RecipeSection):
             weights = [shares[name] for name in topology.names]
             if not any(weights):
                 raise FieldError("train.shares", f"expected at least one share above 0, got {weights}")
-        if reading is None or self.chain is not None:
+        if reading is None or not self.mode.splits_batch:
             return split_batch(self.train.batch, weights)
         remaining = [weight if cluster in reading else 0.0 for cluster, weight in enumerate(weights)]
         if self.train.keep_batch and any(remaining):

@@ -121,7 +121,7 @@ class Recipe(FleetConfig):
 
     def data_readers(self) -> dict[str, list[str]]:
         """Map each dataset to the clusters that load it. In a cross-cluster pipeline, all clusters load all data."""
-        return self.data.readers(self.fleet().names, everywhere=self.chain is not None)
+        return self.data.readers(self.fleet().names, everywhere=not self.mode.splits_batch)
 
 
 def load_config(path: str | Path, overrides: Sequence[str] = ()) -> FleetConfig:

@@ -22,7 +22,7 @@ class RecipeBatches:
         self.fingerprint = data.fingerprint + (FEISTEL_MARK if data.uses_feistel else "")
         self.split, self.continue_after = asdict(data.split), data.continue_after
         self._recipe, self._data, self._fleet = recipe, data, fleet
-        self._mixtures = [data.of(name) for name in fleet.topology.names] if recipe.chain is not None else []
+        self._mixtures = [] if recipe.mode.splits_batch else [data.of(name) for name in fleet.topology.names]
 
     def read(self, start: int, count: int, ranges: Sequence[tuple[int, int]]) -> list[Batch]:
         """Return this rank's micro-batches for one step.

@@ -32,7 +32,7 @@ class HeldOutEvaluator(Callback):
     def evaluate(self) -> None:
         fleet, recipe, data, rank = self.fleet, self._recipe, self._data, self.fleet.rank
         shares = None
-        if recipe.chain is not None:  # micro-batches of the training size are known to fit in memory
+        if not recipe.mode.splits_batch:  # micro-batches of the training size are known to fit in memory
             count = len(data.evaluation())
             shares = rank.micro_batch_ranges(
                 count, math.ceil(count * recipe.train.accumulation / recipe.train.batch)
@@ -50,7 +50,7 @@ class HeldOutEvaluator(Callback):
             retries=recipe.fabric.max_retries,
             wait_for_peers=fleet.wait_for_peers,
             shares=shares,
-            recompute=fleet.check_arithmetic if recipe.chain is None else None,  # stages share no layers
+            recompute=fleet.check_arithmetic if recipe.mode.replicates_trunk else None,
         )
         fleet.log_evaluation(loss, tokens)
 

@@ -113,8 +113,11 @@ def bf16(context: CheckContext) -> Iterator[Finding]:
 
     lacking = [name for name, row in accelerators().items() if "bf16" in row.lacks]
     probed = context.probe("torch")
+    config = context.config
+    if config is None or not config.engine_settings:  # A script may choose its own precision.
+        return
     for cluster in context.on_accelerators:
-        if context.recipe is None or not is_bf16(context.recipe.deepspeed_config(cluster.name)):
+        if not is_bf16(config.deepspeed_config(cluster.name)):
             continue
         names = [
             gpu.name

@@ -58,6 +58,11 @@ class Deployment:
             )
         has_rendezvous = config.object_store_path is not None or topology.coordinator is not None
         if len(topology.names) > 1 and not has_rendezvous:
+            if not config.mode.replicates_trunk:
+                raise ConfigError(
+                    "the clusters cannot find each other, and a cross-cluster pipeline needs direct links; set "
+                    "topology.coordinator to the HOST:PORT of a `moe-fragment coordinator` that they all reach"
+                )
             raise ConfigError(
                 "the clusters cannot find each other; to let them communicate through a bucket, add the overrides "
                 f"`{shlex.join(_object_store_overrides(config))}`. For direct links, set topology.coordinator to "
@@ -122,7 +127,7 @@ def _object_store_overrides(config: FleetConfig) -> list[str]:
     overrides = [f"fabric.object_store={bucket}/{OBJECT_STORE_FOLDER}"]
     if config.sync.is_gradient:
         overrides.append("sync.strategy=diloco")
-    if config.experts.uses_remote_experts:
+    if config.mode.uses_remote_experts:
         overrides.append("experts.exchange=replicas")
     return overrides
 

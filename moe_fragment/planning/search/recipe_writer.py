@@ -174,7 +174,7 @@ def _new_recipe(row: PlanRow, topology: Topology, name: str, pretrained: str | N
 def _check_placement(recipe: Recipe, row: PlanRow) -> None:
     """Raise `ConfigError` if the recipe's expert placement is invalid for the model."""
     model = row.job.model
-    if not model.num_experts or recipe.chain is not None:
+    if not model.num_experts or recipe.mode.partition_unit != "experts":
         return
     layers = range(model.dense_layers, model.num_layers)
     recipe.place(recipe.fleet(), num_experts=model.num_experts, layers=layers, top_k=model.top_k)

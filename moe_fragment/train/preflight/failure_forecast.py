@@ -50,7 +50,9 @@ def forecast_failures(recipe: Recipe, job: Job, fleet: Fleet, candidate: Candida
         )
         for i, (site, pinned) in enumerate(zip(fleet.sites, candidate.pinned, strict=True))
     ]
-    exclusive = candidate if recipe.chain else replace(candidate, pinned=_unreplicated_counts(recipe, job))
+    exclusive = candidate
+    if recipe.mode.partition_unit == "experts":
+        exclusive = replace(candidate, pinned=_unreplicated_counts(recipe, job))
     losses = {site.name: cluster_loss(job, fleet, exclusive, i, used) for i, site in enumerate(fleet.sites)}
     notes = describe_losses({name: loss for name, loss in losses.items() if not loss.fix})
     warnings = [(describe_losses({name: loss})[0], loss.fix) for name, loss in losses.items() if loss.fix]

@@ -50,7 +50,8 @@ def plan_recipe(recipe: Recipe, job: Job, fleet: Fleet) -> PlannedRecipe:
         fields = _apply(recipe, row)
         try:
             planned = Recipe.from_dict(copy.deepcopy(fields), where=recipe.name)
-            if planned.chain is not None or planned.stages > 1:  # Not every model can be split into stages.
+            # Not every model can be split into stages.
+            if planned.mode.partition_unit == "layers" or planned.stages > 1:
                 check_model(planned, planned.fleet())
         except ConfigError as error:
             errors.append(str(error))

@@ -81,7 +81,7 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
                 getattr(configuration, "n_group", None) or 1,
                 getattr(configuration, "topk_group", None) or 1,
             ),
-            rows=(recipe.chain or recipe.experts).rows,
+            rows=recipe.mode.activation_quantization,
             link_bytes=recipe.experts.link_bytes and float(recipe.experts.link_bytes),
             link_share=recipe.experts.link_share,
             ahead=recipe.experts.ahead,
@@ -100,8 +100,8 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
 
 def candidate_of(recipe: Recipe, job: Job) -> Candidate:
     """Convert a recipe's placement, sync and parallelism settings to a configuration that the planner can evaluate."""
-    if recipe.chain is not None:
-        return _pipeline_candidate(recipe, job, recipe.chain.cover)
+    if recipe.mode.partition_unit == "layers":
+        return _pipeline_candidate(recipe, job, recipe.mode.warmup_micro_batches)
     topology, model, sync = recipe.fleet(), job.model, recipe.sync
     layers = range(model.dense_layers, model.num_layers)
     placement = recipe.place(topology, num_experts=model.num_experts, layers=layers, top_k=None)

@@ -1,0 +1,105 @@
+"""How a run divides its work among clusters, resolved from the configuration.
+
+Clusters divide either the experts of every layer, or the layers themselves (`cross_cluster_pipeline`). That choice and
+`experts.exchange` have consequences for data loading, routing, evaluation and recovery. `resolve_mode` derives all of
+them, so that other modules ask `config.mode` for the consequence and never test those settings.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from moe_fragment.settings.cross_cluster_pipeline import CrossClusterPipelineConfig
+from moe_fragment.settings.dispatch_quantization import RowLevel
+from moe_fragment.settings.experts import ExpertsConfig
+
+LossResponse = Literal["keep_replicas", "load_replicas", "mask", "wait", "roll_back"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Mode:
+    """What a configuration implies for the work of each cluster."""
+
+    partition_unit: Literal["experts", "layers"]
+    """What is assigned to clusters, and reassigned in a failover."""
+    replicates_trunk: bool
+    """Whether every cluster has the whole trunk, so that clusters synchronize it and can repeat each other's work."""
+    splits_batch: bool
+    """Whether each cluster computes only its share of the global batch. Otherwise, each reads and computes all data."""
+    dispatches_tokens: bool = False
+    """Whether training sends tokens to the experts of other clusters."""
+    gathers_weights: bool = False
+    """Whether training fetches the weights of other clusters' experts."""
+    keeps_replicas: bool = False
+    """Whether training computes other clusters' experts from frozen replicas, even while all clusters are present."""
+    masks_remote_experts: bool = False
+    """Whether no training step can select the experts of other clusters."""
+    on_cluster_loss: LossResponse
+    """What the remaining clusters do when a cluster is lost."""
+    activation_quantization: RowLevel
+    """The wire format of the activations and gradients that cross between clusters."""
+    quantization_setting: str
+    """The name of the setting that selects `activation_quantization`."""
+    warmup_micro_batches: int | None = 0
+    """Extra pipeline warm-up micro-batches per link, or None if they are to be chosen from measurements."""
+
+    @property
+    def uses_remote_experts(self) -> bool:
+        """Whether MoE layers communicate with other clusters during training. Otherwise, they route locally."""
+        return self.dispatches_tokens or self.gathers_weights
+
+    @property
+    def masks_lost_experts(self) -> bool:
+        """Whether training continues without a lost cluster's experts."""
+        return self.on_cluster_loss == "mask"
+
+    @property
+    def needs_all_clusters(self) -> bool:
+        """Whether no step can run while a cluster is absent, whatever the placement of the experts."""
+        return self.on_cluster_loss == "roll_back"
+
+    def evaluates_locally(self, *, is_fully_replicated: bool) -> bool:
+        """Return whether evaluation, which always uses all experts, routes tokens only within their cluster."""
+        return self.partition_unit == "layers" or (is_fully_replicated and not self.uses_remote_experts)
+
+    def rail_groups(self, stages: int) -> int:
+        """Return into how many groups a cluster with `stages` pipeline stages divides its rails.
+
+        A stage has its own rails only if it has a peer with the same layers in the other clusters.
+        """
+        return stages if self.replicates_trunk else 1
+
+
+def resolve_mode(experts: ExpertsConfig, pipeline: CrossClusterPipelineConfig | None) -> Mode:
+    """Derive the mode from the `experts` and `cross_cluster_pipeline` sections."""
+    if pipeline is not None:
+        return Mode(
+            partition_unit="layers",
+            replicates_trunk=False,
+            splits_batch=False,
+            on_cluster_loss="roll_back",
+            activation_quantization=pipeline.rows,
+            quantization_setting="cross_cluster_pipeline.activation_quantization",
+            warmup_micro_batches=pipeline.cover,
+        )
+    return Mode(
+        partition_unit="experts",
+        replicates_trunk=True,
+        splits_batch=True,
+        dispatches_tokens=experts.exchange == "tokens",
+        gathers_weights=experts.exchange == "weights",
+        keeps_replicas=experts.exchange == "replicas",
+        masks_remote_experts=experts.exchange == "local",
+        on_cluster_loss=_loss_response(experts),
+        activation_quantization=experts.rows,
+        quantization_setting="experts.dispatch_quantization",
+    )
+
+
+def _loss_response(experts: ExpertsConfig) -> LossResponse:
+    if experts.exchange == "replicas":
+        return "keep_replicas"
+    if experts.exchange == "local":
+        return "mask"
+    return "load_replicas" if experts.on_cluster_loss == "replicas" else experts.on_cluster_loss
