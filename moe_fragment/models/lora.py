@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,7 +23,7 @@ from torch import nn
 from moe_fragment.experts.frozen import PROJECTIONS, factor_names
 from moe_fragment.models.lora_targets import matches, target_experts
 from moe_fragment.models.moe_layers import expert_layers, is_router
-from moe_fragment.models.token_rows import TokenRows, add_token_rows
+from moe_fragment.models.token_rows import TokenRowEmbedding, TokenRowLinear, TokenRows, add_token_rows
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import LoraConfig, LoraLayout
 
@@ -174,6 +175,36 @@ def add_adapters(model: Any, config: LoraConfig, layout: LoraLayout | None = Non
     shapes = {name: factor.shape for name, factor in model.named_parameters() if factor.requires_grad}
     token_rows = add_token_rows(model, [*layout.token_ids, *(config.trainable_token_indices or ())])
     return Adapters(peft_config, by_weight, shapes, token_rows, notes)
+
+
+@contextmanager
+def disable_adapters(model: nn.Module) -> Iterator[None]:
+    """Make `model` compute without its adapters and trained token rows. Use it for passes without gradients.
+
+    A rank's experts also compute other ranks' tokens, so all ranks of the fleet must run the same forward passes inside
+    this context. Unlike peft's `disable_adapter`, it covers routed experts and their replicas, and leaves
+    `requires_grad` unchanged.
+    """
+    with ExitStack() as restore:
+
+        def override(module: nn.Module, attribute: str, value: object) -> None:
+            restore.callback(setattr, module, attribute, getattr(module, attribute))
+            setattr(module, attribute, value)
+
+        for module in model.modules():
+            attributes = vars(module)
+            if isinstance(module, TokenRowEmbedding | TokenRowLinear):
+                override(module, "token_ids", ())
+            elif scaling := attributes.get("lora_scaling"):
+                # Replicas and fetched experts are shallow copies of the module, which share this dictionary.
+                restore.callback(scaling.update, dict(scaling))
+                scaling.clear()
+            elif attributes.get("lora_variant") == {}:
+                # Plain LoRA's factors are still called: ZeRO-3 prefetches only if every pass calls the same modules.
+                override(module, "scaling", dict.fromkeys(attributes["scaling"], 0.0))
+            elif "_disable_adapters" in attributes:
+                override(module, "_disable_adapters", True)
+        yield
 
 
 def _is_fused(model: Any, name: str) -> bool:

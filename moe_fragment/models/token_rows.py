@@ -26,9 +26,13 @@ class TokenRowEmbedding(nn.Embedding):
 
     token_rows: nn.Parameter
     token_index: torch.Tensor
+    token_ids: tuple[int, ...]
+    """The values of `token_index`. Empty while the adapters are disabled."""
 
     def forward(self, input_ids: torch.Tensor) -> torch.Tensor:
         """Embed the tokens. `token_rows` always gets a gradient, so that all ranks reduce the same parameters."""
+        if not self.token_ids:
+            return super().forward(input_ids)
         positions = torch.searchsorted(self.token_index, input_ids.contiguous())
         positions = positions.clamp(max=len(self.token_index) - 1)
         is_trained = self.token_index[positions] == input_ids
@@ -42,10 +46,12 @@ class TokenRowLinear(nn.Linear):
     token_rows: nn.Parameter
     token_index: torch.Tensor
     token_ids: tuple[int, ...]
-    """The values of `token_index`, which can be read without waiting for the device."""
+    """The values of `token_index`, readable without waiting for the device. Empty while the adapters are disabled."""
 
     def forward(self, hidden: torch.Tensor) -> torch.Tensor:
         """Return the logits of the whole vocabulary."""
+        if not self.token_ids:
+            return super().forward(hidden)
         bias_N = None if self.bias is None else self.bias[self.token_index]
         trained = F.linear(hidden, self.token_rows, bias_N)
         return super().forward(hidden).index_copy(-1, self.token_index, trained)
@@ -93,9 +99,9 @@ def add_token_rows(model: Any, token_ids: Sequence[int]) -> dict[str, TokenRows]
     for module in (embedding, head):
         module.token_rows = nn.Parameter(torch.empty(len(ids), module.weight.shape[1], device="meta"))
         module.register_buffer("token_index", torch.tensor(ids, device="cpu"), persistent=False)
+        module.token_ids = ids
     if is_tied:
         head.token_rows = embedding.token_rows
-    head.token_ids = ids
     head.__class__ = TokenRowLinear
     embedding.__class__ = _embedding_class(type(embedding))
     return {

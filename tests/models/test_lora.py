@@ -13,6 +13,7 @@ from benchmarks.experts.families import CLUSTERS, TOPOLOGY, small
 from moe_fragment import Topology, fragment, place_experts
 from moe_fragment.backends.deepspeed.pipeline.layer_costs import measure_costs
 from moe_fragment.fabric.threads import in_threads
+from moe_fragment.models.lora import disable_adapters
 from moe_fragment.models.materialize import materialize
 from moe_fragment.models.placement import experts_of
 from moe_fragment.models.trainable import has_trainable_routers, select_trainable
@@ -219,3 +220,29 @@ def test_measured_pipeline_costs_give_frozen_weights_no_optimizer_state():
     placement = place_experts(CLUSTERS, **experts_of(model))
     _, frozen, trained, *_ = measure_costs(model, {}, placement, 0, width=1, sample=(1, 4))
     assert frozen.state_bytes / trained.state_bytes == pytest.approx(4 / 20)
+
+
+@torch.no_grad()
+def test_disabled_adapters_and_token_rows_give_the_base_model():
+    torch.manual_seed(0)
+    base = AutoModelForCausalLM.from_config(small("qwen3_moe")).eval()
+    model = copy.deepcopy(base)
+    select(model, lora={"r": 2, "trainable_token_indices": [3, 5]})
+    trained = {name: 0.1 * torch.randn(model.get_parameter(name).shape) for name in sorted(trainable(model))}
+    model.load_state_dict(trained, strict=False, assign=True)
+    tokens = torch.arange(12)[None]
+    placement = place_experts(CLUSTERS, **experts_of(model))
+    parts = [copy.deepcopy(model) for _ in CLUSTERS]
+
+    @torch.no_grad()
+    def run(fabric):
+        part = fragment(parts[fabric.cluster], placement, fabric)
+        before = part(tokens).logits
+        with disable_adapters(part):
+            disabled = part(tokens).logits
+        return before, disabled, part(tokens).logits
+
+    for before, disabled, after in in_threads(Topology.from_dict(TOPOLOGY), run).values():
+        torch.testing.assert_close(disabled, base(tokens).logits)
+        assert not torch.allclose(before, disabled, atol=1e-3)
+        assert torch.equal(before, after)
