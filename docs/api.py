@@ -9,6 +9,7 @@ import moe_fragment
 
 PACKAGE = Path(moe_fragment.__file__).parent
 _FIRST = ("FleetManager", "Step", "Callback", "Evaluator", "FleetTrainerMixin")
+_OPTIONS = {"Callback": "    options: {inherited_members: true}\n"}
 _PLANNER_MODULES = (
     "sites",
     "search.loss_penalty",
@@ -23,7 +24,8 @@ _HINT = "`make docs` renders the entries below from their docstrings."
 
 def top_level_page() -> str:
     """Return the reference of all top-level names, starting with the training API."""
-    entries = [f"::: moe_fragment.{name}\n" for name in dict.fromkeys([*_FIRST, *moe_fragment.__all__])]
+    names = dict.fromkeys([*_FIRST, *moe_fragment.__all__])
+    entries = [f"::: moe_fragment.{name}\n{_OPTIONS.get(name, '')}" for name in names]
     return "\n".join([f"# Python API\n\nImport these names from `moe_fragment`. {_HINT}\n", *entries])
 
 

@@ -15,7 +15,7 @@ from moe_fragment import _aliases, _hooks
 _HOMES = {
     "Backend": "moe_fragment.backends.base",
     "BatchSource": "moe_fragment.runtime.step",
-    "Callback": "moe_fragment.callbacks.base",
+    "Callback": "moe_fragment.runtime.manager",
     "ConfigError": "moe_fragment.schema",
     "Evaluator": "moe_fragment.callbacks.evaluator",
     "Fabric": "moe_fragment.fabric",
@@ -32,7 +32,7 @@ _HOMES = {
     "RunLog": "moe_fragment.observe",
     "Step": "moe_fragment.runtime.step",
     "Topology": "moe_fragment.topology",
-    "TrainingStopped": "moe_fragment.runtime.loop",
+    "TrainingStopped": "moe_fragment.runtime.stopping",
     "World": "moe_fragment.runtime.process_group",
     "fragment": "moe_fragment.models.fragment",
     "init_world": "moe_fragment.runtime.process_group",
@@ -42,7 +42,6 @@ _HOMES = {
 
 if TYPE_CHECKING:
     from moe_fragment.backends.base import Backend as Backend
-    from moe_fragment.callbacks.base import Callback as Callback
     from moe_fragment.callbacks.evaluator import Evaluator as Evaluator
     from moe_fragment.checkpoint.train_state import ModelInfo as ModelInfo
     from moe_fragment.coordination import FleetError as FleetError
@@ -55,13 +54,14 @@ if TYPE_CHECKING:
     from moe_fragment.placement import Placement as Placement
     from moe_fragment.placement import place_experts as place_experts
     from moe_fragment.planning import plan as plan
-    from moe_fragment.runtime.loop import TrainingStopped as TrainingStopped
+    from moe_fragment.runtime.manager import Callback as Callback
     from moe_fragment.runtime.manager import FleetManager as FleetManager
     from moe_fragment.runtime.process_group import World as World
     from moe_fragment.runtime.process_group import init_world as init_world
     from moe_fragment.runtime.rank import RankInfo as RankInfo
     from moe_fragment.runtime.step import BatchSource as BatchSource
     from moe_fragment.runtime.step import Step as Step
+    from moe_fragment.runtime.stopping import TrainingStopped as TrainingStopped
     from moe_fragment.schema import ConfigError as ConfigError
     from moe_fragment.settings.fleet import FleetConfig as FleetConfig
     from moe_fragment.settings.recipe import Recipe as Recipe

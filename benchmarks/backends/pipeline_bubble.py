@@ -47,7 +47,7 @@ def build(rank: Rank, case: Case, micro_batches: int) -> None:
 
 def bubbles(rank: Rank, case: Case, micro_batches: int, steps: int) -> list[float]:
     """Return the bubble fraction that the run's metrics report for each step but the first."""
-    from moe_fragment.callbacks.metrics import measure
+    from moe_fragment.runtime.monitoring.metrics import measure
 
     fractions = []
     for step in range(steps + 1):

@@ -75,7 +75,7 @@ def measure(
         sent_bytes, upload_s = 0, 0.0
         while len(pairs) < count:
             run.step()
-            run.fleet._loop.save()
+            run.fleet._loop.saver.save()
             step, suspended_s = run.fleet.progress.step, 0.0
             while index().target_step != step:
                 time.sleep(0.05)

@@ -1,1 +1,1 @@
-"""Logging, evaluation and experiment trackers."""
+"""Ready-made callbacks, built on the public API of `FleetManager`."""

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-from moe_fragment.callbacks.base import Callback
 from moe_fragment.fabric import FAILED, OK, FleetError
+from moe_fragment.runtime.manager import Callback
 
 
 class Evaluator(Callback):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any
 
 
@@ -28,6 +28,11 @@ class Progress:
     """The changes of the cluster list, oldest first. Each has its `step`, the lists `before` and `after`, the clusters
     whose checkpoint it replaced (`replaced_on`), the data `positions` of all present and former clusters, and the
     `data_split` that applied until then."""
+
+    def restore(self, saved: Progress) -> None:
+        """Take over all values of `saved` in place, so that every holder of this object sees a resume or rollback."""
+        for entry in fields(self):
+            setattr(self, entry.name, getattr(saved, entry.name))
 
     def position_of(self, cluster: str, *, share: int, own_share: int) -> int:
         """Return how many training sequences `cluster` has consumed.

@@ -11,7 +11,6 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from moe_fragment.backends.base import Backend
-from moe_fragment.callbacks.base import Callback
 from moe_fragment.catalog.manifests import pretrained_base
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.train_state import ModelInfo
@@ -34,10 +33,11 @@ from moe_fragment.run_directory import (
     request_restart,
     write_total_steps,
 )
+from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.hooks import HookDispatcher, Hooks
 from moe_fragment.runtime.loop import TrainLoop
 from moe_fragment.runtime.process_group import World, init_world, launcher_settings
 from moe_fragment.runtime.rank import RankInfo
-from moe_fragment.runtime.remote_storage import Uploads
 from moe_fragment.runtime.setup import (
     agree_on_schedule,
     as_backend,
@@ -52,6 +52,17 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.cluster_list import check_cluster_list
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.fleet import FleetConfig
+
+
+class Callback(Hooks):
+    """Base class for logging, evaluation and experiment trackers. Override only the hooks that you need.
+
+    Every hook runs on every rank; check `self.fleet.rank.is_first` to act once per cluster. Only `evaluate` may
+    communicate with other clusters.
+    """
+
+    fleet: FleetManager
+    """The manager that calls the hooks, set by `FleetManager.prepare`."""
 
 
 class FleetManager:
@@ -82,7 +93,6 @@ class FleetManager:
         device: the device that this rank computes on.
         directory: this cluster's directory for checkpoints and the run log.
         fabric: the communication layer between clusters.
-        callbacks: the built-in run logger, followed by the callbacks passed to `prepare`.
 
     Raises:
         FleetError: too few clusters joined in time, or their settings or package versions differ.
@@ -96,15 +106,14 @@ class FleetManager:
             name, names.index(name), world.local_rank, self.topology.sizes, config.stages_of(name), groups
         )
         self.directory = config.run_directory / name
-        self.callbacks: list[Callback] = []
-        self._early_events: list[tuple[str, str, dict[str, Any]]] | None = []
+        self._progress = Progress()
+        self._hooks = HookDispatcher(self._progress)
         self._prepared: TrainLoop | None = None
         self._initial_experts: InitialExperts | None = None
         self._frozen: FrozenFingerprint | None = None
         self._settings_fingerprint = config.fingerprint()
         self._loading, self._cleanup = ExitStack(), ExitStack()
-        self._uploads = Uploads(self)
-        self._cleanup.callback(self._uploads.finish)  # runs last
+        self._cleanup.callback(self._finish_uploads)  # runs last
         check_cluster_list(config)
         rates = config.backup_rates(name)
         self._backup = ExpertBackup(self.directory, names, rates) if rates and self.rank.is_first else None
@@ -217,7 +226,8 @@ class FleetManager:
         if self._prepared is not None:
             raise RuntimeError("FleetManager.prepare() was already called; a manager trains one model once")
         self._loading.close()
-        check_arguments(data, lr_scheduler, callbacks, state or {})
+        check_arguments(data, lr_scheduler, state or {})
+        _check_callbacks(callbacks)
         with self.local_work(loading=True):
             backend = as_backend(model, optimizer, gradient_accumulation_steps)
             if global_batch_size is None:
@@ -235,9 +245,10 @@ class FleetManager:
             source = self._seekable(data, shard_data, data_seed) if isinstance(data, DataLoader) else data
             info = info or describe_model(backend.module)
             info = replace(info, initial_experts=info.initial_experts or self._initial_experts)
-            executor = build_executor(self, backend, info, sequence_length)
+            context = RunContext(self.config, self.topology, self.rank, self.directory, self.fabric)
+            executor = build_executor(context, self._hooks, backend, info, sequence_length)
             train_state = build_state(
-                self, executor, info, tokenizer, "" if source is None else source.fingerprint
+                context, executor, info, tokenizer, "" if source is None else source.fingerprint
             )
         train_state = replace(
             train_state,
@@ -245,12 +256,20 @@ class FleetManager:
             settings_fingerprint=self._settings_fingerprint,
         )
         self._prepared = TrainLoop(
-            self, executor, train_state, source, lr_scheduler or backend.lr_scheduler, self._backup
+            context,
+            self._progress,
+            self._hooks,
+            executor,
+            train_state,
+            data=source,
+            lr_schedule=lr_scheduler or backend.lr_scheduler,
+            backup=self._backup,
+            watchdog=self.world.watchdog,
         )
         for name, stateful in (state or {}).items():
             self._loop.checkpointer.register(name, stateful)
         self.callbacks = [self._loop.logger, *callbacks]
-        for callback in self.callbacks:
+        for callback in callbacks:
             callback.fleet = self
         self._cleanup.callback(self._loop.executor.sync.close)
         self._loop.start(self._cleanup)
@@ -284,6 +303,15 @@ class FleetManager:
         if self._prepared is None:
             raise RuntimeError("the manager has no model yet; call FleetManager.prepare() first")
         return self._prepared
+
+    @property
+    def callbacks(self) -> list[Hooks]:
+        """The built-in run logger, followed by the callbacks passed to `prepare`."""
+        return self._hooks.callbacks
+
+    @callbacks.setter
+    def callbacks(self, callbacks: list[Hooks]) -> None:
+        self._hooks.callbacks = callbacks
 
     @property
     def backend(self) -> Backend:
@@ -334,7 +362,7 @@ class FleetManager:
                 "request_checkpoint()"
             )
         try:
-            self._loop.save_once(scheduled=False)
+            self._loop.saver.save_once(scheduled=False)
         except CheckpointError as error:  # a ConfigError would tell the launcher that a restart is futile
             raise FleetError(str(error)) from None
 
@@ -361,7 +389,7 @@ class FleetManager:
 
         A loop over `FleetManager.steps()` stops automatically and does not need to call this method.
         """
-        return self.fabric.should_stop(alone=not self._loop.executor.lockstep)
+        return self._loop.stops.is_requested()
 
     def request_restart(self, reason: str) -> None:
         """Ask the launcher to restart this cluster after its processes exit.
@@ -399,18 +427,7 @@ class FleetManager:
 
     def log_event(self, kind: str, message: str, step: int | None = None, **fields: Any) -> None:
         """Add an entry to the event log, by default at the current step. Only a cluster's first rank writes it."""
-        if self._early_events is not None:
-            self._early_events.append((kind, message, fields))
-            return
-        for callback in self.callbacks:
-            callback.on_event(kind, message, self.progress.step if step is None else step, **fields)
-
-    def _start_callbacks(self, resumed_step: int | None) -> None:
-        for callback in self.callbacks:
-            callback.post_start(resumed_step)
-        events, self._early_events = self._early_events or [], None
-        for kind, message, fields in events:
-            self.log_event(kind, message, resumed_step or 0, **fields)
+        self._hooks.log_event(kind, message, step, **fields)
 
     def close(self) -> None:
         """Close the callbacks and the run log, and leave the fleet. Further calls have no effect.
@@ -423,10 +440,22 @@ class FleetManager:
                 cleanup.callback(callback.close)
             cleanup.callback(self.callbacks.clear)
             if self._prepared is not None:
-                self._prepared.saves.close()
+                self._prepared.saver.tracker.close()
+
+    def _finish_uploads(self) -> None:
+        if self._prepared is not None:
+            self._prepared.uploads.finish(is_run_finished=self._prepared.is_finished)
 
     def __enter__(self) -> FleetManager:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+def _check_callbacks(callbacks: Sequence[object]) -> None:
+    for callback in callbacks:
+        if not isinstance(callback, Callback):
+            raise ConfigError(
+                f"FleetManager.prepare: callbacks must be Callback instances, got {type(callback).__name__}"
+            )

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
+from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import OK, FleetError
 from moe_fragment.replicas.policy import ReplicaPolicy
+from moe_fragment.runtime.batch_balancing import BatchBalancer
+from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport
 from moe_fragment.sync import SyncReport
-
-if TYPE_CHECKING:
-    from moe_fragment.runtime.manager import FleetManager
 
 
 class OuterSteps:
@@ -24,17 +24,28 @@ class OuterSteps:
 
     def __init__(
         self,
-        fleet: FleetManager,
+        context: RunContext,
+        progress: Progress,
+        hooks: HookDispatcher,
         executor: StepExecutor,
         replicas: ReplicaPolicy,
+        balancer: BatchBalancer,
         admit: Callable[[], object],
     ) -> None:
-        self._fleet, self._executor, self._admit = fleet, executor, admit
-        self._config, self._fabric, self._replicas = fleet.config, fleet.fabric, replicas
+        self._config = context.config
+        self._fabric = context.fabric
+        self._progress = progress
+        self._hooks = hooks
+        self._executor = executor
+        self._replicas = replicas
+        self._balancer = balancer
+        self._admit = admit
 
     def after_step(self, report: StepReport) -> tuple[StepReport, list[SyncReport]]:
         """Run the outer steps that are due, and add their time to the step's report."""
-        started_s, step, executor = time.monotonic(), self._fleet.progress.step, self._executor
+        started_s = time.monotonic()
+        step = self._progress.step
+        executor = self._executor
         self._fabric.clock.reset()
         self._replicas.after_step(step)
         tokens = report.cluster_tokens * (report.outcome == OK)
@@ -42,7 +53,7 @@ class OuterSteps:
             syncs = self.final_sync(tokens)
         else:
             syncs = executor.sync.after_step(
-                step, tokens, consumed=self._fleet.progress.consumed, on_reports=self._report_syncs
+                step, tokens, consumed=self._progress.consumed, on_reports=self._report_syncs
             )
             merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
             if executor.balance.drifts and merged and not self._config.sync.is_asynchronous:
@@ -61,7 +72,7 @@ class OuterSteps:
         for _ in range(attempts):
             self.wait_for_peers(last=True)
             reports = self._executor.sync.after_step(
-                self._fleet.progress.step, tokens, last=True, on_reports=self._report_syncs
+                self._progress.step, tokens, last=True, on_reports=self._report_syncs
             )
             syncs += reports
             if not (failures := [sync.reason for sync in reports if sync.outcome == "failed"]):
@@ -72,7 +83,7 @@ class OuterSteps:
         )
 
     def _report_syncs(self, reports: Sequence[SyncReport]) -> None:
-        for callback in self._fleet.callbacks if reports else ():
+        for callback in self._hooks.callbacks if reports else ():
             callback.post_sync(reports)
 
     def wait_for_peers(self, *, last: bool = False) -> None:
@@ -81,18 +92,18 @@ class OuterSteps:
         Only asynchronous strategies need to wait. Disconnected clusters can rejoin in the meantime. Pass `last=True` at
         the end of training, to tell the other clusters that this one has finished.
         """
-        while not self._executor.sync.barrier(self._fleet.progress.step, last=last):
+        while not self._executor.sync.barrier(self._progress.step, last=last):
             if self._fabric.should_stop(alone=True):
                 raise FleetError(
                     f"the run was stopped while this cluster waited for the other clusters to finish "
-                    f"step {self._fleet.progress.step}"
+                    f"step {self._progress.step}"
                 )
             self._admit()
 
     def _merge_biases(self, step: int) -> bool:
         """Average the router biases once, weighting the clusters by `sync.weights`. Return whether that succeeded."""
         # A cluster without data counts too, because it may be the only one that holds an expert.
-        sequences = max(1, self._fleet.batch_shares()[self._fabric.cluster])
+        sequences = max(1, self._balancer.shares(self._fabric.contributing)[self._fabric.cluster])
         return self._executor.balance.merge(step, sequences if self._config.sync.weights == "tokens" else 1)
 
     def average_router_biases(self) -> None:
@@ -102,7 +113,8 @@ class OuterSteps:
         """
         if not self._executor.balance.drifts:
             return
-        step, attempts = self._fleet.progress.step, self._config.fabric.max_retries + 1
+        step = self._progress.step
+        attempts = self._config.fabric.max_retries + 1
         for _ in range(attempts):
             self.wait_for_peers()
             if self._merge_biases(step):

@@ -5,25 +5,24 @@ from __future__ import annotations
 import contextlib
 import logging
 import sys
-from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
 from moe_fragment.catalog.identity import Identity
 from moe_fragment.catalog.pieces import Catalog, Kind
+from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.coordination import SECRET, SECRET_FILE, FleetError
 from moe_fragment.coordination.secret import user_secret
+from moe_fragment.fault_tolerance.watchdog import Watchdog
 from moe_fragment.observe.layout import REMOTE_STORAGE
 from moe_fragment.remote_storage.events import report_event
 from moe_fragment.remote_storage.process import UploadProcess
 from moe_fragment.remote_storage.restore import restore_run_files
 from moe_fragment.remote_storage.uploader import UploadJob
 from moe_fragment.run_directory import RunLock, is_restart_requested, read_change_stop
+from moe_fragment.runtime.context import RunContext
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
-
-if TYPE_CHECKING:
-    from moe_fragment.runtime.manager import FleetManager
 
 log = logging.getLogger(__name__)
 
@@ -48,14 +47,19 @@ def restore_cluster(config: FleetConfig, cluster: str) -> None:
 class Uploads:
     """Runs the cluster's uploader while it trains. Does nothing on other ranks, or without remote storage."""
 
-    def __init__(self, fleet: FleetManager) -> None:
-        self._fleet = fleet
+    def __init__(self, context: RunContext, progress: Progress, watchdog: Watchdog) -> None:
+        self._config = context.config
+        self._topology = context.topology
+        self._rank = context.rank
+        self._directory = context.directory
+        self._progress = progress
+        self._watchdog = watchdog
         self._process: UploadProcess | None = None
 
     def start(self, step: int, identity: Identity, catalog: Catalog) -> None:
         """Start uploading, once the fleet has accepted that this cluster trains from `step`."""
-        fleet, config = self._fleet, self._fleet.config
-        if config.remote_storage_path is None or not fleet.rank.is_first:
+        config = self._config
+        if config.remote_storage_path is None or not self._rank.is_first:
             return
         if self._process is not None:  # a pipeline has rolled back
             self._process.kill()
@@ -64,11 +68,11 @@ class Uploads:
                 f"WARNING: the checkpoints and logs in {config.remote_storage_path} are NOT ENCRYPTED. Anybody with "
                 f"access can read or replace them. To protect a new run, set {SECRET} or {SECRET_FILE}"
             )
-            report_event(fleet.directory, REMOTE_STORAGE, message, step)
+            report_event(self._directory, REMOTE_STORAGE, message, step)
         job = UploadJob(
             address=config.remote_storage_path,
-            cluster=fleet.rank.cluster,
-            directory=fleet.directory.absolute(),
+            cluster=self._rank.cluster,
+            directory=self._directory.absolute(),
             resumed_step=step,
             identity=identity,
             damaged={piece.path: piece.damage for piece in catalog.damaged if piece.kind is Kind.BUCKET},
@@ -82,34 +86,36 @@ class Uploads:
     def check(self) -> None:
         """Replace an uploader that has died."""
         if self._process is not None:
-            self._process.restart_if_dead(self._fleet.progress.step)
+            self._process.restart_if_dead(self._progress.step)
 
-    def finish(self) -> None:
+    def finish(self, *, is_run_finished: bool) -> None:
         """Wait for the last upload. Call this after leaving the fleet, so that no other cluster waits too.
 
         Before a restart or after an error, the wait is limited to the cluster's grace period, because the next attempt
-        can finish the upload.
+        can finish the upload. `is_run_finished` says that the run's last step is trained and saved.
 
         Raises:
             FleetError: the last checkpoint is not in the bucket, and no restart follows.
         """
         self.check()
-        fleet, process, self._process = self._fleet, self._process, None
+        process = self._process
+        self._process = None
         if process is None:
             return
-        fleet.world.watchdog.exit_if_evicted(None)
-        cause, directory = sys.exception(), fleet.directory
+        self._watchdog.exit_if_evicted(None)
+        cause = sys.exception()
+        directory = self._directory
         has_failed = bool(cause.code) if isinstance(cause, SystemExit) else cause is not None
         is_interim = has_failed or is_restart_requested(directory) or read_change_stop(directory) is not None
         with contextlib.ExitStack() as stack:
             with contextlib.suppress(ConfigError):
                 stack.callback(RunLock(directory).release)
-            grace_s = fleet.topology.clusters[fleet.rank.cluster_index].grace_period_s
-            final_step = fleet.progress.step if fleet._loop.is_finished and not is_interim else None
+            grace_s = self._topology.clusters[self._rank.cluster_index].grace_period_s
+            final_step = self._progress.step if is_run_finished and not is_interim else None
             reason = process.finish(grace_s if is_interim else None, final_step)
         if reason:
             message = (
-                f"the last upload to {fleet.config.remote_storage_path} is incomplete ({reason}). The checkpoint is "
+                f"the last upload to {self._config.remote_storage_path} is incomplete ({reason}). The checkpoint is "
                 f"in {directory}; repeat the command to upload it"
             )
             if not is_interim:

@@ -5,15 +5,14 @@ from __future__ import annotations
 import logging
 import sys
 import time
-from typing import TYPE_CHECKING
 
 from moe_fragment.checkpoint.background import BackgroundWriter
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.run_directory import checkpoint_path
-
-if TYPE_CHECKING:
-    from moe_fragment.runtime.manager import FleetManager
+from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.hooks import HookDispatcher
+from moe_fragment.runtime.remote_storage import Uploads
 
 log = logging.getLogger(__name__)
 
@@ -24,8 +23,21 @@ class SaveTracker:
     In the event log, `took_s` is the time for which a save paused training, and `write_s` the time to write it.
     """
 
-    def __init__(self, fleet: FleetManager, writer: BackgroundWriter, backup: ExpertBackup | None) -> None:
-        self._fleet, self._writer, self._backup = fleet, writer, backup
+    def __init__(
+        self,
+        context: RunContext,
+        hooks: HookDispatcher,
+        writer: BackgroundWriter,
+        backup: ExpertBackup | None,
+        uploads: Uploads,
+    ) -> None:
+        self._config = context.config
+        self._directory = context.directory
+        self._fabric = context.fabric
+        self._hooks = hooks
+        self._writer = writer
+        self._backup = backup
+        self._uploads = uploads
         self._paused_s = 0.0
 
     def track(self, step: int, paused_s: float) -> None:
@@ -48,7 +60,7 @@ class SaveTracker:
         """Wait for the background save, and keep the other clusters from timing out meanwhile. Not collective."""
         if self._writer.pending is not None:
             started_s = time.monotonic()
-            with self._fleet.fabric.busy(self._fleet.config.fabric.join_timeout_s):
+            with self._fabric.busy(self._config.fabric.join_timeout_s):
                 self._writer.wait()
             self._paused_s += time.monotonic() - started_s
 
@@ -61,7 +73,8 @@ class SaveTracker:
             FleetError: the save has failed. If another exception is being handled, the failure is only logged.
         """
         self.wait()
-        save, self._writer.pending = self._writer.pending, None
+        save = self._writer.pending
+        self._writer.pending = None
         if save is not None and save.error:
             if sys.exception() is None:
                 raise FleetError(save.error)
@@ -72,16 +85,16 @@ class SaveTracker:
     def back_up(self, step: int) -> None:
         """Start copying the unreplicated experts in the checkpoint of `step` to another cluster, if backups are on."""
         if self._backup is not None:
-            self._backup.saved(checkpoint_path(self._fleet.directory, step))
+            self._backup.saved(checkpoint_path(self._directory, step))
 
     def _log(self, step: int, write_s: float) -> None:
-        self._fleet.log_event(
+        self._hooks.log_event(
             "checkpoint", f"saved step {step}", step, took_s=self._paused_s, write_s=write_s
         )
 
     def _announce(self, step: int, write_s: float) -> None:
         self.back_up(step)
         self._log(step, write_s)
-        self._fleet._uploads.check()
-        for callback in self._fleet.callbacks:
-            callback.post_checkpoint(checkpoint_path(self._fleet.directory, step))
+        self._uploads.check()
+        for callback in self._hooks.callbacks:
+            callback.post_checkpoint(checkpoint_path(self._directory, step))

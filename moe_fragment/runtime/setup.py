@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import importlib.metadata
 import math
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
+from typing import Any
 
 from torch.utils.data import DataLoader
 
 from moe_fragment.backends import wrap
 from moe_fragment.backends.base import Backend
 from moe_fragment.backends.expert_kernel import select_kernel
-from moe_fragment.callbacks.base import Callback
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
 from moe_fragment.fabric import Fabric, FleetError
@@ -25,15 +24,14 @@ from moe_fragment.replicas.policy import ReplicaPolicy, Report
 from moe_fragment.replicas.refresh import ReplicaRefresh
 from moe_fragment.replicas.sources import ReplicaSources
 from moe_fragment.replicas.store import ReplicaStore
+from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.spelling import standard_path, standard_value
 from moe_fragment.sync.health import slow_sync_warning
-
-if TYPE_CHECKING:
-    from moe_fragment.runtime.manager import FleetManager
 
 
 def shared_settings(config: FleetConfig) -> dict[str, Any]:
@@ -48,9 +46,7 @@ def shared_settings(config: FleetConfig) -> dict[str, Any]:
     return settings
 
 
-def check_arguments(
-    data: object, scheduler: object, callbacks: Sequence[object], state: Mapping[str, object]
-) -> None:
+def check_arguments(data: object, scheduler: object, state: Mapping[str, object]) -> None:
     """Raise `ConfigError` for arguments of `FleetManager.prepare` that would otherwise fail during training."""
     for name, value in state.items():
         if value is scheduler:
@@ -63,7 +59,6 @@ def check_arguments(
     for value, is_valid, rule in (
         (data, data is None or is_source, "data must be a DataLoader or a BatchSource"),
         (scheduler, scheduler is None or is_schedule, "lr_scheduler must be a scheduler or a function"),
-        *((item, isinstance(item, Callback), "callbacks must be Callback instances") for item in callbacks),
     ):
         if not is_valid:
             raise ConfigError(f"FleetManager.prepare: {rule}, got {type(value).__name__}")
@@ -95,7 +90,8 @@ def agree_on_schedule(
         raise ConfigError(
             f"FleetManager.prepare: max_grad_norm must be finite and at least 0, got {max_grad_norm}"
         )
-    ours, cluster = {**counts, "max_grad_norm": max_grad_norm}, fabric.names[fabric.cluster]
+    ours = {**counts, "max_grad_norm": max_grad_norm}
+    cluster = fabric.names[fabric.cluster]
     # Without a script, these values are part of the configuration, which was compared on connecting.
     for peer, theirs in fabric.gather("schedule", [cluster, ours], kept=True) if config.script else ():
         for name, value in ours.items():
@@ -125,21 +121,22 @@ def describe_model(model: Any) -> ModelInfo:
 
 
 def build_executor(
-    fleet: FleetManager, backend: Backend, info: ModelInfo, sequence_length: int
+    context: RunContext, hooks: HookDispatcher, backend: Backend, info: ModelInfo, sequence_length: int
 ) -> StepExecutor:
     """Build the step executor with its sync strategy, and log warnings about inefficient settings."""
-    config, train = fleet.config, fleet.config.train
+    config = context.config
+    train = context.config.train
     sync = config.sync.fitted(train.steps, train.momentum)
     if config.sync.outer.fit:
         values = f"learning rate {sync.outer.learning_rate:g} and momentum {sync.outer.momentum:g}"
-        fleet.log_event("outer", f"the outer optimizer is fitted to this run: {values}")
+        hooks.log_event("outer", f"the outer optimizer is fitted to this run: {values}")
     if warning := split_group_warning(backend.module, backend.fragmented.placement):
-        fleet.log_event("groups", warning)
+        hooks.log_event("groups", warning)
     modules = [layer.module for layer in backend.fragmented.layers]
-    select_kernel(config.experts, modules, backend.device, lambda message: fleet.log_event("kernel", message))
+    select_kernel(config.experts, modules, backend.device, lambda message: hooks.log_event("kernel", message))
     executor = StepExecutor(
         backend,
-        fleet.fabric,
+        context.fabric,
         expected_tokens=train.batch * sequence_length,
         clip_norm=train.clip_norm,
         sync=sync,
@@ -150,14 +147,16 @@ def build_executor(
     )
     if config.experts.home_bias:
         backend.fragmented.set_locality_bias(config.experts.home_bias)
-    if config.fabric.emulate or not fleet.topology.is_local:
+    if config.fabric.emulate or not context.topology.is_local:
         replicas = [(group.among, sum(group.sizes.values())) for group in executor.sync.layout.groups]
-        if warning := slow_sync_warning(config.sync, fleet.topology, replicas):
-            fleet.log_event("slow_sync", warning)
+        if warning := slow_sync_warning(config.sync, context.topology, replicas):
+            hooks.log_event("slow_sync", warning)
     return executor
 
 
-def build_replica_policy(fleet: FleetManager, checkpointer: Checkpointer, report: Report) -> ReplicaPolicy:
+def build_replica_policy(
+    context: RunContext, hooks: HookDispatcher, checkpointer: Checkpointer, report: Report
+) -> ReplicaPolicy:
     """Build the policy for using frozen copies of other clusters' experts.
 
     Depending on the settings, the copies are used always, only while a cluster is lost, or never. Collective over the
@@ -165,15 +164,18 @@ def build_replica_policy(fleet: FleetManager, checkpointer: Checkpointer, report
 
     Warns if a pretrained model is restricted to each cluster's own experts, because that harms its quality.
     """
-    config, experts = fleet.config, fleet.config.experts
+    config = context.config
+    experts = context.config.experts
     state = checkpointer.state
     if config.chain is not None or state.placement.is_fully_replicated:
         return ReplicaPolicy()
-    store = ReplicaStore(state.shards.engine, fleet.fabric, experts.replica_quantization, fleet.rank.stages)
-    storage = Storage(fleet.directory, config.remote_storage_path)
-    sources = ReplicaSources(store, storage, checkpointer, config.batches(fleet.topology))
+    store = ReplicaStore(
+        state.shards.engine, context.fabric, experts.replica_quantization, context.rank.stages
+    )
+    storage = Storage(context.directory, config.remote_storage_path)
+    sources = ReplicaSources(store, storage, checkpointer, config.batches(context.topology))
     if experts.local_routing_setting and sources.is_pretrained:
-        fleet.log_event(
+        hooks.log_event(
             MASKED,
             f"warning: {experts.local_routing_setting} masks the pretrained experts of other clusters; "
             f"{MASKING_COST}. Use experts.exchange: replicas instead",
@@ -185,11 +187,12 @@ def build_replica_policy(fleet: FleetManager, checkpointer: Checkpointer, report
 
 
 def build_state(
-    fleet: FleetManager, executor: StepExecutor, info: ModelInfo, tokenizer: Any, data_fingerprint: str
+    context: RunContext, executor: StepExecutor, info: ModelInfo, tokenizer: Any, data_fingerprint: str
 ) -> TrainState:
     """Collect everything that a checkpoint saves; collective over the cluster."""
-    backend, trained = executor.engine, executor.shards.canonical_sizes
-    by_rank = fleet.fabric.cluster_gather(backend.parameter_shapes())
+    backend = executor.engine
+    trained = executor.shards.canonical_sizes
+    by_rank = context.fabric.cluster_gather(backend.parameter_shapes())
     return TrainState(
         model=backend.module,
         shards=executor.shards,
@@ -200,6 +203,7 @@ def build_state(
         tokenizer=tokenizer,
         data_fingerprint=data_fingerprint,
         lockstep=executor.lockstep,
-        masks_lost_experts=fleet.config.experts.masks_lost_experts,
-        saves_buffers=fleet.rank.replica == 0 and fleet.rank.rank % fleet.rank.tensor_parallel_size == 0,
+        masks_lost_experts=context.config.experts.masks_lost_experts,
+        saves_buffers=context.rank.replica == 0
+        and context.rank.rank % context.rank.tensor_parallel_size == 0,
     )

@@ -6,13 +6,13 @@ All clusters stop at the same step. After the restart, the unread data is divide
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
+from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fault_tolerance.handover import hand_over
 from moe_fragment.run_directory import read_failed_over, write_change_stop, write_failed_over
-
-if TYPE_CHECKING:
-    from moe_fragment.runtime.loop import TrainLoop
+from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.saver import Saver
 
 
 @runtime_checkable
@@ -37,10 +37,15 @@ class TopologyChanges:
     restart. Loading the checkpoint onto the new set of clusters is left to `Resume`.
     """
 
-    def __init__(self, loop: TrainLoop, data: object) -> None:
-        self._loop, self._fleet, self._fabric = loop, loop.fleet, loop.fleet.fabric
+    def __init__(self, context: RunContext, progress: Progress, saver: Saver, data: object) -> None:
+        self._config = context.config
+        self._rank = context.rank
+        self._directory = context.directory
+        self._fabric = context.fabric
+        self._progress = progress
+        self._saver = saver
         self._data = data if isinstance(data, DividedSource) else None
-        loop.checkpointer.data_split = self._data.split if self._data is not None else {}
+        saver.checkpointer.data_split = self._data.split if self._data is not None else {}
 
     def start(self) -> None:
         """Account for clusters that were added or removed earlier in the run.
@@ -48,11 +53,12 @@ class TopologyChanges:
         The data source skips the samples that were read before the change. Outdated entries are cleared from the status
         files in the run directory. Call this after restoring the training progress. Not collective.
         """
-        changes, directory = self._loop.progress.topology_changes, self._fleet.directory
+        changes = self._progress.topology_changes
+        directory = self._directory
         if changes and self._data is not None:
-            with self._fleet.local_work(loading=True):  # sorts each dataset
+            with self._fabric.busy(self._config.fabric.load_timeout_s, loading=True):  # sorts each dataset
                 self._data.continue_after(changes)
-        if self._fleet.rank.is_first:
+        if self._rank.is_first:
             write_change_stop(directory, None)
             if changes and (failed_over := read_failed_over(directory)):
                 write_failed_over(directory, [name for name in failed_over if name in self._fabric.names])
@@ -65,19 +71,21 @@ class TopologyChanges:
 
         Returns the reason for stopping, or an empty string if training should continue.
         """
-        loop, fabric, config, progress = self._loop, self._fabric, self._fleet.config, self._loop.progress
+        fabric = self._fabric
+        config = self._config
+        progress = self._progress
         if not (config.placement.hand_over or fabric.change_requested):
             return ""
         if can_train and (
             progress.merged_by != progress.consumed_by or fabric.contributing != fabric.present
         ):
             return ""
-        loop.save_once(scheduled=False)
+        self._saver.save_once(scheduled=False)
         requests = fabric.gather("retiring clusters", [*config.placement.hand_over, *fabric.retiring])
         retiring = [name for name in fabric.names if any(name in request for request in requests)]
-        done = hand_over(fabric, self._fleet.directory, progress.step, retiring, config.fabric.load_timeout_s)
-        if self._fleet.rank.is_first:
-            write_change_stop(self._fleet.directory, done)
+        done = hand_over(fabric, self._directory, progress.step, retiring, config.fabric.load_timeout_s)
+        if self._rank.is_first:
+            write_change_stop(self._directory, done)
         outcomes = [
             f"cluster {name} {'has handed' if name in done else 'could not hand'} over its experts"
             for name in retiring

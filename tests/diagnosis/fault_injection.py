@@ -339,7 +339,7 @@ def train_with(
             return
         while run.fleet.progress.step < until:
             run.step()
-        run.fleet._loop.save()
+        run.fleet._loop.saver.save()
 
 
 def sizes_of(seed: int) -> tuple[int, ...]:

@@ -9,6 +9,7 @@ from moe_fragment import Callback, ConfigError, FleetConfig
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.run_directory import checkpoint_path
 from moe_fragment.runtime import loop
+from moe_fragment.runtime.manager import _check_callbacks
 from moe_fragment.runtime.setup import check_arguments, shared_settings
 from tests.fleet.harness import topology_of
 from tests.fleet.train.test_manager import SIZES, loss_and_tokens, prepared
@@ -33,10 +34,9 @@ def test_joining_compares_settings_in_the_standard_spelling():
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (([1], None, [], {}), "data must be a DataLoader or a BatchSource, got list"),
-        ((None, 0.1, [], {}), "lr_scheduler must be a scheduler or a function, got float"),
-        ((None, None, [Callback], {}), "callbacks must be Callback instances, got type"),
-        ((None, float, [], {"schedule": float}), "remove 'schedule' from the `state` argument"),
+        (([1], None, {}), "data must be a DataLoader or a BatchSource, got list"),
+        ((None, 0.1, {}), "lr_scheduler must be a scheduler or a function, got float"),
+        ((None, float, {"schedule": float}), "remove 'schedule' from the `state` argument"),
     ],
 )
 def test_invalid_arguments(arguments, message):
@@ -44,8 +44,14 @@ def test_invalid_arguments(arguments, message):
         check_arguments(*arguments)
 
 
+def test_callback_class_is_refused_in_place_of_an_instance():
+    with pytest.raises(ConfigError, match="callbacks must be Callback instances, got type"):
+        _check_callbacks([Callback])
+
+
 def save_from_callback(rank, home):
     with mock.patch.object(loop.log, "warning") as warning, prepared(rank, home, {}) as (fleet, model):
+        assert fleet.callbacks[-1].fleet is fleet
         fleet.callbacks[-1].post_step = lambda step: step.index < 2 and fleet.save_checkpoint()
         for step in fleet.steps():
             with pytest.raises(RuntimeError, match="called during a step"):

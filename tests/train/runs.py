@@ -235,7 +235,7 @@ def train_to(rank: Rank, recipe: dict[str, Any], last: int) -> int:
         began: int = run.fleet.progress.step
         while run.fleet.progress.step < last:
             run.step()
-            run.fleet._loop.save()
+            run.fleet._loop.saver.save()
     return began
 
 
@@ -388,7 +388,7 @@ def sequences_read(rank: Rank, recipe: dict[str, Any], last: int) -> list[int]:
         with mock.patch.object(run.data, "sequences", watch):
             while run.fleet.progress.step < last:
                 run.step()
-        run.fleet._loop.save()
+        run.fleet._loop.saver.save()
     return numbers
 
 

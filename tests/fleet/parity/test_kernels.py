@@ -8,11 +8,11 @@ from unittest import mock
 import pytest
 import torch
 
-from moe_fragment.callbacks.metrics import measure
-from moe_fragment.callbacks.utilization import UtilizationMeter
 from moe_fragment.models.loss import chunked
 from moe_fragment.models.shape import shape_of
 from moe_fragment.planning.cost_model.parameters import training_flops_per_token
+from moe_fragment.runtime.monitoring.metrics import measure
+from moe_fragment.runtime.monitoring.utilization import UtilizationMeter
 from moe_fragment.sync.sharded_state import is_expert
 from tests.fleet.parity.test_parity import LOSS_TOLERANCE, check_agreement, merged
 from tests.fleet.single_process import by_expert, gradients_at, reference

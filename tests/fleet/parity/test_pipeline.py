@@ -196,7 +196,7 @@ def test_profiled_partition_and_evaluation(fleets: Fleets, tmp_path: Path) -> No
 def timed_step(rank: Rank, scenario: Scenario, forward_s: float) -> tuple[float, float, float]:
     """Run a step in which every stage sleeps. Return this rank's busy time and finish time, and the logged bubble."""
     from benchmarks.backends.pipeline_bubble import slow_down
-    from moe_fragment.callbacks.metrics import measure
+    from moe_fragment.runtime.monitoring.metrics import measure
 
     stepper = start(rank, scenario)
     slow_down(stepper.engine.deepspeed.module, forward_s)

@@ -109,7 +109,7 @@ def replicas_after(rank, recipe, updates):
             loop.replicas.after_step(step)
         if updates:
             loop.replicas.after_step(updates + 2)  # installs the last update
-            loop.save()
+            loop.saver.save()
         rank.fabric.gather("done", None)
         return {name: loop.replicas._store.read(name) for name in loop.replicas._store.names()}
 

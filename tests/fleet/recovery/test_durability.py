@@ -96,11 +96,14 @@ def train_with_skewed_clocks(rank: Rank, recipe: dict[str, Any]) -> None:
 
     with run_on(rank, recipe) as run:
         step_s = (20.0, 8.0)[rank.place.cluster]
-        run.fleet._loop._schedule = CheckpointSchedule(
+        run.fleet._loop.saver.schedule = CheckpointSchedule(
             run.recipe.train, rank.fabric, lambda: run.fleet.progress.step * step_s
         )
-        record = run.fleet._loop._schedule.record_save
-        run.fleet._loop._schedule.record_save = lambda _: (record(0.0), run.fleet._loop.checkpointer.wait())
+        record = run.fleet._loop.saver.schedule.record_save
+        run.fleet._loop.saver.schedule.record_save = lambda _: (
+            record(0.0),
+            run.fleet._loop.checkpointer.wait(),
+        )
         run.train()
 
 

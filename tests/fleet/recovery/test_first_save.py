@@ -40,7 +40,7 @@ def save_only(rank: Rank, recipe: dict[str, Any], steps: dict[str, list[int]]) -
         while run.fleet.progress.step < 3:
             run.step()
             if run.fleet.progress.step in steps[run.fleet.rank.cluster]:
-                run.fleet._loop.save(background=True)
+                run.fleet._loop.saver.save(background=True)
 
 
 def saved(run: Path) -> list[list[int]]:

@@ -75,7 +75,7 @@ def test_shuffled_text_is_detected_early_in_training(
 
 def train_without_integrity_checks(rank: Rank, recipe: dict[str, Any]) -> None:
     """Train without the integrity checks on weights and data, and without recomputation checks."""
-    from moe_fragment.callbacks import integrity as witness
+    from moe_fragment.runtime.monitoring import integrity as witness
 
     with (
         mock.patch.object(witness, "checksums", lambda tensors: [0] * len(tensors)),

@@ -71,7 +71,7 @@ def train_at_site(rank: Rank, recipe: dict[str, Any], until: int | None = None) 
         else:
             for _ in range(until):
                 run.step()
-            run.fleet._loop.save()
+            run.fleet._loop.saver.save()
     return began
 
 

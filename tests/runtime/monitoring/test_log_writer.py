@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from moe_fragment.callbacks.log_writer import LogWriter
-from moe_fragment.callbacks.metrics import Measurements
 from moe_fragment.fabric import OK
 from moe_fragment.launch.preemption import NOW, STAY, PreemptionNotice
 from moe_fragment.observe import RunLog
+from moe_fragment.runtime.monitoring.log_writer import LogWriter
+from moe_fragment.runtime.monitoring.metrics import Measurements
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.resume_checks import learning_rate_warning

@@ -3,11 +3,11 @@
 import pytest
 
 from benchmarks.experts.families import families, small
-from moe_fragment.callbacks.utilization import flops_per_token, peak_flops
 from moe_fragment.fabric.threads import in_threads
 from moe_fragment.models.fragment import fragment
 from moe_fragment.models.moe_layers import placeable_layers
 from moe_fragment.placement import place_experts
+from moe_fragment.runtime.monitoring.utilization import flops_per_token, peak_flops
 from moe_fragment.topology import Topology
 from moe_fragment.train.model_builder import build_meta_model
 

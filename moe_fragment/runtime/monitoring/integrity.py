@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -21,9 +21,7 @@ import torch
 from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.fabric import Fabric
-
-if TYPE_CHECKING:
-    from moe_fragment.runtime.optimizer_step import StepExecutor
+from moe_fragment.runtime.optimizer_step import StepExecutor
 
 _BUCKETS = 65521
 """Number of hash buckets for token bigrams; a prime."""
@@ -94,7 +92,9 @@ class IntegrityMonitor:
     """Checks one rank for corrupted weights, unusual data and an unexpected learning rate."""
 
     def __init__(self, executor: StepExecutor, fabric: Fabric) -> None:
-        self._shards, self._engine, self._fabric = executor.shards, executor.engine, fabric
+        self._shards = executor.shards
+        self._engine = executor.engine
+        self._fabric = fabric
         self._parameters = dict(executor.engine.module.named_parameters())
         self._kept_equal = executor.sync.reduces_gradients
         self._bigrams = BigramModel()
@@ -104,7 +104,8 @@ class IntegrityMonitor:
         self._changes: list[dict[str, Any]] = []
         self._rate = math.nan
         self._recomputed = math.nan
-        self._shards.before_step, self._shards.after_publish = self._before_update, self._clear_checksums
+        self._shards.before_step = self._before_update
+        self._shards.after_publish = self._clear_checksums
 
     def read(self, batches: Callable[[], list[Any]]) -> list[Any]:
         """Load training data by calling `batches()`, and return the result.
@@ -129,7 +130,9 @@ class IntegrityMonitor:
         """
         self._verify_checksums()  # a skipped step has not verified them yet
         local = [self._read_s, *self._bigrams.surprise(self._batches), self._rate, len(self._changes)]
-        self._read_s, self._batches, self._rate = 0.0, (), math.nan
+        self._read_s = 0.0
+        self._batches = ()
+        self._rate = math.nan
         if self._fabric.cluster in self._fabric.contributing:  # a catch-up overwrites the weights
             self._checksums = checksums([*self._shards.weight_tensors().values()])
         observations = torch.zeros(self._fabric.local_ranks, len(local), dtype=torch.float64)
@@ -161,7 +164,8 @@ class IntegrityMonitor:
         """
         if not observations[:, -1].any():
             return []
-        local, self._changes = self._changes, []
+        local = self._changes
+        self._changes = []
         return [change for rank in self._fabric.cluster_gather(local) for change in rank]
 
     def recompute(self, batch: Batch) -> None:
@@ -196,7 +200,8 @@ class IntegrityMonitor:
         self._checksums = None
 
     def _verify_checksums(self) -> None:
-        expected, self._checksums = self._checksums, None
+        expected = self._checksums
+        self._checksums = None
         if expected is None:
             return
         weights = self._shards.weight_tensors()

@@ -5,82 +5,97 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
-from moe_fragment.callbacks.base import Callback
-from moe_fragment.callbacks.integrity import IntegrityMonitor
-from moe_fragment.callbacks.log_writer import LogWriter
-from moe_fragment.callbacks.metrics import measure
-from moe_fragment.callbacks.trackers import TrackerContext, Trackers
-from moe_fragment.callbacks.utilization import UtilizationMeter
+from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.launch.startup_phases import STEP_COMPLETED, reached_phases
 from moe_fragment.observe.layout import COORDINATOR_OUTAGE, WEIGHTS_CHANGED
+from moe_fragment.replicas.policy import ReplicaPolicy
+from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.hooks import HookDispatcher, Hooks
+from moe_fragment.runtime.monitoring.integrity import IntegrityMonitor
+from moe_fragment.runtime.monitoring.log_writer import LogWriter
+from moe_fragment.runtime.monitoring.metrics import measure
+from moe_fragment.runtime.monitoring.utilization import UtilizationMeter
+from moe_fragment.runtime.optimizer_step import StepExecutor
+from moe_fragment.runtime.step import Step
 from moe_fragment.sync import SyncReport
+from moe_fragment.trackers import TrackerContext, Trackers
 from moe_fragment.units import format_duration
 
-if TYPE_CHECKING:
-    from moe_fragment.replicas.policy import ReplicaPolicy
-    from moe_fragment.runtime.manager import FleetManager
-    from moe_fragment.runtime.optimizer_step import StepExecutor
-    from moe_fragment.runtime.step import Step
 
-
-class RunLogger(Callback):
+class RunLogger(Hooks):
     """Aggregates the counters of a cluster's ranks after each step and logs them on the cluster's first rank."""
 
-    def __init__(self, fleet: FleetManager, executor: StepExecutor, replicas: ReplicaPolicy) -> None:
-        self.fleet, self._executor, self._replicas = fleet, executor, replicas
+    def __init__(
+        self,
+        context: RunContext,
+        progress: Progress,
+        hooks: HookDispatcher,
+        executor: StepExecutor,
+        replicas: ReplicaPolicy,
+    ) -> None:
+        self._config = context.config
+        self._topology = context.topology
+        self._rank = context.rank
+        self._directory = context.directory
+        self._fabric = context.fabric
+        self._progress = progress
+        self._hooks = hooks
+        self._executor = executor
+        self._replicas = replicas
         self._step = 0
-        self.integrity = IntegrityMonitor(executor, fleet.fabric)
+        self.integrity = IntegrityMonitor(executor, self._fabric)
         self._utilization = UtilizationMeter(
             executor.engine,
-            fleet.topology.clusters[fleet.rank.cluster_index],
-            sequence_length=executor.expected_tokens // fleet.config.train.batch,
+            self._topology.clusters[self._rank.cluster_index],
+            sequence_length=executor.expected_tokens // self._config.train.batch,
         )
-        self._writer = LogWriter(fleet.directory, fleet.rank.cluster, fleet.topology.names)
+        self._writer = LogWriter(self._directory, self._rank.cluster, self._topology.names)
         self._placement = placement = executor.engine.fragmented.placement
         self._shape = {"layers": len(placement.layers), "experts": placement.num_experts}
 
     def check_start(self, resumed_step: int | None) -> None:
-        if self.fleet.rank.is_first:
+        if self._rank.is_first:
             self._writer.check([*self._config_files()], **self._shape)
 
     def post_start(self, resumed_step: int | None) -> None:
-        fleet, config = self.fleet, self.fleet.config
-        if not fleet.rank.is_first:
+        config = self._config
+        if not self._rank.is_first:
             return
         self._step = resumed_step or 0
         self._writer.close()  # still open after a rollback
-        context = TrackerContext(config, fleet.rank.cluster, fleet.directory, resumed_step)
+        context = TrackerContext(config, self._rank.cluster, self._directory, resumed_step)
         self._writer.open(
             resumed_step,
             self._config_files(),
             trackers=lambda warn: Trackers(context, warn),
             top_k=self._executor.statistics.chosen_LSK.shape[-1],
-            emulated=fleet.fabric.emulated,
+            emulated=self._fabric.emulated,
             **self._shape,
         )
-        if fleet.rank.cluster_index == 0 and not config.train.is_diagnostic:
-            self._writer.show_progress(config.train.steps, config.name, emulated=fleet.fabric.emulated)
+        if self._rank.cluster_index == 0 and not config.train.is_diagnostic:
+            self._writer.show_progress(config.train.steps, config.name, emulated=self._fabric.emulated)
 
     def post_step(self, step: Step) -> None:
-        fleet, names, number = self.fleet, self.fleet.topology.names, step.index + 1
+        names = self._topology.names
+        number = step.index + 1
         metrics = measure(
-            fleet.fabric,
+            self._fabric,
             self._executor.statistics.drain(),
             step.report,
             step.syncs,
             names,
             self._executor.sync.codec_loss(),
-            stages=fleet.rank.stages,
-            micro_batches=fleet.config.train.accumulation,
-            exchange_every=fleet.config.experts.exchange_every,
+            stages=self._rank.stages,
+            micro_batches=self._config.train.accumulation,
+            exchange_every=self._config.experts.exchange_every,
             observations=self.integrity.observe(),
             utilization=self._utilization,
         )
-        if fleet.config.chain is not None and "input_tokens" in metrics.scalars:
+        if self._config.chain is not None and "input_tokens" in metrics.scalars:
             # All clusters of a pipeline process the same tokens. Each logs its share, as for tokens with a loss.
             share = step.report.cluster_tokens / max(step.report.tokens, 1)
             metrics.scalars["input_tokens"] = round(share * metrics.scalars["input_tokens"])
@@ -91,25 +106,24 @@ class RunLogger(Callback):
                 f"{change['weights']} of rank {change['rank']} changed outside the optimizer in step {number}; "
                 "the rank's memory may be faulty"
             )
-            fleet.log_event(WEIGHTS_CHANGED, message, number, **change)
-        absent = [name for index, name in enumerate(names) if index not in fleet.fabric.present]
+            self._hooks.log_event(WEIGHTS_CHANGED, message, number, **change)
+        absent = [name for index, name in enumerate(names) if index not in self._fabric.present]
         self._writer.step(number, step.report, metrics, step.learning_rate, absent)
-        step.metrics, self._step = metrics.scalars, number
+        step.metrics = metrics.scalars
+        self._step = number
         reached_phases.add(STEP_COMPLETED)
         self._log_coordinator_outages()
 
     def post_sync(self, reports: Sequence[SyncReport]) -> None:
-        self._writer.syncs(reports, self.fleet.progress.step)
+        self._writer.syncs(reports, self._progress.step)
 
     def post_evaluation(self, loss: float, tokens: int) -> None:
-        fabric = self.fleet.fabric
+        fabric = self._fabric
         # Evaluation traffic must not count towards the next step. An overlapped trunk sync still does.
         drained = fabric.meter.drain(without="trunk").values()
         sent_bytes = sum(traffic.sent + traffic.sent_framing for traffic in drained)
         sent_bytes = int(fabric.cluster_sum(torch.tensor([sent_bytes])))
-        self._writer.evaluation(
-            self.fleet.progress.step, loss, tokens, sent_bytes, **self.integrity.recomputed()
-        )
+        self._writer.evaluation(self._progress.step, loss, tokens, sent_bytes, **self.integrity.recomputed())
 
     def on_event(self, kind: str, message: str, step: int, **fields: Any) -> None:
         self._writer.event(kind, message, step, **fields)
@@ -120,13 +134,13 @@ class RunLogger(Callback):
         self._writer.close()
 
     def _log_coordinator_outages(self, *, ongoing: bool = False) -> None:
-        for seconds in self.fleet.fabric.take_coordinator_outages(ongoing=ongoing):
+        for seconds in self._fabric.take_coordinator_outages(ongoing=ongoing):
             message = f"the coordinator was unreachable for {format_duration(seconds)}"
             self._writer.event(COORDINATOR_OUTAGE, message, self._step, seconds=seconds)
 
     def _config_files(self) -> dict[str, str]:
         return {
-            "recipe.yaml": self.fleet.config.dump(),
-            "topology.yaml": self.fleet.config.dump_topology(),
+            "recipe.yaml": self._config.dump(),
+            "topology.yaml": self._config.dump_topology(),
             "placement.json": json.dumps(self._placement.to_dict()) + "\n",
         }

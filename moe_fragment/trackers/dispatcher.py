@@ -6,11 +6,11 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
-from moe_fragment.callbacks.trackers.prometheus import PrometheusTracker
-from moe_fragment.callbacks.trackers.tensorboard import TensorBoardTracker
-from moe_fragment.callbacks.trackers.tracker import Tracker, TrackerContext
-from moe_fragment.callbacks.trackers.wandb import WandbTracker
 from moe_fragment.observe.writer import WanBytes
+from moe_fragment.trackers.prometheus import PrometheusTracker
+from moe_fragment.trackers.tensorboard import TensorBoardTracker
+from moe_fragment.trackers.tracker import Tracker, TrackerContext
+from moe_fragment.trackers.wandb import WandbTracker
 
 
 class Trackers:

@@ -7,9 +7,9 @@ import math
 import pytest
 import torch
 
-from moe_fragment.callbacks.integrity import BigramModel, IntegrityMonitor, checksums, flipped_bit
 from moe_fragment.data.corpus import prose_documents
 from moe_fragment.models.loss import Batch
+from moe_fragment.runtime.monitoring.integrity import BigramModel, IntegrityMonitor, checksums, flipped_bit
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import numpy.typing as npt
 import torch
@@ -15,11 +14,9 @@ from moe_fragment.fabric import Fabric
 from moe_fragment.observe import CHANNELS
 from moe_fragment.observe.writer import WanBytes
 from moe_fragment.planning.cost_model.throughput import bubble_fraction
+from moe_fragment.runtime.monitoring.utilization import UtilizationMeter
+from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.sync import SyncReport
-
-if TYPE_CHECKING:
-    from moe_fragment.callbacks.utilization import UtilizationMeter
-    from moe_fragment.runtime.optimizer_step import StepReport
 
 
 @dataclass(frozen=True)
@@ -80,7 +77,8 @@ def measure(
         statistics.remote_rows,
     ]
     wan = torch.zeros(len(names), len(CHANNELS), 2, dtype=torch.float64)
-    framing, receiving_C = 0, [0.0] * len(names)
+    framing = 0
+    receiving_C = [0.0] * len(names)
     for (peer, channel), traffic in fabric.meter.drain().items():
         framing += traffic.sent_framing
         receiving_C[peer] += traffic.receiving_s / len(fabric.gateways)

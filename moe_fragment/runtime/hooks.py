@@ -1,26 +1,18 @@
-"""The hooks through which `FleetManager` reports progress and requests evaluations."""
+"""The hooks through which the training loop reports progress and requests evaluations."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from moe_fragment.runtime.manager import FleetManager
-    from moe_fragment.runtime.step import Step
-    from moe_fragment.sync import SyncReport
+from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.runtime.step import Step
+from moe_fragment.sync import SyncReport
 
 
-class Callback:
-    """Base class for logging, evaluation and experiment trackers. Override only the hooks that you need.
-
-    Every hook runs on every rank; check `self.fleet.rank.is_first` to act once per cluster. Only `evaluate` may
-    communicate with other clusters.
-    """
-
-    fleet: FleetManager
-    """The manager that calls the hooks, set by `FleetManager.prepare`."""
+class Hooks:
+    """The methods that the training loop calls on the run logger and on each `Callback`. They do nothing by default."""
 
     def check_start(self, resumed_step: int | None) -> None:
         """Called before training starts, to validate the run.
@@ -68,3 +60,29 @@ class Callback:
 
     def close(self) -> None:
         """Release resources when the rank leaves the fleet."""
+
+
+class HookDispatcher:
+    """Holds a rank's callbacks, and delivers events to them. Events wait until the run log is open."""
+
+    def __init__(self, progress: Progress) -> None:
+        self._progress = progress
+        self.callbacks: list[Hooks] = []
+        self._early_events: list[tuple[str, str, dict[str, Any]]] | None = []
+
+    def start(self, resumed_step: int | None) -> None:
+        """Run the `post_start` hooks, then deliver the events that were logged before."""
+        for callback in self.callbacks:
+            callback.post_start(resumed_step)
+        events = self._early_events or []
+        self._early_events = None
+        for kind, message, fields in events:
+            self.log_event(kind, message, resumed_step or 0, **fields)
+
+    def log_event(self, kind: str, message: str, step: int | None = None, **fields: Any) -> None:
+        """Add an entry to the event log, by default at the current step."""
+        if self._early_events is not None:
+            self._early_events.append((kind, message, fields))
+            return
+        for callback in self.callbacks:
+            callback.on_event(kind, message, self._progress.step if step is None else step, **fields)

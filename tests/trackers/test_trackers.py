@@ -15,9 +15,9 @@ from typing import Any
 
 import pytest
 
-from moe_fragment.callbacks.trackers import TrackerContext, Trackers
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.trackers import TrackerContext, Trackers
 from tests.train.runs import load, recipe_for
 
 WAN = {
@@ -126,7 +126,7 @@ def wandb_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[
 def test_wandb_gives_up_on_a_stalled_upload(
     tmp_path: Path, wandb_settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("moe_fragment.callbacks.trackers.wandb._FINISH_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("moe_fragment.trackers.wandb._FINISH_TIMEOUT_S", 1.0)
     wandb_settings.mode = "online"
     tracker, warnings = trackers(tmp_path, wandb="fragments")
     tracker.step(1, {"loss": 1.0}, WAN)

@@ -13,10 +13,10 @@ import secrets
 from collections.abc import Mapping
 from pathlib import Path
 
-from moe_fragment.callbacks.trackers.tensorboard import sent_bytes, tag
-from moe_fragment.callbacks.trackers.tracker import TrackerContext
 from moe_fragment.observe.writer import WanBytes
 from moe_fragment.schema import parse_yaml
+from moe_fragment.trackers.tensorboard import sent_bytes, tag
+from moe_fragment.trackers.tracker import TrackerContext
 
 _STEP = "step"
 _ID_FILE = "wandb_id"

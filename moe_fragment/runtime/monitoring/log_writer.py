@@ -5,10 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from moe_fragment.callbacks.metrics import Measurements, remote_fraction
-from moe_fragment.callbacks.trackers import Trackers
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.observe import SYNC_POISONED, RunWriter
 from moe_fragment.observe.layout import (
@@ -19,11 +17,11 @@ from moe_fragment.observe.layout import (
     DamagedSchemaError,
     Schema,
 )
+from moe_fragment.runtime.monitoring.metrics import Measurements, remote_fraction
+from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync import SyncReport
-
-if TYPE_CHECKING:
-    from moe_fragment.runtime.optimizer_step import StepReport
+from moe_fragment.trackers import Trackers
 
 
 class LogWriter:

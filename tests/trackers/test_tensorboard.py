@@ -9,15 +9,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from moe_fragment.callbacks.log_writer import LogWriter
-from moe_fragment.callbacks.metrics import Measurements
-from moe_fragment.callbacks.trackers import TrackerContext, Trackers
-from moe_fragment.callbacks.trackers.tensorboard import TensorBoardTracker, tag
 from moe_fragment.fabric import OK
 from moe_fragment.observe import SCALARS, RunLog
+from moe_fragment.runtime.monitoring.log_writer import LogWriter
+from moe_fragment.runtime.monitoring.metrics import Measurements
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe, TrainConfig
+from moe_fragment.trackers import TrackerContext, Trackers
+from moe_fragment.trackers.tensorboard import TensorBoardTracker, tag
 from tests.train.runs import load, recipe_for, shown_by_tensorboard
 
 WAN = {

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 
-from moe_fragment.callbacks.trackers.tensorboard import sent_bytes
-from moe_fragment.callbacks.trackers.tracker import TrackerContext
 from moe_fragment.observe.writer import WanBytes
+from moe_fragment.trackers.tensorboard import sent_bytes
+from moe_fragment.trackers.tracker import TrackerContext
 
 
 class PrometheusTracker:

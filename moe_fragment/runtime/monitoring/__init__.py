@@ -1,0 +1,1 @@
+"""Measures each training step, and writes the run log."""

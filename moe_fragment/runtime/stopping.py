@@ -1,0 +1,120 @@
+"""Ends training early, with a checkpoint: on an interrupt, a preemption, a failover or a topology change."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import NoReturn
+
+from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.fault_tolerance.failover import Failover
+from moe_fragment.fault_tolerance.watchdog import Watchdog
+from moe_fragment.launch.preemption import AFTER_OUTER_STEP, NOW, STAY, PreemptionNotice
+from moe_fragment.run_directory import pop_restart_request, request_restart, write_failed_over
+from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.hooks import HookDispatcher
+from moe_fragment.runtime.optimizer_step import StepExecutor
+from moe_fragment.runtime.saver import Saver
+from moe_fragment.runtime.topology_change import TopologyChanges
+
+
+class TrainingStopped(SystemExit):
+    """Training ended before its last step because of an interrupt, a preemption or a planned restart.
+
+    The state has been saved. If the exception is not caught, the script exits with code 0.
+    """
+
+
+class StopControl:
+    """Decides between steps whether training must stop. Methods are collective over the fleet unless noted."""
+
+    def __init__(
+        self,
+        context: RunContext,
+        progress: Progress,
+        hooks: HookDispatcher,
+        executor: StepExecutor,
+        saver: Saver,
+        changes: TopologyChanges,
+        watchdog: Watchdog,
+    ) -> None:
+        self._config = context.config
+        self._rank = context.rank
+        self._directory = context.directory
+        self._fabric = context.fabric
+        self._progress = progress
+        self._hooks = hooks
+        self._executor = executor
+        self._saver = saver
+        self._changes = changes
+        self._watchdog = watchdog
+
+    def start(self, cleanup: ExitStack) -> None:
+        """Watch for preemption notices and lost clusters until `cleanup` closes. Not collective."""
+        self._preemption = PreemptionNotice(self._directory)
+        if self._rank.is_first:
+            self._preemption.begin()
+            cleanup.callback(self._preemption.end)
+            pop_restart_request(self._directory)  # clears the restart request of the previous attempt
+            self._fabric.is_preempted = lambda: self._preemption.read() != STAY
+        self._failover = Failover(self._config, self._saver.checkpointer)
+
+    def is_requested(self) -> bool:
+        """Return whether the launcher has asked the fleet to stop."""
+        return self._fabric.should_stop(alone=not self._executor.lockstep)
+
+    def stop_if_requested(self) -> None:
+        """Save a checkpoint and raise `TrainingStopped` if training must stop.
+
+        The causes are an interrupt, a preemption, or a restart in which the survivors take over a lost cluster's work.
+        """
+        step = self._progress.step
+        if self.is_requested():
+            if self._config.sync.is_gradient:
+                self._executor.catch_up.finish(step, self._config.fabric.max_retries)
+            self._saver.save_once(scheduled=self._executor.lockstep)
+            self._stop("stopped", f"stopped after step {step}, as requested")
+        if self._should_leave():
+            self._watchdog.exit_if_evicted(None)  # saving may take long
+            self._saver.has_left = True
+            self._fabric.leave()  # first, so that the peers train on while this cluster saves
+            self._saver.save_once(scheduled=False)
+            self._stop("left", f"left after step {step}, as requested")
+        if lost := self._failover.agreed(step):
+            if self._rank.is_first:
+                write_failed_over(self._directory, [*self._config.placement.adopted, *lost])
+            part = "experts" if self._config.chain is None else "layers"
+            self.restart(f"the remaining clusters take over the {part} of cluster {' and '.join(lost)}")
+
+    def stop_for_change(self, *, can_train: bool) -> None:
+        """Save a checkpoint and raise `TrainingStopped` if the user asked to add or remove clusters.
+
+        `can_train` says whether the fleet can run more steps. If so, the stop is postponed until all clusters have
+        synced their updates, so that no work is lost.
+        """
+        if message := self._changes.prepare_if_due(can_train=can_train):
+            self._stop("stopped", message)
+
+    def _should_leave(self) -> bool:
+        """Return whether this preempted cluster should leave now; collective over the cluster only.
+
+        Leaving discards the inner steps since the last outer step, so the cluster first waits for the next outer step
+        if the preemption deadline allows.
+        """
+        if not self._fabric.should_leave(alone=not self._executor.lockstep):
+            return False
+        urgency = self._fabric.cluster_min(
+            self._preemption.read() if self._rank.is_first else AFTER_OUTER_STEP
+        )
+        return urgency == NOW or self._progress.merged_by == self._progress.consumed_by
+
+    def restart(self, reason: str) -> NoReturn:
+        """Save a checkpoint, ask the launcher to start all clusters again, and raise `TrainingStopped`."""
+        self._saver.save_once(scheduled=self._executor.lockstep)
+        if self._rank.is_first:
+            request_restart(self._directory, reason)
+        self._stop("stopped", f"stopped after step {self._progress.step} to restart: {reason}")
+
+    def _stop(self, kind: str, message: str) -> NoReturn:
+        self._hooks.log_event(kind, message)
+        self._watchdog.peers = []
+        raise TrainingStopped(0)
