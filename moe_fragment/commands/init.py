@@ -93,9 +93,9 @@ def init(
 ) -> None:
     """Write a recipe for your model, data and machines.
 
-    The recipe fine-tunes a pretrained MoE with LoRA. The planner chooses its settings from a sample of the data, and
-    predicts memory, time and cost. No weights are downloaded, and no file is overwritten. Without any option, the
-    recipe trains a small model from scratch.
+    The recipe fine-tunes a pretrained MoE with LoRA, using DPO for preference pairs. The planner chooses its settings
+    from a sample of the data, and predicts memory, time and cost. No weights are downloaded, and no file is
+    overwritten. Without any option, the recipe trains a small model from scratch.
 
     \b
       moe-fragment init tune --model Qwen/Qwen3-30B-A3B --data chats.jsonl

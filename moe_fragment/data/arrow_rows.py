@@ -16,7 +16,16 @@ from moe_fragment.data.report import MERGED_OBJECTS
 from moe_fragment.data.rows import column_name
 
 _TOOL_OBJECTS = ("arguments", "parameters", "properties")
-_CHAT_COLUMNS = ("messages", "conversations", "conversation", "prompt", "completion", "tools")
+_CHAT_COLUMNS = (
+    "messages",
+    "conversations",
+    "conversation",
+    "prompt",
+    "completion",
+    "chosen",
+    "rejected",
+    "tools",
+)
 
 
 def table_rows(table: pa.Table | pa.RecordBatch) -> list[dict[str, Any]]:

@@ -88,6 +88,12 @@ class Batch:
             start += length if self.is_flat else width
         return spans
 
+    def sequence_sums(self, values_BS: torch.Tensor) -> torch.Tensor:
+        """Sum a per-token tensor over each sequence, whether the sequences are padded or concatenated."""
+        if self.lengths is None or not self.is_flat:
+            return values_BS.sum(1)
+        return torch.stack([part.sum() for part in values_BS.flatten().split(self.lengths)])
+
     def to(self, device: torch.device) -> Batch:
         """Return the same batch on `device`."""
         return replace(
@@ -148,11 +154,12 @@ class Batch:
         run the model.
 
         Args:
-            sequences: int64 [number of sequences, sequence_length + 1].
+            sequences: int64 [number of sequences, sequence_length + 1], or [pairs, 2, sequence_length + 1].
             filler: the token id for padding and for the placeholder.
             layout: `padded` gives each sequence its own row, `flat` concatenates all in one row, and `auto` picks the
                 cheaper of the two. Ignored for unpacked plain text.
         """
+        sequences = sequences.flatten(0, -2)
         if len(sequences) and int(sequences.max()) <= TOKEN_BITS:
             return Batch(sequences[:, :-1].contiguous(), sequences[:, 1:].contiguous())
         inputs, targets = sequences[:, :-1], sequences[:, 1:]

@@ -14,7 +14,7 @@ from transformers import PreTrainedTokenizerBase
 from moe_fragment.data.batch import EXAMPLE_START, PADDING
 from moe_fragment.data.corpus import BUILTIN, TEXT
 from moe_fragment.data.example_index import ExampleIndex, stored_index
-from moe_fragment.data.examples import Examples, stored_examples
+from moe_fragment.data.examples import Examples, split_examples, stored_examples
 from moe_fragment.data.pretokenized import MegatronFiles, PreparedShards, find_pretokenized, selection
 from moe_fragment.data.report import ContentReport
 from moe_fragment.data.shard_writer import ShardWriter
@@ -116,12 +116,15 @@ class ExampleDomain:
     def sequence(self, index: int) -> Sequences:
         """Return the training sequence at `index`, of shape [sequence_length + 1]."""
         members = self._order[self._bounds[index] : self._bounds[index + 1]]
-        return _padded((self.examples[member] for member in members), self._width)
+        return self._arrange([self.examples[member] for member in members])
 
     def evaluation(self, at_most: int) -> Sequences:
         """Return up to `at_most` evenly spaced held-out sequences, of shape [n, sequence_length + 1]."""
         chosen = self._held_out[_evenly_spaced(self.held_out, at_most)]
-        return np.stack([_padded([self._evaluated[index]], self._width) for index in chosen])
+        return np.stack([self._arrange([self._evaluated[index]]) for index in chosen])
+
+    def _arrange(self, examples: Sequence[npt.NDArray[np.uint32]]) -> Sequences:
+        return _padded(examples, self._width)
 
     def summary(self) -> str:
         """Return a one-line summary of how many examples are trained on, held out, truncated and dropped."""
@@ -129,6 +132,21 @@ class ExampleDomain:
             "{rows:,} rows ({format}) give {examples:,} training examples in {sequences:,} sequences, and "
             "{held_out:,} held out ({evaluated:,} evaluated); {truncated:,} truncated by data.sequence_length, "
             "{dropped:,} dropped because no token has a loss"
+        ).format(**self.statistics)
+
+
+class PairDomain(ExampleDomain):
+    """A preference dataset. Each sample has the shape [2, sequence_length + 1], with the chosen sequence first."""
+
+    def _arrange(self, examples: Sequence[npt.NDArray[np.uint32]]) -> Sequences:
+        (pair,) = examples
+        return np.stack([_padded([side], self._width) for side in split_examples(pair)])
+
+    def summary(self) -> str:
+        """Return a one-line summary of how many pairs are trained on, held out, truncated and dropped."""
+        return (
+            "{rows:,} rows give {examples:,} preference pairs for DPO, and {held_out:,} held out ({evaluated:,} "
+            "evaluated); {truncated:,} truncated by data.sequence_length, {dropped:,} dropped"
         ).format(**self.statistics)
 
 
@@ -190,7 +208,8 @@ def open_domain(
         else:
             examples = [part for part in parts if isinstance(part, Examples)]
             index = stored_index(examples, config, cache, export=fields[0] in out, verify=verify)
-            domain = ExampleDomain(examples, index, config)
+            kind = PairDomain if config.has_pairs else ExampleDomain
+            domain = kind(examples, index, config)
     except OSError as error:  # errors of the data files are ConfigErrors already
         location = f"--out or data.cache_dir ({cache})" if out else f"data.cache_dir: {cache}"
         raise ConfigError(f"{location} cannot be used ({error})") from None

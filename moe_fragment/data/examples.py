@@ -25,7 +25,8 @@ from moe_fragment.data.arrow_rows import table_rows
 from moe_fragment.data.batch import EXAMPLE_START, NO_LOSS
 from moe_fragment.data.chat import ExampleEncoder, default_template
 from moe_fragment.data.corpus import stable_hash
-from moe_fragment.data.report import ContentReport
+from moe_fragment.data.preference import encode_pair, parse_pair
+from moe_fragment.data.report import ContentReport, Report
 from moe_fragment.data.rows import ColumnMap, Conversation, Example, RowError, parse_row
 from moe_fragment.data.shard_writer import ShardWriter
 from moe_fragment.data.shards import Manifest, open_table
@@ -33,6 +34,7 @@ from moe_fragment.data.text_cache import ROW
 from moe_fragment.data.token_cache import stored_fingerprint
 from moe_fragment.data.tokenizer import tokenizer_fingerprint
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.data import PREFERENCE
 
 _CACHE_VERSION = 3  # Increment when the same row would give different tokens or findings.
 _BATCH_EXAMPLES = 1000  # per Arrow record batch. Reading stored shards depends on the value.
@@ -56,7 +58,7 @@ class Examples:
     """The tokenized examples of a supervised fine-tuning dataset.
 
     Indexing reads the tokens of one example, in the format of `moe_fragment.data.batch`. An example is empty if none of
-    its tokens has a loss.
+    its tokens has a loss. A preference pair is stored as one example: the chosen sequence, then the rejected one.
 
     Args:
         shards: the name of each Arrow file in `directory`, with its number of examples.
@@ -139,14 +141,21 @@ class RowEncoder:
         """
         findings: list[str] = []
         try:
-            name, parsed = parse_row(row, self._row_format, self._columns, findings.append)
-            examples = self._encoder.encode(parsed, findings.append)
+            name, is_templated, examples = self._encode(row, findings.append)
         except RowError as error:
             raise ConfigError(f"{self._where}: {location}: {error}") from None
         if not any(any(example.loss_mask[1:]) for example in examples):
             findings.append("rows without a token to train on are dropped")
         self.report.add(findings, location)
-        return name, isinstance(parsed, Conversation), examples
+        return name, is_templated, examples
+
+    def _encode(self, row: Any, report: Report) -> tuple[str, bool, list[Example]]:
+        if self._row_format == PREFERENCE:
+            pair = parse_pair(row, self._columns, report)
+            is_templated = any(isinstance(side, Conversation) for side in pair)
+            return PREFERENCE, is_templated, encode_pair(self._encoder, pair, report)
+        name, parsed = parse_row(row, self._row_format, self._columns, report)
+        return name, isinstance(parsed, Conversation), self._encoder.encode(parsed, report)
 
 
 def example_encoding(tokenizer: PreTrainedTokenizerBase, width: int) -> dict[str, Any]:
@@ -223,23 +232,48 @@ def _located_rows(dataset: Dataset, rows: range) -> Iterator[tuple[str, Any]]:
             )
 
 
+def _flagged_tokens(example: Example, width: int) -> npt.NDArray[np.uint32]:
+    """Return the first `width` tokens with their flags, or no tokens if none of these has a loss."""
+    length = min(width, len(example.input_ids)) if any(example.loss_mask[1:width]) else 0
+    ids = array.array("I", example.input_ids[:length])  # faster than np.array
+    tokens = np.frombuffer(ids, dtype=np.uint32)
+    tokens[~np.frombuffer(bytes(example.loss_mask[:length]), dtype=bool)] |= NO_LOSS
+    tokens[:1] |= EXAMPLE_START | NO_LOSS
+    return tokens
+
+
+def _joined_pair(chosen: npt.NDArray[np.uint32], rejected: npt.NDArray[np.uint32]) -> npt.NDArray[np.uint32]:
+    """Concatenate the sequences of a pair. The result is empty if they cannot give a gradient."""
+    if not len(chosen) or not len(rejected) or np.array_equal(chosen, rejected):
+        return chosen[:0]
+    return np.concatenate([chosen, rejected])
+
+
+def split_examples(tokens: npt.NDArray[np.uint32]) -> list[npt.NDArray[np.uint32]]:
+    """Return the sequences of a stored example: two for a preference pair, and otherwise one."""
+    return np.split(tokens, np.flatnonzero(tokens & EXAMPLE_START)[1:])
+
+
 def _records(dataset: Dataset, rows: range, encoder: RowEncoder, width: int) -> Iterator[dict[str, Any]]:
     for number, (location, row) in zip(rows, _located_rows(dataset, rows), strict=True):
         name, is_templated, examples = encoder.encode(location, row)
-        if any(len(example.input_ids) > width for example in examples):
+        sequences = [_flagged_tokens(example, width) for example in examples]
+        are_truncated = [len(example.input_ids) > width for example in examples]
+        if any(are_truncated):
             encoder.report.add(["tokens beyond data.sequence_length are cut off"], location)
-        for example in examples:
-            length = min(width, len(example.input_ids)) if any(example.loss_mask[1:width]) else 0
-            tokens = np.frombuffer(
-                array.array("I", example.input_ids[:length]), dtype=np.uint32
-            )  # faster than np.array
-            tokens[~np.frombuffer(bytes(example.loss_mask[:length]), dtype=bool)] |= NO_LOSS
-            tokens[:1] |= EXAMPLE_START | NO_LOSS
+        if name == PREFERENCE:
+            sequences = [_joined_pair(*sequences)]
+            are_truncated = [any(are_truncated)]
+            if are_truncated[0] and not len(sequences[0]):
+                encoder.report.add(
+                    ["pairs that differ only beyond data.sequence_length are dropped"], location
+                )
+        for tokens, is_truncated in zip(sequences, are_truncated, strict=True):
             yield {
                 "tokens": tokens,
-                "length": length,
+                "length": len(tokens),
                 "row": number,
-                "truncated": len(example.input_ids) > width,
+                "truncated": is_truncated,
                 "templated": is_templated,
                 "format": name,
                 "digest": int.from_bytes(hashlib.blake2b(tokens.tobytes(), digest_size=8).digest()),

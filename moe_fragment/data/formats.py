@@ -21,11 +21,9 @@ from moe_fragment.data.arrow_rows import table_rows
 from moe_fragment.data.delimited import find_header, read_cells
 from moe_fragment.data.json_files import json_rows
 from moe_fragment.data.plain_text import HEAD_BYTES, NotText, TextFile, check_signature, file_ending
-from moe_fragment.data.report import PREFERENCE_COLUMNS
 from moe_fragment.data.rows import (
     COLUMNS,
     MAPPING_ADVICE,
-    PREFERENCE_ADVICE,
     column_name,
     detect_format,
     is_header,
@@ -159,8 +157,6 @@ def missing_text_message(column: str, kinds: Mapping[str, str]) -> str:
     )
     if detected := detect_format(kinds):
         hint = f"to train on these rows, give them a domain with 'format: {detected}' and no 'text_column'"
-    elif PREFERENCE_COLUMNS.issubset(map(column_name, kinds)):
-        hint = PREFERENCE_ADVICE
     elif not near or near[0] in COLUMNS:  # such as a prompt that lacks its completion
         hint += " Fine-tuning" if near else ", and fine-tuning"
         hint += " needs messages, conversations, instruction/output, prompt/completion or input_ids"

@@ -5,23 +5,25 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.data.corpus import BUILTIN, TEXT
-from moe_fragment.data.examples import Examples, RowEncoder
+from moe_fragment.data.examples import Examples, RowEncoder, split_examples
 from moe_fragment.data.formats import row_text
 from moe_fragment.data.megatron import sequence_lengths
 from moe_fragment.data.pretokenized import MegatronFiles, PreparedShards, find_pretokenized, reading
-from moe_fragment.data.report import ContentReport
-from moe_fragment.data.rows import is_supervised
+from moe_fragment.data.report import PREFERENCE_COLUMNS, ContentReport, ignore, is_filled
+from moe_fragment.data.rows import is_supervised, standard_cells
 from moe_fragment.data.sampling.domain import check_text, sample_rows
 from moe_fragment.data.sampling.sample import Excerpt, RowSample, mix, spread
+from moe_fragment.data.shards import MANIFEST, Manifest
 from moe_fragment.data.token_cache import token_arrays
 from moe_fragment.data.tokenizer import bos_prefix, working_copy
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.data import PATH_FIELDS, DataConfig, path_exists
+from moe_fragment.settings.data import PATH_FIELDS, PREFERENCE, DataConfig, path_exists
 
 _TOKENIZED_CHARACTERS = 2_000_000  # about two CPU seconds
 _MIN_ROWS = 50
@@ -39,7 +41,7 @@ class LengthSample:
     is_examples: bool
     """Whether all rows are supervised examples, such as chats. Plain text fills every sequence."""
     examples_per_row: float = 1.0
-    """Above 1 if the chat template splits conversations, and below 1 if some rows have nothing to train on."""
+    """Above 1 for preference pairs and split conversations, and below 1 if some rows have nothing to train on."""
     report: ContentReport = dataclasses.field(default_factory=ContentReport, compare=False)
     """The content of the sample that would not be trained on as written. `report.lines()` describes it."""
 
@@ -113,6 +115,24 @@ def sample_domain(
     return LengthSample(tuple(lengths), total, is_examples, len(lengths) / len(rows), report)
 
 
+def holds_pairs(data: DataConfig, name: str) -> bool:
+    """Return whether the rows of the dataset `name` have chosen and rejected answers, whatever its `format` says."""
+    domain = data.domain(name)
+    cluster = _local_cluster(data, name)
+    field, path = next(iter(data.paths(name, cluster).items()))
+    if (directory := Path(path).expanduser()).is_dir() and (directory / MANIFEST).is_file():
+        with reading(f"data.domains.{name}.{field}"):
+            return Manifest.read(directory).selection.get("format") == PREFERENCE
+    if find_pretokenized(data, name, field, path):
+        return False
+    rows = [
+        row for _, row in sample_rows(data, name, cluster, field, _MIN_ROWS).rows if isinstance(row, dict)
+    ]
+    cells = [standard_cells(row, domain.column_map, ignore) for row in rows]
+    pairs = sum(all(is_filled(row.get(column)) for column in PREFERENCE_COLUMNS) for row in cells)
+    return pairs > len(rows) / 2
+
+
 def _local_cluster(data: DataConfig, name: str) -> str:
     """Return a cluster whose copy of a dataset is on this host. Any name will do if all have the same paths."""
     given = [getattr(data.domains[name], field) for field in PATH_FIELDS]
@@ -163,5 +183,7 @@ def _sample_pretokenized(source: PreparedShards | MegatronFiles, width: int, lim
     if manifest.kind == "text":
         return LengthSample((width,), total // width, is_examples=False)
     examples = Examples(source.directory, manifest.lengths, manifest.key, source.where)
-    lengths = [len(examples[index]) for index in spread(range(total), limit)]
-    return LengthSample(tuple(filter(None, lengths)), total, is_examples=True)
+    indices = spread(range(total), limit)
+    lengths = [len(tokens) for index in indices for tokens in split_examples(examples[index])]
+    per_row = len(lengths) / max(1, len(indices))
+    return LengthSample(tuple(filter(None, lengths)), total, is_examples=True, examples_per_row=per_row)

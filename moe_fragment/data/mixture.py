@@ -6,7 +6,7 @@ needs only the number of samples already read.
 
 A fixed schedule picks the dataset of each sample. The order within a dataset is shuffled in every epoch.
 
-In tensor shapes, S is the sequence length.
+In tensor shapes, S is the sequence length. A preference pair takes the place of a sequence, with the shape [2, S + 1].
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from transformers import PreTrainedTokenizerBase
 from moe_fragment.data.batch import Batch, Layout
 from moe_fragment.data.chat import default_template
 from moe_fragment.data.corpus import stable_hash
-from moe_fragment.data.domains import ExampleDomain, open_domain
+from moe_fragment.data.domains import ExampleDomain, Sequences, open_domain
 from moe_fragment.data.feistel_order import MIN_SEQUENCES, FeistelOrder
 from moe_fragment.data.sample_order import SampleOrder, Split, unread_sequences
 from moe_fragment.data.streaming.domain import StreamedDomain
@@ -206,7 +206,7 @@ class ClusterData:
         """
         if start < 0 or count < 0:
             raise ValueError(f"start and count: expected at least 0, got start={start} and count={count}")
-        rows = np.empty((count, self.config.sequence_length + 1), dtype=np.int64)
+        rows = self._allocate(count)
         streamed: dict[str, dict[int, int]] = {}
         for row, sample in enumerate(range(start, start + count)):
             name, index = self.locate(sample)
@@ -217,6 +217,10 @@ class ClusterData:
         for name, targets in streamed.items():  # the indices of a stream are consecutive
             rows[[*targets.values()]] = self.streams[name].sequences(self.cluster, min(targets), len(targets))
         return torch.from_numpy(rows)
+
+    def _allocate(self, count: int) -> Sequences:
+        width = self.config.sequence_length + 1
+        return np.empty((count, 2, width) if self.config.has_pairs else (count, width), dtype=np.int64)
 
     def locate(self, sample: int) -> tuple[str, int]:
         """Return (dataset name, sequence index in that dataset) of this cluster's sample number `sample`."""
@@ -245,7 +249,7 @@ class ClusterData:
         return [HeldOut(clusters, self._evaluation(names)) for clusters, names in sorted(groups.items())]
 
     def _evaluation(self, names: Sequence[str]) -> torch.Tensor:
-        empty = np.empty((0, self.config.sequence_length + 1), dtype=np.int64)
+        empty = self._allocate(0)
         local = self.opened | self.streams
         parts = [local[name].evaluation(self.config.eval_sequences) for name in names if name in local]
         return torch.from_numpy(np.concatenate([empty, *parts]))

@@ -22,7 +22,7 @@ from moe_fragment.data.token_cache import text_encoding
 from moe_fragment.data.token_files import TokenFiles
 from moe_fragment.data.tokenizer import vocabulary_size
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.data import PATH_FIELDS, DataConfig, DomainConfig
+from moe_fragment.settings.data import PATH_FIELDS, PREFERENCE, DataConfig, DomainConfig
 
 _VERIFY_TOKENS = 1 << 22
 _MISMATCHES = {
@@ -133,6 +133,8 @@ def find_pretokenized(
         directories = {file.parent for file in files if file.name == MANIFEST or SHARD_NAME.match(file.name)}
         if path in directories:
             shards = PreparedShards(path, Manifest.read(path), where)
+            if PREFERENCE in (domain.format, shards.manifest.selection.get("format")):
+                wanted["format"] = domain.format  # It selects the loss, so the shards cannot supply it.
             shards.check_settings(shards.manifest.selection, wanted)
             return shards
         if directories:

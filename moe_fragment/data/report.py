@@ -15,6 +15,8 @@ _MEDIA_COLUMNS = frozenset({"image", "images", "image_url", "video", "videos", "
 MERGED_OBJECTS = "\0merged"
 """A key that readers add to a row whose tool arguments or parameters were stored as Arrow structs."""
 PREFERENCE_COLUMNS = frozenset({"chosen", "rejected"})
+FALSE_LABEL = "rows with a false `label` have no loss"
+KTO_ADVICE = "to learn from unpaired preferences, run TRL's KTOTrainer with FleetTrainerMixin"
 
 
 def ignore(kind: str) -> None:

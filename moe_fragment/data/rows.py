@@ -12,6 +12,7 @@ from moe_fragment.data.cells import RowError as RowError
 from moe_fragment.data.cells import as_flag, as_nested, as_text, expected
 from moe_fragment.data.messages import REASONING, Message, holds_messages, parse_messages
 from moe_fragment.data.report import (
+    FALSE_LABEL,
     MERGED_OBJECTS,
     PREFERENCE_COLUMNS,
     Report,
@@ -19,7 +20,7 @@ from moe_fragment.data.report import (
     is_filled,
     unused_column,
 )
-from moe_fragment.settings.data import MAPPED
+from moe_fragment.settings.data import MAPPED, PREFERENCE
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +39,7 @@ _FORMATS: dict[tuple[str, ...], str] = {
     ("prompt", "response"): "question_answer",
     ("problem", "solution"): "question_answer",
     ("conversation",): "messages",
+    ("chosen", "rejected"): PREFERENCE,
 }
 """The columns that identify each format, in order of precedence."""
 _MASKS = ("completion_mask", "assistant_masks")
@@ -61,8 +63,8 @@ COLUMNS = _LIST_COLUMNS.union(
 """Names of all columns that any supported row format uses."""
 MAPPING_ADVICE = "map other columns with `data.columns: {user: COLUMN, assistant: COLUMN}`"
 PREFERENCE_ADVICE = (
-    "the columns 'chosen' and 'rejected' hold preference data, which supervised fine-tuning does not train on; to "
-    "train on the chosen answers alone, map them, as in `data.columns: {user: prompt, assistant: chosen}`"
+    "the columns 'chosen' and 'rejected' hold preference data; set the dataset's `format: preference` to train with "
+    "DPO. To train on the chosen answers alone, map them, as in `data.columns: {user: prompt, assistant: chosen}`"
 )
 
 ColumnMap = Mapping[str, Sequence[str]]
@@ -146,37 +148,49 @@ def parse_row(
     Return the name of the row's format, such as "alpaca", and the parsed contents. `report` receives each kind of
     content that is not trained on as written. Raise `RowError` if the row is malformed.
     """
-    if not isinstance(row, dict):
-        raise expected("row", "an object", row)
-    # Each parser removes the cells that it reads, so that whatever remains can be reported.
-    cells = _cells(row, report)
-    if columns:
-        _apply_mapping(cells, columns, report)
+    cells = standard_cells(row, columns, report)
     row_format = "auto" if row_format == MAPPED else row_format
     keys = _identifying_columns(columns, row_format) if columns else ()
     keys = keys or _identifying_columns(cells, row_format)
     if not keys or not all(key in cells for key in keys):
-        raise _missing_columns(row, row_format, columns)
+        raise missing_columns(row, row_format, columns)
     name = _FORMATS[keys]
+    if name == PREFERENCE:
+        raise missing_columns(row, row_format, columns)
     is_wanted = _is_wanted(cells)
     parsed: Conversation | Completion | Example
     if name == "input_ids":
         parsed = _pretokenized(cells)
     elif len(keys) == 1:
-        parsed = _conversation(cells, parse_messages(cells.pop(keys[0]), keys[0], report), report)
+        parsed = build_conversation(cells, parse_messages(cells.pop(keys[0]), keys[0], report), report)
     elif name != "alpaca" and any(holds_messages(cells[key]) for key in keys):
-        parsed = _conversation(cells, _continued_messages(cells, keys, report), report)
+        parsed = build_conversation(cells, _continued_messages(cells, keys, report), report)
     elif name == "prompt_completion":
         parsed = Completion(*(as_text(cells.pop(key), key) for key in keys))
     else:
-        parsed = _conversation(cells, _instruction_messages(cells, keys), report)
+        parsed = build_conversation(cells, _instruction_messages(cells, keys), report)
+    report_unused(cells, report)
+    if not is_wanted:
+        report(FALSE_LABEL)
+        return name, Example([], [])
+    return name, parsed
+
+
+def standard_cells(row: Any, columns: ColumnMap | None, report: Report) -> dict[str, Any]:
+    """Return a row's cells by their standard names. Parsers remove the cells that they read."""
+    if not isinstance(row, dict):
+        raise expected("row", "an object", row)
+    cells = _cells(row, report)
+    if columns:
+        _apply_mapping(cells, columns, report)
+    return cells
+
+
+def report_unused(cells: Mapping[str, Any], report: Report) -> None:
+    """Report the cells that no parser has read."""
     for column, value in cells.items():
         if is_filled(value):
             report(unused_column(column))
-    if not is_wanted:
-        report("rows with a false `label` have no loss")
-        return name, Example([], [])
-    return name, parsed
 
 
 def _cells(row: Mapping[str, Any], report: Report) -> dict[str, Any]:
@@ -213,18 +227,24 @@ def _apply_mapping(cells: dict[str, Any], columns: ColumnMap, report: Report) ->
             cells[target] = "\n\n".join(filter(None, (as_text(taken[name], name) for name in present)))
 
 
-def _missing_columns(row: Mapping[str, Any], row_format: str, columns: ColumnMap | None) -> RowError:
+def missing_columns(row: Mapping[str, Any], row_format: str, columns: ColumnMap | None) -> RowError:
+    """Return the error for a row that lacks the columns of `row_format`."""
     written = [key for key, value in row.items() if value is not None and key != MERGED_OBJECTS]
     present = list(map(column_name, written))
     found = f"the non-null columns of this dataset row are {', '.join(map(repr, written[:20])) or 'none'}"
     mapped = [name for names in (columns or {}).values() for name in names]
     if absent := [name for name in mapped if column_name(name) not in present]:
         return RowError(f"missing the column {absent[0]!r}, which `columns` names; {found}")
-    if PREFERENCE_COLUMNS.issubset(present):
+    if row_format == PREFERENCE:
+        return RowError(
+            f"missing required columns: expected 'chosen' and 'rejected'; {found}; map other columns with "
+            "`data.columns: {chosen: COLUMN, rejected: COLUMN}`"
+        )
+    if PREFERENCE_COLUMNS.issubset([*present, *(columns or ())]):
         return RowError(PREFERENCE_ADVICE)
     options: dict[str, str] = {}
     for keys, name in _FORMATS.items():
-        if row_format in ("auto", name):
+        if row_format in ("auto", name) and name != PREFERENCE:
             options.setdefault(name, " and ".join(map(repr, keys)))
     return RowError(
         f"missing required columns: expected {', or '.join(options.values())}; {found}; {MAPPING_ADVICE}"
@@ -238,7 +258,8 @@ def _is_wanted(cells: dict[str, Any]) -> bool:
     return as_flag(cells.pop("label"), "label")
 
 
-def _conversation(cells: dict[str, Any], messages: list[Message], report: Report) -> Conversation:
+def build_conversation(cells: dict[str, Any], messages: list[Message], report: Report) -> Conversation:
+    """Combine `messages` with the row's system prompt and template variables, and select the trained turns."""
     if cells.get("system"):
         own = [message["content"] for message in messages if message["role"] == "system"]
         if not own:
@@ -289,18 +310,19 @@ def _is_blank(answer: Message) -> bool:
     return not (answer["content"].strip() or answer.get("tool_calls") or answer.get("function_calls"))
 
 
+def as_messages(value: Any, column: str, role: str, report: Report) -> list[Message]:
+    """Parse a cell that holds a list of messages, one message, or the text of a message of `role`."""
+    if isinstance(value, dict):
+        value = [value]
+    if holds_messages(value):
+        return parse_messages(value, column, report)
+    return [{"role": role, "content": as_text(value, column)}]
+
+
 def _continued_messages(cells: dict[str, Any], keys: Sequence[str], report: Report) -> list[Message]:
     """Return the messages of a prompt and its completion, of which at least one is a list of messages."""
-    sides = []
-    for key, role in zip(keys, ("user", "assistant"), strict=True):
-        value = cells.pop(key)
-        if isinstance(value, dict):
-            value = [value]
-        if holds_messages(value):
-            sides.append(parse_messages(value, key, report))
-        else:
-            sides.append([{"role": role, "content": as_text(value, key)}])
-    prompt, completion = sides
+    prompt = as_messages(cells.pop(keys[0]), keys[0], "user", report)
+    completion = as_messages(cells.pop(keys[1]), keys[1], "assistant", report)
     if completion[: len(prompt)] == prompt:  # Preference datasets often repeat the prompt in each answer.
         completion = completion[len(prompt) :]
     return [*({**message, "weight": 0} for message in prompt), *completion]
@@ -309,21 +331,25 @@ def _continued_messages(cells: dict[str, Any], keys: Sequence[str], report: Repo
 def _instruction_messages(cells: dict[str, Any], keys: Sequence[str]) -> list[Message]:
     question, answer = keys
     is_alpaca = answer == "output"
+    messages = instruction_prompt(cells, question, reads_context=not is_alpaca)
+    messages.append({"role": "assistant", "content": as_text(cells.pop(answer), answer)})
+    if not is_alpaca and cells.get("reasoning") and isinstance(cells["reasoning"], str):
+        messages[-1][REASONING] = cells.pop("reasoning")
+    return messages
+
+
+def instruction_prompt(cells: dict[str, Any], question: str, *, reads_context: bool) -> list[Message]:
+    """Return the messages of a row's `history`, followed by the column `question` with its `input`."""
     texts = []
     for index, pair in enumerate(as_nested(cells.pop("history", None) or [], list, "history")):
         if not isinstance(pair, list) or len(pair) != 2:
             raise expected(f"history[{index}]", "a two-item list [instruction, response]", pair)
         texts += [as_text(text, f"history[{index}]") for text in pair]
     prompt = [as_text(cells.pop(key, ""), key) for key in (question, "input")]
-    if not is_alpaca and not isinstance(cells.get("context"), list | dict):
+    if reads_context and not isinstance(cells.get("context"), list | dict):
         prompt.append(as_text(cells.pop("context", ""), "context"))
-    texts += ["\n\n".join(filter(None, prompt)), as_text(cells.pop(answer), answer)]
-    messages = [
-        {"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(texts)
-    ]
-    if not is_alpaca and cells.get("reasoning") and isinstance(cells["reasoning"], str):
-        messages[-1][REASONING] = cells.pop("reasoning")
-    return messages
+    texts.append("\n\n".join(filter(None, prompt)))
+    return [{"role": ("user", "assistant")[index % 2], "content": text} for index, text in enumerate(texts)]
 
 
 def _pretokenized(cells: dict[str, Any]) -> Example:

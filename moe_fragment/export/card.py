@@ -30,6 +30,7 @@ _RECIPE_FIELDS = {
         "schedule",
         "warmup_steps",
         "weight_decay",
+        "dpo_beta",
     ),
     "data": ("sequence_length",),
     "sync": ("strategy",),

@@ -78,11 +78,18 @@ class Job(Section):
     """Where they find its trained experts: in its `checkpoint` on a shared file system, or in a partner's `backup`."""
     min_clusters: Count = 1
     """Minimum number of clusters that training needs to continue after a failure (`fabric.min_clusters`)."""
+    dpo: Literal["lora", "full"] | None = None
+    """Train on `batch` preference pairs with a reference model. With `full`, that needs a copy of the weights."""
+
+    @property
+    def attention_length(self) -> int:
+        """The mean number of tokens that attend to each other."""
+        return min(self.mean_length or self.sequence_length, self.sequence_length)
 
     @property
     def tokens_per_sequence(self) -> int:
-        """The mean number of tokens that the model processes per sequence."""
-        return min(self.mean_length or self.sequence_length, self.sequence_length)
+        """The mean number of tokens per sequence of `batch`, in which a preference pair counts as one."""
+        return self.attention_length * (2 if self.dpo else 1)
 
     def at_max_length(self) -> Job:
         """Return the job in a step whose sequences all have the greatest length."""

@@ -25,12 +25,16 @@ FILE_FORMATS = ("json", "csv", "text", "parquet", "arrow")
 """The values of `DomainConfig.path` that name the format of `data_files` instead of a dataset."""
 MAPPED = "mapped"
 """The row format of supervised examples whose format is detected after `columns` has been applied."""
+PREFERENCE = "preference"
+"""The row format of preference pairs, which are trained on with DPO."""
 _STANDARD_COLUMNS = (
     *("user", "assistant", "system", "reasoning", "history", "messages", "tools", "documents"),
     *(
         "chat_template_kwargs",
         "prompt",
         "completion",
+        "chosen",
+        "rejected",
         "instruction",
         "input",
         "output",
@@ -92,9 +96,18 @@ class DomainConfig(Section):
     eval_files: str | dict[str, str] | None = None
     """Held-out data, given like `files`. Default: `data.eval_fraction` of the domain is held out."""
     format: Literal[
-        "auto", "text", "messages", "sharegpt", "alpaca", "prompt_completion", "question_answer", "input_ids"
+        "auto",
+        "text",
+        "messages",
+        "sharegpt",
+        "alpaca",
+        "prompt_completion",
+        "question_answer",
+        "input_ids",
+        "preference",
     ] = "auto"
-    """Row format. `auto` selects `text` if the rows have `text_column`, or infers the format from the columns."""
+    """Row format. `auto` selects `text` if the rows have `text_column`, or infers the format from the columns.
+    `preference` reads pairs of `chosen` and `rejected` answers, and makes the recipe train with DPO."""
     text_column: str = "text"
     """Column or key that holds the text in `hub` datasets and tabular files."""
     columns: Columns = None
@@ -245,6 +258,30 @@ class DataConfig(Section):
                     f"mixture.{cluster}", "every weight is zero; give at least one dataset a positive weight"
                 )
         return self
+
+    @model_validator(mode="after")
+    def _check_pairs(self) -> DataConfig:
+        if not self.has_pairs:
+            return self
+        for name, domain in self.domains.items():
+            if domain.format != PREFERENCE:
+                raise FieldError(
+                    f"domains.{name}.format",
+                    f"expected 'preference', got '{domain.format}': DPO cannot mix pairs with other data",
+                )
+        if self.packing:
+            raise FieldError("packing", "preference pairs cannot be packed; remove this field")
+        return self
+
+    @property
+    def has_pairs(self) -> bool:
+        """Whether the samples are preference pairs, which are trained on with DPO."""
+        return any(domain.format == PREFERENCE for domain in self.domains.values())
+
+    @property
+    def sequences_per_sample(self) -> int:
+        """The number of sequences that count as one sample of the batch size."""
+        return 2 if self.has_pairs else 1
 
     @property
     def streamed(self) -> list[str]:

@@ -51,7 +51,7 @@ from moe_fragment.settings.spelling import (
     to_standard,
 )
 from moe_fragment.settings.sync import SyncConfig
-from moe_fragment.settings.train import ScriptTrainConfig, TrainConfig
+from moe_fragment.settings.train import DPO_BETA, ScriptTrainConfig, TrainConfig
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
 
@@ -554,6 +554,8 @@ class FleetConfig(RecipeSection):
     def fingerprint(self) -> str:
         """Return a hash of the settings that must be equal on all clusters. The run's length follows a slash."""
         facts = self.facts()
+        if self.train.dpo_beta == DPO_BETA:
+            del facts["recipe train.dpo_beta"]  # Stored fingerprints do not include this key.
         length = [facts.pop(f"recipe train.{field}", None) for field in ("steps", "epochs")]
         return f"{short_hash(facts)}/{short_hash(length)}"
 

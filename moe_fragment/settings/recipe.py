@@ -20,7 +20,7 @@ from moe_fragment.settings.files import read_recipe
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.fleet import split_batch as split_batch
 from moe_fragment.settings.model import ModelConfig
-from moe_fragment.settings.train import TrainConfig
+from moe_fragment.settings.train import DPO_BETA, TrainConfig
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
 
@@ -105,6 +105,11 @@ class Recipe(FleetConfig):
             raise ConfigError(
                 f"train.epochs: data.domains.{self.data.streamed[0]} is streamed, so its size is unknown; set "
                 "train.steps instead"
+            )
+        if self.train.dpo_beta != DPO_BETA and not self.data.has_pairs:
+            raise FieldError(
+                "train.dpo_beta",
+                "has no effect without preference data; set the dataset's `format: preference`",
             )
         if self.model.pretrained and self.data.tokenizer == BYTES:
             raise FieldError(

@@ -10,6 +10,7 @@ from moe_fragment.settings.spelling import standard_path
 
 _REASONS = {
     "the script builds its own model and data loader": "model data",
+    "the script computes its own loss": "train.dpo_beta",
     "the script sets the number of steps and the batch size": "train.steps train.epochs train.batch train.accumulation",
     "the script sets up the optimizer, the learning rate schedule and gradient clipping": (
         "train.optimizer train.learning_rate train.min_learning_rate train.warmup_steps train.schedule train.betas "

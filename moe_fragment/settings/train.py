@@ -14,6 +14,7 @@ from moe_fragment.settings.spelling import RecipeSection
 
 OptimizerName = Literal["adamw", "muon"]
 MUON_MOMENTUM = 0.95
+DPO_BETA = 0.1
 
 # Training and the planner both use these values.
 MIN_INTERVAL_S, MAX_INTERVAL_S = 15.0, 600.0
@@ -115,6 +116,8 @@ class TrainConfig(RecipeSection):
     """Weight decay of matrices, not of norms and biases."""
     clip_norm: float = Field(default=1.0, ge=0, allow_inf_nan=False)
     """Clip the global gradient norm to this value, counting the trunk and each expert once; 0 disables clipping."""
+    dpo_beta: float = Field(default=DPO_BETA, gt=0, allow_inf_nan=False)
+    """DPO's beta, for datasets with `format: preference`. A higher value keeps the model closer to the initial one."""
     eval_every: int = Field(default=0, ge=0)
     """Steps between evaluations; 0 evaluates only at the end, which every run does."""
     checkpoint_every: int | None = Field(default=None, ge=0)

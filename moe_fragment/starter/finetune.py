@@ -19,12 +19,15 @@ from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.search.recommend import NoPlanError, describe_missing_hardware
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.data import PREFERENCE
 from moe_fragment.settings.files import apply_overrides
 from moe_fragment.settings.fleet import OBJECT_STORE_FOLDER
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.spelling import standard_path
+from moe_fragment.settings.train import DPO_BETA
 from moe_fragment.shipped import RECIPE_FILE
 from moe_fragment.starter.hardware import Hardware
+from moe_fragment.starter.objective import default_learning_rate, preference_datasets
 from moe_fragment.starter.workload import choose_batch, choose_epochs, sequence_lengths
 from moe_fragment.topology import Topology
 from moe_fragment.train.model_builder import build_meta_model, configuration_of
@@ -34,8 +37,6 @@ from moe_fragment.train.preflight.planner_inputs import fleet_from_recipe
 from moe_fragment.train.preflight.review import predict_recipe, review_recipe
 
 _DEFAULT_LENGTH = 1024
-_LORA_LEARNING_RATE = 2e-4
-_FULL_LEARNING_RATE = 1e-5
 _WARMUP_FRACTION = 0.03
 _EVALUATIONS = 10
 _MIN_EVAL_STEPS = 50
@@ -88,8 +89,14 @@ def propose(request: Request) -> Proposal:
     if request.sets("topology"):
         raise ConfigError("topology: cannot be overridden here; use --topology or --cluster")
     recipe = _build(_default_fields(request), request)
-    if recipe.model.lora is None:
-        recipe = _update(recipe, request, "train", learning_rate=_FULL_LEARNING_RATE)
+    if names := preference_datasets(recipe):
+        fields = written_fields(recipe)
+        for name in names:
+            fields["data"]["domains"][name]["format"] = PREFERENCE
+        recipe = _build(fields, request)
+    if recipe.data.has_pairs:
+        recipe = _update(recipe, request, "train", dpo_beta=DPO_BETA)
+    recipe = _update(recipe, request, "train", learning_rate=default_learning_rate(recipe))
     try:
         recipe = _with_supported_attention(recipe, request)
         return _plan(recipe, request)
@@ -130,7 +137,6 @@ def _default_fields(request: Request) -> dict[str, Any]:
             "epochs": 3,
             "global_batch_size": max(8, sum(topology.sizes)),
             "gradient_accumulation_steps": 1,
-            "learning_rate": _LORA_LEARNING_RATE,
             "warmup_steps": 5,
             "weight_decay": 0,
         },

@@ -82,6 +82,14 @@ _REASONS = {
     "train.remote_storage": "checkpoints outlive the machines",
 }
 """The reason for a field, or for one value of it."""
+_DPO_REASONS = {
+    "data.domains.train.source": "local files",
+    "data.domains.train.format": "chosen and rejected answers, which are trained on with DPO",
+    "train.global_batch_size": "pairs per step: data for every rank, yet enough steps",
+    "train.shares": "pairs per cluster, so that all finish a step together",
+    "train.learning_rate": "usual for DPO: 1e-5 with LoRA, 1e-6 without; decays along a cosine",
+    "train.dpo_beta": "a higher value keeps the model closer to the base model",
+}
 
 
 def recipe_files(request: Request, proposal: Proposal, data_path: str | None = None) -> dict[str, str]:
@@ -110,6 +118,8 @@ def _specific_reasons(proposal: Proposal) -> dict[str, str]:
     zero = recipe.deepspeed_config(recipe.fleet().names[0])["zero_optimization"]["stage"]
     stages = f" and {recipe.stages} pipeline stages" if recipe.stages > 1 else ""
     reasons = {"deepspeed": f"ZeRO-{zero}{stages} inside each cluster, in bf16 if all support it"}
+    if recipe.data.has_pairs:
+        reasons |= _DPO_REASONS
     sample = proposal.sample
     if sample is not None and not sample.is_examples:
         reasons["data.sequence_length"] = "tokens; plain text fills every sequence"

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from statistics import fmean
 from typing import Any
 
+from moe_fragment.data.report import FALSE_LABEL, KTO_ADVICE
 from moe_fragment.launch.platforms.deployment import platform_field
 from moe_fragment.planning.search.recommend import is_exact
 from moe_fragment.planning.search.result import PlanRow
@@ -46,6 +47,10 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
     figures = estimates(proposal)
     rows = "" if sample.rows is None else f"about {sample.rows:,} "
     kind = "examples" if sample.is_examples else "documents"
+    unit = "sequences"
+    if proposal.recipe.data.has_pairs:
+        kind = "preference pairs for DPO, with two sequences"
+        unit = "pairs"
     yield f"data    {rows}{kind} of {fmean(sample.lengths):,.0f} tokens on average"
     yield f"mode    {row.method}, {row.placement} ({'exact' if figures['is_exact'] else 'not exact'})"
     yield f"layout  {row.inside}"
@@ -55,7 +60,7 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
             used += f" of {format_size(site.memory_bytes)}"
         yield f"memory  {used} per rank on {site.name} ({site.ranks} x {site.accelerator})"
     if figures["steps"] is not None:
-        yield f"steps   about {figures['steps']:,}, of {proposal.recipe.train.batch:,} sequences each"
+        yield f"steps   about {figures['steps']:,}, of {proposal.recipe.train.batch:,} {unit} each"
     if proposal.unknown_speeds:
         yield f"time    not predicted: the speed of {' and '.join(proposal.unknown_speeds)} is unknown"
     elif figures["time_s"] is not None:
@@ -97,6 +102,8 @@ def summary_warnings(proposal: Proposal) -> Iterator[str]:
             )
     if proposal.sample is not None:
         yield from proposal.sample.report.lines()
+        if FALSE_LABEL in proposal.sample.report.counts:
+            yield f"this recipe fine-tunes only on the desirable answers; {KTO_ADVICE}"
     length = proposal.recipe.data.sequence_length
     if proposal.sample is not None and (fraction := truncated_fraction(proposal.sample, length)):
         yield f"{fraction:.2%} of the sampled examples are truncated to data.sequence_length, {length:,} tokens"

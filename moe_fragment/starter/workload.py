@@ -54,6 +54,7 @@ def choose_batch(recipe: Recipe, sample: LengthSample) -> int:
         return least_per_rank * ranks
     sequences = (recipe.train.epochs or 1) * (training_sequences(recipe, sample) or math.inf)
     largest = max(min(_LARGE_BATCH, sequences / _MIN_STEPS), sequences / _MIN_STEPS_WITH_LARGE_BATCH)
-    per_rank = min(largest / ranks, _TOKENS_PER_GPU / mean_length(recipe, sample))
+    sample_tokens = recipe.data.sequences_per_sample * mean_length(recipe, sample)
+    per_rank = min(largest / ranks, _TOKENS_PER_GPU / sample_tokens)
     # A power of two divides into micro-batches without padding.
     return max(least_per_rank, 2 ** math.floor(math.log2(max(1, per_rank)))) * ranks

@@ -127,7 +127,7 @@ def layer_times(
             raise FieldError(field, f"expected more than 0 for cluster {site.name}, got {rate}")
     shape, counts, trained = job.model, count(job.model), count_trainable(job.model)
     sparse = shape.num_layers - shape.dense_layers
-    attention = attention_flops_per_token(shape, job.tokens_per_sequence) / 3 / shape.num_layers
+    attention = attention_flops_per_token(shape, job.attention_length) / 3 / shape.num_layers
     shared = 3 * shape.hidden_size * shape.shared_intermediate_size if sparse and not shape.shared_gate else 0
     trained_shared = shared * (trained.one_sparse_layer / max(1, counts.one_sparse_layer))
 

@@ -178,7 +178,7 @@ class _Rank:
         """Bytes of the attention scores of one layer and micro-batch."""
         if not self.job.eager_attention:
             return 0.0
-        return self.tokens * activations.score_bytes(self.job.model, self.job.tokens_per_sequence, self.item)
+        return self.tokens * activations.score_bytes(self.job.model, self.job.attention_length, self.item)
 
     @property
     def staged(self) -> float:
@@ -235,6 +235,8 @@ class _Rank:
             extra_gradients += 4.0 * stage.sparse * self.experts * trained.one_expert
         saved = state.masters + state.moments + experts.masters + experts.moments
         saved += self.outer.copies + self.outer.error_feedback / 2  # The pending residual is not saved.
+        replicas = stage.sparse * self.replicas * stored_bytes(self.job) if self.replicas else 0.0
+        reference = state.weights + experts.weights + (replicas if trained.one_expert else 0.0)
         return Memory(
             weights=state.weights + frozen,
             gradients=(0.0 if offload and zero > 1 else state.gradients) + extra_gradients,
@@ -244,7 +246,8 @@ class _Rank:
             expert_gradients=experts.gradients,
             expert_masters=experts.masters,
             expert_optimizer=experts.moments,
-            replicas=stage.sparse * self.replicas * stored_bytes(self.job) if self.replicas else 0.0,
+            replicas=replicas,
+            reference=reference if self.job.dpo == "full" else 0.0,
             activations=self.saved_activations(stage) + self.wgrad_buffers(stage),
             logits=self.logits if stage.is_last else 0.0,
             exchange_buffers=self.exchange_buffers(stage),

@@ -31,6 +31,8 @@ class Memory:
     expert_optimizer: float
     replicas: float = 0.0
     """This rank's share of the frozen replicas under `exchange: replicas`."""
+    reference: float = 0.0
+    """Host memory for DPO's copy of the initial weights. During the reference pass, it is also on the accelerator."""
     activations: float
     """Activations saved for all in-flight micro-batches, plus one recomputed layer if checkpointing is on."""
     logits: float
@@ -76,7 +78,8 @@ class Memory:
     @property
     def total(self) -> float:
         """Peak accelerator bytes: model states plus the larger of the micro-batch and optimizer working sets."""
-        trained = self.states + max(self._working, self.step_workspace)
+        reference_pass = 0.0 if self.unified else self.reference + self._working - self.activations
+        trained = self.states + max(self._working, self.step_workspace, reference_pass)
         return max(trained + self._host_buffers, self.start) if self.unified else trained
 
     @property
@@ -111,4 +114,5 @@ class Memory:
 
     @property
     def _host_buffers(self) -> float:
-        return self.offloaded + self.outer_state + self.error_feedback + self.sync_buffers + self.staging
+        buffers = self.offloaded + self.outer_state + self.error_feedback + self.sync_buffers + self.staging
+        return buffers + self.reference

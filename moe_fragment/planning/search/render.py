@@ -246,7 +246,7 @@ def _choices(plan: Plan, console: Console) -> None:
 
 def _explain(plan: Plan, console: Console) -> None:
     row, counts = plan.best, count(plan.job.model)
-    flops = training_flops_per_token(plan.job.model, plan.job.tokens_per_sequence)
+    flops = training_flops_per_token(plan.job.model, plan.job.attention_length)
     console.print(
         f"\n[bold]Model[/]: {counts.total / 1e9:.4g} billion parameters, {counts.active / 1e9:.4g} active; trunk "
         f"{counts.trunk / 1e9:.4g}, experts {counts.experts / 1e9:.4g}; {flops / 1e9:.4g} GFLOPs per token"

@@ -144,7 +144,7 @@ def _predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     ranks = np.array([site.ranks for site in fleet.sites], dtype=float)
     flops = np.array([site.flops for site in fleet.sites])
     busy = traffic.compute_s * candidate.micro_batches
-    useful = training_flops_per_token(job.model, job.tokens_per_sequence) * candidate.sequences
+    useful = training_flops_per_token(job.model, job.attention_length) * candidate.sequences
     return Prediction(
         step_s=step_s,
         wan_bytes={(source, target): float(sent[source, target]) for source, target in fleet.paths},

@@ -21,6 +21,7 @@ from moe_fragment.planning.simulator.overlapped_reduce import lead_s, remainder_
 from moe_fragment.planning.simulator.passes import passes
 from moe_fragment.planning.simulator.pipeline import PipelineEngine
 from moe_fragment.planning.simulator.reference import ReferenceEngine
+from moe_fragment.planning.simulator.reference_pass import reference_pass
 from moe_fragment.planning.simulator.sync import payloads, push_bytes, send_schedule, work_s
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
@@ -71,6 +72,10 @@ class Simulator:
         self._engines = {
             exchanges: self._engine(exchanges, trace, plain=plain or trace is not None)
             for exchanges in {False, candidate.uses_remote_experts}
+        }
+        self._reference_passes = {
+            exchanges: reference_pass(job, fleet, candidate, exchanges=exchanges)
+            for exchanges in (self._engines if job.dpo else ())
         }
         self._delayed = {
             exchanges: DelayedWgrad(self.traffic, candidate, fleet, exchanges=exchanges)
@@ -171,6 +176,8 @@ class Simulator:
 
     def step(self, index: int) -> None:
         """Run step ``index``, counted from 0."""
+        if self.job.dpo:
+            self._run_reference_pass(self.exchanges(index))
         begun = self.now
         self._micro_batches(self.exchanges(index))
         left_s = self._run_delayed_wgrad(self.exchanges(index), begun)
@@ -211,6 +218,14 @@ class Simulator:
             self.now = np.maximum(self.now, self._update_arrivals.popleft())
         self._record_wait("sync", before)
         self.waits["sync"] -= self.waits["meeting"] - voted_s  # Commit votes are already counted.
+
+    def _run_reference_pass(self, exchanges: bool) -> None:
+        cost = self._reference_passes[exchanges]
+        before = self.now
+        self.now = before + cost.compute_s + cost.wait_s
+        self.links.sent += cost.sent
+        self.waits["exchange"] += cost.wait_s
+        self._record_span("reference model: forward", before)
 
     def _commit_vote(self) -> None:
         """Simulate the vote to apply a step: each cluster sends its status to all peers and awaits theirs."""

@@ -48,11 +48,11 @@ def mean_length(recipe: Recipe, sample: LengthSample) -> int:
 
 
 def training_sequences(recipe: Recipe, sample: LengthSample) -> float | None:
-    """Estimate the number of sequences in one epoch, or return None if the size of the data is unknown."""
+    """Estimate the number of sequences or pairs in one epoch, or return None if the size of the data is unknown."""
     if sample.rows is None:
         return None
     data = recipe.data
-    examples = sample.rows * sample.examples_per_row
+    examples = sample.rows * sample.examples_per_row / data.sequences_per_sample
     if not all(domain.eval_files for domain in data.domains.values()):
         examples *= 1 - data.eval_fraction
     if not sample.is_examples:
@@ -70,7 +70,7 @@ def with_lengths(job: Job, recipe: Recipe, sample: LengthSample | None) -> Job:
     lengths = {
         "mean_length": mean,
         "max_length": min(job.sequence_length, longest_example(sample)),
-        "tokens": job.tokens and job.tokens / job.tokens_per_sequence * mean,
+        "tokens": job.tokens and job.tokens / job.attention_length * mean,
     }
     return job.model_copy(update=lengths)
 

@@ -13,6 +13,7 @@ from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.data.batch import NO_LOSS, TOKEN_BITS
 from moe_fragment.data.domains import ExampleDomain, is_plain_text, open_domain, read_datasets
+from moe_fragment.data.examples import split_examples
 from moe_fragment.data.lengths import sample_domain
 from moe_fragment.data.pretokenized import PreparedShards, find_pretokenized
 from moe_fragment.data.report import describe_finding
@@ -44,7 +45,8 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
         `steps` (None if it depends on data elsewhere) and `domains`, with one entry per dataset in `data.domains`.
         Each domain has `name`, `clusters` and `summary`, and the `findings` of `ContentReport` if it was checked.
         Supervised domains also have `ExampleDomain.statistics` and an `example`: a list of spans, each with its `text`,
-        its number of `tokens`, and whether it counts towards the `loss`.
+        its number of `tokens`, and whether it counts towards the `loss`. In a preference pair, spans with a loss name
+        their `answer`.
 
     Raises:
         ConfigError: data is missing or malformed.
@@ -110,9 +112,9 @@ def print_preview(report: Mapping[str, Any]) -> None:
         for run in domain.get("example", ()):
             text, half = run["text"], _SHOWN_CHARACTERS // 2
             pieces = [text] if len(text) <= _SHOWN_CHARACTERS else [text[:half], text[-half:]]
-            label, style = ("loss", "green") if run["loss"] else ("no loss", "dim")
+            label, style = (run.get("answer", "loss"), "green") if run["loss"] else ("no loss", "dim")
             console.print(
-                Text(f"  {label:7} {run['tokens']:5} tokens  {' ... '.join(map(repr, pieces))}", style)
+                Text(f"  {label:8}{run['tokens']:5} tokens  {' ... '.join(map(repr, pieces))}", style)
             )
     if report["steps"] is None:
         console.print(
@@ -155,18 +157,32 @@ def _describe(recipe: Recipe, name: str, cluster: str, tokenizer: PreTrainedToke
             "sequences": domain.train,
             "findings": report.findings(),
         }
-    example = []
-    first = next(filter(len, domain.examples)).tolist()
-    for has_loss, run in itertools.groupby(first, lambda token: not token & NO_LOSS):
-        ids = [token & TOKEN_BITS for token in run]
-        text = tokenizer.decode(ids, clean_up_tokenization_spaces=False)
-        example.append({"text": text, "tokens": len(ids), "loss": has_loss})
+    first = next(filter(len, domain.examples))
+    if config.has_pairs:
+        chosen, rejected = (_spans(tokens.tolist(), tokenizer) for tokens in split_examples(first))
+        example = [
+            span | {"answer": answer} if span["loss"] else span
+            for answer, spans in (("chosen", chosen), ("rejected", rejected[1:]))  # both have the same prompt
+            for span in spans
+        ]
+    else:
+        example = _spans(first.tolist(), tokenizer)
     return {
         "summary": domain.summary(),
         **domain.statistics,
         "example": example,
         "findings": domain.report.findings(),
     }
+
+
+def _spans(tokens: Sequence[int], tokenizer: PreTrainedTokenizerBase) -> list[dict[str, Any]]:
+    """Decode each run of tokens with or without a loss."""
+    spans = []
+    for has_loss, run in itertools.groupby(tokens, lambda token: not token & NO_LOSS):
+        ids = [token & TOKEN_BITS for token in run]
+        text = tokenizer.decode(ids, clean_up_tokenization_spaces=False)
+        spans.append({"text": text, "tokens": len(ids), "loss": has_loss})
+    return spans
 
 
 def _describe_sample(
