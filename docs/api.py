@@ -8,7 +8,7 @@ from pathlib import Path
 import moe_fragment
 
 PACKAGE = Path(moe_fragment.__file__).parent
-_FIRST = ("FleetManager", "Step", "Callback", "Evaluator", "FleetTrainerMixin")
+_FIRST = ("FleetManager", "Step", "Callback", "LossEvaluator", "Evaluator", "FleetTrainerMixin")
 _OPTIONS = {"Callback": "    options: {inherited_members: true}\n"}
 _PLANNER_MODULES = (
     "sites",

@@ -25,6 +25,10 @@ _HOMES = {
     "FleetTrainerMixin": "moe_fragment.integrations.hf_trainer",
     "FragmentMoeConfig": "moe_fragment.models",
     "FragmentMoeForCausalLM": "moe_fragment.models",
+    "LoraConfig": "moe_fragment.settings.model",
+    "LossEvaluator": "moe_fragment.callbacks.evaluator",
+    "ModelConfig": "moe_fragment.settings.model",
+    "OptimizerConfig": "moe_fragment.settings.optimizer",
     "ModelInfo": "moe_fragment.checkpoint.train_state",
     "RankInfo": "moe_fragment.runtime.rank",
     "Placement": "moe_fragment.placement",
@@ -43,6 +47,7 @@ _HOMES = {
 if TYPE_CHECKING:
     from moe_fragment.backends.base import Backend as Backend
     from moe_fragment.callbacks.evaluator import Evaluator as Evaluator
+    from moe_fragment.callbacks.evaluator import LossEvaluator as LossEvaluator
     from moe_fragment.checkpoint.train_state import ModelInfo as ModelInfo
     from moe_fragment.coordination import FleetError as FleetError
     from moe_fragment.fabric import Fabric as Fabric
@@ -64,6 +69,9 @@ if TYPE_CHECKING:
     from moe_fragment.runtime.stopping import TrainingStopped as TrainingStopped
     from moe_fragment.schema import ConfigError as ConfigError
     from moe_fragment.settings.fleet import FleetConfig as FleetConfig
+    from moe_fragment.settings.model import LoraConfig as LoraConfig
+    from moe_fragment.settings.model import ModelConfig as ModelConfig
+    from moe_fragment.settings.optimizer import OptimizerConfig as OptimizerConfig
     from moe_fragment.settings.recipe import Recipe as Recipe
     from moe_fragment.topology import Topology as Topology
 else:

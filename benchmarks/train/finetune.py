@@ -107,23 +107,24 @@ def sft_trainer(recipe: Recipe, rows: Sequence[dict[str, Any]], tokenizer: Any, 
 
 def train_cluster(rank: Rank, recipe: Recipe) -> dict[str, Any]:
     """Train one cluster; return the CPU clock after each step, the tokens of each step, and the last loss."""
+    from moe_fragment.building.builder import ModelBuilder
+    from moe_fragment.building.spec import ModelSpec
     from moe_fragment.runtime.optimizer_step import StepExecutor
-    from moe_fragment.runtime.rank import RankInfo
-    from moe_fragment.train.backend_builder import build_backend
+    from moe_fragment.settings.optimizer import OptimizerConfig
 
     fleet = recipe.fleet()
     name, size = fleet.names[rank.cluster], recipe.batches(fleet)[rank.cluster]
     data = open_data(recipe, name)
-    backend, info = build_backend(
-        recipe, data, RankInfo(name, rank.cluster, 0, fleet.sizes), rank.fabric, lambda *_: None
-    )
+    builder = ModelBuilder(recipe, ModelSpec(recipe.model, data.tokenizer), rank.fabric, lambda *_: None)
+    builder.load(recipe)
+    backend = builder.initialize(recipe, OptimizerConfig.of(recipe.train))
     stepper = StepExecutor(
         backend,
         rank.fabric,
         expected_tokens=recipe.train.batch * recipe.data.sequence_length,
         clip_norm=recipe.train.clip_norm,
         sync=recipe.sync,
-        router_bias_update_rate=info.router_bias_update_rate,
+        router_bias_update_rate=builder.info.router_bias_update_rate,
     )
     clock_s, tokens = [], []
     for step in range(recipe.train.steps):

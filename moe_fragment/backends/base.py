@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,7 +13,8 @@ import torch
 from moe_fragment.data.batch import Batch
 from moe_fragment.fabric import FleetError
 from moe_fragment.models.fragmented import Fragmented
-from moe_fragment.models.loss import Losses, micro_batch_losses
+from moe_fragment.models.loss import Criterion, Losses, micro_batch_losses
+from moe_fragment.schema import ConfigError
 from moe_fragment.sync.sharded_state import Gather, ShardedState, expert_name
 from moe_fragment.sync.sharded_state import Shared as Shared
 
@@ -86,11 +88,14 @@ class Backend(ABC):
                 only gradients, because their weights would otherwise drift apart.
         """
 
-    def run(self, batches: Sequence[Batch], expected_tokens: float) -> tuple[float, float]:
+    def run(
+        self, batches: Sequence[Batch], expected_tokens: float, criteria: Sequence[Criterion] = ()
+    ) -> tuple[float, float]:
         """Run forward and backward on a step's micro-batches.
 
         The gradients are divided by `expected_tokens`, an estimate of the fleet's tokens per step. The optimizer step
-        corrects this scale once the exact count is known.
+        corrects this scale once the exact count is known. `criteria` holds a loss for each micro-batch, to use in place
+        of cross-entropy.
 
         Collective over the cluster. Returns this rank's number of target tokens and their summed cross-entropy (nats).
         """
@@ -103,7 +108,10 @@ class Backend(ABC):
         def forward(index: int) -> Losses:
             with self.fragmented.micro_batch(index, counted=not batches[index].filler):
                 return micro_batch_losses(
-                    self.wrapped, batches[index].to(self.device), interleave=self.interleave
+                    self.wrapped,
+                    batches[index].to(self.device),
+                    interleave=self.interleave,
+                    criterion=criteria[index] if criteria else None,
                 )
 
         def backward(index: int, losses: Losses) -> None:
@@ -122,16 +130,53 @@ class Backend(ABC):
             backward(index, forward(index))
 
     @torch.no_grad()
-    def evaluate(self, batches: Sequence[Batch]) -> tuple[float, float]:
+    def evaluate(self, batches: Sequence[Batch], criteria: Sequence[Criterion] = ()) -> tuple[float, float]:
         """Return the number of target tokens in `batches` and their summed cross-entropy (nats), in eval mode."""
         tokens, cross_entropy = 0, 0.0
         self.wrapped.eval()
         for index, batch in enumerate(batches):
             with self.fragmented.micro_batch(index, counted=False):
-                losses = micro_batch_losses(self.wrapped, batch.to(self.device), auxiliary=False)
+                losses = micro_batch_losses(
+                    self.wrapped,
+                    batch.to(self.device),
+                    auxiliary=False,
+                    criterion=criteria[index] if criteria else None,
+                )
             tokens += losses.tokens
             cross_entropy += float(losses.cross_entropy)
         return tokens, cross_entropy
+
+    def log_probs(self, batches: Sequence[Batch]) -> list[torch.Tensor]:
+        """Return the log-probabilities of each batch's labels, in eval mode and without gradients.
+
+        The result is empty on all stages of a pipeline but the last.
+        """
+        results = []
+
+        def record(log_probs_BS: torch.Tensor) -> torch.Tensor:
+            results.append(log_probs_BS)
+            return log_probs_BS.sum()
+
+        self.evaluate(batches, [Criterion(record)] * len(batches))
+        return results
+
+    @property
+    def reports_loss(self) -> bool:
+        """Whether this rank's losses count in the cluster's sums. A tensor-parallel group reports them only once."""
+        group = self.fragmented.tensor_parallel
+        return group is None or group.rank == 0
+
+    def direct_calls(self) -> AbstractContextManager[None]:
+        """Return the context in which a script calls the model itself. Collective over the cluster.
+
+        Raises:
+            ConfigError: this rank holds only a pipeline stage.
+        """
+        if self.outline is not None or self.shared is not None:
+            raise ConfigError(
+                "a script cannot call a pipeline stage itself; use step.forward_backward(loss_fn) and LossEvaluator"
+            )
+        return nullcontext()
 
     def parameter_shapes(self) -> dict[str, list[int]]:
         """Return the unsharded shape of every parameter of `module`, frozen or not, by its name in checkpoints."""

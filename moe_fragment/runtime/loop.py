@@ -233,18 +233,29 @@ class TrainLoop:
         learning_rate = self._lr.seek(index)
         after_vote = scope.enter_context(ExitStack())
         totals = scope.enter_context(self.executor.open_step(index))
-        count = self.balancer.shares(self._fabric.contributing)[self._rank.cluster_index]
+        start, count = self._step_samples()
         ranges = self._rank.micro_batch_ranges(count, self._config.train.accumulation)
-        step = Step(index, learning_rate, self.executor, totals, ranges, partial(self._read, count), scope)
+        step = Step(
+            index, learning_rate, self.executor, totals, ranges, partial(self._read, start, count), scope
+        )
         after_vote.callback(lambda: self._finish_step(step, totals.report))
         self.has_open_step = True
         return step, totals
 
-    def _read(self, count: int, ranges: Ranges) -> list[Any]:
+    def _step_samples(self) -> tuple[int, int]:
+        """Return the position of this cluster's first sample in the current step, and its number of samples."""
+        progress = self.progress
+        if self._config.mode.splits_batch:
+            return progress.consumed, self.balancer.shares(self._fabric.contributing)[
+                self._rank.cluster_index
+            ]
+        return sum(progress.consumed_by.values()), self._config.train.batch
+
+    def _read(self, start: int, count: int, ranges: Ranges) -> list[Any]:
         if self._data is None:
             raise RuntimeError("the step has no batches to read; pass data= to FleetManager.prepare()")
         count = max(count, *(end for _, end in ranges))  # a placeholder batch may exceed a share of 0
-        return self.logger.integrity.read(partial(self._data.read, self.progress.consumed, count, ranges))
+        return self.logger.integrity.read(partial(self._data.read, start, count, ranges))
 
     def _finish_step(self, step: Step, report: StepReport | None) -> None:
         self.has_open_step = False

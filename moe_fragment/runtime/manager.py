@@ -6,17 +6,20 @@ import atexit
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict, replace
-from typing import Any
+from os import PathLike
+from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
 from moe_fragment.backends.base import Backend
+from moe_fragment.building.checks import check_buildable, check_locality_bias
+from moe_fragment.building.pipeline_partition import NoLayersError
+from moe_fragment.building.spec import ModelSpec, default_tokenizer, model_settings
 from moe_fragment.catalog.manifests import pretrained_base
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.train_state import ModelInfo
 from moe_fragment.checkpoint.user_state import Stateful
 from moe_fragment.data.batch import Batch
-from moe_fragment.data.loader import SeekableLoader
 from moe_fragment.fabric import Fabric, FleetError, connect
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.watchdog import Peer
@@ -25,7 +28,6 @@ from moe_fragment.models.fragment import fragment
 from moe_fragment.models.frozen_fingerprint import FrozenFingerprint
 from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.placement import place_model
-from moe_fragment.models.router import routers
 from moe_fragment.run_directory import (
     CheckpointError,
     make_directory,
@@ -34,24 +36,32 @@ from moe_fragment.run_directory import (
     write_total_steps,
 )
 from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.data_source import open_loader
 from moe_fragment.runtime.hooks import HookDispatcher, Hooks
 from moe_fragment.runtime.loop import TrainLoop
 from moe_fragment.runtime.process_group import World, init_world, launcher_settings
 from moe_fragment.runtime.rank import RankInfo
+from moe_fragment.runtime.schedule import Schedule, agree_on_schedule, check_same_arguments
 from moe_fragment.runtime.setup import (
-    agree_on_schedule,
     as_backend,
     build_executor,
     build_state,
     check_arguments,
     describe_model,
+    refuse_engine_settings,
     shared_settings,
 )
 from moe_fragment.runtime.step import BatchSource, Step
+from moe_fragment.runtime.stopping import TrainingStopped
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.cluster_list import check_cluster_list
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.model import ModelConfig
+from moe_fragment.settings.optimizer import OptimizerConfig
+
+if TYPE_CHECKING:
+    from moe_fragment.building.builder import ModelBuilder
 
 
 class Callback(Hooks):
@@ -72,15 +82,12 @@ class FleetManager:
 
     Example:
         ```python
-        fleet = FleetManager.from_env()
-        model = fleet.fragment(model)
-        optimizer = torch.optim.AdamW(model.parameters())
-        fleet.prepare(model, optimizer, data=loader, steps=1000, max_grad_norm=1.0)
-        for step in fleet.steps():
-            with step:
-                for batch in step.batches():
-                    step.backward(model(**batch).loss, tokens=(batch["labels"][:, 1:] != -100).sum())
-        fleet.close()
+        with FleetManager.from_env() as fleet:
+            model = fleet.build("Qwen/Qwen3-30B-A3B", lora=LoraConfig(r=16))
+            fleet.prepare(model, OptimizerConfig(learning_rate=1e-4), data=loader, steps=1000)
+            for step in fleet.steps():
+                with step:
+                    step.forward_backward(lambda log_probs, batch: -log_probs)
         ```
 
     Args:
@@ -110,7 +117,9 @@ class FleetManager:
         self._hooks = HookDispatcher(self._progress)
         self._prepared: TrainLoop | None = None
         self._initial_experts: InitialExperts | None = None
+        self._builder: ModelBuilder | None = None
         self._frozen: FrozenFingerprint | None = None
+        self._is_configured_as_lost = name in config.placement.adopted
         self._settings_fingerprint = config.fingerprint()
         self._loading, self._cleanup = ExitStack(), ExitStack()
         self._cleanup.callback(self._finish_uploads)  # runs last
@@ -163,6 +172,59 @@ class FleetManager:
         watchdog.peers = [Peer(**peer) for cluster in clusters for peer in cluster]
         return fabric
 
+    def build(
+        self,
+        model: str | PathLike[str] | ModelConfig,
+        *,
+        lora: Any = None,
+        tokenizer: Any = None,
+        stop_token_id: int | None = None,
+        trust_remote_code: bool = False,
+        lazy: bool = False,
+        **options: Any,
+    ) -> Any:
+        """Return a transformers MoE model that holds only this rank's part of the weights, on its device.
+
+        The fleet's configuration sets the precision and the layout: ZeRO, and expert, tensor and pipeline parallelism.
+        No rank loads more than its part. Pass the result to `prepare`.
+
+        Args:
+            model: a name on the Hugging Face Hub, a directory, or a recipe's `model` section.
+            lora: a `LoraConfig` of this package or of peft. Default: full fine-tuning.
+            tokenizer: the tokenizer of the data. The vocabulary grows to fit it. Default: the model's own.
+            stop_token_id: the token that ends an answer in the data. The exported model stops at it, and LoRA also
+                trains its embedding if the model has not learned it.
+            trust_remote_code: whether the model's own tokenizer may run its Python code.
+            lazy: whether to stay on the meta device until `prepare`, which skips the weights that a checkpoint
+                replaces. A pipeline is always lazy, because its partition depends on the batch size.
+            **options: further fields of a recipe's `model` section, such as `activation_checkpointing` or `freeze`.
+
+        Raises:
+            ConfigError: the model cannot be loaded, or does not suit the configuration or the run's checkpoints.
+            FleetError: the clusters differ in their arguments or pretrained weights.
+        """
+        # DeepSpeed selects its accelerator on import, which must therefore follow `init_world`.
+        from moe_fragment.building.builder import ModelBuilder
+
+        if self._builder is not None or self._prepared is not None:
+            raise RuntimeError(
+                "the manager already has a model; call FleetManager.build() once, before prepare()"
+            )
+        config = self.config
+        settings = model_settings(model, lora, options)
+        with self.local_work(loading=True):
+            check_same_arguments(
+                config, self.fabric, "build", settings.model_dump(mode="json", exclude={"pretrained"})
+            )
+            if tokenizer is None:
+                tokenizer = default_tokenizer(config, settings, trust_remote_code=trust_remote_code)
+            spec = ModelSpec(settings, tokenizer, stop_token_id, trust_remote_code)
+            check_buildable(config, spec, self.topology)
+            self._builder = ModelBuilder(config, spec, self.fabric, self.log_event)
+            if not lazy and config.mode.replicates_trunk and self.rank.stages == 1:
+                self._builder.load(config)
+        return self._builder.model
+
     def fragment(self, model: Any) -> Any:
         """Keep only this cluster's experts in a transformers MoE model, and dispatch tokens to the remote ones.
 
@@ -170,10 +232,8 @@ class FleetManager:
         before moving the model to its device, creating the optimizer, or wrapping the model in DDP or DeepSpeed.
         """
         experts = self.config.experts
-        if experts.home_bias and not routers(model):
-            raise ConfigError(
-                f"experts.locality_bias needs a FragmentMoe model, got {type(model).__name__}; remove that setting"
-            )
+        refuse_engine_settings(self.config)
+        check_locality_bias(model, self.config)
         placement = place_model(model, self.config, self.topology)
         self._initial_experts = InitialExperts.of_loaded(model, keep=experts.exchange == "replicas")
         self._frozen = FrozenFingerprint(model)
@@ -201,19 +261,22 @@ class FleetManager:
         """Take over the optimizer step, then start a new run, resume from the latest checkpoint, or rejoin.
 
         Args:
-            model: the result of `fragment`, as it is or wrapped in `DistributedDataParallel` or a DeepSpeed engine.
-            optimizer: the model's optimizer. Omit it for a DeepSpeed engine.
+            model: the result of `build` or `fragment`. With a torch optimizer, it may be wrapped in
+                `DistributedDataParallel` or a DeepSpeed engine.
+            optimizer: an `OptimizerConfig` for a model from `build`, which defaults to AdamW. Otherwise the model's
+                torch optimizer, or None for a DeepSpeed engine.
             steps: number of optimizer steps in the whole run.
             data: the source of `Step.batches`. The `batch_size` of a `DataLoader` is the micro-batch size of one rank.
             shard_data: whether all clusters have the same `DataLoader` and divide it. Pass False for site-local data.
             data_seed: seed of a `DataLoader` that shuffles. Default: `train.seed`.
             global_batch_size: samples per step over all clusters. Default: full micro-batches on every rank.
             gradient_accumulation_steps: micro-batches per rank and step. Default: the DeepSpeed engine's, or 1.
-            sequence_length: rough number of tokens per sample. It scales gradients until the exact count is known.
+            sequence_length: rough number of tokens per sample. It scales gradients until the exact count is known,
+                and a pipeline is partitioned for it.
             lr_scheduler: a scheduler, which the manager steps, or a function from the step index to the learning
                 rate of all parameter groups. Default: the DeepSpeed engine's scheduler, if any.
             max_grad_norm: threshold for gradient clipping. Default: the DeepSpeed engine's, or no clipping.
-            tokenizer: saved beside the checkpoints for `moe-fragment export`.
+            tokenizer: saved beside the checkpoints for `moe-fragment export`. Default: that of `build`.
             state: further objects to checkpoint, by name, each with `state_dict` and `load_state_dict`. They are not
                 sent between clusters, so they may be stale after a rejoin; check `restored_steps`.
             callbacks: hooks for logging, evaluation and trackers.
@@ -229,26 +292,24 @@ class FleetManager:
         check_arguments(data, lr_scheduler, state or {})
         _check_callbacks(callbacks)
         with self.local_work(loading=True):
-            backend = as_backend(model, optimizer, gradient_accumulation_steps)
-            if global_batch_size is None:
-                micro_batch_size = getattr(data, "batch_size", None) or 1
-                global_batch_size = micro_batch_size * backend.accumulation * self.topology.world_size
-            self.config = agree_on_schedule(
-                self.config,
-                self.fabric,
-                steps=steps,
-                global_batch_size=global_batch_size,
-                gradient_accumulation_steps=backend.accumulation,
-                sequence_length=sequence_length,
-                max_grad_norm=(backend.max_grad_norm or 0.0) if max_grad_norm is None else max_grad_norm,
+            schedule = Schedule(
+                steps, global_batch_size, gradient_accumulation_steps, sequence_length, max_grad_norm
             )
-            source = self._seekable(data, shard_data, data_seed) if isinstance(data, DataLoader) else data
+            backend = self._create_backend(model, optimizer, schedule, data)
+            if isinstance(data, DataLoader):
+                cluster = self.rank.cluster_index
+                data = open_loader(
+                    data, self.config, cluster, self._cleanup, shard=shard_data, seed=data_seed
+                )
+            if self._builder is not None:
+                info = info or self._builder.info
+                tokenizer = self._builder.spec.tokenizer if tokenizer is None else tokenizer
             info = info or describe_model(backend.module)
             info = replace(info, initial_experts=info.initial_experts or self._initial_experts)
             context = RunContext(self.config, self.topology, self.rank, self.directory, self.fabric)
             executor = build_executor(context, self._hooks, backend, info, sequence_length)
             train_state = build_state(
-                context, executor, info, tokenizer, "" if source is None else source.fingerprint
+                context, executor, info, tokenizer, "" if data is None else data.fingerprint
             )
         train_state = replace(
             train_state,
@@ -261,7 +322,7 @@ class FleetManager:
             self._hooks,
             executor,
             train_state,
-            data=source,
+            data=data,
             lr_schedule=lr_scheduler or backend.lr_scheduler,
             backup=self._backup,
             watchdog=self.world.watchdog,
@@ -284,19 +345,31 @@ class FleetManager:
             return pretrained_base(info.base.fingerprint)
         return self._frozen.compute() if self._frozen is not None else ""
 
-    def _seekable(self, loader: DataLoader[Any], shard: bool, seed: int | None) -> SeekableLoader:
-        shares = self.config.batches(self.topology)
-        if 0 in shares:
-            raise ConfigError(
-                f"cluster {self.topology.names[shares.index(0)]} would read 0 samples per step from the DataLoader; "
-                "raise global_batch_size, or that cluster's share in train.shares"
+    def _create_backend(self, model: Any, optimizer: Any, schedule: Schedule, data: object) -> Backend:
+        """Agree on the schedule, and create the built-in engine or wrap the script's own optimizer."""
+        builder = self._builder
+        if builder is not None:
+            builder.check_unchanged()
+        if builder is None or model is not builder.model or not isinstance(optimizer, OptimizerConfig | None):
+            backend = as_backend(self.config, model, optimizer, schedule.gradient_accumulation_steps)
+            self.config = agree_on_schedule(
+                self.config, self.fabric, schedule.with_defaults_of(backend), data
             )
-        seed = self.config.train.seed if seed is None else seed
-        source = SeekableLoader(
-            loader, shares=shares, cluster=self.rank.cluster_index, seed=seed, shard=shard
-        )
-        self._cleanup.callback(source.close)
-        return source
+            return backend
+        optimizer = optimizer or OptimizerConfig()
+        self.config = agree_on_schedule(self.config, self.fabric, schedule, data, optimizer)
+        if builder.shard is None:
+            try:
+                builder.load(self.config, sequence_length=schedule.sequence_length, skip_saved=True)
+            except NoLayersError as error:
+                if self._is_configured_as_lost:
+                    raise ConfigError(
+                        f"placement.failed_over: {error}; to use this cluster again, remove it from "
+                        "placement.failed_over and restart all clusters"
+                    ) from None
+                self.request_restart(str(error))
+                raise TrainingStopped(0) from None
+        return builder.initialize(self.config, optimizer)
 
     @property
     def _loop(self) -> TrainLoop:
@@ -418,10 +491,11 @@ class FleetManager:
         """
         self._loop.logger.integrity.recompute(batch)
 
-    def log_evaluation(self, loss: float, tokens: int) -> None:
-        """Log the held-out loss of the current step, in nats per token; collective over the cluster only."""
+    def log_evaluation(self, loss: float, tokens: int, metrics: Mapping[str, float] | None = None) -> None:
+        """Log the held-out loss of the current step, and further metrics; collective over the cluster only."""
         if self._loop.skips_evaluation():  # a cluster was lost during the evaluation
             return
+        self._loop.logger.log_evaluation(loss, tokens, metrics or {})
         for callback in self.callbacks:
             callback.post_evaluation(loss, tokens)
 

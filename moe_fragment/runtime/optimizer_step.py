@@ -10,7 +10,8 @@ Every rank of every cluster follows the same order:
 
 A peer's failure never raises between 1 and 5, so the back end always ends at a gradient accumulation boundary.
 
-With gradient sync, gradients are averaged over the fleet's tokens, and clipping uses the whole model's norm.
+With gradient sync, gradients are averaged over the fleet's tokens, and clipping uses the whole model's norm. For a
+loss per sample, read samples for tokens throughout.
 
 With parameter sync such as DiLoCo, each cluster clips its own gradients. Gradients of the trunk and of fully replicated
 experts are averaged over the cluster's tokens. Other experts' gradients are averaged over the fleet's tokens. If tokens
@@ -32,6 +33,7 @@ from dataclasses import dataclass, replace
 import torch
 
 from moe_fragment.backends.base import Backend, StageTimes
+from moe_fragment.backends.totals import LossTotals
 from moe_fragment.fabric import FAILED, OK, OVERFLOW, Fabric, WaitClock
 from moe_fragment.fault_tolerance.rejoin import build_catch_up
 from moe_fragment.models.load_balancing import RouterBalance
@@ -54,7 +56,7 @@ class StepReport:
 
     outcome: int
     loss: float
-    """Mean cross-entropy over the fleet, in nats per token."""
+    """Mean loss over the fleet: by default the cross-entropy, in nats per token."""
     tokens: int
     """Number of target tokens in the fleet's batch."""
     grad_norm: float
@@ -91,14 +93,12 @@ class StepReport:
 
 
 @dataclass
-class StepTotals:
+class StepTotals(LossTotals):
     """The token count and summed loss that a rank accumulates over the micro-batches of a step.
 
     `report` is set when the step ends. A retried step starts with new totals.
     """
 
-    tokens: float = 0
-    loss: float | torch.Tensor = 0.0
     report: StepReport | None = None
 
 
@@ -193,6 +193,7 @@ class StepExecutor:
         self.shards.set_learning_rate(learning_rate)
         with self.open_step(number) as totals:
             totals.tokens, totals.loss = self.engine.run(batches, self.expected_tokens)
+            totals.terms = totals.tokens
         assert totals.report is not None
         return totals.report
 
@@ -225,22 +226,23 @@ class StepExecutor:
             load_LE = self.balance.fleet_load()
             traffic = [] if self.budget is None else self.budget.vote_values()
             rank_sums = torch.tensor(
-                [totals.tokens, float(totals.loss), experts, *traffic], dtype=torch.float64
+                [totals.terms, float(totals.loss), experts, totals.tokens, *traffic], dtype=torch.float64
             )
             sums = self.fabric.cluster_sum(rank_sums).tolist()
             contributors = self.fabric.contributing
             values = [sums[0], sums[1], trunk, *sums[2:]]
             vote = self.catch_up.vote(scope, OK if all(map(math.isfinite, values)) else OVERFLOW, values)
         local = vote.values_CV[self.fabric.cluster]
-        tokens, cluster_tokens = sum(row[0] for row in vote.values_CV), local[0]
+        terms = sum(row[0] for row in vote.values_CV)
+        cluster_terms = local[0]
         if self.sync.reduces_gradients:
             # All clusters use the first cluster's trunk norm, so that clipping is bit-identical.
             squares = (vote.values_CV[vote.present[0]][2], sum(row[3] for row in vote.values_CV))
-            trunk_scale = expert_scale = self.expected_tokens / tokens if tokens else 0.0
+            trunk_scale = expert_scale = self.expected_tokens / terms if terms else 0.0
         else:
             squares = local[2], local[3]
-            trunk_scale = self.expected_tokens / cluster_tokens if cluster_tokens else 0.0
-            expert_scale = self.expected_tokens / tokens if tokens else 0.0
+            trunk_scale = self.expected_tokens / cluster_terms if cluster_terms else 0.0
+            expert_scale = self.expected_tokens / terms if terms else 0.0
         square = squares[0] * trunk_scale**2 + squares[1] * expert_scale**2
         norm = math.sqrt(square) if square >= 0 else math.nan
         outcome, reason = vote.outcome, ""
@@ -250,7 +252,7 @@ class StepExecutor:
             reason = "non-finite loss or gradient"
         elif outcome == FAILED:
             reason = self.fabric.failure_reason() or "another cluster's exchange failed"
-        elif not tokens:
+        elif not terms:
             outcome, reason = OVERFLOW, "the batch has no target tokens"
         if outcome == OK:
             clip = self._clip_factor(norm)
@@ -259,7 +261,7 @@ class StepExecutor:
             self.shards.step()
             self.balance.update(load_LE)
             if self.budget is not None:
-                self.budget.update(vote, first=4)
+                self.budget.update(vote, first=5)
         else:
             self.shards.discard_step()
         self.sync.finish_step(outcome == OK)
@@ -269,11 +271,11 @@ class StepExecutor:
         clock, stage = self.fabric.clock.reset(), self.engine.times
         totals.report = StepReport(
             outcome=outcome,
-            loss=sum(row[1] for row in vote.values_CV) / tokens if tokens else math.nan,
-            tokens=int(tokens),
+            loss=sum(row[1] for row in vote.values_CV) / terms if terms else math.nan,
+            tokens=int(sum(row[4] for row in vote.values_CV)),
             grad_norm=norm,
-            cluster_tokens=int(cluster_tokens),
-            cluster_loss=local[1] / cluster_tokens if cluster_tokens else math.nan,
+            cluster_tokens=int(local[4]),
+            cluster_loss=local[1] / cluster_terms if cluster_terms else math.nan,
             reason=reason,
             step_s=elapsed,
             wan_wait_s=clock.exposed_s,

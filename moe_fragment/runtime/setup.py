@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import importlib.metadata
-import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -14,7 +13,6 @@ from moe_fragment.backends.base import Backend
 from moe_fragment.backends.expert_kernel import select_kernel
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
-from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.models.placement import split_group_warning
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers
@@ -30,6 +28,7 @@ from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.optimizer import OptimizerConfig
 from moe_fragment.settings.spelling import standard_path, standard_value
 from moe_fragment.sync.health import slow_sync_warning
 
@@ -64,48 +63,37 @@ def check_arguments(data: object, scheduler: object, state: Mapping[str, object]
             raise ConfigError(f"FleetManager.prepare: {rule}, got {type(value).__name__}")
 
 
-def as_backend(model: Any, optimizer: Any, accumulation: int | None) -> Backend:
+def as_backend(config: FleetConfig, model: Any, optimizer: Any, accumulation: int | None) -> Backend:
     """Wrap the user's model and optimizer in a `Backend`.
 
     Raise `ConfigError` if either is unsupported. This error type tells the launcher that a restart would not help.
     """
+    if isinstance(model, Backend):
+        return model
+    if isinstance(optimizer, OptimizerConfig):
+        raise ConfigError(
+            "FleetManager.prepare: an OptimizerConfig needs the unwrapped result of FleetManager.build; pass a torch "
+            "optimizer with any other model"
+        )
+    refuse_engine_settings(config)
+    if any(parameter.is_meta for parameter in model.parameters()):
+        raise ConfigError(
+            "FleetManager.prepare: a torch optimizer needs loaded weights, but the model is on the meta device; "
+            "do not pass lazy=True to FleetManager.build"
+        )
     try:
-        return model if isinstance(model, Backend) else wrap(model, optimizer, accumulation=accumulation)
+        return wrap(model, optimizer, accumulation=accumulation)
     except ValueError as error:
         raise ConfigError(f"FleetManager.prepare: {error}") from error
 
 
-def agree_on_schedule(
-    config: FleetConfig, fabric: Fabric, *, max_grad_norm: float, **counts: int
-) -> FleetConfig:
-    """Check that all clusters passed the same training settings to `FleetManager.prepare`.
-
-    The settings are `max_grad_norm` and the positive integers in `counts`, such as the number of steps and the global
-    batch size. Return a copy of `config` that uses these settings.
-    """
-    for name, count in counts.items():
-        if not isinstance(count, int) or count < 1:
-            raise ConfigError(f"FleetManager.prepare: {name} must be a positive integer, got {count!r}")
-    if not 0 <= max_grad_norm < math.inf:
+def refuse_engine_settings(config: FleetConfig) -> None:
+    """Raise `ConfigError` for settings that a script's own model or optimizer would ignore."""
+    if config.script and config.engine_settings:
         raise ConfigError(
-            f"FleetManager.prepare: max_grad_norm must be finite and at least 0, got {max_grad_norm}"
+            f"{', '.join(config.engine_settings)}: needs a model from FleetManager.build, and an OptimizerConfig in "
+            "place of a torch optimizer; change the script, or remove this from the fleet's configuration"
         )
-    ours = {**counts, "max_grad_norm": max_grad_norm}
-    cluster = fabric.names[fabric.cluster]
-    # Without a script, these values are part of the configuration, which was compared on connecting.
-    for peer, theirs in fabric.gather("schedule", [cluster, ours], kept=True) if config.script else ():
-        for name, value in ours.items():
-            if theirs[name] != value:
-                raise FleetError(
-                    f"{name} is {value} on cluster {cluster}, but cluster {peer} started with {theirs[name]}; pass "
-                    "the same value to FleetManager.prepare() on all clusters"
-                )
-    return config.with_schedule(
-        steps=counts["steps"],
-        global_batch_size=counts["global_batch_size"],
-        gradient_accumulation_steps=counts["gradient_accumulation_steps"],
-        max_grad_norm=max_grad_norm,
-    )
 
 
 def describe_model(model: Any) -> ModelInfo:

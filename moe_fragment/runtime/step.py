@@ -10,6 +10,9 @@ from typing import Any, Protocol
 
 import torch
 
+from moe_fragment.backends.objective import LossFunction, LossUnit, MicroBatch, Objective
+from moe_fragment.backends.totals import LossTotals
+from moe_fragment.data.collated import BatchGroup
 from moe_fragment.fabric import FAILED, OK, FleetError
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport, StepTotals
 from moe_fragment.sync import SyncReport
@@ -50,6 +53,7 @@ class Step:
         report: outcome, loss, gradient norm and timings; valid after the block.
         syncs: results of the outer steps that followed this step.
         metrics: the cluster's timing, routing and compression metrics by name; valid after the block.
+        loss_metrics: the cluster's mean of each metric that the loss function of `forward_backward` returned.
         error: the failure that ended the attempt, if any. `FleetManager.steps` recovers from it or raises it.
     """
 
@@ -67,6 +71,8 @@ class Step:
         self.report = StepReport(FAILED, math.nan, 0, math.nan)
         self.syncs: Sequence[SyncReport] = ()
         self.metrics: dict[str, float] = {}
+        self.loss_metrics: dict[str, float] = {}
+        self._fabric = executor.fabric
         self.error: FleetError | None = None
         self._backend, self._expected_tokens = executor.engine, executor.expected_tokens
         self._totals, self._ranges, self._read, self._scope = totals, ranges, read, scope
@@ -80,7 +86,7 @@ class Step:
 
     @property
     def loss(self) -> float:
-        """The step's mean loss per token, or NaN until the `with step:` block has exited.
+        """The step's mean loss per token or sample, or NaN until the `with step:` block has exited.
 
         If several clusters run the step synchronously, the mean covers the tokens of all those clusters.
         """
@@ -111,44 +117,64 @@ class Step:
         forward and backward passes, because its experts serve the other clusters.
         """
         batches = self._read([(first, end) if first < end else (0, 1) for first, end in self._ranges])
-        for index, (batch, (first, end)) in enumerate(zip(batches, self._ranges, strict=True)):
-            with self._backend.fragmented.micro_batch(index, counted=first < end):
-                yield batch
+        with self._backend.direct_calls():
+            for index, (batch, (first, end)) in enumerate(zip(batches, self._ranges, strict=True)):
+                with self._backend.fragmented.micro_batch(index, counted=first < end):
+                    yield batch
 
-    def backward(self, loss: torch.Tensor, tokens: int | torch.Tensor = 1) -> None:
+    def backward(
+        self, loss: torch.Tensor, tokens: int | torch.Tensor = 1, *, samples: int | None = None
+    ) -> None:
         """Backpropagate one micro-batch, in place of `loss.backward()` or `engine.backward(loss)`.
 
         Args:
             loss: mean loss of the micro-batch, not divided by the gradient accumulation steps.
             tokens: number of tokens in that mean. The step optimizes the mean over all tokens of all micro-batches.
+            samples: number of samples in `loss`, if it is a mean over samples. `tokens` is then only logged.
         """
         if not self._is_open:
             raise RuntimeError("step.backward() was called outside the step; call it inside `with step:`")
         if self._backwards == len(self._ranges):
             raise self._count_error(self._backwards + 1)
         first, end = self._ranges[self._backwards]
-        weight = int(tokens) if first < end else 0
+        weight = int(tokens if samples is None else samples) if first < end else 0
         self._backwards += 1
         scale = weight * self._backend.accumulation / self._expected_tokens
         self._backend.backward(loss.float() * scale, last=self._backwards == len(self._ranges))
-        if weight:
-            self._totals.tokens += weight
-            self._totals.loss = self._totals.loss + loss.detach().double() * weight
+        if weight and self._backend.reports_loss:
+            self._totals.add(LossTotals(int(tokens), loss.detach().double() * weight, weight))
 
-    def forward_backward(self) -> None:
-        """Run the forward and backward passes of all micro-batches, with the built-in causal language modeling loss.
+    def forward_backward(self, loss_fn: LossFunction | None = None, *, per: LossUnit = "token") -> None:
+        """Run the forward and backward passes of all micro-batches, in the order that the layout needs.
 
-        Use this method instead of your own micro-batch loop with pipeline parallelism or communication overlap. Both
-        features need to control the order of the passes. The data loader must yield `data.batch.Batch` objects.
+        Unlike a loop over `batches`, this method supports pipelines and communication overlap, and never holds all
+        logits. It adds the model's load-balancing loss. Each batch is a dict with `input_ids`, and optionally
+        `attention_mask`, `position_ids` and unshifted `labels`, as the collators of transformers return it.
+
+        Args:
+            loss_fn: called as `loss_fn(log_probs, batch)`. `log_probs` has the shape of the batch's labels. It holds
+                each label's log-probability, and 0 where there is no label. The function returns unreduced losses, or
+                a tuple of those and a dict of metrics with the same shape. Default: cross-entropy.
+            per: `token` if the losses have the shape of `log_probs`, or `sample` for a vector with one loss per row of
+                the dataset. The step optimizes their mean over the fleet.
         """
         if self._backwards or not self._is_open:
             raise RuntimeError(
                 "step.forward_backward() runs all micro-batches; call it once, inside `with step:`"
             )
-        self._totals.tokens, self._totals.loss = self._backend.run(
-            self._read(self._ranges), self._expected_tokens
-        )
+        totals = Objective(loss_fn, per).train(self._backend, self._micro_batches(), self._expected_tokens)
+        self._totals.add(totals)
+        if loss_fn is not None:
+            self.loss_metrics = totals.over_cluster(self._fabric).mean_metrics
         self._backwards = len(self._ranges)
+
+    def _micro_batches(self) -> list[MicroBatch]:
+        sizes = [end - first for first, end in self._ranges]
+        batches = self._read(self._ranges)
+        if len(batches) < len(sizes):  # a source may omit the empty ranges
+            remaining = iter(batches)
+            batches = [next(remaining) if size else BatchGroup(()) for size in sizes]
+        return [MicroBatch(batch, size) for batch, size in zip(batches, sizes, strict=True)]
 
     def _count_error(self, calls: int) -> RuntimeError:
         return RuntimeError(

@@ -6,15 +6,22 @@ import contextlib
 from collections.abc import Iterable
 from functools import partial
 
-from moe_fragment import ConfigError, FleetError, FleetManager, Recipe, Step, TrainingStopped, World
+from moe_fragment import (
+    ConfigError,
+    FleetError,
+    FleetManager,
+    OptimizerConfig,
+    Recipe,
+    Step,
+    TrainingStopped,
+    World,
+)
 from moe_fragment.optim.lr_schedule import learning_rate
-from moe_fragment.train.backend_builder import build_backend
 from moe_fragment.train.batches import RecipeBatches
-from moe_fragment.train.data_agreement import agree_on_data, open_data, record_data
+from moe_fragment.train.data_agreement import agree_on_data, data_notes, open_data, record_data
 from moe_fragment.train.evaluation import HeldOutEvaluator
 from moe_fragment.train.fingerprint import joining_facts
-from moe_fragment.train.model_builder import check_model
-from moe_fragment.train.pipeline_partition import NoLayersError
+from moe_fragment.train.model_builder import answer_end_id, check_model
 from moe_fragment.train.preflight.profiling import profile
 from moe_fragment.train.replay import link_checkpoints, replay
 from moe_fragment.train.resume_checks import ScheduleCheck
@@ -39,32 +46,32 @@ class RecipeTrainer:
         fleet = self.fleet
         recipe = self.recipe.with_failover(fleet.config.placement.adopted)
         recipe, self.data = agree_on_data(recipe, self.data, fleet.fabric)
-        try:
-            backend, info = build_backend(recipe, self.data, fleet.rank, fleet.fabric, fleet.log_event)
-        except NoLayersError as error:  # the cross-cluster pipeline has started without this cluster
-            if fleet.rank.cluster in self.recipe.placement.adopted:
-                raise ConfigError(
-                    f"placement.failed_over: {error}; to use this cluster again, remove it from "
-                    "placement.failed_over and restart all clusters"
-                ) from None
-            fleet.request_restart(str(error))
-            raise TrainingStopped(0) from None
         self.recipe = recipe
+        if fleet.rank.is_first:  # Only this rank writes the log, and checking plain text reads its files.
+            for kind, message in data_notes(recipe, self.data):
+                fleet.log_event(kind, message)
+        model = fleet.build(
+            recipe.model,
+            tokenizer=self.data.tokenizer,
+            stop_token_id=answer_end_id(self.data) if recipe.model.pretrained else None,
+            trust_remote_code=recipe.data.trust_remote_code,
+            lazy=True,
+        )
         fleet.prepare(
-            backend,
+            model,
+            OptimizerConfig.of(recipe.train),
             steps=recipe.train.steps,
             data=RecipeBatches(recipe, self.data, fleet),
             global_batch_size=recipe.train.batch,
+            gradient_accumulation_steps=recipe.train.accumulation,
             sequence_length=recipe.data.sequence_length,
             lr_scheduler=partial(learning_rate, recipe.train),
             max_grad_norm=recipe.train.clip_norm,
-            tokenizer=self.data.tokenizer,
             callbacks=[
                 ScheduleCheck(recipe),
                 StreamState(recipe, self.data),
                 HeldOutEvaluator(recipe, self.data),
             ],
-            info=info,
         )
         if fleet.rank.is_first:
             record_data(recipe, self.data)

@@ -15,6 +15,9 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
 from benchmarks.experts.families import small
+from moe_fragment.building.base_agreement import propose_layout
+from moe_fragment.building.base_model import open_base, record_base
+from moe_fragment.building.spec import ModelSpec
 from moe_fragment.checkpoint.format import Manifest, save
 from moe_fragment.checkpoint.snapshot import saved_buffers
 from moe_fragment.data.tokenizer import byte_tokenizer, run_tokenizer
@@ -23,8 +26,6 @@ from moe_fragment.models.trainable import select_trainable
 from moe_fragment.placement import Placement
 from moe_fragment.settings.model import LoraLayout
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.base_agreement import propose_layout
-from moe_fragment.train.base_model import open_base, record_base
 from moe_fragment.train.model_builder import build_deferred_model
 from tests.train.runs import load, recipe_for
 
@@ -113,9 +114,9 @@ def finetune(home: Path, base: Path | str, **model: Any) -> Any:
 def checkpoint_with_noise(recipe: Recipe, layout: LoraLayout | None = None) -> Any:
     """Add noise to the trainable parameters, save them as the checkpoint of one cluster, and return the model."""
     tokenizer = run_tokenizer(recipe.data)
-    base = open_base(recipe, tokenizer)
+    base = open_base(recipe, recipe.model, tokenizer)
     if base is not None:
-        layout = base.lora_layout = layout or propose_layout(recipe, base, None)
+        layout = base.lora_layout = layout or propose_layout(ModelSpec(recipe.model), base)
     model, weights = build_deferred_model(recipe.model, tokenizer, base)
     if adapters := select_trainable(model, recipe.model, layout):
         weights = AdaptedWeights(weights, adapters, seed=0)

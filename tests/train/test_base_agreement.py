@@ -5,12 +5,13 @@ from unittest import mock
 
 import pytest
 
+from moe_fragment.building.base_agreement import agree_on_base
+from moe_fragment.building.spec import ModelSpec
 from moe_fragment.fabric import FleetError
 from moe_fragment.fabric.threads import in_threads
 from moe_fragment.models.pretrained.source import Source
 from moe_fragment.run_directory import checkpoint_path, read_manifest, write_manifest
 from moe_fragment.schema import ConfigError
-from moe_fragment.train.base_agreement import agree_on_base
 from moe_fragment.train.fingerprint import joining_facts
 from moe_fragment.train.model_builder import check_model
 from tests.fleet.harness import topology_of
@@ -56,7 +57,7 @@ def test_download_reports_progress(base, tmp_path):
             return weight_files(source)
 
         with mock.patch.object(Source, "weight_files", download):
-            agree_on_base(recipe, fabric)
+            agree_on_base(recipe, ModelSpec(recipe.model), fabric)
 
     in_threads(topology_of((1,)), act)
     assert progress == [True]
@@ -94,17 +95,17 @@ def test_late_cluster_takes_the_revision_and_compares(base, tmp_path, monkeypatc
     old = push(OLD)
 
     def rejoin(recipe, fabric):
-        agree_on_base(recipe, fabric)
+        agree_on_base(recipe, ModelSpec(recipe.model), fabric)
         if fabric.cluster == 0:
             return
         new = push(NEW)
         with mock.patch.object(fabric, "is_late_joiner", True):
-            assert agree_on_base(recipe, fabric).source.revision == OLD
+            assert agree_on_base(recipe, ModelSpec(recipe.model), fabric).source.revision == OLD
             shutil.rmtree(old)
-            assert agree_on_base(recipe, fabric).source.revision == NEW
+            assert agree_on_base(recipe, ModelSpec(recipe.model), fabric).source.revision == NEW
             change_one_expert(new)
             with pytest.raises(FleetError, match=f"bob and ada differ in the weights.*{NEW}.*{OLD}"):
-                agree_on_base(recipe, fabric)
+                agree_on_base(recipe, ModelSpec(recipe.model), fabric)
 
     agree(tmp_path, "lab/tiny", "lab/tiny", act=rejoin)
 

@@ -10,11 +10,11 @@ import torch
 from huggingface_hub import metadata_load
 from peft import PeftConfig
 
+from moe_fragment.building.base_model import open_base
 from moe_fragment.export import export
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.run_directory import checkpoint_path, read_manifest, write_manifest
 from moe_fragment.schema import ConfigError
-from moe_fragment.train.base_model import open_base
 from moe_fragment.train.model_builder import check_model
 from tests.train.published import (
     edit_config,
@@ -143,7 +143,8 @@ def test_hub_model_is_pinned(base: Path, tmp_path: Path, monkeypatch: pytest.Mon
     finetune(tmp_path, "lab/tiny", lora=LORA)
     change_one_expert(push("b" * 40))
     assert Pretrained("lab/tiny").source.revision == "b" * 40
-    assert open_base(load(finetune_recipe(tmp_path, "lab/tiny"))).source.revision == "a" * 40
+    resumed = load(finetune_recipe(tmp_path, "lab/tiny"))
+    assert open_base(resumed, resumed.model).source.revision == "a" * 40
     check(tmp_path, "lab/tiny", lora=LORA)
     (omission,) = export(tmp_path / "run", tmp_path / "out").left_out
     assert "not in the hub cache" in omission

@@ -4,10 +4,11 @@ import json
 
 import pytest
 
+from moe_fragment.building.generation_config import generation_config
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.models.pretrained.loading import GENERATION, Pretrained
 from moe_fragment.train.data_agreement import open_data
-from moe_fragment.train.generation_config import generation_config
+from moe_fragment.train.model_builder import answer_end_id
 from tests.data.chats import turns
 from tests.train.published import finetune_recipe, publish
 from tests.train.runs import load
@@ -42,16 +43,19 @@ def test_end_of_turn_becomes_a_stop_token(tmp_path, borrowed):
     base, file = Pretrained(str(tmp_path / "base")), tmp_path / "base" / GENERATION
     for eos, kept in [(0, [0]), ([EOS, 3], [EOS, 3]), (None, [])]:
         file.write_text(json.dumps({"eos_token_id": eos, "top_k": 5}))
-        assert json.loads(generation_config(base, data)) == {"eos_token_id": [*kept, END_OF_TURN], "top_k": 5}
+        assert json.loads(generation_config(base, answer_end_id(data))) == {
+            "eos_token_id": [*kept, END_OF_TURN],
+            "top_k": 5,
+        }
     for eos in (END_OF_TURN, [END_OF_TURN, EOS]):
         file.write_text(json.dumps({"eos_token_id": eos}))
-        assert generation_config(base, data) == file.read_bytes()
+        assert generation_config(base, answer_end_id(data)) == file.read_bytes()
     file.unlink()
-    assert json.loads(generation_config(base, data))["eos_token_id"] == [EOS, END_OF_TURN]
+    assert json.loads(generation_config(base, answer_end_id(data)))["eos_token_id"] == [EOS, END_OF_TURN]
 
 
 def test_plain_text_keeps_the_stop_tokens(tmp_path):
     recipe, base = chat_recipe(tmp_path, borrowed=False), tmp_path / "base"
     recipe["data"]["domains"]["text"]["files"] = str(tmp_path / "text.txt")
     data = open_data(load(recipe), "ada")
-    assert generation_config(Pretrained(str(base)), data) == (base / GENERATION).read_bytes()
+    assert generation_config(Pretrained(str(base)), answer_end_id(data)) == (base / GENERATION).read_bytes()

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from moe_fragment.backends.deepspeed.pipeline.layer_costs import Cost
+from moe_fragment.building.pipeline_partition import ClusterProfile, choose_partition
 from moe_fragment.planning.pipeline_partition import link_warmup, step_s, warmup_counts
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.model_builder import check_model
-from moe_fragment.train.pipeline_partition import ClusterProfile, choose_partition
 
 LAYERS = 6
 GB = 1e9
@@ -23,7 +23,10 @@ def profile(cluster, seconds=1.0, memory=None, saved=None, head_s=0.0):
 
 
 def choose(profiles, *overrides):
-    return choose_partition(profiles, Recipe.load("chain", overrides), layers=LAYERS, hidden_size=128)
+    recipe = Recipe.load("chain", overrides)
+    return choose_partition(
+        profiles, recipe, sequence_length=recipe.data.sequence_length, layers=LAYERS, hidden_size=128
+    )
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,10 @@ import torch
 from tokenizers import Tokenizer, models
 from transformers import PreTrainedTokenizerFast
 
+from moe_fragment.building.base_agreement import agree_on_base, propose_layout
+from moe_fragment.building.base_model import open_base
+from moe_fragment.building.generation_config import generation_config
+from moe_fragment.building.spec import ModelSpec
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.export import export
 from moe_fragment.fabric.threads import in_threads
@@ -15,11 +19,8 @@ from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.run_directory import checkpoint_path, read_manifest, write_manifest
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import LoraLayout
-from moe_fragment.train.base_agreement import agree_on_base, propose_layout
-from moe_fragment.train.base_model import open_base
 from moe_fragment.train.data_agreement import open_data
-from moe_fragment.train.generation_config import generation_config
-from moe_fragment.train.model_builder import check_model
+from moe_fragment.train.model_builder import answer_end_id, check_model
 from tests.fleet.harness import topology_of
 from tests.train.published import checkpoint_with_noise, edit_tensors, finetune_recipe, publish, tensors_of
 from tests.train.runs import load
@@ -68,7 +69,13 @@ def trained_tokens(recipe):
     recipe = load(recipe)
     check_model(recipe, recipe.fleet())
     data = open_data(recipe, "ada")
-    return list(propose_layout(recipe, open_base(recipe, data.tokenizer), data).token_ids)
+    return list(
+        propose_layout(spec_of(recipe, data), open_base(recipe, recipe.model, data.tokenizer)).token_ids
+    )
+
+
+def spec_of(recipe, data):
+    return ModelSpec(recipe.model, data.tokenizer, answer_end_id(data))
 
 
 def agreed_layouts(*recipes):
@@ -77,7 +84,8 @@ def agreed_layouts(*recipes):
     data = [open_data(recipe, "ada") for recipe in loaded]
 
     def start_and_rejoin(fabric):
-        arguments = (loaded[fabric.cluster], fabric, data[fabric.cluster])
+        recipe = loaded[fabric.cluster]
+        arguments = (recipe, spec_of(recipe, data[fabric.cluster]), fabric)
         first = agree_on_base(*arguments).lora_layout
         with mock.patch.object(fabric, "is_late_joiner", True):
             return {first, agree_on_base(*arguments).lora_layout}
@@ -118,7 +126,7 @@ def test_new_eos_of_completions_is_trained_and_stops_generation(tmp_path):
     recipe["data"]["tokenizer"] = str(tmp_path / "tokenizer")
     (tmp_path / "chats.jsonl").write_text('{"prompt": "Q", "completion": "A"}\n' * 100)
     assert RESERVED in trained_tokens(recipe)
-    settings = generation_config(Pretrained(str(base)), open_data(load(recipe), "ada"))
+    settings = generation_config(Pretrained(str(base)), answer_end_id(open_data(load(recipe), "ada")))
     assert json.loads(settings)["eos_token_id"] == [EOS, RESERVED]
 
 

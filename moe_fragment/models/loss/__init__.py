@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,14 +25,34 @@ from moe_fragment.models.peft_support import unwrap_peft
 
 @dataclass(frozen=True)
 class Losses:
-    """Summed losses of one micro-batch: `total` is backpropagated, and `cross_entropy` (in nats) is logged."""
+    """Summed losses of one micro-batch: `total` is backpropagated, and `cross_entropy` (in nats) is logged.
+
+    With a `Criterion`, `cross_entropy` holds its loss.
+    """
 
     total: torch.Tensor
     cross_entropy: torch.Tensor
     tokens: int
 
 
-def micro_batch_losses(model: Any, batch: Batch, *, auxiliary: bool = True, interleave: int = 1) -> Losses:
+@dataclass(frozen=True)
+class Criterion:
+    """A loss that replaces cross-entropy for one micro-batch."""
+
+    loss: Callable[[torch.Tensor], torch.Tensor]
+    """Maps the result of `label_log_probs` for the whole micro-batch to a summed loss."""
+    sequence_weight: float | None = None
+    """The weight of each sequence in the router losses. Default: its number of label tokens."""
+
+
+def micro_batch_losses(
+    model: Any,
+    batch: Batch,
+    *,
+    auxiliary: bool = True,
+    interleave: int = 1,
+    criterion: Criterion | None = None,
+) -> Losses:
     """Run a causal LM on a batch and return its losses, summed over tokens.
 
     `model` may be wrapped in a training engine. `auxiliary` adds the router losses. `interleave` splits the batch into
@@ -45,6 +65,9 @@ def micro_batch_losses(model: Any, batch: Batch, *, auxiliary: bool = True, inte
     else:
         parts = batch.parts(interleave)
         part_outputs = model(interleave=parts, **options)
+    if criterion is not None:
+        results = list(zip(parts, part_outputs, strict=True))
+        return _criterion_losses(model, batch, results, criterion, auxiliary=auxiliary)
     totals, cross_entropies = [], []
     for part, outputs in zip(parts, part_outputs, strict=True):
         cross_entropy = token_losses(outputs.logits, part)
@@ -56,6 +79,24 @@ def micro_batch_losses(model: Any, batch: Batch, *, auxiliary: bool = True, inte
     return Losses(
         functools.reduce(torch.add, totals), functools.reduce(torch.add, cross_entropies), batch.tokens
     )
+
+
+def _criterion_losses(
+    model: Any, batch: Batch, results: Sequence[tuple[Batch, Any]], criterion: Criterion, *, auxiliary: bool
+) -> Losses:
+    """Apply `criterion` to the model's outputs for all interleaved parts of `batch` at once."""
+    log_probs = []
+    other_losses = []
+    for index, (part, outputs) in enumerate(results):
+        log_probs_BS = label_log_probs(outputs.logits, part)
+        if index and part.filler:  # not a part of the batch, but it must stay in the backward pass
+            other_losses.append(log_probs_BS.sum())
+        else:
+            log_probs.append(log_probs_BS)
+        if auxiliary and (router_loss := auxiliary_loss(model, outputs, part, criterion)) is not None:
+            other_losses.append(router_loss)
+    loss = criterion.loss(batch.concatenate(log_probs))
+    return Losses(sum(other_losses, loss), loss.detach(), batch.tokens)
 
 
 def _outputs(forward: Any, model: Any, batch: Batch, options: Mapping[str, Any]) -> Any:
@@ -115,6 +156,22 @@ def token_losses(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
     return F.cross_entropy(exact.flatten(0, -2), labels, ignore_index=IGNORED, reduction="sum")
 
 
+def label_log_probs(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
+    """Return the log-probability of each label as [B, S], with 0 where a position has no loss.
+
+    The logits may have any form that `token_losses` accepts.
+    """
+    exact = logits_BSV.float() if logits_BSV.dtype.itemsize < 4 else logits_BSV
+    labels = labels_for(exact, batch.labels)
+    if exact.shape[-1] == 1:
+        values = exact.flatten().where(labels != IGNORED, 0)
+    else:
+        values = -F.cross_entropy(exact.flatten(0, -2), labels, ignore_index=IGNORED, reduction="none")
+    if exact.dim() == 3:
+        return values.view(batch.labels.shape)
+    return values.new_zeros(batch.labels.shape).masked_scatter(batch.labels != IGNORED, values)
+
+
 def router_options(model: Any) -> dict[str, bool]:
     """Return the keyword arguments that make the model's forward pass output its router logits.
 
@@ -124,25 +181,32 @@ def router_options(model: Any) -> dict[str, bool]:
     return {"output_router_logits": True} if transformers_auxiliary_weight(model) > 0 else {}
 
 
-def auxiliary_loss(model: Any, outputs: Any, batch: Batch) -> torch.Tensor | None:
+def auxiliary_loss(
+    model: Any, outputs: Any, batch: Batch, criterion: Criterion | None = None
+) -> torch.Tensor | None:
     """Return the routers' auxiliary loss for a batch, or None if `outputs` has none.
 
     The loss is multiplied by its coefficient and by the number of label tokens. It is a sum over layers and sequences,
-    so each pipeline stage can add its own part.
+    so each pipeline stage can add its own part. `criterion` may weight the sequences differently.
     """
+    sequence_weight = None if criterion is None or batch.filler else criterion.sequence_weight
     if weight := transformers_auxiliary_weight(model):
         logits = outputs.router_logits
-        return weight * _transformers_auxiliary(model, logits, batch) if logits else None
+        return weight * _transformers_auxiliary(model, logits, batch, sequence_weight) if logits else None
     router_loss = getattr(outputs, "aux_loss", None)
-    return None if router_loss is None else batch.tokens * router_loss
+    if router_loss is None:
+        return None
+    terms = batch.tokens if sequence_weight is None else sequence_weight * len(batch.spans())
+    weighted: torch.Tensor = terms * router_loss
+    return weighted
 
 
 def _transformers_auxiliary(
-    model: Any, router_logits: tuple[torch.Tensor, ...], batch: Batch
+    model: Any, router_logits: tuple[torch.Tensor, ...], batch: Batch, sequence_weight: float | None
 ) -> torch.Tensor:
     """Compute the load-balancing loss of a transformers model separately for each sequence.
 
-    The losses are weighted by token count, summed over sequences and averaged over layers.
+    The losses are weighted by `sequence_weight` or by token count, summed over sequences and averaged over layers.
 
     This replaces the model's own `aux_loss`, which pools all sequences and layers and so cannot be split over
     micro-batches or pipeline stages. The two definitions agree when routing is balanced.
@@ -158,9 +222,10 @@ def _transformers_auxiliary(
     for row, span in enumerate(batch.spans()):
         tokens = int(has_loss_T[span].sum())
         mask = batch.attention_mask[row : row + 1] if batch.attention_mask is not None and tokens else None
+        weight = tokens if sequence_weight is None else sequence_weight
         for layer_TE in router_logits:
             sequence_TE = layer_TE[span]
-            terms.append(tokens * balance((sequence_TE,), inner.num_experts, inner.num_experts_per_tok, mask))
+            terms.append(weight * balance((sequence_TE,), inner.num_experts, inner.num_experts_per_tok, mask))
     return torch.stack(terms).sum() / layers
 
 

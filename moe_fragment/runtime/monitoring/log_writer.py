@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -128,13 +128,24 @@ class LogWriter:
             if sync.reason:
                 self.event(f"sync_{sync.outcome}", sync.reason, step)
 
-    def evaluation(self, step: int, loss: float, tokens: int, sent_bytes: int, **evidence: Any) -> None:
-        """Log the held-out loss of an evaluation, in nats per token.
+    def evaluation(
+        self,
+        step: int,
+        loss: float,
+        tokens: int,
+        sent_bytes: int,
+        metrics: Mapping[str, float] | None = None,
+        **evidence: Any,
+    ) -> None:
+        """Log the held-out loss of an evaluation, and the further `metrics` of its loss function.
 
         `sent_bytes` is the number of bytes sent to other clusters during the evaluation. `evidence` holds extra fields
         for the log entry, which are used to diagnose silent data corruption.
         """
         message = f"loss {loss:.4f} on {tokens:,} tokens"
+        if metrics:
+            message += "".join(f", {name} {value:.4g}" for name, value in metrics.items())
+            evidence["metrics"] = dict(metrics)
         if self._writer is not None:
             self._writer.evaluation(step, loss, tokens)
             self._writer.event("evaluation", message, step=step, wan_sent_bytes=sent_bytes, **evidence)

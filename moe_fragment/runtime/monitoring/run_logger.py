@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -100,6 +100,7 @@ class RunLogger(Hooks):
             share = step.report.cluster_tokens / max(step.report.tokens, 1)
             metrics.scalars["input_tokens"] = round(share * metrics.scalars["input_tokens"])
         metrics.scalars.update(self.integrity.scalars(metrics.observations, step.learning_rate))
+        metrics.scalars.update({f"metric_{name}": value for name, value in step.loss_metrics.items()})
         metrics.scalars.update(self._replicas.scalars(number))
         for change in self.integrity.changes(metrics.observations):
             message = (
@@ -117,13 +118,16 @@ class RunLogger(Hooks):
     def post_sync(self, reports: Sequence[SyncReport]) -> None:
         self._writer.syncs(reports, self._progress.step)
 
-    def post_evaluation(self, loss: float, tokens: int) -> None:
+    def log_evaluation(self, loss: float, tokens: int, metrics: Mapping[str, float]) -> None:
+        """Log the result of an evaluation; collective over the cluster."""
         fabric = self._fabric
         # Evaluation traffic must not count towards the next step. An overlapped trunk sync still does.
         drained = fabric.meter.drain(without="trunk").values()
         sent_bytes = sum(traffic.sent + traffic.sent_framing for traffic in drained)
         sent_bytes = int(fabric.cluster_sum(torch.tensor([sent_bytes])))
-        self._writer.evaluation(self._progress.step, loss, tokens, sent_bytes, **self.integrity.recomputed())
+        self._writer.evaluation(
+            self._progress.step, loss, tokens, sent_bytes, metrics, **self.integrity.recomputed()
+        )
 
     def on_event(self, kind: str, message: str, step: int, **fields: Any) -> None:
         self._writer.event(kind, message, step, **fields)

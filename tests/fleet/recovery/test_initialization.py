@@ -26,9 +26,7 @@ def count_drawn(rank: Rank, recipe: dict[str, Any], last: int, expects_checkpoin
     """Train and save step `last`. Return the number of deferred initial weights that this rank computed."""
     from moe_fragment.models.meta_init import _History
 
-    expect = mock.patch(
-        "moe_fragment.train.backend_builder.latest_manifest", return_value=(Path(), {"step": 1})
-    )
+    expect = mock.patch("moe_fragment.building.builder.latest_manifest", return_value=(Path(), {"step": 1}))
     with (
         mock.patch.object(_History, "fill", autospec=True, side_effect=_History.fill) as fill,
         expect if expects_checkpoint else contextlib.nullcontext(),

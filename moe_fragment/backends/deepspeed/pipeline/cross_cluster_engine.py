@@ -25,6 +25,7 @@ from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import Clus
 from moe_fragment.backends.deepspeed.pipeline.engine import PipelineClusterEngine
 from moe_fragment.backends.deepspeed.pipeline.stage_forward import MicroBatches, StageForward
 from moe_fragment.data.batch import Batch
+from moe_fragment.models.loss import Criterion
 from moe_fragment.optim.muon_parameters import MatrixLayout
 
 
@@ -43,9 +44,12 @@ class CrossClusterEngine(ClusterEngine):
         assert stage.boundary is not None
         self._stage, self._boundary = stage, stage.boundary
 
-    def run(self, batches: Sequence[Batch], expected_tokens: float) -> tuple[float, float]:
+    def run(
+        self, batches: Sequence[Batch], expected_tokens: float, criteria: Sequence[Criterion] = ()
+    ) -> tuple[float, float]:
         self.deepspeed.train()
-        work, losses = self._begin(batches, expected_tokens), deque[torch.Tensor]()
+        work = self._begin(batches, expected_tokens, criteria)
+        losses = deque[torch.Tensor]()
         with self._boundary.open(batches, training=True):
             for index in range(len(batches)):
                 while work.num_started < min(len(batches), index + 1 + self._boundary.behind):
@@ -54,17 +58,19 @@ class CrossClusterEngine(ClusterEngine):
         return work.tokens, float(work.cross_entropy)
 
     @torch.no_grad()
-    def evaluate(self, batches: Sequence[Batch]) -> tuple[float, float]:
+    def evaluate(self, batches: Sequence[Batch], criteria: Sequence[Criterion] = ()) -> tuple[float, float]:
         self.deepspeed.eval()
-        work = self._begin(batches, 1.0)
+        work = self._begin(batches, 1.0, criteria)
         with self._boundary.open(batches, training=False):
             for batch in work.batches:
                 self.deepspeed(batch.input_ids)
         return work.tokens, float(work.cross_entropy)
 
-    def _begin(self, batches: Sequence[Batch], expected_tokens: float) -> MicroBatches:
+    def _begin(
+        self, batches: Sequence[Batch], expected_tokens: float, criteria: Sequence[Criterion]
+    ) -> MicroBatches:
         on_device = [batch.to(self.device) for batch in batches]
-        self._stage.work = work = MicroBatches(on_device, expected_tokens, self.accumulation)
+        self._stage.work = work = MicroBatches(on_device, expected_tokens, self.accumulation, criteria)
         return work
 
 
@@ -110,7 +116,7 @@ class CrossClusterPipelineEngine(PipelineClusterEngine):
         return _Schedule(engine.micro_batches, engine.num_stages, engine.stage_id, self._boundary.behind)
 
     def _execute(
-        self, schedule: Any, batches: Sequence[Batch], expected_tokens: float
+        self, schedule: Any, batches: Sequence[Batch], expected_tokens: float, criteria: Sequence[Criterion]
     ) -> tuple[float, float]:
         with self._boundary.open(batches, training=self.module.training):
-            return super()._execute(schedule, batches, expected_tokens)
+            return super()._execute(schedule, batches, expected_tokens, criteria)

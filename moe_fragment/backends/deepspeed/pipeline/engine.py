@@ -36,6 +36,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
 )
 from moe_fragment.data.batch import Batch
 from moe_fragment.fabric.transfer import Timestamp
+from moe_fragment.models.loss import Criterion
 from moe_fragment.models.token_rows import trained_attribute
 from moe_fragment.optim.muon_parameters import MatrixLayout
 
@@ -127,10 +128,12 @@ class PipelineClusterEngine(ClusterEngine):
 
         return timed
 
-    def run(self, batches: Sequence[Batch], expected_tokens: float) -> tuple[float, float]:
+    def run(
+        self, batches: Sequence[Batch], expected_tokens: float, criteria: Sequence[Criterion] = ()
+    ) -> tuple[float, float]:
         self.module.train()
         self._started, self._busy = Timestamp(self.device), []
-        sums = self._execute(self._schedule(), batches, expected_tokens)
+        sums = self._execute(self._schedule(), batches, expected_tokens, criteria)
         busy_s = sum(began.seconds_to(ended) for began, ended in self._busy)
         self.times = StageTimes(busy_s, self._started.seconds_to(self._busy[-1][1]))
         return sums
@@ -139,17 +142,17 @@ class PipelineClusterEngine(ClusterEngine):
         return self.deepspeed._train_schedule()
 
     @torch.no_grad()
-    def evaluate(self, batches: Sequence[Batch]) -> tuple[float, float]:
+    def evaluate(self, batches: Sequence[Batch], criteria: Sequence[Criterion] = ()) -> tuple[float, float]:
         self.module.eval()
-        return self._execute(self.deepspeed._inference_schedule(len(batches)), batches, 1.0)
+        return self._execute(self.deepspeed._inference_schedule(len(batches)), batches, 1.0, criteria)
 
     def _execute(
-        self, schedule: Any, batches: Sequence[Batch], expected_tokens: float
+        self, schedule: Any, batches: Sequence[Batch], expected_tokens: float, criteria: Sequence[Criterion]
     ) -> tuple[float, float]:
         engine = self.deepspeed
         engine.module.train(self.module.training)
         batches = [batch.to(self.device) for batch in batches]
-        self._stage_forward.work = work = MicroBatches(batches, expected_tokens, self.accumulation)
+        self._stage_forward.work = work = MicroBatches(batches, expected_tokens, self.accumulation, criteria)
         engine.set_dataiterator(iter([(batch.input_ids, batch.labels) for batch in batches]))
         engine.total_loss, engine._compute_loss = None, True
         engine._exec_schedule(schedule)

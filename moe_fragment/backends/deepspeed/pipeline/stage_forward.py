@@ -18,7 +18,14 @@ from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import Clus
 from moe_fragment.backends.deepspeed.pipeline.stages import StageRange, run
 from moe_fragment.data.batch import Batch
 from moe_fragment.experts.interleave import run_interleaved
-from moe_fragment.models.loss import auxiliary_loss, batch_options, router_options, token_losses
+from moe_fragment.models.loss import (
+    Criterion,
+    auxiliary_loss,
+    batch_options,
+    label_log_probs,
+    router_options,
+    token_losses,
+)
 from moe_fragment.models.loss.chunked import chunked_head
 
 
@@ -49,6 +56,7 @@ class MicroBatches:
     batches: Sequence[Batch]
     expected_tokens: float
     accumulation: int
+    criteria: Sequence[Criterion] = ()
     num_started: int = 0
     tokens: int = 0
     cross_entropy: float | torch.Tensor = 0.0
@@ -80,6 +88,7 @@ class StageForward:
         assert work is not None, "no micro-batches to run"
         index = work.num_started
         batch = work.batches[index]
+        criterion = work.criteria[index] if work.criteria else None
         work.num_started += 1
         if boundary is not None and boundary.receives:
             inputs = boundary.receive_activations(index)
@@ -88,19 +97,22 @@ class StageForward:
         with model.fragmented.micro_batch(index, counted=not batch.filler):
             results = run_interleaved(
                 [
-                    partial(self._run, *chunk, inputs[:1, :1])
+                    partial(self._run, *chunk, inputs[:1, :1], criterion)
                     for chunk in zip(parts, part_inputs, strict=True)
                 ],
                 lambda at: model.fragmented.count(not parts[at].filler),
             )
         losses = [loss for _, loss in results if loss is not None]
+        outputs = [chunk for chunk, _ in results if chunk is not None]
+        if self.stage.is_last and criterion is not None:
+            losses.append(criterion.loss(batch.concatenate(outputs)))
+            work.cross_entropy += losses[-1].detach().double()
         loss = reduce(torch.add, losses) if losses else None
         if self.stage.is_last:
             assert loss is not None
             work.tokens += batch.tokens
             return loss * (work.accumulation / work.expected_tokens)  # the engine divides by the accumulation
-        hidden = [chunk_BSD for chunk_BSD, _ in results if chunk_BSD is not None]
-        hidden_BSD = batch.concatenate(hidden)
+        hidden_BSD = batch.concatenate(outputs)
         if loss is not None:
             hidden_BSD = _AttachLoss.apply(hidden_BSD, loss / work.expected_tokens)
         return (
@@ -110,12 +122,13 @@ class StageForward:
         )
 
     def _run(
-        self, batch: Batch, inputs: torch.Tensor, placeholder: torch.Tensor
+        self, batch: Batch, inputs: torch.Tensor, placeholder: torch.Tensor, criterion: Criterion | None
     ) -> tuple[torch.Tensor | None, torch.Tensor | None]:
         """Run this stage on one chunk of a micro-batch, and return (hidden states, loss).
 
         The hidden states have shape [batch, seq, hidden]. They are None on the model's last stage and for an empty
-        chunk. The loss is None if this stage computes no loss.
+        chunk. With a `criterion`, the last stage returns the labels' log-probabilities in their place. The loss is None
+        if this stage computes no loss.
 
         If the chunk is empty, the model runs on the dummy input `placeholder`. This rank must still take part in every
         collective that sends tokens to experts.
@@ -131,8 +144,10 @@ class StageForward:
                 **batch_options(model, batch, head=self.stage.is_last),
                 **options,
             )
-        loss = auxiliary_loss(model, decoder, batch) if model.training else None
-        if self.stage.is_last:
+        loss = auxiliary_loss(model, decoder, batch, criterion) if model.training else None
+        if self.stage.is_last and criterion is not None:
+            outputs = label_log_probs(normalize(outputs), batch)
+        elif self.stage.is_last:
             cross_entropy = token_losses(normalize(outputs), batch)
             work.cross_entropy += cross_entropy.detach().double()
             return None, cross_entropy if loss is None else cross_entropy + loss.to(cross_entropy.dtype)

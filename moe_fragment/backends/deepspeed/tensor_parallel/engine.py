@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 
 import torch
 
@@ -10,6 +11,7 @@ from moe_fragment.backends.deepspeed.engine import ClusterEngine
 from moe_fragment.backends.deepspeed.tensor_parallel.layers import shared_randomness
 from moe_fragment.data.batch import Batch
 from moe_fragment.experts.tensor_parallel import TensorParallel
+from moe_fragment.models.loss import Criterion
 
 
 class TensorParallelEngine(ClusterEngine):
@@ -23,12 +25,17 @@ class TensorParallelEngine(ClusterEngine):
         assert self.fragmented.tensor_parallel is not None
         return self.fragmented.tensor_parallel
 
-    def run(self, batches: Sequence[Batch], expected_tokens: float) -> tuple[float, float]:
-        with shared_randomness(self._parallel, self.device):
-            return self._share(*super().run(batches, expected_tokens))
+    def direct_calls(self) -> AbstractContextManager[None]:
+        return shared_randomness(self._parallel, self.device)
 
-    def evaluate(self, batches: Sequence[Batch]) -> tuple[float, float]:
-        return self._share(*super().evaluate(batches))
+    def run(
+        self, batches: Sequence[Batch], expected_tokens: float, criteria: Sequence[Criterion] = ()
+    ) -> tuple[float, float]:
+        with shared_randomness(self._parallel, self.device):
+            return self._share(*super().run(batches, expected_tokens, criteria))
+
+    def evaluate(self, batches: Sequence[Batch], criteria: Sequence[Criterion] = ()) -> tuple[float, float]:
+        return self._share(*super().evaluate(batches, criteria))
 
     def backward(self, loss: torch.Tensor, *, last: bool) -> None:
         super().backward(loss / self._parallel.size, last=last)

@@ -20,22 +20,24 @@ from moe_fragment.run_directory import (
     CheckpointError,
     latest_manifest,
 )
+from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.model import ModelConfig
-from moe_fragment.settings.recipe import Recipe
 
 
-def open_base(recipe: Recipe, tokenizer: PreTrainedTokenizerBase | None = None) -> Pretrained | None:
-    """Open the pretrained model that the recipe fine-tunes, or return None if there is none.
+def open_base(
+    config: FleetConfig, model: ModelConfig, tokenizer: PreTrainedTokenizerBase | None = None
+) -> Pretrained | None:
+    """Open the pretrained model that the run fine-tunes, or return None if there is none.
 
     In a new run, the vocabulary grows to fit `tokenizer`. A resumed run uses the vocabulary size, LoRA layout and
     Hugging Face Hub revision recorded in its checkpoint, even if the Hub has a newer revision.
     """
-    name = recipe.model.pretrained
+    name = model.pretrained
     if not name:
         return None
-    for _, manifest in _latest_manifests(recipe):
-        return _open_recorded(name, recipe.model.config, manifest.base)
-    base = Pretrained(name, recipe.model.config)
+    for _, manifest in _latest_manifests(config):
+        return _open_recorded(name, model.config, manifest.base)
+    base = Pretrained(name, model.config)
     if tokenizer is None or len(tokenizer) <= base.vocab_size:
         return base
     overrides = {"vocab_size": vocabulary_size(tokenizer)} | base.overrides
@@ -68,22 +70,22 @@ def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
     )
 
 
-def has_checkpoint(recipe: Recipe) -> bool:
+def has_checkpoint(config: FleetConfig) -> bool:
     """Return whether the run has a checkpoint on this host.
 
     If so, the pretrained model must be loaded with the revision and parameter layout recorded in that checkpoint.
     """
-    return any(_latest_manifests(recipe))
+    return any(_latest_manifests(config))
 
 
-def check_same_base(recipe: Recipe, base: Pretrained | None) -> None:
+def check_same_base(config: FleetConfig, model: ModelConfig, base: Pretrained | None) -> None:
     """Check that a fine-tuning run resumes with the same pretrained model.
 
     Raises `CheckpointError` if the pretrained weights, LoRA settings or choice of frozen parameters differ from those
     recorded in the run's checkpoints. The weights are compared only if they are already downloaded.
     """
-    for path, manifest in _latest_manifests(recipe):
-        if difference := _difference(manifest.base, recipe.model, base):
+    for path, manifest in _latest_manifests(config):
+        if difference := _difference(manifest.base, model, base):
             raise CheckpointError(
                 f"{path}: this checkpoint was trained with {difference}; restore the original model settings "
                 "and weights, or set another `name` to start a new run"
@@ -123,10 +125,10 @@ def _settings(lora: dict[str, Any] | None, freeze: list[str]) -> dict[str, Any]:
     }
 
 
-def _latest_manifests(recipe: Recipe) -> Iterator[tuple[Path, Manifest]]:
+def _latest_manifests(config: FleetConfig) -> Iterator[tuple[Path, Manifest]]:
     """Yield the latest readable checkpoint manifest of each cluster whose run directory is on this host."""
-    for cluster in recipe.fleet().names:
-        if latest := latest_manifest(recipe.run_directory / cluster):
+    for cluster in config.fleet().names:
+        if latest := latest_manifest(config.run_directory / cluster):
             path, fields = latest
             with suppress(CheckpointError):  # resuming reports damaged checkpoints
                 yield path, Manifest.from_json(fields, str(path))

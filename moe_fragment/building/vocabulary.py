@@ -13,13 +13,12 @@ from typing import Any
 import torch
 from transformers import PreTrainedTokenizerBase
 
-from moe_fragment.data.mixture import ClusterData
+from moe_fragment.building.generation_config import stop_ids
+from moe_fragment.building.spec import ModelSpec
 from moe_fragment.data.tokenizer import load_tokenizer
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.data import DataConfig
-from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.generation_config import answer_end_id, stop_ids
+from moe_fragment.settings.model import ModelConfig
 
 _MIN_DISTANCE = 0.03
 """The distance to the nearest row below which a row counts as untrained, relative to the median distance from the mean
@@ -29,12 +28,12 @@ _CHUNK_ROWS = 4096
 _MAX_LISTED = 8
 
 
-def check_vocabulary_size(recipe: Recipe, configuration: Any, tokenizer: PreTrainedTokenizerBase) -> None:
+def check_vocabulary_size(model: ModelConfig, configuration: Any, tokenizer: PreTrainedTokenizerBase) -> None:
     """Raise `ConfigError` if the model with this transformers configuration has too few rows for `tokenizer`."""
     vocabulary = configuration.get_text_config(decoder=True).vocab_size
     if len(tokenizer) > vocabulary:
         remedy = "use the model's tokenizer, or raise model.config.vocab_size"
-        if recipe.model.pretrained and "vocab_size" not in recipe.model.config:
+        if model.pretrained and "vocab_size" not in model.config:
             remedy = "use the tokenizer that the run started with, or set another `name` to start a new run"
         raise ConfigError(
             f"data.tokenizer: has {len(tokenizer)} tokens, but the model's vocabulary only {vocabulary}; {remedy}"
@@ -42,37 +41,39 @@ def check_vocabulary_size(recipe: Recipe, configuration: Any, tokenizer: PreTrai
 
 
 def check_new_tokens(
-    recipe: Recipe, model: Any, base: Pretrained, tokenizer: PreTrainedTokenizerBase
+    spec: ModelSpec, model: Any, base: Pretrained, tokenizer: PreTrainedTokenizerBase
 ) -> None:
     """Raise `ConfigError` if `base` has grown for an unrelated tokenizer, or if `model` freezes the new rows."""
-    if not _extends(tokenizer, _base_tokenizer(base, recipe.data, tokenizer)):
+    if not _extends(tokenizer, _base_tokenizer(base, spec, tokenizer)):
         raise ConfigError(
-            f"data.tokenizer: {recipe.data.tokenizer!r} gives other ids to the tokens of {base.name!r}; use the "
+            f"data.tokenizer: {tokenizer.name_or_path!r} gives other ids to the tokens of {base.name!r}; use the "
             "model's tokenizer, and extend it with add_tokens()"
         )
     modules = (model.get_input_embeddings(), model.get_output_embeddings())
-    if recipe.model.freeze and not all(module.weight.requires_grad for module in modules):
+    if spec.model.freeze and not all(module.weight.requires_grad for module in modules):
         raise ConfigError(
             f"model.freeze: freezes the embedding or the LM head, so the {len(base.new_token_ids)} added token(s) "
             "could not be learned; remove that pattern, or use model.lora, which trains only their rows"
         )
 
 
-def untrained_tokens(base: Pretrained, data: ClusterData) -> set[int]:
+def untrained_tokens(base: Pretrained, spec: ModelSpec) -> set[int]:
     """Return the ids of the tokens that the run uses, but that the base model has not learned.
 
     These are the tokens added to the model's tokenizer. If the token that ends an answer is untrained, the chat
     template is new to the model, and its special tokens count too. An instruct model has no such tokens.
     """
-    tokenizer = data.tokenizer
-    original = _base_tokenizer(base, data.config, tokenizer)
+    tokenizer = spec.tokenizer
+    if tokenizer is None:
+        return set(base.new_token_ids)
+    original = _base_tokenizer(base, spec, tokenizer)
     untrained = set(base.new_token_ids)
     if original is not tokenizer and _extends(tokenizer, original):
         added = tokenizer.get_vocab().items() - original.get_vocab().items()
         untrained |= {index for _, index in added}
         if tokenizer.pad_token_id != tokenizer.eos_token_id:
             untrained.discard(tokenizer.pad_token_id)
-    if (end := answer_end_id(data)) is None:
+    if (end := spec.stop_token_id) is None:
         return untrained
     stops = {*stop_ids(base), original.eos_token_id}
     if end in untrained or end not in stops or is_untrained_row(_read_head(base), end, stops):
@@ -94,14 +95,16 @@ def is_untrained_row(head_VD: torch.Tensor, token: int, synonyms: Collection[int
 
 
 def vocabulary_notes(
-    base: Pretrained, trained: Sequence[int], tokenizer: PreTrainedTokenizerBase
+    base: Pretrained, trained: Sequence[int], tokenizer: PreTrainedTokenizerBase | None
 ) -> list[str]:
     """Return messages about a grown vocabulary, and about the tokens whose rows are `trained` with LoRA."""
     notes = []
     if new := base.new_token_ids:
         notes.append(f"the vocabulary grows from {new.start:,} to {new.stop:,} tokens")
     if trained:
-        names = ", ".join(repr(tokenizer.decode([index]) or index) for index in trained[:_MAX_LISTED])
+        names = ", ".join(
+            repr((tokenizer and tokenizer.decode([index])) or index) for index in trained[:_MAX_LISTED]
+        )
         more = f" and {len(trained) - _MAX_LISTED:,} more" if len(trained) > _MAX_LISTED else ""
         notes.append(
             f"also training the embedding and LM head rows of {names}{more} "
@@ -111,14 +114,13 @@ def vocabulary_notes(
 
 
 def _base_tokenizer(
-    base: Pretrained, config: DataConfig, tokenizer: PreTrainedTokenizerBase
+    base: Pretrained, spec: ModelSpec, tokenizer: PreTrainedTokenizerBase
 ) -> PreTrainedTokenizerBase:
     """Return the base model's own tokenizer, or the run's `tokenizer` if the model has no other."""
-    if config.tokenizer != base.name:
-        with suppress(ConfigError):
-            return load_tokenizer(
-                base.name, revision=base.source.revision, trust_remote_code=config.trust_remote_code
-            )
+    with suppress(ConfigError):
+        return load_tokenizer(
+            base.name, revision=base.source.revision, trust_remote_code=spec.trust_remote_code
+        )
     return tokenizer
 
 

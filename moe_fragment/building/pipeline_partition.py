@@ -36,7 +36,7 @@ from moe_fragment.planning.pipeline_partition import link_warmup, minimax_partit
 from moe_fragment.run_directory import CheckpointError, latest_manifest
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.fleet import FleetConfig
 
 
 class NoLayersError(FleetError):
@@ -49,7 +49,7 @@ class ClusterProfile:
 
     cluster: int
     costs_N: Sequence[Cost]
-    """Cost of each pipeline layer on one rank; empty if the recipe fixes both the partition and the warm-up."""
+    """Cost of each pipeline layer on one rank; empty if the configuration fixes both the partition and the warm-up."""
     memory_bytes: float | None
     """Device memory of one rank, or None if it is unknown."""
     saved: tuple[int, Mapping[str, int]] | None
@@ -57,7 +57,7 @@ class ClusterProfile:
 
 
 def agree_on_partition(
-    model: Any, weights: Weights | None, recipe: Recipe, fabric: Fabric
+    model: Any, weights: Weights | None, config: FleetConfig, fabric: Fabric, sequence_length: int
 ) -> tuple[ClusterPartition, str]:
     """Split the layers of `model` among the clusters of a pipeline.
 
@@ -71,7 +71,7 @@ def agree_on_partition(
     """
     local = None
     if fabric.local_rank == 0 and not fabric.is_late_joiner:
-        local = asdict(_profile_cluster(model, weights, recipe, fabric.cluster))
+        local = asdict(_profile_cluster(model, weights, config, fabric.cluster, sequence_length))
     profiles = [
         ClusterProfile(**{**report, "costs_N": [Cost(**cost) for cost in report["costs_N"]]})
         for report in fabric.gather("chain", local, kept=True)
@@ -84,31 +84,36 @@ def agree_on_partition(
         )
     text = model.config.get_text_config(decoder=True)
     return choose_partition(
-        profiles, recipe, layers=len(model.base_model.layers), hidden_size=text.hidden_size
+        profiles,
+        config,
+        layers=len(model.base_model.layers),
+        hidden_size=text.hidden_size,
+        sequence_length=sequence_length,
     )
 
 
-def _profile_cluster(model: Any, weights: Weights | None, recipe: Recipe, cluster: int) -> ClusterProfile:
-    topology, chain = recipe.fleet(), recipe.chain
-    assert chain is not None
+def _profile_cluster(
+    model: Any, weights: Weights | None, config: FleetConfig, cluster: int, sequence_length: int
+) -> ClusterProfile:
+    topology = config.fleet()
     local = topology.clusters[cluster]
     costs: list[Cost] = []
-    if recipe.given_layers is None or chain.cover is None:
-        width = local.size // recipe.stages_of(local.name)
-        sequences = math.ceil(recipe.train.batch / recipe.train.accumulation / width)
+    if config.given_layers is None or config.mode.warmup_micro_batches is None:
+        width = local.size // config.stages_of(local.name)
+        sequences = math.ceil(config.train.batch / config.train.accumulation / width)
         costs = measure_costs(
             model,
-            recipe.deepspeed_config(local.name),
+            config.deepspeed_config(local.name),
             place_experts([local.name], **experts_of(model)),
             0,
             weights=weights,
             width=width,
-            sample=(sequences, recipe.data.sequence_length),
+            sample=(sequences, sequence_length),
         )
     memory_bytes = local.memory_bytes
     if memory_bytes is None and local.accelerator != "cpu":
         memory_bytes = get_accelerator().total_memory()
-    return ClusterProfile(cluster, costs, memory_bytes, _saved_partition(recipe.run_directory / local.name))
+    return ClusterProfile(cluster, costs, memory_bytes, _saved_partition(config.run_directory / local.name))
 
 
 def _saved_partition(directory: Path) -> tuple[int, Mapping[str, int]] | None:
@@ -121,17 +126,24 @@ def _saved_partition(directory: Path) -> tuple[int, Mapping[str, int]] | None:
 
 
 def choose_partition(
-    profiles: Sequence[ClusterProfile], recipe: Recipe, *, layers: int, hidden_size: int
+    profiles: Sequence[ClusterProfile],
+    config: FleetConfig,
+    *,
+    layers: int,
+    hidden_size: int,
+    sequence_length: int,
 ) -> tuple[ClusterPartition, str]:
     """Partition `layers` decoder layers over the profiled clusters. Also return a warning if memory may not suffice."""
-    assert recipe.chain is not None
-    search = _Search(profiles, recipe, layers)
-    warmups = [recipe.chain.cover or 0] * (len(profiles) - 1)
+    search = _Search(profiles, config, layers)
+    warmups = [config.mode.warmup_micro_batches or 0] * (len(profiles) - 1)
     if not profiles[0].costs_N:
         return search.partition(search.fixed or search.by_ranks(), warmups), ""
-    if recipe.chain.cover is None:
+    if config.mode.warmup_micro_batches is None:
         period_s = search.period_s(search.fitting(warmups) or search.least_memory(warmups))
-        warmups = [_warmup_for_link(recipe, pair, period_s, hidden_size) for pair in pairwise(search.names)]
+        warmups = [
+            _warmup_for_link(config, pair, period_s, hidden_size, sequence_length)
+            for pair in pairwise(search.names)
+        ]
         while any(warmups) and search.fitting(warmups) is None:
             warmups = [count // 2 for count in warmups]
     bounds = search.fitting(warmups)
@@ -152,19 +164,19 @@ def choose_partition(
 class _Search:
     """Searches for the best split of decoder layers over clusters. A split is a list of layer boundaries."""
 
-    def __init__(self, profiles: Sequence[ClusterProfile], recipe: Recipe, layers: int) -> None:
-        self._profiles, self._layers, self._micro_batches = profiles, layers, recipe.train.accumulation
-        self._topology = recipe.fleet()
+    def __init__(self, profiles: Sequence[ClusterProfile], config: FleetConfig, layers: int) -> None:
+        self._profiles, self._layers, self._micro_batches = profiles, layers, config.train.accumulation
+        self._topology = config.fleet()
         self.names = [self._topology.names[profile.cluster] for profile in profiles]
-        self._stages_C = [recipe.stages_of(name) for name in self.names]
+        self._stages_C = [config.stages_of(name) for name in self.names]
         _, stored = max(
             (profile.saved for profile in profiles if profile.saved),
             key=lambda saved: saved[0],
             default=(0, {}),
         )
         self.fixed: list[int] | None = None
-        """Layer boundaries from the recipe, or else the latest checkpoint; None if neither suits these clusters."""
-        for given in (stored, recipe.given_layers or {}):
+        """Layer boundaries from the settings, or else the latest checkpoint; None if neither suits these clusters."""
+        for given in (stored, config.given_layers or {}):
             counts = [given.get(name, 0) for name in self.names]
             if sum(counts) == layers and all(map(operator.ge, counts, self._stages_C)):
                 self.fixed = [0, *accumulate(counts)]
@@ -237,21 +249,22 @@ class _Search:
         )
 
 
-def _warmup_for_link(recipe: Recipe, pair: tuple[str, str], period_s: float, hidden_size: int) -> int:
+def _warmup_for_link(
+    config: FleetConfig, pair: tuple[str, str], period_s: float, hidden_size: int, sequence_length: int
+) -> int:
     """Return the number of extra warm-up micro-batches that hide the transfer time between two adjacent clusters.
 
     `period_s` is the time per micro-batch on the slowest pipeline stage, in seconds.
     """
-    assert recipe.chain is not None
-    topology = recipe.fleet()
+    topology = config.fleet()
     outbound, inbound = topology.link(*pair), topology.link(*reversed(pair))
-    rows = math.ceil(recipe.train.batch / recipe.train.accumulation) * recipe.data.sequence_length
-    item_bytes = 2 if is_bf16(recipe.deepspeed_config(pair[0])) else 4
-    forward, backward = ROW_LEVELS[recipe.chain.rows].row_bytes(hidden_size, item_bytes)
+    rows = math.ceil(config.train.batch / config.train.accumulation) * sequence_length
+    item_bytes = 2 if is_bf16(config.deepspeed_config(pair[0])) else 4
+    forward, backward = ROW_LEVELS[config.mode.activation_quantization].row_bytes(hidden_size, item_bytes)
     needed = link_warmup(
         period_s=period_s,
         there_s=rows * forward / outbound.bandwidth_bytes_per_s,
         back_s=rows * backward / inbound.bandwidth_bytes_per_s,
         rtt_s=outbound.one_way_s + outbound.jitter_s + inbound.one_way_s + inbound.jitter_s,
     )
-    return min(needed, recipe.train.accumulation)
+    return min(needed, config.train.accumulation)

@@ -13,37 +13,37 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from moe_fragment.data.mixture import ClusterData
+from moe_fragment.building.base_model import check_same_base, has_checkpoint, open_base
+from moe_fragment.building.spec import ModelSpec
+from moe_fragment.building.vocabulary import untrained_tokens
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.model import LoraLayout
-from moe_fragment.settings.recipe import Recipe
-from moe_fragment.train.base_model import check_same_base, has_checkpoint, open_base
-from moe_fragment.train.vocabulary import untrained_tokens
 
 log = logging.getLogger(__name__)
 
 _Report = Mapping[str, Any]
 
 
-def agree_on_base(recipe: Recipe, fabric: Fabric, data: ClusterData | None = None) -> Pretrained | None:
+def agree_on_base(config: FleetConfig, spec: ModelSpec, fabric: Fabric) -> Pretrained | None:
     """Open the pretrained model, and check that all clusters have the same one.
 
     The model is downloaded if necessary. A resumed run uses the Hugging Face Hub revision that it started with. Returns
     None if `model.pretrained` is not set. All ranks of the fleet must call this.
 
-    In a new run, `data` decides the size of the vocabulary and the tokens whose rows LoRA trains.
+    In a new run, `spec` decides the size of the vocabulary and the tokens whose rows LoRA trains.
 
     Raises:
         ConfigError: the model cannot be loaded, or does not match the run's checkpoints.
         FleetError: another cluster has different weights or a different configuration.
     """
-    if not recipe.model.pretrained:
+    if not spec.model.pretrained:
         return None
-    with fabric.busy(recipe.fabric.load_timeout_s, loading=True):
-        is_recorded = has_checkpoint(recipe)
-        base = open_base(recipe, None if data is None else data.tokenizer)
+    with fabric.busy(config.fabric.load_timeout_s, loading=True):
+        is_recorded = has_checkpoint(config)
+        base = open_base(config, spec.model, spec.tokenizer)
         assert base is not None
         local = {**_describe(base, fabric), "is_recorded": is_recorded}
         reports = fabric.gather("base revision", local, kept=True)
@@ -51,9 +51,9 @@ def agree_on_base(recipe: Recipe, fabric: Fabric, data: ClusterData | None = Non
             recorded = [report for report in reports if report["is_recorded"]]
             base = _reopen(base, recorded + (reports if fabric.is_late_joiner else []))
         local = {**_describe(base, fabric), "content": _content(base), "is_recorded": is_recorded}
-        check_same_base(recipe, base)
+        check_same_base(config, spec.model, base)
         if not is_recorded and fabric.local_rank == 0:  # only this rank's report is sent
-            base.lora_layout = propose_layout(recipe, base, data)
+            base.lora_layout = propose_layout(spec, base)
         local["lora_layout"] = asdict(base.lora_layout)
         # A late cluster may finish its download first. It must not make the others wait for absent clusters.
         among = [report["cluster"] for report in reports]
@@ -63,15 +63,15 @@ def agree_on_base(recipe: Recipe, fabric: Fabric, data: ClusterData | None = Non
     return base
 
 
-def propose_layout(recipe: Recipe, base: Pretrained, data: ClusterData | None) -> LoraLayout:
+def propose_layout(spec: ModelSpec, base: Pretrained) -> LoraLayout:
     """Return the LoRA layout that a new run needs for one cluster's data."""
-    lora = recipe.model.lora
+    lora = spec.model.lora
     if lora is None:
         return LoraLayout()
     # An adapter must hold all new rows, because transformers initializes them randomly when it resizes the base.
     token_ids = set(base.new_token_ids)
-    if lora.trainable_token_indices is None and data is not None:
-        token_ids |= untrained_tokens(base, data)
+    if lora.trainable_token_indices is None:
+        token_ids |= untrained_tokens(base, spec)
     return LoraLayout(tuple(sorted(token_ids)))
 
 
