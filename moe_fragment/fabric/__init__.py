@@ -1,7 +1,7 @@
 """Cross-cluster communication: token transfers, collectives, rendezvous, commit votes and link emulation."""
 
 from moe_fragment.coordination import Coordinator, FleetError
-from moe_fragment.fabric.commit_vote import CommitScope
+from moe_fragment.fabric.commit_scope import CommitScope
 from moe_fragment.fabric.connect import connect
 from moe_fragment.fabric.fabric import Fabric
 from moe_fragment.fabric.routes import Route

@@ -17,13 +17,14 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from typing import Any, TypeVar
 
-import torch.distributed as dist
-
 from moe_fragment.fabric.async_messages import Mailbox
-from moe_fragment.fabric.commit_vote import CommitVoter
+from moe_fragment.fabric.gateway import Gateway
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.fabric.rails import ExchangeError
+from moe_fragment.fabric.roster import Roster
+from moe_fragment.fabric.step_failure import StepFailure
 from moe_fragment.fabric.transfer import Transfer
+from moe_fragment.fabric.transfer_queue import TransferQueue, run_timed
 
 log = logging.getLogger(__name__)
 
@@ -34,46 +35,66 @@ RunCollective = Callable[..., tuple[bool, Any]]
 _POLL_S = 1.0
 
 
-class SideRailClient(CommitVoter):
-    """The base class of `Fabric` that runs background jobs, collectives and mailboxes on the side rail.
+class SideRail:
+    """Runs background jobs, collectives and mailboxes on the gateway's second set of links.
 
-    `background` is the process group for such jobs. The other arguments are those of `RendezvousClient`.
+    Args:
+        group: the collectives within this cluster that background jobs use.
+        main_queue: the main rail's transfers, which are sent before an overlapped collective starts.
     """
 
-    def __init__(self, *, background: dist.ProcessGroup | None, **options: Any) -> None:
-        super().__init__(**options)
-        self.background = ClusterGroup(background)
-        """Collectives within this cluster, for one background thread at a time."""
+    def __init__(
+        self,
+        roster: Roster,
+        gateway: Gateway,
+        failure: StepFailure,
+        group: ClusterGroup,
+        main_queue: TransferQueue,
+    ) -> None:
+        self._roster = roster
+        self._gateway = gateway
+        self._failure = failure
+        self._group = group
+        self._main_queue = main_queue
+        self._thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="side")
         self._background_error: Exception | None = None
-        self._side_thread = ThreadPoolExecutor(max_workers=1, thread_name_prefix="side")
-        self._side_drop: Future[None] | None = None
+        self._drop: Future[None] | None = None
         """The latest request to close the side rail's links after the queued jobs."""
         self._has_mailbox = False
         """Whether a mailbox is using the side rail's links."""
-        self._step_needs_side = False
-        """Whether an `overlapped_collective` is running, whose result the current step needs."""
 
-    def _start_side_collective(
+    @property
+    def _is_behind(self) -> bool:
+        """Whether the peers have already tried the next job, on links that are now closed."""
+        return self._roster.has_pending_quorum
+
+    def start_collective(
         self, act: Callable[..., T], arguments: tuple[Any, ...], step: int
     ) -> Transfer[tuple[bool, T | None]]:
-        if self._pending_quorum is not None:  # the peers already tried this, on links that are now closed
-            return self._submit(lambda: (False, None))
-        return self._queue_on_side_rail(partial(self._on_side_rail, act, arguments, step), step)
+        """Start a collective that may span several steps. Its failure discards no step."""
+        if self._is_behind:
+            return self._main_queue.submit(lambda: (False, None))
+        return self._submit(self._on_current_links(partial(self._run_collective, act, arguments, step), step))
 
-    def in_background(self, job: Callable[[ClusterGroup, RunCollective], T], step: int) -> Transfer[T]:
-        """Start `job(group, run)` in a background thread. All ranks of the cluster must call this.
+    def start_overlapped(
+        self, act: Callable[..., T], arguments: tuple[Any, ...], step: int
+    ) -> Transfer[tuple[bool, T | None]]:
+        """Start a collective that belongs to the current step. Its failure discards the step."""
+        if self._is_behind:
+            return self._main_queue.submit(lambda: (False, None))
+        sent = self._main_queue.all_sent()
+        job = self._on_current_links(partial(self._run_overlapped, act, arguments), step)
+        return self._submit(job, after=sent)
 
-        The job may span several training steps. It communicates within the cluster through `group`, and with other
-        clusters through `run`, which works like `run_collective`. A failed transfer discards no training step. `step`
-        tags the job's messages. This method requires `connect(side=True)` and an earlier call to `begin_step`.
-        """
-        group, connected = self.background, self._pending_quorum is None  # see `_start_side_collective`
-        assert group.local_ranks == self.local_ranks, "background syncs need connect(side=True)"
+    def start_job(self, job: Callable[[ClusterGroup, RunCollective], T], step: int) -> Transfer[T]:
+        """Start `job(group, run)`, where `run` runs a collective on the gateways. Collective over this cluster."""
+        group = self._group
+        connected = not self._is_behind
 
         def run(act: Callable[..., Any], *arguments: Any) -> tuple[bool, Any]:
             with ThreadPoolExecutor(max_workers=1, thread_name_prefix="side") as thread:
-                sends = connected and self.is_gateway
-                futures = [thread.submit(self._on_side_rail, act, arguments, step)] if sends else []
+                sends = connected and self._gateway.rail is not None
+                futures = [thread.submit(self._run_collective, act, arguments, step)] if sends else []
                 # The ranks poll together, because a slow transfer may outlast the timeout of their process group.
                 while not group.cluster_min(int(not wait(futures, _POLL_S).not_done)):
                     pass
@@ -90,29 +111,35 @@ class SideRailClient(CommitVoter):
                 self._background_error = error
                 raise
 
-        if not connected:
-            return self._submit(start, thread=self._side_thread)
-        return self._queue_on_side_rail(start, step)
+        return self._submit(self._on_current_links(start, step) if connected else start)
 
-    def overlapped_collective(
-        self, act: Callable[..., T], *arguments: Any
-    ) -> Transfer[tuple[bool, T | None]]:
-        """Start the collective `act(rail, cluster, clusters, *arguments)` in the background. Gateways only.
+    def open_mailbox(self, step: int, channel: str, *, outlasts: bool) -> Mailbox:
+        """Hand the links over to a new mailbox. With `outlasts`, the mailbox survives the next rendezvous."""
+        if self._drop is not None:
+            self._drop.result()
+        mailbox = self._gateway.open_side_mailbox(step, channel, outlasts=outlasts)
+        self._has_mailbox = True
+        return mailbox
 
-        It uses a second set of links, so it overlaps with token transfers. If it fails, the current step is discarded.
-        """
-        if self._pending_quorum is not None:  # see `_start_side_collective`
-            return self._submit(lambda: (False, None))
-        sent = self._thread.submit(lambda: None)
-        return self._queue_on_side_rail(
-            partial(self._run_overlapped, act, arguments), self._step, sent.result
-        )
+    def release_mailbox(self) -> None:
+        """Take the links back from the latest mailbox, so that `abandon_links` may close them."""
+        self._has_mailbox = False
 
-    def _queue_on_side_rail(
-        self, job: Callable[[], T], step: int, after: Callable[[], object] = lambda: None
-    ) -> Transfer[T]:
-        """Queue `job` for the links of the current quorum, even if a rendezvous happens before the job starts."""
-        begin = None if self._side is None else self._side.reserve(step)
+    def abandon_links(self) -> None:
+        """Close the side rail after an interrupted vote. A peer that completed the vote may be waiting there."""
+        side = self._gateway.side
+        if side is not None and not self._has_mailbox:
+            side.close_staged()
+            self._drop = self._thread.submit(side.drop)  # after the jobs that all have queued
+
+    def close(self) -> None:
+        """Wait for the queued jobs and stop the thread."""
+        self._thread.shutdown(wait=True)
+
+    def _on_current_links(self, job: Callable[[], T], step: int) -> Callable[[], T]:
+        """Bind `job` to the links of the current quorum, even if a rendezvous happens before the job starts."""
+        side = self._gateway.side
+        begin = None if side is None else side.reserve(step)
 
         def start() -> T:
             if begin is not None:
@@ -120,62 +147,36 @@ class SideRailClient(CommitVoter):
             return job()
 
         self._has_mailbox = False
-        return self._submit(start, thread=self._side_thread, after=after)
+        return start
 
-    def _abandon_side_links(self) -> None:
-        if self._side is not None and not self._has_mailbox:
-            self._side.close_staged()
-            self._side_drop = self._side_thread.submit(self._side.drop)  # after the jobs that all have queued
+    def _submit(self, job: Callable[[], T], after: Future[None] | None = None) -> Transfer[T]:
+        def start() -> tuple[T, float]:
+            if after is not None:
+                after.result()
+            return run_timed(job)
 
-    def _run_overlapped(self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
-        assert self._side is not None, "this transfer needs a second set of links; use connect(side=True)"
-        self._step_needs_side = True
-        try:
-            if self.failure is None:
-                return True, act(self._side, self.cluster, self.clusters, *arguments)
-        except ExchangeError as error:
-            self._fail(error)
-        finally:
-            self._step_needs_side = False
-        self._side.drop(str(self.failure), lost=True)
-        return False, None
+        return Transfer(self._thread.submit(start), self._main_queue.clock)
 
-    def _fail(self, error: ExchangeError, *, lost: bool = True) -> None:
-        super()._fail(error, lost=lost)
-        if self._step_needs_side and self._side is not None:  # or it would wait for the join timeout
-            for peer in self.all_clusters:
-                self._side.hang_up(peer, str(error))
-
-    def _on_side_rail(
+    def _run_collective(
         self, act: Callable[..., T], arguments: tuple[Any, ...], step: int
     ) -> tuple[bool, T | None]:
-        assert self._side is not None, "this transfer needs a second set of links; use connect(side=True)"
+        side = self._gateway.require_side()
         try:
-            return True, act(self._side, self.cluster, self.clusters, *arguments)
+            return True, act(side, self._roster.cluster, self._roster.clusters, *arguments)
         except ExchangeError as error:
             log.warning("a background cross-cluster transfer for step %s failed: %s", step, error)
-            self._side.drop()
+            side.drop()
             return False, None
 
-    def mailbox(self, channel: str = "trunk", *, outlasts: bool = False) -> Mailbox:
-        """Return a `Mailbox` for point-to-point messages to other clusters. Call it only on gateways.
-
-        The mailbox takes over the extra connections that `connect(side=True)` opens. Any collective or earlier mailbox
-        on those connections must have finished.
-
-        Args:
-            channel: the label for these messages in the traffic statistics.
-            outlasts: keep the mailbox open when the clusters next agree on the fleet's membership. By default, the
-                mailbox is shut down at that point.
-        """
-        assert self._side is not None, "this transfer needs a second set of links; use connect(side=True)"
-        if self._side_drop is not None:
-            self._side_drop.result()
-        self._side.begin_step(self._step)
-        mailbox = Mailbox(self._side.links, meter=self.meter, channel=channel, emulator=self._side.emulator)
-        self._mailbox, self._has_mailbox = None if outlasts else mailbox, True
-        return mailbox
-
-    def release_mailbox(self) -> None:
-        """Declare that no thread uses the latest `mailbox` any more, so that a rendezvous may close its links."""
-        self._has_mailbox = False
+    def _run_overlapped(self, act: Callable[..., T], arguments: tuple[Any, ...]) -> tuple[bool, T | None]:
+        side = self._gateway.require_side()
+        self._failure.step_needs_side = True
+        try:
+            if self._failure.error is None:
+                return True, act(side, self._roster.cluster, self._roster.clusters, *arguments)
+        except ExchangeError as error:
+            self._failure.record(error)
+        finally:
+            self._failure.step_needs_side = False
+        side.drop(str(self._failure.error), lost=True)
+        return False, None

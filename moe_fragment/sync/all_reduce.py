@@ -122,7 +122,7 @@ class GradientSync:
         owned = self._compressed.vector
         gradient = torch.empty(owned.size, dtype=owned.dtype)
         owned.scattering(self.vector.on_gateways(self.vector.intervals)).copy(
-            self._fabric, [interval], [gradient]
+            self._fabric.group, [interval], [gradient]
         )
         self._start_all_gather(lambda chunk: gradient[chunk.span], seed, start)
 
@@ -172,7 +172,7 @@ class GradientSync:
         fabric, among = self._fabric, self._fabric.filter_present(self.among)
         sent = torch.empty(0, dtype=torch.uint8)
         if fabric.cluster in among:
-            sent = self._compressed.encode(fabric, gradient, seed * fabric.clusters + fabric.cluster)
+            sent = self._compressed.encode(fabric.group, gradient, seed * fabric.clusters + fabric.cluster)
         transfer = start(all_gather, sent, "trunk", among) if fabric.is_gateway else None
         self._receive = partial(self._finish_all_gather, transfer, gradient, among)
 
@@ -191,7 +191,9 @@ class GradientSync:
             raw_square = math.fsum(square_norm(gradient(chunk)) for chunk in owned.chunks)
         arrived, payloads = (True, None) if transfer is None else transfer.wait()
         if fabric.cluster_min(int(arrived)) and fabric.cluster in among:
-            means = compressed.decode(fabric, payloads, dict.fromkeys(among, 1.0), gradient, self._divide_by)
+            means = compressed.decode(
+                fabric.group, payloads, dict.fromkeys(among, 1.0), gradient, self._divide_by
+            )
             sums = ((chunk, mean.mul_(len(among))) for chunk, mean in means)
         else:  # a cluster that takes no part in the sum keeps its gradient
             sums = ((chunk, gradient(chunk).to(owned.device)) for chunk in owned.chunks)

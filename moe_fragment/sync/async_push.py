@@ -187,7 +187,7 @@ class AsyncFragment:
         """
         fabric = self.vector.fabric
         self.exact.reduce(
-            fabric,
+            fabric.group,
             state,
             lambda window: fabric.run_collective(all_reduce, window, "trunk", fabric.present)[0],
         )

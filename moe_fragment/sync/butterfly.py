@@ -72,7 +72,7 @@ class MixingSync:
             if verdict.outcome == OK:
                 arguments = ("trunk", scope.present, step // self._every)
                 self._windows.reduce(
-                    fabric, mixed, lambda part: fabric.run_collective(mixing_round, part, *arguments)[0]
+                    fabric.group, mixed, lambda part: fabric.run_collective(mixing_round, part, *arguments)[0]
                 )
                 verdict = scope.vote()
         self.again = verdict.outcome == FAILED

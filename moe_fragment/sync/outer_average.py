@@ -14,8 +14,8 @@ from functools import partial
 import torch
 
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
-from moe_fragment.fabric.fabric import RunCollective
 from moe_fragment.fabric.intra_cluster import ClusterGroup
+from moe_fragment.fabric.side_rail import RunCollective
 from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
 from moe_fragment.sync.outer_optimizer import OuterSGD
 from moe_fragment.sync.sharded.codec import ChunkReader, state_reader
@@ -47,7 +47,7 @@ class OuterAverage:
         vector, pending = self._vector, self._pending
         if pending.due <= pending.captured:
             gradient = None if gradients is None else partial(vector.read, vector.open(gradients))
-            self._average(self._fabric, self._fabric.run_collective, seed, gradient)
+            self._average(self._fabric.group, self._fabric.run_collective, seed, gradient)
             return
         snapshot = None if gradients is None else state_reader(vector.collect(gradients, pinned=False))
 

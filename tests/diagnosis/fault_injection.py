@@ -184,7 +184,7 @@ class _ThrottledSocket:
 @contextlib.contextmanager
 def throttle(run: Any, target: FaultTarget) -> Iterator[None]:
     """Throttle one direction of one link."""
-    rail = run.fleet.fabric._rail
+    rail = run.fleet.fabric._gateway.rail
     with contextlib.ExitStack() as stack:
         for stream in (
             rail.links[target.other(run.fleet.fabric.clusters)]._streams if rail is not None else ()

@@ -180,7 +180,7 @@ def fabrics(
 
 def back(lost: Fabric, *, timeout_s: float = 10.0) -> Fabric:
     """Create a new fabric for a cluster that has left. Call its `join` to rejoin the fleet."""
-    membership: Any = lost._member
+    membership: Any = lost._gateway.member
     return _fabric(membership.network, lost.cluster, lost.clusters, timeout_s, None)
 
 
@@ -244,8 +244,8 @@ class FaultInjector:
     """Injects faults into one cluster's links."""
 
     def __init__(self, fabric: Fabric, *, side: bool) -> None:
-        self._rail: Any = fabric._side if side else fabric._rail
-        self._membership: Any = fabric._member
+        self._rail: Any = fabric._gateway.side if side else fabric._gateway.rail
+        self._membership: Any = fabric._gateway.member
         self._side = side
 
     def tamper(self, intercept: Intercept) -> None:

@@ -117,8 +117,8 @@ def test_step_failure_aborts_an_overlapped_collective() -> None:
         fabric.begin_step(0)
         if fabric.cluster:
             return done.wait(scale_timeout(10.0))
-        assert fabric._side is not None
-        fabric._side._patience_s = 1e3
+        assert fabric._gateway.side is not None
+        fabric._gateway.side._patience_s = 1e3
         overlapped = fabric.overlapped_collective(all_reduce, torch.ones(10), "trunk", fabric.all_clusters)
         fabric.collective(all_reduce, torch.ones(3), "trunk", fabric.all_clusters).wait()
         ok, _ = overlapped.wait()
@@ -143,8 +143,8 @@ def test_side_rail_transfer_spans_steps_and_fails_independently() -> None:
         assert ok
         assert vector[0] == 3.0
         if fabric.cluster:
-            assert fabric._side is not None
-            fabric._side.drop()
+            assert fabric._gateway.side is not None
+            fabric._gateway.side.drop()
         fabric.begin_step(3)
         transfer = fabric.collective(all_reduce, vector, "trunk", fabric.all_clusters, side_step=3)
         ok, _ = transfer.wait()

@@ -29,7 +29,7 @@ def interrupt_vote(
     fabric: Fabric, number: int, recipients: tuple[int, ...], *, dies: bool, barrier: Barrier
 ) -> None:
     """Deliver bob's `number`-th vote only to `recipients`, and then crash bob or drop its links."""
-    rail: Any = fabric._rail
+    rail: Any = fabric._gateway.rail
     exchange, seen = rail.exchange, 0
 
     def partly(kind: str, *arguments: Any, **options: Any) -> Any:

@@ -1,7 +1,10 @@
 """Tests that code written against the former names of `Fabric` keeps working."""
 
+from unittest import mock
+
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.fabric import OK, Fabric, Together, Verdict
+from moe_fragment.fabric.part_attribute import PartAttribute
 from tests.fabric.pair import fabrics, together
 
 
@@ -25,3 +28,14 @@ def test_former_names_run_a_step_and_forward_writes() -> None:
             assert scope.decide().present == (fabric.cluster,)
 
     together(fabrics(2), run)
+
+
+def test_attributes_of_the_parts_can_be_patched() -> None:
+    (fabric,) = fabrics(1)
+    names = [name for name, member in vars(Fabric).items() if isinstance(member, PartAttribute)]
+    assert "present" in names
+    for name in names:
+        before = getattr(fabric, name)
+        with mock.patch.object(fabric, name, mock.sentinel.value):
+            assert getattr(fabric, name) is mock.sentinel.value
+        assert getattr(fabric, name) is before

@@ -152,8 +152,8 @@ def test_interrupted_vote_after_a_mailbox() -> None:
 
 def miss_next_vote(fabric: Fabric, in_rendezvous: threading.Event) -> None:
     """Deliver this cluster's next vote, but lose the answer. Set the event in the rendezvous that follows."""
-    rail: Any = fabric._rail
-    member: Any = fabric._member
+    rail: Any = fabric._gateway.rail
+    member: Any = fabric._gateway.member
     exchange, rendezvous = rail.exchange, member.rendezvous
 
     def lose_answer(*arguments: Any) -> None:

@@ -106,7 +106,7 @@ def _state_digest(rank: Rank, stepper: Any) -> str:
 
 @contextmanager
 def inject_disconnect(rank: Rank, event: Event | None, trace: StepTrace) -> Iterator[None]:
-    rail = rank.fabric._side if isinstance(event, Drop) and event.side else rank.fabric._rail
+    rail = rank.fabric._gateway.side if isinstance(event, Drop) and event.side else rank.fabric._gateway.rail
     if rail is None:
         yield
         return

@@ -308,7 +308,7 @@ def train_on_links(rank: Rank, scenario: Scenario, links: dict[str, str], key: s
     from moe_fragment.fabric.emulation import LinkEmulator
     from tests.fleet.harness import topology_of
 
-    rails = [rail for rail in (rank.fabric._rail, rank.fabric._side) if rail is not None]
+    rails = [rail for rail in (rank.fabric._gateway.rail, rank.fabric._gateway.side) if rail is not None]
     emulator = LinkEmulator(topology_of(scenario.sizes, **links), rank.place.cluster, key=key)
     for rail in rails:
         rail.emulator = emulator

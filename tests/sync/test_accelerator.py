@@ -72,8 +72,8 @@ def push_twice(copy: Copy, spec: Any, device: torch.device) -> dict[str, torch.T
         deltas = [torch.empty(SIZE), weights.flip(0)]
         captured, _ = fragment.capture(masters, deltas[0])
         if fragment.codec is not None:
-            fragment.codec.encode_chunks(fabric, state_reader(deltas[0]), 0)
-            deltas[1] = fragment.codec.decode_payload(fabric, fragment.codec.join(fabric)).flip(0)
+            fragment.codec.encode_chunks(fabric.group, state_reader(deltas[0]), 0)
+            deltas[1] = fragment.codec.decode_payload(fabric.group, fragment.codec.join(fabric.group)).flip(0)
             fragment.codec.finish(deltas[0], decode=True)
         for cluster, delta in enumerate(deltas):
             server.offer(Push(cluster, 0, step, 1 + cluster, 1, 1.0, step + 1, delta), 0.0)

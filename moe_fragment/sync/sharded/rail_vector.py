@@ -97,7 +97,7 @@ class RailVector:
         `flats` are 1-D buffers with this rank's part of the parameters or gradients. They may be on any device.
         """
         buffer = torch.empty(self.size, dtype=self.dtype) if out is None else out
-        self._gather.copy(self.fabric, flats, [buffer])
+        self._gather.copy(self.fabric.group, flats, [buffer])
         return buffer
 
     def distribute(self, interval: torch.Tensor, flats: Sequence[torch.Tensor]) -> None:
@@ -105,7 +105,7 @@ class RailVector:
 
         Ranks that hold a duplicate of a parameter, such as a tied embedding, receive it too.
         """
-        self._scatter.copy(self.fabric, [interval], flats)
+        self._scatter.copy(self.fabric.group, [interval], flats)
 
 
 def _check_cover(runs: list[FlatRun], total: int) -> None:

@@ -124,7 +124,7 @@ class ShardedVector:
         """
         buffers = [*flats, torch.empty(self._borrowed_size, dtype=self.dtype)]
         if read:
-            self._fetch.copy(self.fabric, buffers, buffers)
+            self._fetch.copy(self.fabric.group, buffers, buffers)
         return buffers
 
     def flush(self, buffers: Sequence[torch.Tensor]) -> None:
@@ -132,8 +132,8 @@ class ShardedVector:
 
         Collective over the cluster.
         """
-        self._return.copy(self.fabric, buffers, buffers)
-        self._mirror.copy(self.fabric, buffers, buffers)
+        self._return.copy(self.fabric.group, buffers, buffers)
+        self._mirror.copy(self.fabric.group, buffers, buffers)
 
     def parts(self, buffers: Sequence[torch.Tensor], chunk: Chunk) -> Iterator[tuple[slice, torch.Tensor]]:
         """Yield (span in the chunk, view of `buffers`) for each contiguous part of `chunk`, in order."""

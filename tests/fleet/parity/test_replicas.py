@@ -169,7 +169,7 @@ def test_masking_a_pretrained_model_warns(fleets, tmp_path):
 def train_with_broken_replica_links(rank, recipe):
     with run_on(rank, recipe) as run:
         if rank.fabric.is_gateway:
-            rank.fabric._replica_mailbox.hang_up()
+            rank.fabric._gateway._replica_mailbox.hang_up()
         run.train()
 
 

@@ -350,7 +350,7 @@ def test_rejoining_cluster_receives_the_state_of_all_ranks(fleets: Fleets, newco
 
 def fail_in_the_background(rank: Rank) -> None:
     fabric, later = rank.fabric, mock.Mock()
-    with mock.patch.object(fabric, "_background_error", None):  # other tests share the fabric
+    with mock.patch.object(fabric._side_rail, "_background_error", None):  # other tests share the fabric
         for job in (mock.Mock(side_effect=MemoryError("out of memory")), later):
             with pytest.raises(MemoryError, match="out of memory"):
                 fabric.in_background(job, 1).wait()

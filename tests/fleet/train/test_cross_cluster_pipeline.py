@@ -203,7 +203,7 @@ def test_only_activations_and_their_gradients_are_sent(fleets: Fleets, tmp_path:
 
 def train_with_disconnect(rank: Rank, recipe: dict[str, Any], cluster: int, message: int) -> None:
     """Train, closing the links of `cluster` just before it sends message number `message`."""
-    rail: Any = rank.fabric._rail
+    rail: Any = rank.fabric._gateway.rail
     hand, count = rail.send_to, iter(range(10**6))
 
     def closing(*arguments: Any) -> None:
