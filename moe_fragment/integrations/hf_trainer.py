@@ -8,13 +8,20 @@ scheduler, callbacks, logging and evaluation remain in use.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Sized
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from transformers import EarlyStoppingCallback, set_seed
+import torch
+from torch.utils.data import DistributedSampler
+from transformers import TrainingArguments, set_seed
 
+from moe_fragment.integrations import checks
+from moe_fragment.integrations.batch_statistics import FleetStatistics, count_tokens, gather_uneven
+from moe_fragment.integrations.patching import replaced
+from moe_fragment.integrations.rollouts import Rollouts, independent_sampling, works_in_rounds
+from moe_fragment.integrations.trainer_state import TrainerHistory, TrainerSnapshot
 from moe_fragment.runtime.manager import FleetManager
 from moe_fragment.runtime.step import Step
 from moe_fragment.schema import ConfigError
@@ -24,19 +31,6 @@ if TYPE_CHECKING:
 else:
     Trainer = object
 
-_UNSUPPORTED = {
-    "deepspeed": "use FleetManager with your own DeepSpeed engine, or a recipe",
-    "fsdp": "for sharded training, use FleetManager with your own DeepSpeed engine, or a recipe",
-    "parallelism_config": "the Trainer can only use DDP inside a cluster",
-    "fp16": "clusters do not share a loss scale, so use bf16",
-    "torch_compile": "turn it off",
-    "auto_find_batch_size": "set per_device_train_batch_size, which must be equal on all clusters",
-    "load_best_model_at_end": "clusters could choose different checkpoints, so load the best one after training",
-    "push_to_hub": "every cluster would push, so upload the model after training",
-    "ignore_data_skip": "the fleet always resumes from its saved data position",
-    "restore_callback_states_from_checkpoint": "fleet checkpoints do not include callback states",
-}
-"""Training arguments that must be off, each with the reason or the alternative."""
 _WHOLE_MODEL = "placement.policy: replicated and experts.exchange: local"
 
 
@@ -69,13 +63,17 @@ class FleetTrainerMixin(Trainer):
     _globalstep_last_logged: int
     current_flos: float
     _eval_tokens = 0
+    _prepared_tokens = 0
+    _fleet_rollouts: Rollouts | None = None
+    _fleet_statistics: FleetStatistics | None = None
 
     def __init__(self, *args: Any, fleet: FleetManager, shard_data: bool = True, **kwargs: Any) -> None:
-        self.fleet, self._shard_data = fleet, shard_data
-        arguments = args[1] if len(args) > 1 else kwargs.get("args")
-        for name, advice in _UNSUPPORTED.items():
-            if getattr(arguments, name, None):
-                raise ConfigError(f"TrainingArguments.{name} is not supported across clusters; {advice}")
+        self.fleet = fleet
+        self._shard_data = shard_data
+        given = (*args, *kwargs.values())
+        arguments = next((value for value in given if isinstance(value, TrainingArguments)), None)
+        checks.check_class(type(self), FleetTrainerMixin)
+        checks.check_arguments(arguments)
         set_seed(getattr(arguments, "seed", 0))  # TRL initializes adapters before the Trainer seeds
         super().__init__(*args, **kwargs)
         if not hasattr(self.model, "fragmented"):
@@ -102,31 +100,17 @@ class FleetTrainerMixin(Trainer):
                 f"resume_from_checkpoint={resume_from_checkpoint!r}: a fleet always resumes from its latest checkpoint "
                 f"in {self.fleet.directory}; pass True, or load these weights as the model of a new run"
             )
-        if self.model_init is not None:
-            raise ConfigError("model_init is not supported across clusters; pass the model itself")
-        if any(isinstance(callback, EarlyStoppingCallback) for callback in self.callback_handler.callbacks):
-            raise ConfigError("EarlyStoppingCallback could stop clusters at different steps; remove it")
-        if args.save_strategy == "best" or args.lr_scheduler_type == "greedy":
-            raise ConfigError(
-                "save_strategy='best' and lr_scheduler_type='greedy' are not supported, because metrics differ "
-                "between clusters; choose values that do not depend on a metric"
-            )
         if (args.eval_strategy != "no" or args.eval_on_start) and not self._can_evaluate:
             raise ConfigError(
                 f"the Trainer's evaluation needs the whole model on every cluster; set {_WHOLE_MODEL} in the "
                 "fleet's configuration, or pass eval_strategy='no'"
             )
-        if args.world_size != self.fleet.world.size:
-            raise ConfigError(
-                f"the Trainer sees {args.world_size} processes, but the cluster has {self.fleet.world.size}; call "
-                "FleetManager.from_env() before creating TrainingArguments, and set use_cpu=True on a CPU cluster"
-            )
-        if not self._shard_data and args.max_steps <= 0:
-            raise ConfigError(
-                "with shard_data=False, epochs can differ in length between clusters, but all clusters must take the "
-                "same number of steps; set max_steps in TrainingArguments"
-            )
-        return super().train(**kwargs)
+        checks.check_training(self, shard_data=self._shard_data)
+        try:
+            return super().train(**kwargs)
+        finally:
+            if self._fleet_rollouts is not None:
+                self._fleet_rollouts.close()
 
     def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate this cluster's copy of the model, without communicating with the other clusters."""
@@ -161,7 +145,7 @@ class FleetTrainerMixin(Trainer):
 
         `FleetManager` divides the data among the ranks instead.
         """
-        with _replaced(self.accelerator, "prepare", lambda loader: loader):
+        with replaced(self.accelerator, "prepare", lambda loader: loader):
             return super().get_train_dataloader()
 
     def get_total_train_batch_size(self, args: Any) -> int:
@@ -174,8 +158,16 @@ class FleetTrainerMixin(Trainer):
         The computation assumes a full batch in every step, even at the end of an epoch.
         """
         _, _, examples, _, batch_size, _, _ = super().set_initial_training_values(args, dataloader)
-        fraction = 1 if self._shard_data else self.fleet.world.size / self.fleet.topology.world_size
-        self._steps_per_epoch = per_epoch = examples / (batch_size * fraction)
+        if works_in_rounds(self, dataloader):
+            self._fleet_rollouts = Rollouts(
+                self, dataloader, self.fleet.rank, seed=self._data_seed(), shard=self._shard_data
+            )
+            checks.check_rounds(self, self._fleet_rollouts.round_length)
+            per_epoch = self._fleet_rollouts.steps_per_epoch
+        else:
+            checks.check_sampling(self, dataloader)
+            per_epoch = self._count_steps_per_epoch(dataloader, examples)
+        self._steps_per_epoch = per_epoch
         steps = args.max_steps if args.max_steps > 0 else math.ceil(args.num_train_epochs * per_epoch)
         return (
             math.ceil(steps / per_epoch),
@@ -187,26 +179,44 @@ class FleetTrainerMixin(Trainer):
             steps,
         )
 
+    def _count_steps_per_epoch(self, loader: Any, examples: int) -> float:
+        if isinstance(loader.sampler, Sized) and not isinstance(loader.sampler, DistributedSampler):
+            examples = len(loader.sampler)  # a sampler may skip or oversample rows
+        ranks = self.fleet.topology.world_size if self._shard_data else self.fleet.world.size
+        micro_batch_size = loader.batch_size or self.args.train_batch_size
+        return float(examples / (micro_batch_size * self.args.gradient_accumulation_steps * ranks))
+
+    def _data_seed(self) -> int:
+        return int(self.args.seed if self.args.data_seed is None else self.args.data_seed)
+
     def _prepare_for_training(self, max_steps: int, loader: Any, checkpoint: None) -> tuple[Any, Any]:
         model, loader = super()._prepare_for_training(max_steps, loader, checkpoint)
+        rollouts = self._fleet_rollouts
+        state: dict[str, Any] = {"trainer": TrainerHistory(self.state)}
+        if rollouts is not None:
+            state["rollouts"] = rollouts
+        if getattr(self.args, "sync_ref_model", False):
+            state["reference"] = vars(self)["ref_model"]
         self.fleet.prepare(
             model,
             self.optimizer.optimizer,  # without accelerate's wrapper
             steps=max_steps,
-            data=loader,
+            data=loader if rollouts is None else rollouts,
             shard_data=self._shard_data,
-            data_seed=self.args.seed if self.args.data_seed is None else self.args.data_seed,
+            data_seed=self._data_seed(),
+            global_batch_size=None if rollouts is None else self.get_total_train_batch_size(self.args),
             gradient_accumulation_steps=self.args.gradient_accumulation_steps,
             lr_scheduler=self.lr_scheduler,
             max_grad_norm=self.args.max_grad_norm,
             tokenizer=self.processing_class,
-            state={"trainer": _TrainerHistory(self.state)},
+            state=state,
         )
         self._set_step(self.fleet.progress.step)
         return model, loader
 
     def _set_step(self, step: int) -> None:
-        self.state.global_step, self.state.epoch = step, step / self._steps_per_epoch
+        self.state.global_step = step
+        self.state.epoch = step / self._steps_per_epoch
 
     def _fire(self, event: str) -> None:
         self.control = getattr(self.callback_handler, event)(self.args, self.state, self.control)
@@ -220,35 +230,84 @@ class FleetTrainerMixin(Trainer):
         optimizer.register_step_pre_hook(lambda *_: self._fire("on_pre_optimizer_step"))
         optimizer.register_step_post_hook(lambda *_: self._fire("on_optimizer_step"))
         for step in self.fleet.steps():
+            # Steps that were missed during a catch-up do not count in the logged mean loss.
+            self._globalstep_last_logged += step.index - self.state.global_step
+            self._set_step(step.index)
+            if self._fleet_rollouts is not None:
+                self._fleet_rollouts.seek(step.index)
             self._fire("on_step_begin")
-            with step:
-                for index, inputs in enumerate(step.batches()):
-                    if index:
-                        self._fire("on_substep_end")
-                    self._run_micro_batch(model, step, inputs)
-            if step.error is None and self.fleet.progress.step > step.index:
+            snapshot = TrainerSnapshot(self)
+            with step, independent_sampling(self, step.index):
+                self._run_micro_batches(model, step)
+            if self.fleet.progress.step == step.index:
+                snapshot.restore()
+            elif step.error is None:
                 self._finish_step(model, step, context)
         self._set_step(self.fleet.progress.step)
         self.control.should_training_stop = True
 
-    def _run_micro_batch(self, model: Any, step: Step, inputs: Any) -> None:
-        tokens = self._get_num_items_in_batch([inputs], self.args.device)
-        self.current_gradient_accumulation_steps = 1  # `Step.backward` expects the micro-batch's mean loss
-        with _replaced(
-            self.accelerator, "backward", lambda loss: step.backward(loss, 1 if tokens is None else tokens)
-        ):
-            self.training_step(model, inputs, None if tokens is None else tokens.clamp(min=1))
-        self.current_flos += float(self.floating_point_ops(inputs))
-        self._track_num_input_tokens(inputs)
+    def _run_micro_batches(self, model: Any, step: Step) -> None:
+        fleet = self.fleet
+        share = fleet.batch_shares()[fleet.rank.cluster_index]
+        ranges = fleet.rank.micro_batch_ranges(share, self.args.gradient_accumulation_steps)
+        is_even = share % (len(ranges) * fleet.world.size) == 0
+        gather = self.accelerator.gather if is_even else partial(gather_uneven, fleet.fabric)
+        for index, inputs in enumerate(step.batches()):
+            if index:
+                self._fire("on_substep_end")
+            first, end = ranges[index]
+            statistics = FleetStatistics(fleet.fabric, end - first) if fleet.config.sync.is_gradient else None
+            self.accelerator.sync_gradients = index + 1 == len(ranges)
+            with (
+                replaced(self, "_fleet_statistics", statistics),
+                replaced(self.accelerator, "gather", gather),
+            ):
+                self._run_micro_batch(model, step, inputs, end - first)
+            self.current_flos += float(self.floating_point_ops(inputs))
+            self._track_num_input_tokens(inputs)
+
+    def _run_micro_batch(self, model: Any, step: Step, inputs: Any, samples: int) -> None:
+        """Run `training_step`, and pass the micro-batch's mean loss to `Step.backward`.
+
+        As in the Trainer, the step's loss is a mean over the labels if they can be counted, and else over the samples.
+        """
+        labels = self._get_num_items_in_batch([inputs], self.args.device)
+        is_per_token = labels is not None and getattr(self, "loss_is_scaled_for_ga", None) is not False
+        accumulation = 1 if is_per_token else self.args.gradient_accumulation_steps
+        self.current_gradient_accumulation_steps = accumulation
+        self._prepared_tokens = 0
+
+        def backward(loss: torch.Tensor) -> None:
+            if is_per_token:
+                step.backward(loss, labels)
+            else:
+                tokens = self._prepared_tokens or count_tokens(inputs)
+                step.backward(loss * accumulation, tokens, samples=samples)
+
+        with replaced(self.accelerator, "backward", backward):
+            self.training_step(model, inputs, None if labels is None else labels.clamp(min=1))
+
+    def _prepare_inputs(self, inputs: Any) -> Any:
+        inputs = super()._prepare_inputs(inputs)  # online trainers turn prompts into completions here
+        self._prepared_tokens = count_tokens(inputs)
+        return inputs if self._fleet_statistics is None else self._fleet_statistics.extend(inputs)
+
+    def _compute_kl_logps(self, *args: Any, **kwargs: Any) -> Any:
+        """Let TRL's `KTOTrainer`, which uses only the mean of this result, estimate its KL term over the fleet."""
+        log_probs = super()._compute_kl_logps(*args, **kwargs)  # type: ignore[misc]
+        if log_probs is None or self._fleet_statistics is None:
+            return log_probs
+        return self._fleet_statistics.mean(log_probs)
 
     def _finish_step(self, model: Any, step: Step, context: dict[str, Any]) -> None:
-        state, epoch = self.state, int(self.state.epoch)
-        # Steps that were skipped, or missed during a catch-up, do not count in the logged mean loss.
-        self._globalstep_last_logged += step.index - state.global_step + (not step.committed)
+        state = self.state
+        epoch = int(state.epoch)
+        self._globalstep_last_logged += not step.committed  # a skipped step has no loss to average
         self._tr_loss += step.loss if step.committed else 0.0
         self._set_step(step.index + 1)
         self._fire("on_step_end")
-        is_last, ends_epoch = state.global_step == state.max_steps, int(state.epoch) > epoch
+        is_last = state.global_step == state.max_steps
+        ends_epoch = int(state.epoch) > epoch
         if is_last or ends_epoch:
             self._fire("on_epoch_end")
         with self.fleet.local_work():
@@ -273,8 +332,10 @@ class FleetTrainerMixin(Trainer):
 
     def prediction_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Evaluate one batch, and count its tokens for the run log."""
-        self._eval_tokens += int(self._get_num_items_in_batch([inputs], self.args.device) or 1)
-        return super().prediction_step(model, inputs, *args, **kwargs)
+        labels = self._get_num_items_in_batch([inputs], self.args.device)
+        outputs = super().prediction_step(model, inputs, *args, **kwargs)
+        self._eval_tokens += int(labels or self._prepared_tokens or count_tokens(inputs) or 1)
+        return outputs
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
         self._eval_tokens = 0
@@ -284,28 +345,3 @@ class FleetTrainerMixin(Trainer):
                 metrics["eval_loss"], sum(self.fleet.fabric.cluster_gather(self._eval_tokens))
             )
         return metrics
-
-
-class _TrainerHistory:
-    """Checkpoints the `TrainerState` fields that cannot be recomputed from the step and the training arguments."""
-
-    _FIELDS = ("log_history", "total_flos", "num_input_tokens_seen", "best_metric", "best_global_step")
-
-    def __init__(self, state: Any) -> None:
-        self._state = state
-
-    def state_dict(self) -> dict[str, Any]:
-        return {name: getattr(self._state, name) for name in self._FIELDS}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        vars(self._state).update(state)
-
-
-@contextmanager
-def _replaced(accelerator: Any, method: str, replacement: Any) -> Iterator[None]:
-    """Temporarily replace a method of the Trainer's `Accelerator`, where the Trainer offers no hook."""
-    setattr(accelerator, method, replacement)
-    try:
-        yield
-    finally:
-        delattr(accelerator, method)
