@@ -11,6 +11,7 @@ import importlib
 from typing import TYPE_CHECKING, Any
 
 from moe_fragment import _aliases, _hooks
+from moe_fragment._version import __version__ as __version__
 
 _HOMES = {
     "Backend": "moe_fragment.backends.base",
@@ -76,8 +77,6 @@ if TYPE_CHECKING:
     from moe_fragment.topology import Topology as Topology
 else:
     __all__ = sorted(_HOMES)
-
-__version__ = "0.2.0"
 
 _aliases.install()
 _hooks.install()

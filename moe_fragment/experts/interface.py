@@ -101,12 +101,13 @@ def with_fetched_experts(
     """
     path: ExpertPath = getattr(module, ATTRIBUTE)
     assert path.weight_gather is not None
-    exchange, ticket = path.weight_gather.send(module, hidden_TD)
-    fetched_slots_TK, fetched = path.weight_gather.slots(ids_TK)
+    plan = path.weight_gather.plan(path.present, path.placement.owner_E, hidden_TD.device)
+    exchange, ticket = path.weight_gather.send(plan, module, hidden_TD, path.exchange)
+    fetched_slots_TK, fetched = plan.slots(ids_TK)
     slots_TK, work, pairs = path.fetch_preprocess(ids_TK, fetched)
     local_TD = cluster_experts(module, hidden_TD, slots_TK, weights_TK, work)
     run_overlapped_work()
-    fetched_module, zero = path.weight_gather.receive(module, exchange, ticket)
+    fetched_module, zero = path.weight_gather.receive(plan, module, exchange, ticket)
     return local_TD + experts(fetched_module, hidden_TD, fetched_slots_TK, weights_TK, pairs) + zero
 
 

@@ -16,9 +16,9 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -26,10 +26,8 @@ import torch.nn.functional as F
 
 from moe_fragment.codecs import to_device
 from moe_fragment.experts.all_to_all import Exchange
+from moe_fragment.fabric import Fabric
 from moe_fragment.placement import Placement
-
-if TYPE_CHECKING:
-    from moe_fragment.experts.dispatcher import ExpertPath
 
 _MAX_ROWS = 64
 """Maximum number of chunks per expert's weights. Chunking lets even a few experts use many parallel connections."""
@@ -39,7 +37,7 @@ Groups = tuple[dist.ProcessGroup, dist.ProcessGroup]
 
 
 @dataclass(frozen=True)
-class _TransferPlan:
+class TransferPlan:
     """Describes the expert weights that this rank sends to and fetches from other clusters.
 
     A plan is valid only while the same clusters are connected.
@@ -55,58 +53,6 @@ class _TransferPlan:
     """Index of each expert among the fetched experts, or `fetched` for an expert that is not fetched."""
     host_slot_E: torch.Tensor
 
-
-class WeightGather:
-    """Exchanges one layer's expert weights with other clusters.
-
-    Args:
-        held: the ids of the experts that this rank holds.
-        shapes: the shape of each weight of a single expert, by parameter name.
-    """
-
-    def __init__(
-        self,
-        path: ExpertPath,
-        placement: Placement,
-        held: Sequence[int],
-        shapes: Mapping[str, torch.Size],
-        groups: Groups,
-    ) -> None:
-        self._path, self._placement, self._held, self._shapes = path, placement, held, shapes
-        self._group, self._host_group = groups
-        self._rows = math.gcd(_MAX_ROWS, *(shape.numel() for shape in shapes.values()))
-        self._widths = [shape.numel() // self._rows for shape in shapes.values()]
-        self._plans: dict[tuple[int, ...], _TransferPlan] = {}
-
-    def _plan(self, device: torch.device) -> _TransferPlan:
-        path = self._path
-        if path.present not in self._plans:
-            rows = [self._rows_for(cluster) for cluster in range(path.fabric.clusters)]
-            row_N = torch.tensor([row for cluster_rows in rows for row in cluster_rows], dtype=torch.int64)
-            expert_N = torch.tensor(self._held, dtype=torch.int64)[row_N // self._rows]
-            remote_E = path.placement.owner_E != path.fabric.cluster
-            fetched = int(remote_E.sum())
-            slot_E = torch.where(remote_E, remote_E.cumsum(0) - 1, fetched)
-            address_N2 = torch.stack([expert_N, row_N % self._rows], 1)
-            self._plans[path.present] = _TransferPlan(
-                row_N.to(device), address_N2.to(device), [*map(len, rows)], fetched, slot_E.to(device), slot_E
-            )
-        return self._plans[path.present]
-
-    def _rows_for(self, cluster: int) -> list[int]:
-        """Return the indices of the weight chunks that this rank sends to `cluster`.
-
-        This rank's expert weights are cut into equal chunks, numbered consecutively. Only experts that `cluster` lacks
-        are sent. If several connected clusters hold such an expert, the cluster with the lowest index sends it.
-        """
-        path, rows = self._path, list[int]()
-        for slot, expert in enumerate(self._held if cluster in path.present else ()):
-            holders = {*self._placement.holders(path.index, expert)} & {*path.present}
-            if cluster not in holders and min(holders) == path.fabric.cluster:
-                rows += range(slot * self._rows, (slot + 1) * self._rows)
-        holds_alone = path.local_path is not None
-        return rows if holds_alone else rows[self._group.rank() :: self._group.size()]
-
     def slots(self, ids_TK: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Look up each token's selected experts in the list of experts fetched from other clusters.
 
@@ -116,17 +62,82 @@ class WeightGather:
             The list index for each id, and the number of ids that were found. Local experts are not in the list, so
             they get the list's length as their index.
         """
-        plan = self._plan(ids_TK.device)
-        slots_TK = plan.slot_E[ids_TK]
-        return slots_TK, (slots_TK < plan.fetched).sum().view(1)
+        slots_TK = self.slot_E[ids_TK]
+        return slots_TK, (slots_TK < self.fetched).sum().view(1)
 
-    def send(self, module: Any, like: torch.Tensor) -> tuple[Exchange, torch.Tensor]:
+
+class WeightGather:
+    """Exchanges one layer's expert weights with other clusters.
+
+    Args:
+        held: the ids of the experts that this rank holds.
+        shapes: the shape of each weight of a single expert, by parameter name.
+        index: the decoder layer index.
+        expert_parallel: whether the cluster's ranks divide its experts, so that this rank alone sends those in `held`.
+    """
+
+    def __init__(
+        self,
+        fabric: Fabric,
+        placement: Placement,
+        held: Sequence[int],
+        shapes: Mapping[str, torch.Size],
+        groups: Groups,
+        *,
+        index: int,
+        expert_parallel: bool,
+    ) -> None:
+        self._fabric = fabric
+        self._placement = placement
+        self._held = held
+        self._shapes = shapes
+        self._index = index
+        self._expert_parallel = expert_parallel
+        self._group, self._host_group = groups
+        self._rows = math.gcd(_MAX_ROWS, *(shape.numel() for shape in shapes.values()))
+        self._widths = [shape.numel() // self._rows for shape in shapes.values()]
+        self._plans: dict[tuple[int, ...], TransferPlan] = {}
+
+    def plan(self, present: tuple[int, ...], owner_E: torch.Tensor, device: torch.device) -> TransferPlan:
+        """Return the transfers among the `present` clusters. `owner_E` is the cluster that serves each expert."""
+        if present not in self._plans:
+            rows = [self._rows_for(cluster, present) for cluster in range(self._fabric.clusters)]
+            row_N = torch.tensor([row for cluster_rows in rows for row in cluster_rows], dtype=torch.int64)
+            expert_N = torch.tensor(self._held, dtype=torch.int64)[row_N // self._rows]
+            remote_E = owner_E != self._fabric.cluster
+            fetched = int(remote_E.sum())
+            slot_E = torch.where(remote_E, remote_E.cumsum(0) - 1, fetched)
+            address_N2 = torch.stack([expert_N, row_N % self._rows], 1)
+            self._plans[present] = TransferPlan(
+                row_N.to(device), address_N2.to(device), [*map(len, rows)], fetched, slot_E.to(device), slot_E
+            )
+        return self._plans[present]
+
+    def _rows_for(self, cluster: int, present: tuple[int, ...]) -> list[int]:
+        """Return the indices of the weight chunks that this rank sends to `cluster`.
+
+        This rank's expert weights are cut into equal chunks, numbered consecutively. Only experts that `cluster` lacks
+        are sent. If several connected clusters hold such an expert, the cluster with the lowest index sends it.
+        """
+        rows: list[int] = []
+        for slot, expert in enumerate(self._held if cluster in present else ()):
+            holders = {*self._placement.holders(self._index, expert)} & {*present}
+            if cluster not in holders and min(holders) == self._fabric.cluster:
+                rows += range(slot * self._rows, (slot + 1) * self._rows)
+        return rows if self._expert_parallel else rows[self._group.rank() :: self._group.size()]
+
+    def send(
+        self,
+        plan: TransferPlan,
+        module: Any,
+        like: torch.Tensor,
+        new_exchange: Callable[[torch.Tensor, torch.Tensor], Exchange],
+    ) -> tuple[Exchange, torch.Tensor]:
         """Start sending this rank's expert weights to the clusters that lack them.
 
         The weights are cast to `like.dtype`. Returns an `Exchange` that tracks the transfer, and a tensor that links
         the transfer into the autograd graph. Pass both to `receive` to finish the transfer.
         """
-        plan = self._plan(like.device)
         parts = [
             getattr(module, name).reshape(-1, width).index_select(0, plan.row_N)
             for name, width in zip(self._shapes, self._widths, strict=True)
@@ -134,10 +145,12 @@ class WeightGather:
         rows_NW = torch.cat(parts, 1).to(like.dtype)
         # Dummy routing weights. They require grad so that a rank with nothing to train still joins backward.
         unused_N2 = like.new_zeros(len(rows_NW), 2).requires_grad_()
-        exchange = self._path.exchange(rows_NW, unused_N2)
+        exchange = new_exchange(rows_NW, unused_N2)
         return exchange, exchange.token_dispatch(rows_NW, plan.address_N2, unused_N2, plan.sent_C)
 
-    def receive(self, module: Any, exchange: Exchange, ticket: torch.Tensor) -> tuple[Any, torch.Tensor]:
+    def receive(
+        self, plan: TransferPlan, module: Any, exchange: Exchange, ticket: torch.Tensor
+    ) -> tuple[Any, torch.Tensor]:
         """Wait for the expert weights from other clusters.
 
         `exchange` and `ticket` are the two values that `send` returned.
@@ -147,7 +160,6 @@ class WeightGather:
             Backpropagating through the scalar triggers the exchange of weight gradients. Every rank must join that
             exchange, even a rank that fetched no experts.
         """
-        plan = self._plan(ticket.device)
         rows_MW, address_M2, unused_M2 = exchange.dispatched_rows(ticket)
         index_M = plan.host_slot_E[address_M2[:, 0]] * self._rows + address_M2[:, 1]
         total = plan.fetched * self._rows

@@ -11,7 +11,7 @@ from typing import Any
 import yaml
 from huggingface_hub import metadata_load
 
-from moe_fragment import __version__
+from moe_fragment._version import __version__
 from moe_fragment.checkpoint.format import Manifest
 from moe_fragment.data.tokenizer import has_custom_code
 from moe_fragment.export.files import BASE_CARD

@@ -157,7 +157,15 @@ class Fragmented:
         for layer in self.layers:
             path: ExpertPath = getattr(layer.module, ATTRIBUTE)
             shapes = {attribute: parameter.shape[1:] for attribute, parameter in layer.stacked()}
-            path.weight_gather = WeightGather(path, self.placement, self.held(layer), shapes, groups)
+            path.weight_gather = WeightGather(
+                path.fabric,
+                self.placement,
+                self.held(layer),
+                shapes,
+                groups,
+                index=path.index,
+                expert_parallel=path.local_path is not None,
+            )
 
     def set_locality_bias(self, bias: float) -> None:
         """Make the routers prefer this cluster's experts during training.

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from moe_fragment.observe import outages
 from moe_fragment.observe.expert_age import recovery_advice, staleness_warnings
-
-if TYPE_CHECKING:
-    from moe_fragment.observe.runlog import RunLog
+from moe_fragment.observe.merged_log import MergedLog
 
 
-def log_warnings(log: RunLog, step: int | None = None) -> list[str]:
+def log_warnings(log: MergedLog, step: int | None = None) -> list[str]:
     """Return warnings about experts that missed training steps, up to `step`.
 
     An expert misses steps if it is reinitialized or restored from an older checkpoint. It also misses steps while the
@@ -35,7 +32,7 @@ def log_warnings(log: RunLog, step: int | None = None) -> list[str]:
     return [*warnings, *(_ongoing_outages(log, last) if step is None else ())]
 
 
-def _ongoing_outages(log: RunLog, last: int) -> Iterator[str]:
+def _ongoing_outages(log: MergedLog, last: int) -> Iterator[str]:
     absent = outages.absent_experts(log)
     # Any later start or rejoin of the cluster restores its experts, which has its own warning.
     restored = {

@@ -8,15 +8,13 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import pandas as pd
 
 from moe_fragment.observe.layout import COORDINATOR_OUTAGE, FAILOVER_REPLICAS, GONE, MASKED, REPLICAS, WAITING
-
-if TYPE_CHECKING:
-    from moe_fragment.observe.runlog import RunLog
+from moe_fragment.observe.merged_log import MergedLog
 
 _AWAITED = {
     WAITING: re.compile(r"waiting for cluster (.+?), because"),
@@ -58,7 +56,7 @@ class CoordinatorOutage:
     seconds: float
 
 
-def absent_experts(log: RunLog) -> pd.DataFrame:
+def absent_experts(log: MergedLog) -> pd.DataFrame:
     """Return a table of what happened to a cluster's experts while that cluster was absent from training.
 
     The table has one row per step and absent cluster. Three boolean columns describe the experts that no remaining
@@ -85,7 +83,7 @@ def absent_experts(log: RunLog) -> pd.DataFrame:
     return frame.assign(masked=frame["masked"] & ~frame["replicas"])
 
 
-def _had_unique_experts(log: RunLog) -> pd.Series:
+def _had_unique_experts(log: MergedLog) -> pd.Series:
     """Return whether each absent cluster held the only copy of some expert.
 
     The result is aligned with `log.absent`, which has one row per step and absent cluster. All rows are checked against
@@ -103,7 +101,7 @@ def _had_unique_experts(log: RunLog) -> pd.Series:
     return pd.Series(False, log.absent.index)
 
 
-def locally_routed_steps(log: RunLog) -> list[int]:
+def locally_routed_steps(log: MergedLog) -> list[int]:
     """Return the steps in which a pretrained model could use only each cluster's own experts.
 
     The settings `experts.exchange: local` and `experts.exchange_every` cause such steps. They matter for a pretrained
@@ -122,7 +120,7 @@ def locally_routed_steps(log: RunLog) -> list[int]:
     return sorted(masked)
 
 
-def masked_steps(log: RunLog) -> list[int]:
+def masked_steps(log: MergedLog) -> list[int]:
     """Return the steps in which some experts were unavailable to the router.
 
     This happens when the only cluster that holds an expert is lost. Steps that keep tokens inside their own cluster
@@ -132,7 +130,7 @@ def masked_steps(log: RunLog) -> list[int]:
     return sorted({*absent.loc[absent["masked"], "step"].tolist(), *locally_routed_steps(log)})
 
 
-def waits(log: RunLog) -> list[Wait]:
+def waits(log: MergedLog) -> list[Wait]:
     """Return the periods in which training paused to wait for lost clusters, in step order.
 
     A pause is included even if the run later rolled back to an earlier step.
@@ -172,7 +170,7 @@ def _waits_of(events: list[Any]) -> Iterator[Wait]:
             awaited, start, stop = {}, None, None
 
 
-def coordinator_outages(log: RunLog) -> list[CoordinatorOutage]:
+def coordinator_outages(log: MergedLog) -> list[CoordinatorOutage]:
     """Return the periods in which clusters could not reach the coordinator, in step order.
 
     Each cluster logs outages separately, so overlapping periods are merged.
@@ -193,5 +191,5 @@ def coordinator_outages(log: RunLog) -> list[CoordinatorOutage]:
     return outages
 
 
-def _events(log: RunLog, *kinds: str) -> list[Any]:
+def _events(log: MergedLog, *kinds: str) -> list[Any]:
     return list(log.events[log.events["kind"].isin(kinds)].itertuples())

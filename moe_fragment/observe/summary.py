@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import pandas as pd
@@ -21,16 +21,14 @@ from moe_fragment.observe.layout import (
     RunLogError,
 )
 from moe_fragment.observe.log_warnings import log_warnings
+from moe_fragment.observe.merged_log import MergedLog
 from moe_fragment.observe.outages import absent_experts, coordinator_outages, masked_steps, waits
-
-if TYPE_CHECKING:
-    from moe_fragment.observe.runlog import RunLog
 
 _STAGE = re.compile(r"stage_(\d+)_idle_s")
 _PER_CLUSTER_SECONDS = ("compute_s", "local_wait_s", "wan_wait_s", "wan_hidden_s")
 
 
-def summarise(log: RunLog) -> dict[str, Any]:
+def summarise(log: MergedLog) -> dict[str, Any]:
     """Summarize a run over the clusters whose logs are available.
 
     Return a dict with the following keys. Values that were not measured are None.
@@ -126,7 +124,7 @@ def summarise(log: RunLog) -> dict[str, Any]:
     }
 
 
-def has_replica_exchange(log: RunLog) -> bool:
+def has_replica_exchange(log: MergedLog) -> bool:
     """Return whether any step of the run used the setting `experts.exchange: replicas`.
 
     With this setting, clusters keep read-only copies of each other's experts during normal training. Steps in which
@@ -136,7 +134,7 @@ def has_replica_exchange(log: RunLog) -> bool:
     return bool(((rows[REPLICA_BYTES] > 0) & rows[FAILOVER_REPLICAS].isna()).any())
 
 
-def _absences(log: RunLog) -> list[dict[str, Any]]:
+def _absences(log: MergedLog) -> list[dict[str, Any]]:
     """Return one record per cluster outage, sorted by first step."""
     steps, absences = log.step_numbers, []
     healed = log.events[log.events["kind"] == "healed"]
