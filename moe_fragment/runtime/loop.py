@@ -94,7 +94,7 @@ class TrainLoop:
         listener = StartReporter(hooks, self.checkpointer, self.uploads)
         shared = (context, progress, hooks, self.saver, self.stops, self._membership, listener)
         self.policy: RecoveryPolicy
-        if state.info.pipeline_layers:
+        if self._config.mode.needs_all_clusters:
             self.policy = RollbackPolicy(*shared)
         else:
             self.policy = ContinuePolicy(*shared, executor, self.replicas)
@@ -306,7 +306,7 @@ class TrainLoop:
         consumed = progress.consumed_by
         shares = self.balancer.shares(readers)
         nominal = config.batches(self._topology)
-        for cluster in fabric.filter_present(readers) if config.chain is None else fabric.all_clusters:
+        for cluster in fabric.filter_present(readers) if config.mode.splits_batch else fabric.all_clusters:
             name = fabric.names[cluster]
             consumed[name] = consumed.get(name, (progress.step - 1) * nominal[cluster]) + shares[cluster]
         if config.sync.is_gradient or any(sync.outcome == "merged" for sync in syncs):
@@ -341,8 +341,8 @@ class TrainLoop:
         if self.skips_evaluation():
             return
         # Evaluation routes to all experts even if training does not.
-        has_all_experts = not config.experts.uses_remote_experts and self.state.placement.is_fully_replicated
-        backend.fragmented.route_locally(has_all_experts or config.chain is not None)
+        is_local = config.mode.evaluates_locally(is_fully_replicated=self.state.placement.is_fully_replicated)
+        backend.fragmented.route_locally(is_local)
         modes = {module: module.training for module in backend.module.modules()}
         backend.module.eval()
         try:
@@ -366,7 +366,7 @@ class TrainLoop:
         return bool(problem)
 
     def _route_for_training(self) -> None:
-        is_local = not self._config.experts.uses_remote_experts or self._config.chain is not None
+        is_local = not self._config.mode.uses_remote_experts
         try:
             self.executor.engine.fragmented.route_locally(is_local)
         except ValueError as error:

@@ -159,9 +159,8 @@ class FleetManager:
             adopted=config.placement.adopted,
             side=not config.sync.is_pairwise,
             copies=self._backup.meet if self._backup is not None else None,
-            replicas=config.experts.exchange == "replicas",
-            # The rails of a cross-cluster pipeline belong to no stage.
-            stages=self.rank.stages if config.chain is None else 1,
+            replicas=config.mode.keeps_replicas,
+            stages=config.mode.rail_groups(self.rank.stages),
             address=world.address,
         )
         fabric.sequence_time_s = 0.0 if config.train.shares == "auto" else None

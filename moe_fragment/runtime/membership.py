@@ -72,8 +72,8 @@ class MembershipTracker:
         """Log that the cluster `name` is gone, with the cause and the `consequence`."""
         cause = self._fabric.lost_clusters.get(name, "it missed the rendezvous")
         state = self._state
-        experts = self._config.experts
-        has_lost_experts = not state.info.pipeline_layers and any(
+        mode = self._config.mode
+        has_lost_experts = mode.partition_unit == "experts" and any(
             set(held[self._fabric.names.index(name)]).difference(
                 *(held[peer] for peer in self._fabric.present)
             )
@@ -84,7 +84,7 @@ class MembershipTracker:
             f"cluster {name} is gone ({cause}); {consequence}",
             step,
             cluster=name,
-            masked=has_lost_experts and experts.masks_lost_experts,
+            masked=has_lost_experts and mode.masks_lost_experts,
             stale=has_lost_experts and not state.info.frozen_experts,
         )
         self.report_change(lost=[name])

@@ -155,7 +155,7 @@ def build_replica_policy(
     config = context.config
     experts = context.config.experts
     state = checkpointer.state
-    if config.chain is not None or state.placement.is_fully_replicated:
+    if config.mode.partition_unit == "layers" or state.placement.is_fully_replicated:
         return ReplicaPolicy()
     store = ReplicaStore(
         state.shards.engine, context.fabric, experts.replica_quantization, context.rank.stages
@@ -169,9 +169,11 @@ def build_replica_policy(
             f"{MASKING_COST}. Use experts.exchange: replicas instead",
             setting=experts.local_routing_setting,
         )
-    if experts.exchange == "replicas":
+    if config.mode.keeps_replicas:
         return ReplicaRefresh(config, store, sources, report, state.shards)
-    return ReplicaFailover(config, store, sources, report) if experts.uses_remote_experts else ReplicaPolicy()
+    if config.mode.uses_remote_experts:
+        return ReplicaFailover(config, store, sources, report)
+    return ReplicaPolicy()
 
 
 def build_state(

@@ -82,7 +82,7 @@ class StopControl:
         if lost := self._failover.agreed(step):
             if self._rank.is_first:
                 write_failed_over(self._directory, [*self._config.placement.adopted, *lost])
-            part = "experts" if self._config.chain is None else "layers"
+            part = self._config.mode.partition_unit
             self.restart(f"the remaining clusters take over the {part} of cluster {' and '.join(lost)}")
 
     def stop_for_change(self, *, can_train: bool) -> None:

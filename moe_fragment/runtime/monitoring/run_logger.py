@@ -95,7 +95,7 @@ class RunLogger(Hooks):
             observations=self.integrity.observe(),
             utilization=self._utilization,
         )
-        if self._config.chain is not None and "input_tokens" in metrics.scalars:
+        if not self._config.mode.splits_batch and "input_tokens" in metrics.scalars:
             # All clusters of a pipeline process the same tokens. Each logs its share, as for tokens with a loss.
             share = step.report.cluster_tokens / max(step.report.tokens, 1)
             metrics.scalars["input_tokens"] = round(share * metrics.scalars["input_tokens"])
