@@ -20,10 +20,10 @@ from moe_fragment.backends.deepspeed.pipeline.cross_cluster_transfer import Clus
 from moe_fragment.backends.deepspeed.pipeline.engine import PipelineClusterEngine
 from moe_fragment.backends.deepspeed.pipeline.stage_forward import StageForward
 from moe_fragment.backends.deepspeed.sharding import ModelShard
-from moe_fragment.backends.deepspeed.tensor_parallel.engine import TensorParallelEngine
 from moe_fragment.backends.deepspeed.tensor_parallel.layers import (
     scale_partial_gradients,
 )
+from moe_fragment.backends.deepspeed.tensor_parallel_engine import TensorParallelEngine
 from moe_fragment.fabric import Fabric
 from moe_fragment.models import selection_bias
 from moe_fragment.models.loss import enable_interleaving
