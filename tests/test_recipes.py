@@ -154,7 +154,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "dispatch quantization with local routing": (
         {"experts": {"rows": "half", "exchange": "local"}},
-        "experts.dispatch_quantization: has no effect with exchange: local, which dispatches no tokens",
+        "experts.dispatch_quantization: has no effect with experts.exchange: local, because that mode dispatches no",
     ),
     "unknown sync": ({"sync": {"strategy": "hope"}}, "sync.strategy: expected 'allreduce', "),
     "clipping in DeepSpeed": (
@@ -227,11 +227,11 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "token dispatch with asynchronous sync": (
         {"sync": {"strategy": "decoupled"}},
-        "experts.exchange: needs all clusters at the same step, but sync.strategy: decoupled is asynchronous",
+        "experts.exchange: `tokens` cannot be combined with sync.strategy: decoupled, because it needs all clusters",
     ),
     "fixed global batch with asynchronous sync": (
         {"sync": {"strategy": "decoupled"}, "experts": {"exchange": "local"}, "train": {"keep_batch": True}},
-        "train.keep_global_batch_size: needs all clusters at the same step",
+        "train.keep_global_batch_size: cannot be combined with sync.strategy: decoupled, because it needs all",
     ),
     "idle cluster with local routing": (
         {"sync": {"strategy": "diloco"}, "experts": {"exchange": "local"}, "train": {"shares": {"ada": 1, "bob": 0}}},
@@ -255,11 +255,11 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "periodic dispatch with local routing": (
         {"experts": {"exchange": "local", "exchange_every": 4}},
-        "experts.exchange_every: has no effect with exchange: local, which dispatches no tokens",
+        "experts.exchange_every: has no effect with experts.exchange: local, because training steps do not depend",
     ),
     "locality bias with local routing": (
         {"experts": {"exchange": "local", "home_bias": 1}},
-        "experts.locality_bias: has no effect with exchange: local, which dispatches no tokens",
+        "experts.locality_bias: has no effect with experts.exchange: local, because that mode dispatches no",
     ),
     "locality bias with a stock model": (
         {"experts": {"home_bias": 1}, "model": {"architecture": "qwen3_moe", "config": {"num_experts": 6}}},
@@ -271,7 +271,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "periodic dispatch with asynchronous sync": (
         {"sync": {"strategy": "decoupled"}, "experts": {"exchange_every": 4}},
-        "experts.exchange: needs all clusters at the same step, but sync.strategy: decoupled is asynchronous",
+        "experts.exchange: `tokens` cannot be combined with sync.strategy: decoupled, because it needs all clusters",
     ),
     "mismatched stage counts": (
         piped({"pipeline": {"stages": 1}}),
@@ -291,7 +291,7 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "pipeline and ZeRO-3": (
         piped({"zero_optimization": {"stage": 3}}),
-        "deepspeed.clusters.bob: zero_optimization.stage: expected 0 or 1 with DeepSpeed's pipeline engine, got 3",
+        "deepspeed.clusters.bob: zero_optimization.stage: `3` cannot be combined with pipeline.stages",
     ),
     "fractional stages": (piped(stages=1.5), "deepspeed: pipeline.stages: expected a positive integer, got 1.5"),
     "misspelt stages": (piped(stage=2), "deepspeed: pipeline.stage: unknown key, did you mean 'stages'?"),
@@ -327,11 +327,11 @@ BAD: dict[str, tuple[dict[str, Any], str]] = {
     ),
     "all-reduce over an object store": (
         {"fabric": {"through": "s3://bucket/x"}, "experts": {"exchange": "local"}},
-        "fabric.object_store: too slow to reduce gradients in every step (sync.strategy: allreduce); choose a",
+        "fabric.object_store: cannot be combined with sync.strategy: allreduce, because it is too slow",
     ),
     "token dispatch over an object store": (
         {"fabric": {"through": "s3://bucket/x"}, "sync": {"strategy": "diloco"}},
-        "fabric.object_store: too slow for sending tokens to remote experts; set experts.exchange: replicas",
+        "fabric.object_store: cannot be combined with experts.exchange: tokens, because it is too slow",
     ),
     "object store with emulated links": (
         {**OBJECT_STORE, "fabric": {"through": "s3://bucket/x", "emulate": True}},

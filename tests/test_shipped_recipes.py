@@ -53,7 +53,9 @@ def test_shipped_parts_fit_together(path: Path, config: Path, topology: Path) ->
         return
     expert_parallel = Recipe.load(path).experts.local_parallel and max(Topology.load(topology).sizes) > 1
     if expert_parallel and offloads(load_deepspeed_config(config)):
-        with pytest.raises(ConfigError, match=r"expert_parallel: conflicts with .*offload_optimizer"):
+        with pytest.raises(
+            ConfigError, match=r"expert_parallel: cannot be combined with .*offload_optimizer"
+        ):
             Recipe.load(path, overrides)
         return
     recipe = Recipe.load(path, overrides)

@@ -20,6 +20,8 @@ class Engine(NamedTuple):
     offload: bool
     stages: int
     tensor_parallel: int = 1
+    shards_experts: bool = True
+    """Whether `Candidate.local_parallel` applies to this cluster."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,7 +93,17 @@ class Candidate:
 
         A cluster can override the ZeRO stage, optimizer offloading, and the pipeline and tensor-parallel sizes.
         """
-        return replace(self, **self.engines[cluster]._asdict()) if self.engines else self
+        if not self.engines:
+            return self
+        engine = self.engines[cluster]
+        return replace(
+            self,
+            zero=engine.zero,
+            offload=engine.offload,
+            stages=engine.stages,
+            tensor_parallel=engine.tensor_parallel,
+            local_parallel=self.local_parallel and engine.shards_experts,
+        )
 
     @property
     def stages_C(self) -> tuple[int, ...]:

@@ -6,9 +6,12 @@ from typing import ClassVar, Literal
 
 from pydantic import Field
 
-from moe_fragment.schema import Count
+from moe_fragment.schema import Count, FieldError
 from moe_fragment.settings.dispatch_quantization import RowLevel
-from moe_fragment.settings.spelling import RecipeSection
+from moe_fragment.settings.option_rules import UNUSED_IN_PIPELINE
+from moe_fragment.settings.spelling import RecipeSection, standard_path
+
+_USED_FIELDS = ("placement.failed_over", "experts.expert_parallel", "experts.kernel")
 
 
 class CrossClusterPipelineConfig(RecipeSection):
@@ -24,3 +27,16 @@ class CrossClusterPipelineConfig(RecipeSection):
     cover: int | None = Field(default=None, ge=0)
     """Extra warm-up micro-batches per link, which hide its latency at the cost of activation memory. Default: as many
     as bandwidth and round-trip time require and memory allows."""
+
+
+def reject_unused_fields(*sections: RecipeSection) -> None:
+    """Raise `FieldError` for a field of `sections` that a cross-cluster pipeline would ignore.
+
+    This extends the option rules to the minor fields of the `placement`, `experts` and `sync` sections.
+    """
+    for section in sections:
+        defaults = type(section)().model_dump()
+        for field, value in section.model_dump().items():
+            path = standard_path(section.prefix + field)
+            if value != defaults[field] and path not in _USED_FIELDS:
+                raise FieldError(path, UNUSED_IN_PIPELINE.explain("cross_cluster_pipeline"))

@@ -22,6 +22,8 @@ from moe_fragment.settings.deepspeed_keys import (
     is_auto,
     validate_keys,
 )
+from moe_fragment.settings.option_rules import find_conflict
+from moe_fragment.settings.options import OFFLOAD, PIPELINE, TENSOR_PARALLEL, ZERO_3
 
 MEASURED = "measured"
 METHODS = ("parameters", "uniform", MEASURED)
@@ -79,18 +81,20 @@ def normalize(written: Mapping[str, Any]) -> dict[str, Any]:
     return config
 
 
-def check_deepspeed_config(config: Mapping[str, Any], where: str, *, on_cpu: bool = False) -> None:
+def check_deepspeed_config(
+    config: Mapping[str, Any], where: str, *, on_cpu: bool = False, for_script: bool = False
+) -> None:
     """Raise `ConfigError` if a user's DeepSpeed configuration cannot be used across clusters.
 
     `where` names the file or section in errors. `on_cpu` says that the cluster is known to have no accelerators.
+    `for_script` says that a script, rather than a recipe, sets the optimizer and the batch size.
     """
     try:
         config = normalize(config)
         for key, fields in RECIPE_KEYS.items():
             if config.get(key) and not _defers_to_recipe(key, config[key]):
-                raise FieldError(
-                    key, f"is decided fleet-wide; set {fields} in the recipe, and remove this key"
-                )
+                fix = "pass it to FleetManager.prepare" if for_script else f"set {fields} in the recipe"
+                raise FieldError(key, f"is decided fleet-wide; {fix}, and remove this key")
         if config.get("fp16", {}).get("enabled") is True:
             raise FieldError("fp16.enabled", "fp16 is not supported, use bf16 or fp32")
         if config.get("steps_per_print", 1) < 1:
@@ -101,6 +105,8 @@ def check_deepspeed_config(config: Mapping[str, Any], where: str, *, on_cpu: boo
                 "tensor_parallel", "has no effect without autotp_size; set it, or remove the section"
             )
         _check_pipeline(config)
+        if conflict := find_conflict(engine_values(config)):
+            raise FieldError(conflict.option.setting, conflict.message)
         _check_partition(config)
     except FieldError as error:
         raise ConfigError(f"{where}: {error}") from None
@@ -135,19 +141,6 @@ def _check_pipeline(config: Mapping[str, Any]) -> None:
     stages = config.get("pipeline", {}).get("stages", 1)
     if stages != AUTO and (type(stages) is not int or stages < 1):
         raise FieldError("pipeline.stages", f"expected a positive integer, got {stages!r}")
-    if pipeline_stages(config) == 1:
-        return
-    if (stage := config["zero_optimization"]["stage"]) > 1:
-        raise FieldError(
-            "zero_optimization.stage", f"expected 0 or 1 with DeepSpeed's pipeline engine, got {stage}"
-        )
-    if offloads(config):
-        # Offloading forces DeepSpeed's gradient norm, which deadlocks if stages have different parameter groups.
-        raise FieldError(
-            "zero_optimization.offload_optimizer",
-            f"is not supported with pipeline.stages above 1 (got {stages}); turn off offloading, or set "
-            "pipeline.stages to 1",
-        )
 
 
 def _check_partition(config: Mapping[str, Any]) -> None:
@@ -164,6 +157,16 @@ def _check_partition(config: Mapping[str, Any]) -> None:
             f"expected {', '.join(METHODS)}, {BY_TYPE}REGEX or a list with one layer count per stage, got "
             f"{method!r}",
         )
+
+
+def engine_values(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of a normalized DeepSpeed configuration that the option rules refer to."""
+    return {
+        ZERO_3.key: config["zero_optimization"]["stage"],
+        OFFLOAD.key: offloads(config),
+        PIPELINE.key: pipeline_stages(config),
+        TENSOR_PARALLEL.key: tensor_parallel_size(config),
+    }
 
 
 def offloads(config: Mapping[str, Any]) -> bool:

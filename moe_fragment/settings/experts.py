@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated, Any, ClassVar, Literal
 
-from pydantic import Field, field_validator, model_validator
+from pydantic import Field, field_validator
 
 from moe_fragment.placement.policies import PolicyName
-from moe_fragment.schema import Count, FieldError, Share, Size
+from moe_fragment.schema import Count, Share, Size
 from moe_fragment.settings.dispatch_quantization import RowLevel
 from moe_fragment.settings.replica_formats import ReplicaQuantization
 from moe_fragment.settings.spelling import RecipeSection
@@ -105,49 +105,6 @@ class ExpertsConfig(RecipeSection):
             raise ValueError(NO_OUTPUTS)
         return value
 
-    @model_validator(mode="after")
-    def _check_dispatch_options(self) -> ExpertsConfig:
-        unused = f"has no effect with exchange: {self.exchange}, which dispatches no tokens; remove it"
-        if not self.uses_remote_experts and self.exchange_every > 1:
-            raise FieldError("exchange_every", unused)
-        for name in ("interleave", "ahead", "defer", "rows", "link_bytes", "link_share", "home_bias"):
-            if self.exchange != "tokens" and getattr(self, name) != ExpertsConfig.model_fields[name].default:
-                raise FieldError(self.documented_name(name), unused)
-        if self.defer and not self.can_delay_wgrad:
-            raise FieldError(
-                "delay_wgrad",
-                f"the {self.kernel} kernel cannot delay weight gradients; remove this field or experts.kernel",
-            )
-        if self.link_bytes is not None and self.link_share is not None:
-            raise FieldError("traffic_budget_fraction", "cannot be combined with traffic_budget; remove one")
-        return self
-
-    @model_validator(mode="after")
-    def _check_replica_options(self) -> ExpertsConfig:
-        if self.replica_refresh_every is not None and self.exchange != "replicas":
-            raise FieldError(
-                "replica_refresh_every",
-                f"has no effect with exchange: {self.exchange}; remove this field, or set exchange to replicas",
-            )
-        if self.on_cluster_loss != "replicas" and not self.uses_remote_experts:
-            raise FieldError(
-                "on_cluster_loss",
-                f"has no effect with exchange: {self.exchange}; remove it. In this mode, training steps do "
-                "not depend on other clusters for experts",
-            )
-        if self.replica_quantization != "int8" and (
-            self.exchange == "local" or self.on_cluster_loss != "replicas"
-        ):
-            setting = (
-                "exchange: local" if self.exchange == "local" else f"on_cluster_loss: {self.on_cluster_loss}"
-            )
-            raise FieldError(
-                "replica_quantization",
-                f"has no effect with {setting}; remove it. This mode keeps no copies of other clusters' "
-                "experts, so there is nothing to quantize",
-            )
-        return self
-
     @property
     def masks_lost_experts(self) -> bool:
         """Whether training continues without a lost cluster's experts, rather than with frozen replicas of them."""
@@ -160,11 +117,6 @@ class ExpertsConfig(RecipeSection):
         This is true if tokens are sent to those experts, or if the experts' weights are fetched.
         """
         return self.exchange in ("tokens", "weights")
-
-    @property
-    def can_delay_wgrad(self) -> bool:
-        """Whether the selected kernel can compute weight gradients later than input gradients."""
-        return self.kernel in ("auto", "grouped_mm")
 
     @property
     def is_limited(self) -> bool:

@@ -40,7 +40,7 @@ def apply_overrides(data: dict[str, Any], file: Path, overrides: Sequence[str]) 
     for path, config in loaded:
         if any(holder[key] is config for holder, key in _deepspeed_entries(data)):
             changed = "" if config == load_deepspeed_config(path) else " (with overrides)"
-            check_deepspeed_config(config, f"{path}{changed}")
+            check_deepspeed_config(config, f"{path}{changed}", for_script=data.get("script") is not None)
 
 
 def inline_files(

@@ -25,26 +25,41 @@ from moe_fragment.schema import (
     locate,
     parse_yaml,
 )
-from moe_fragment.settings.cross_cluster_pipeline import CrossClusterPipelineConfig
+from moe_fragment.settings.cross_cluster_pipeline import CrossClusterPipelineConfig, reject_unused_fields
 from moe_fragment.settings.deepspeed import (
     DEFAULT_DEEPSPEED,
     DeepSpeedConfig,
-    check_deepspeed_config,
+    engine_values,
     is_bf16,
+    normalize,
     pipeline_stages,
     tensor_parallel_size,
 )
 from moe_fragment.settings.deepspeed_auto import resolve_config, written_config
-from moe_fragment.settings.engine_checks import Engines, check_engines
+from moe_fragment.settings.engine_checks import (
+    check_cross_cluster_partition,
+    check_group_sizes,
+    check_same_precision,
+    check_same_stages,
+    check_written_configs,
+)
 from moe_fragment.settings.experts import ExpertsConfig, PlacementConfig
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.settings.files import read_recipe
 from moe_fragment.settings.mode import Mode, resolve_mode
-from moe_fragment.settings.overlap import resolve_overlap
+from moe_fragment.settings.option_rules import find_conflict
+from moe_fragment.settings.options import (
+    ENGINE_OPTIONS,
+    EXPERT_PARALLEL,
+    Values,
+    fleet_values,
+)
+from moe_fragment.settings.overlap import choose_overlap
 from moe_fragment.settings.script import reject_trainer_fields
 from moe_fragment.settings.spelling import (
     VALUES,
     RecipeSection,
+    internal_path,
     path_as_written,
     standard_path,
     to_internal,
@@ -154,12 +169,10 @@ class FleetConfig(RecipeSection):
             raise FieldError("script_args", "has no effect without script; set script, or remove script_args")
         shares = self.train.shares if isinstance(self.train.shares, dict) else {}
         check_cluster_names("train.shares", shares, topology)
-        self._check_engines(topology)
+        self._check_layout(topology)
         self._check_fabric(topology)
         self._check_remote_storage()
         self._check_retirement(topology)
-        if self.sync.is_asynchronous:
-            self._check_asynchronous()
         return self._apply_batch_size(topology)
 
     def _apply_batch_size(self, topology: Topology) -> Self:
@@ -168,28 +181,74 @@ class FleetConfig(RecipeSection):
         batches: Sequence[float] = self.batches(topology)
         if not self.train.batch:  # A script has not provided its batch size yet.
             batches = [shares.get(name, 1) for name in topology.names]
-        if not self.experts.uses_remote_experts and not self.sync.is_gradient and 0 in batches:
+        if not self.mode.uses_remote_experts and not self.sync.is_gradient and 0 in batches:
             raise FieldError(
                 "train.shares",
                 f"cluster {topology.names[batches.index(0)]} gets 0 sequences per step. That leaves it no work, "
                 f"because with experts.exchange: {self.experts.exchange} a cluster computes only its own sequences. "
                 "Raise its share of the batch or the global batch size",
             )
-        return resolve_overlap(self, self._engines(topology), topology) if self.train.batch else self
+        if self.train.overlap == "auto" and self.train.batch and len(topology.names) > 1:
+            return self._with_automatic_overlap(topology)
+        return self
 
-    def _check_engines(self, topology: Topology) -> None:
+    def _with_automatic_overlap(self, topology: Topology) -> Self:
+        """Return a copy with the settings that `train.overlap: auto` chooses, except for those that the user set."""
+        micro_batches = self.train.accumulation
+        sizes = [
+            batch * self.stages_of(name) * self.tensor_parallel_size(name) // (ranks * micro_batches)
+            for name, batch, ranks in zip(topology.names, self.batches(topology), topology.sizes, strict=True)
+            if batch
+        ]
+        clusters = self._option_values(topology).values()
+        chosen = choose_overlap(clusters, micro_batches=micro_batches, micro_batch_size=min(sizes))
+        config = self
+        for setting, value in chosen.items():
+            name, field = internal_path(setting).split(".")
+            section = getattr(config, name)
+            if field not in section.model_fields_set:
+                config = config.model_copy(update={name: section.model_copy(update={field: value})})
+        return config
+
+    def _check_layout(self, topology: Topology) -> None:
         section = self._deepspeed_or_default
         check_cluster_names("deepspeed.clusters", section.clusters, topology)
         check_cluster_names("experts.expert_parallel", self._local_shares, topology)
         check_cluster_names("cross_cluster_pipeline.layers", self.given_layers or {}, topology)
-        for cluster in topology.clusters:
-            suffix = f".clusters.{cluster.name}" if cluster.name in section.clusters else ""
-            written = written_config(section, cluster.name)
-            try:
-                check_deepspeed_config(written, f"deepspeed{suffix}", on_cpu=cluster.accelerator == "cpu")
-            except ConfigError as error:
-                raise FieldError(*str(error).split(": ", 1)) from None
-        check_engines(self, self._engines(topology), topology)
+        check_written_configs(section, topology, for_script=self.script is not None)
+        engines = {name: resolve_config(section, name, lambda: topology).config for name in topology.names}
+        check_group_sizes(engines, topology, self._local_shares)
+        check_same_precision(engines)
+        self._check_options(topology)
+        if self.mode.replicates_trunk:
+            check_same_stages(engines, topology.num_rails)
+            return
+        reject_unused_fields(self.placement, self.experts, self.sync)
+        check_cross_cluster_partition(self.given_layers, engines)
+        if self.train.only_measure:
+            raise FieldError(
+                "cross_cluster_pipeline",
+                "profiling needs the whole model on each cluster; remove cross_cluster_pipeline while you run "
+                "`moe-fragment profile`",
+            )
+
+    def _check_options(self, topology: Topology) -> None:
+        for cluster, values in self._option_values(topology).items():
+            if conflict := find_conflict(values, cluster):
+                error = FieldError(conflict.option.setting, conflict.message)
+                raise FieldError("deepspeed", str(error)) if conflict.option.in_deepspeed else error
+
+    def _option_values(self, topology: Topology) -> dict[str, Values]:
+        """Return the settings that the option rules refer to, by cluster."""
+        shared = fleet_values(self)
+        return {
+            name: {
+                **shared,
+                **engine_values(self._unresolved_engine(name)),
+                EXPERT_PARALLEL.key: self.local_shares(topology, name),
+            }
+            for name in topology.names
+        }
 
     def _check_fabric(self, topology: Topology) -> None:
         if self.fabric.emulate and not topology.is_local:
@@ -204,17 +263,6 @@ class FleetConfig(RecipeSection):
                 )
         if self.fabric.through is None:
             return
-        if self.sync.is_gradient:
-            raise FieldError(
-                "fabric.object_store",
-                f"too slow to reduce gradients in every step (sync.strategy: {self.sync.strategy}); choose a strategy "
-                "with local steps, such as diloco",
-            )
-        if self.experts.uses_remote_experts:
-            raise FieldError(
-                "fabric.object_store",
-                "too slow for sending tokens to remote experts; set experts.exchange: replicas",
-            )
         if self.fabric.emulate or topology.coordinator is not None:
             raise FieldError(
                 "fabric.emulate" if self.fabric.emulate else "topology.coordinator",
@@ -267,24 +315,6 @@ class FleetConfig(RecipeSection):
             return f"an asynchronous run (sync.strategy: {self.sync.strategy}) has no common step to change clusters at"
         return "steps before a topology change cannot be replayed" if self.train.replay is not None else ""
 
-    def _check_asynchronous(self) -> None:
-        for field, needs_lockstep, advice in (
-            ("train.keep_global_batch_size", self.train.keep_batch, "remove it"),
-            ("train.shares", self.train.shares == "auto", "replace `auto` with fixed shares"),
-            (
-                "fabric.failover_after",
-                self.fabric.adopt_after_s is not None,
-                "remove this setting, and list lost clusters in placement.failed_over instead",
-            ),
-            ("experts.exchange", self.experts.uses_remote_experts, "set experts.exchange: replicas"),
-        ):
-            if needs_lockstep:
-                raise FieldError(
-                    field,
-                    f"needs all clusters at the same step, but sync.strategy: {self.sync.strategy} is "
-                    f"asynchronous; {advice}",
-                )
-
     @property
     def mode(self) -> Mode:
         """What the settings imply for the work of each cluster."""
@@ -300,11 +330,11 @@ class FleetConfig(RecipeSection):
 
     def stages_of(self, cluster: str) -> int:
         """Return the number of pipeline stages inside a cluster; 1 means no pipeline."""
-        return pipeline_stages(self.deepspeed_config(cluster))
+        return pipeline_stages(self._unresolved_engine(cluster))
 
     def tensor_parallel_size(self, cluster: str) -> int:
         """Return the number of ranks per tensor-parallel group of a cluster; 1 means no tensor parallelism."""
-        return tensor_parallel_size(self.deepspeed_config(cluster))
+        return tensor_parallel_size(self._unresolved_engine(cluster))
 
     def deepspeed_config(self, cluster: str, hidden_size: int | None = None) -> dict[str, Any]:
         """Return a cluster's DeepSpeed configuration with its `auto` values resolved."""
@@ -320,28 +350,20 @@ class FleetConfig(RecipeSection):
         ]
         return list(dict.fromkeys(note for result in resolved for note in result.notes))
 
+    def _unresolved_engine(self, cluster: str) -> dict[str, Any]:
+        # Resolving the precision would parse the whole topology.
+        return normalize(written_config(self._deepspeed_or_default, cluster))
+
     @property
     def _deepspeed_or_default(self) -> DeepSpeedConfig:
         return self.deepspeed or DEFAULT_DEEPSPEED
 
-    def _engines(self, topology: Topology) -> Engines:
-        return {name: self.deepspeed_config(name) for name in topology.names}
-
     @property
     def engine_settings(self) -> list[str]:
         """The given settings that work only with a model from `FleetManager.build` on the built-in engine."""
-        is_given = {
-            "deepspeed": self.deepspeed is not None,
-            "cross_cluster_pipeline": self.chain is not None,
-            "experts.exchange: weights": self.experts.exchange == "weights",
-            "experts.expert_parallel": bool(self.experts.local_parallel),
-            "experts.interleave": self.experts.interleave > 1,
-            "experts.overlap_forward_backward": self.experts.ahead,
-            "experts.delay_wgrad": self.experts.defer > 0,
-            "sync.overlap_grad_reduce": self.sync.early,
-            "train.overlap": self.train.overlap == "auto",
-        }
-        return [name for name, given in is_given.items() if given]
+        values = fleet_values(self)
+        settings = [option.describe(values) for option in ENGINE_OPTIONS if option.is_on(values)]
+        return settings if self.deepspeed is None else ["deepspeed", *settings]
 
     @property
     def given_layers(self) -> dict[str, int] | None:

@@ -205,12 +205,6 @@ class SyncConfig(RecipeSection):
             for field in ("weights", "guard", "check_every"):
                 if mode and field in self.model_fields_set:
                     raise FieldError(self.documented_name(field), f"has no effect with {why}")
-        if self.early and not self.is_gradient:
-            raise FieldError(
-                "overlap_grad_reduce",
-                "has no effect without a gradient all-reduce between clusters. Remove this setting, or all-reduce "
-                "gradients by setting `sync.every: 1` and `sync.rounds: all`.",
-            )
         overlap_steps = self.overlap * (self.fragments or 1)
         if self.overlap and not self.is_asynchronous and overlap_steps >= self.every:
             raise FieldError(

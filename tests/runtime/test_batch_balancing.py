@@ -94,5 +94,5 @@ def test_noise_changes_nothing(tmp_path: Path) -> None:
 
 def test_refused_with_asynchronous_sync(tmp_path: Path) -> None:
     sections = {"sync": {"strategy": "decoupled"}, "experts": {"exchange": "local"}}
-    with pytest.raises(ConfigError, match="train.shares: needs all clusters at the same step"):
+    with pytest.raises(ConfigError, match=r"train.shares: `auto` .* needs all clusters at the same step"):
         load(recipe_for(tmp_path, sections=sections, shares="auto"))

@@ -22,11 +22,6 @@ def script_config(**experts):
     )
 
 
-def test_weight_exchange_is_refused():
-    with pytest.raises(ConfigError, match="experts.exchange: `weights` is not supported with a script"):
-        script_config(exchange="weights")
-
-
 def test_joining_compares_settings_in_the_standard_spelling():
     assert shared_settings(script_config(rows="half"))["recipe experts.dispatch_quantization"] == "int8"
 

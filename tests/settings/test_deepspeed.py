@@ -187,7 +187,7 @@ def test_precision_must_be_a_boolean(section: str, value: Any) -> None:
         (zero(offload_param={"device": "cpu"}), "offload_param.device: 'cpu' is not supported"),
         (zero(offload_optimizer={"device": "nvme"}), "device: expected cpu or none, got 'nvme'"),
         (zero(offload_optimizer={"device": "cpu", "ratio": 0.5}), "ratio: 0.5 is not supported"),
-        (zero(1, cpu_offload=True) | {"pipeline": {"stages": 2}}, "is not supported with pipeline.stages"),
+        (zero(1, cpu_offload=True) | {"pipeline": {"stages": 2}}, "cannot be combined with pipeline.stages"),
         ({"data_types": {"grad_accum_dtype": "auto"}}, "data_types.grad_accum_dtype: expected fp32, bf16"),
     ],
 )

@@ -111,3 +111,17 @@ def test_schedule_must_give_every_cluster_work(file: Path) -> None:
     config = load_config(file, ["sync.strategy=diloco", "experts.exchange=replicas"])
     with pytest.raises(ConfigError, match=r"prepare: train\.shares: .* gets 0 sequences"):
         config.with_schedule(steps=3, global_batch_size=1, gradient_accumulation_steps=1, max_grad_norm=1.0)
+
+
+@pytest.mark.parametrize("section", ["zero1-fp32", "{config: {}}"])
+def test_deepspeed_errors_point_to_prepare(file: Path, section: str) -> None:
+    with pytest.raises(ConfigError, match=r"gradient_clipping: .* pass it to FleetManager\.prepare"):
+        load_config(file, [f"deepspeed={section}", "deepspeed.config.gradient_clipping=1.0"])
+
+
+def test_layout_survives_a_copy_to_another_site(file: Path) -> None:
+    config = load_config(file, ["topology=two-by-two", "deepspeed=tensor2-zero2-fp32", "train.overlap=auto"])
+    file.write_text(config.dump())
+    assert load_config(file).fingerprint() == config.fingerprint()
+    assert load_config(file).tensor_parallel_size("alpha") == 2
+    assert load_config(file, ["deepspeed=zero2-fp32"]).fingerprint() != config.fingerprint()

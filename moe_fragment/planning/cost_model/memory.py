@@ -16,6 +16,7 @@ import math
 from dataclasses import dataclass
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.candidate_rules import check_zero_stage
 from moe_fragment.planning.cost_model import activations
 from moe_fragment.planning.cost_model.frozen_replicas import replica_count, snapshot_bytes, stored_bytes
 from moe_fragment.planning.cost_model.layout import (
@@ -93,10 +94,7 @@ def memory(
         )
     if candidate.zero not in (0, 1, 2, 3):
         raise FieldError("zero", f"expected ZeRO stage 0, 1, 2 or 3, got {candidate.zero}")
-    if candidate.stages > 1 and candidate.zero > 1:
-        raise FieldError(
-            "zero", f"expected ZeRO stage 0 or 1 with pipeline parallelism, got {candidate.zero}"
-        )
+    check_zero_stage(candidate.zero, candidate.stages)
     if candidate.offload and not candidate.zero:
         raise FieldError("offload", "not supported with ZeRO-0; use ZeRO stage 1 or higher")
     job = job.at_max_length()

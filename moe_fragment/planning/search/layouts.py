@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.candidate_rules import allows
 from moe_fragment.planning.cost_model.compute import layer_times
 from moe_fragment.planning.cost_model.frozen_replicas import compute_change
 from moe_fragment.planning.cost_model.layout import (
@@ -142,7 +143,7 @@ class Layouts:
             return list(families.values())
         kinds = [timed]
         if candidate.exchange == "tokens" and len(fleet.sites) > 1:
-            kinds.append([pair for pair in timed if pair[1].zero < 3])
+            kinds.append([pair for pair in timed if allows(pair[1], interleave=2)])
         chosen: list[Candidate] = []
         for kind in filter(None, kinds):
             fastest = min(kind, key=lambda pair: pair[0])
@@ -224,7 +225,7 @@ class Layouts:
         """Yield variants of the training plan `candidate`.
 
         Each variant is a supported combination of intra-cluster parallelism, activation checkpointing and optimizer
-        offloading. Offloading needs ZeRO-3 without expert parallelism.
+        offloading. Offloading is tried only with ZeRO-3.
         """
         splits = list(self._splits(fleet, candidate))
         trainable = [layout for layout in splits if not has_frozen_stage(self._job.model, layout)]
@@ -232,7 +233,7 @@ class Layouts:
         may_offload = knows_hosts if self._offload is None else self._offload
         for layout in trainable or splits:
             offloads = [] if self._offload else [False]
-            if may_offload and layout.zero == 3 and not layout.local_parallel:
+            if may_offload and layout.zero == 3 and allows(layout, offload=True):
                 offloads.append(True)
             required = True if self._recompute_zero3 and layout.zero == 3 else self._recompute
             for offload in offloads:
@@ -245,9 +246,10 @@ class Layouts:
         for count in (n for n in range(1, common + 1) if common % n == 0):
             if count * clusters > self._job.model.num_layers:
                 break
-            for zero in (1, 2, 3) if count == 1 else (1,):
+            for zero in (1, 2, 3):
                 for expert_parallel in (False, True) if self._job.model.num_experts else (False,):
-                    yield replace(candidate, stages=count, zero=zero, local_parallel=expert_parallel)
+                    if allows(candidate, stages=count, zero=zero, local_parallel=expert_parallel):
+                        yield replace(candidate, stages=count, zero=zero, local_parallel=expert_parallel)
 
     def _micro_batches(self, fleet: Fleet, candidate: Candidate) -> Iterator[int]:
         """Yield the numbers of micro-batches per step that the planner should try, in increasing order.

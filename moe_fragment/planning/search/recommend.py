@@ -10,6 +10,7 @@ import math
 from dataclasses import dataclass, replace
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.candidate_rules import allows
 from moe_fragment.planning.cost_model.layout import stage_ranks
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
@@ -93,10 +94,10 @@ def _search(job: Job, fleet: Fleet, *, object_store: bool, offload: bool) -> Sea
             return True
         if len(candidate.batches) < len(fleet.sites) or candidate.masked_steps:
             return False
-        if candidate.strategy in _EXACT_STRATEGIES:
-            return not object_store and candidate.codec in ("fp32", job.dtype)
-        if object_store and candidate.uses_remote_experts:
+        if object_store and not allows(candidate, object_store=True):
             return False
+        if candidate.strategy in _EXACT_STRATEGIES:
+            return candidate.codec in ("fp32", job.dtype)
         longest_interval = max(min(EVERY), steps / _MIN_OUTER_STEPS)
         return candidate.strategy in _LOCAL_STEP_STRATEGIES and candidate.every <= longest_interval
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.candidate_rules import allows
 from moe_fragment.planning.cost_model.availability import availability
 from moe_fragment.planning.cost_model.compute import token_s
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behind
@@ -25,7 +26,6 @@ from moe_fragment.planning.search.screen import Screen
 from moe_fragment.planning.search.shares import split, split_experts
 from moe_fragment.planning.search.variants import REPLICATED, exchanges, strategies
 from moe_fragment.planning.simulator import predict
-from moe_fragment.planning.simulator.compatibility import can_overlap_reduce
 from moe_fragment.settings.strategies import ALL_REDUCE
 
 MAX_EXHAUSTIVE = 4
@@ -289,10 +289,12 @@ class Search:
         """
         for layout in self.layouts.best(fleet, start, every=len(self._fleet.sites) == 1):
             balanced = self._balance(fleet, layout)
-            if balanced.exchange == "tokens" and len(fleet.sites) > 1 and balanced.zero < 3:
-                balanced = replace(balanced, interleave=self._interleave_chunks(fleet, balanced))
-                if balanced.stages == 1:
-                    balanced = replace(balanced, ahead=self._job.ahead)
+            if len(fleet.sites) > 1:
+                if allows(balanced, interleave=MAX_INTERLEAVE):
+                    balanced = replace(balanced, interleave=self._interleave_chunks(fleet, balanced))
+                if self._job.ahead and allows(balanced, ahead=True):
+                    balanced = replace(balanced, ahead=True)
+                if self._job.defer and allows(balanced, defer=self._job.defer):
                     balanced = self._if_fits(fleet, replace(balanced, defer=self._job.defer), balanced)
             yield balanced
 
@@ -302,7 +304,8 @@ class Search:
         The job must request the overlap. The configuration must support it and still fit in memory. Otherwise,
         `candidate` is returned unchanged.
         """
-        if self._job.early and len(fleet.sites) > 1 and can_overlap_reduce(self._job, candidate):
+        is_wanted = self._job.early and len(fleet.sites) > 1 and self._job.model.num_experts > 0
+        if is_wanted and allows(candidate, early=True):
             return self._if_fits(fleet, replace(candidate, early=True), candidate)
         return candidate
 

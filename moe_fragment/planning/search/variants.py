@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.candidate_rules import allows
 from moe_fragment.planning.cost_model.wire_bytes import describe_codec
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.strategies import SEARCH_GRIDS
@@ -61,7 +62,7 @@ def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Cand
         return
     for name, grid in SEARCH_GRIDS.items():
         strategy = STRATEGIES[name]
-        if grid is None or (strategy.asynchronous and candidate.uses_remote_experts):
+        if grid is None or not allows(candidate, strategy=name):
             continue
         fragments = sorted({min(number, layers) for number in grid.fragments})
         for every, codec, parts, overlap in itertools.product(

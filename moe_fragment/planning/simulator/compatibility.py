@@ -1,8 +1,12 @@
-"""Checks that the options of a planned training configuration can be combined, by the same rules as in recipe files."""
+"""Checks that a planned training configuration is consistent, and that it follows the option rules of recipes."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.candidate_rules import check_options
+from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.sections import NO_OUTPUTS
@@ -16,19 +20,15 @@ ASYNCHRONOUS = tuple(name for name, known in STRATEGIES.items() if known.acts ==
 """Strategies in which each cluster sends its update to a server every H steps, without waiting for other clusters."""
 
 
-def can_overlap_reduce(job: Job, candidate: Candidate) -> bool:
-    """Return whether the gradient all-reduce can overlap with the last backward pass."""
-    whole_gradients = candidate.zero in (1, 2) and candidate.stages == 1
-    return candidate.strategy in GRADIENT and whole_gradients and bool(job.model.num_experts)
-
-
-def check(job: Job, candidate: Candidate) -> None:
-    """Check that the options of the training configuration `candidate` can be used together.
+def check(job: Job, candidate: Candidate, sites: Sequence[Site] = ()) -> None:
+    """Check that the options of the training configuration `candidate` can be used together, on `sites` if given.
 
     Raises:
         FieldError: an option is invalid or conflicts with another. The error names the field to change.
     """
-    strategy, exchange, experts = candidate.strategy, candidate.exchange, job.model.num_experts
+    strategy = candidate.strategy
+    exchange = candidate.exchange
+    experts = job.model.num_experts
     placed = sum(candidate.pinned) + candidate.replicated
     if placed != experts:
         raise FieldError(
@@ -46,12 +46,6 @@ def check(job: Job, candidate: Candidate) -> None:
             f"each model fragment must finish syncing before the next starts; with {candidate.fragments} fragments "
             f"every {candidate.every} steps, the overlap must be under {candidate.every / candidate.fragments:g} "
             f"steps, got {candidate.overlap}",
-        )
-    if strategy in ASYNCHRONOUS and candidate.uses_remote_experts:
-        raise FieldError(
-            "exchange",
-            f"strategy {strategy} is asynchronous and cannot use other clusters' experts; expected "
-            f"exchange mode 'local' or 'replicas', got '{exchange}'",
         )
     if strategy == "pipeline" and exchange != "local":
         raise FieldError(
@@ -88,30 +82,20 @@ def check(job: Job, candidate: Candidate) -> None:
                 raise FieldError(field, f"expected {only} with strategy {strategy}, got {value}")
     if str(exchange) == "outputs":
         raise FieldError("exchange", NO_OUTPUTS)
-    if candidate.interleave > 1 and (exchange != "tokens" or candidate.zero == 3):
-        conflict = f"with exchange mode {exchange}" if exchange != "tokens" else "with ZeRO-3"
+    if candidate.early and not experts:
+        raise FieldError("early", "overlapping the gradient all-reduce with backward requires an MoE model")
+    if not sites:
+        for cluster in range(len(candidate.batches)):
+            check_options(candidate.of(cluster))
+    for cluster, site in enumerate(sites):
+        _check_cluster(candidate.of(cluster), site)
+
+
+def _check_cluster(layout: Candidate, site: Site) -> None:
+    # As in a recipe, expert parallelism has no effect on a stage with one rank.
+    check_options(layout, site.name, local_parallel=layout.local_parallel and site.ranks > layout.stages)
+    if layout.tensor_parallel < 1 or site.ranks % layout.tensor_parallel:
         raise FieldError(
-            "interleave",
-            f"interleaving chunks of a micro-batch is not supported {conflict}; set interleave to 1, got "
-            f"{candidate.interleave}",
-        )
-    for field in ("ahead", "defer"):
-        if getattr(candidate, field) and (
-            exchange != "tokens" or candidate.zero == 3 or candidate.stages > 1
-        ):
-            raise FieldError(
-                field,
-                "requires token dispatch (exchange='tokens'), a ZeRO stage below 3 and no pipeline parallelism",
-            )
-    if candidate.early and not can_overlap_reduce(job, candidate):
-        raise FieldError(
-            "early",
-            "overlapping the gradient all-reduce with backward requires an MoE model, a strategy that syncs "
-            "gradients in every step, ZeRO stage 1 or 2, and no pipeline parallelism",
-        )
-    if candidate.exchange_every > 1 and not candidate.uses_remote_experts:
-        raise FieldError(
-            "exchange_every",
-            f"has no effect, because exchange mode '{exchange}' never uses other clusters' experts; set "
-            f"exchange_every to 1, got {candidate.exchange_every}",
+            "tensor_parallel",
+            f"expected a divisor of {site.name}'s {site.ranks} ranks, got {layout.tensor_parallel}",
         )

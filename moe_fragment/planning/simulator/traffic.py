@@ -87,7 +87,7 @@ def traffic_of(job: Job, fleet: Fleet, candidate: Candidate) -> LayerTraffic:
 def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candidate) -> LayerTraffic:
     shape, counts, trained = job.model, count(job.model), count_trainable(job.model)
     is_pipeline = candidate.strategy == "pipeline"
-    check(job, candidate)
+    check(job, candidate, sites)
     held = [candidate.replicated + pinned for pinned in candidate.pinned]
     clusters = [(i, site, candidate.of(i)) for i, site in enumerate(sites)]
     used = [

@@ -51,7 +51,9 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     job = with_lengths(job_from_recipe(recipe), recipe, find_sample(recipe))
     notes = recipe.deepspeed_notes(topology.names, job.model.hidden_size)
     if recipe.train.overlap == "auto":
-        notes.append(f"with train.overlap: auto, the run uses {describe_overlap(recipe)}")
+        notes.append(
+            f"with train.overlap: auto, the run uses {describe_overlap(recipe.experts, recipe.sync)}"
+        )
     notes += [
         f"cluster {name} has tensor-parallel size {size}, so its data-parallel size is {ranks // size}"
         for name, ranks in zip(topology.names, topology.sizes, strict=True)

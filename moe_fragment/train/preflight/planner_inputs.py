@@ -128,7 +128,10 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
         ahead=recipe.experts.ahead,
         defer=recipe.experts.defer,
         row_codec=job.dtype,
-        **engines[0]._asdict(),
+        zero=engines[0].zero,
+        offload=engines[0].offload,
+        stages=engines[0].stages,
+        tensor_parallel=engines[0].tensor_parallel,
         engines=engines if len(set(engines)) > 1 else (),
         micro_batches=recipe.train.accumulation,
         local_parallel=bool(recipe.experts.local_parallel),
@@ -137,12 +140,14 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
 
 def _engines(recipe: Recipe) -> tuple[Engine, ...]:
     configs = {name: recipe.deepspeed_config(name) for name in recipe.fleet().names}
+    shares = recipe.experts.local_parallel
     return tuple(
         Engine(
             config["zero_optimization"]["stage"],
             offloads(config),
             recipe.stages_of(name),
             recipe.tensor_parallel_size(name),
+            shards_experts=not isinstance(shares, dict) or name in shares,
         )
         for name, config in configs.items()
     )

@@ -121,5 +121,5 @@ def test_offload_with_expert_parallelism_is_rejected(tmp_path: Path) -> None:
     recipe = recipe_for(
         tmp_path, sizes=(2, 2), zero="zero3-offload-fp32", sections={"experts": {"local_parallel": True}}
     )
-    with pytest.raises(ValueError, match=r"experts\.expert_parallel: conflicts with"):
+    with pytest.raises(ValueError, match=r"experts\.expert_parallel: cannot be combined with"):
         load(recipe)

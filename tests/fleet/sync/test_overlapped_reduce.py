@@ -142,7 +142,7 @@ def test_resume_with_error_feedback_is_bit_identical(fleets: Fleets, tmp_path: P
         ("zero3-fp32", {}, "ZeRO-3 or a pipeline"),
         ("pipeline2-zero1-fp32", {}, "ZeRO-3 or a pipeline"),
         ("zero1-fp32", {"strategy": "diloco"}, "no effect with strategy diloco"),
-        ("zero1-fp32", {"strategy": "butterfly", "every": 4}, "no effect without a gradient all-reduce"),
+        ("zero1-fp32", {"strategy": "butterfly", "every": 4}, "local steps do not all-reduce gradients"),
     ],
 )
 def test_unsupported_configuration_is_rejected(tmp_path: Path, zero: str, sync: dict, output: str) -> None:

@@ -441,7 +441,7 @@ def test_cpu_ranks_have_unified_memory() -> None:
 def test_invalid_candidates_are_rejected(changes: dict[str, Any], field: str) -> None:
     job = Job(model=SMALL, sequence_length=256, batch=16)
     candidate = replace(Candidate(strategy="diloco", batches=(8, 8), pinned=(4, 4)), **changes)
-    with pytest.raises(FieldError, match=f"^{field}: (expected|8 stages exceed|not supported)"):
+    with pytest.raises(FieldError, match=f"^{field}: (expected|8 stages exceed|not supported|`3` cannot be)"):
         memory(job, site(), candidate, experts_held=4, cluster=1)
 
 

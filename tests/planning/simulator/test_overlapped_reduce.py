@@ -52,6 +52,6 @@ def test_overlapped_gradients_are_not_sharded() -> None:
 @pytest.mark.parametrize("other", [{"zero": 3}, {"stages": 2}, {"strategy": "diloco", "every": 4}])
 def test_unsupported_layouts_are_rejected(other: dict[str, Any]) -> None:
     with pytest.raises(
-        FieldError, match="gradients in every step, ZeRO stage 1 or 2, and no pipeline parallelism"
+        FieldError, match=r"early: .*(no rank has the whole trunk|do not all-reduce) gradient"
     ):
         step(replace(LATE, early=True, **other), 1e9)
