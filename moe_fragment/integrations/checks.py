@@ -115,7 +115,7 @@ def generates(trainer: Any) -> bool:
 def check_local_generation(trainer: Any) -> None:
     """Check that a forward pass needs no other rank, since ranks generate different numbers of tokens."""
     experts = trainer.fleet.config.experts
-    if experts.uses_remote_experts:
+    if trainer.fleet.config.mode.uses_remote_experts:
         raise ConfigError(
             f"{type(trainer).__name__} generates text during training, which does not work with experts.exchange: "
             f"{experts.exchange}, where each forward pass needs all clusters; set placement.policy: replicated and "

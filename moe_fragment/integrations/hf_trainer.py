@@ -83,7 +83,7 @@ class FleetTrainerMixin(Trainer):
                 )
             fleet.fragment(self.model)
         self._has_all_experts = self.model.fragmented.placement.is_fully_replicated
-        self._can_evaluate = self._has_all_experts and not fleet.config.experts.uses_remote_experts
+        self._can_evaluate = self._has_all_experts and not fleet.config.mode.uses_remote_experts
         self.args.output_dir = str(Path(self.args.output_dir, fleet.rank.cluster))
         self.args.save_only_model = True  # the optimizer state is in the fleet's checkpoints
         self.args.average_tokens_across_devices = False  # the fleet weights micro-batches by their tokens

@@ -47,6 +47,7 @@ from moe_fragment.runtime.setup import (
     build_executor,
     build_state,
     check_arguments,
+    check_same_precision,
     describe_model,
     refuse_engine_settings,
     shared_settings,
@@ -212,9 +213,9 @@ class FleetManager:
         config = self.config
         settings = model_settings(model, lora, options)
         with self.local_work(loading=True):
-            check_same_arguments(
-                config, self.fabric, "build", settings.model_dump(mode="json", exclude={"pretrained"})
-            )
+            arguments = settings.model_dump(mode="json", exclude={"pretrained"})
+            check_same_arguments(config, self.fabric, "build", arguments)
+            check_same_precision(config, self.fabric)
             if tokenizer is None:
                 tokenizer = default_tokenizer(config, settings, trust_remote_code=trust_remote_code)
             spec = ModelSpec(settings, tokenizer, stop_token_id, trust_remote_code)
@@ -234,7 +235,7 @@ class FleetManager:
         refuse_engine_settings(self.config)
         check_locality_bias(model, self.config)
         placement = place_model(model, self.config, self.topology)
-        self._initial_experts = InitialExperts.of_loaded(model, keep=experts.exchange == "replicas")
+        self._initial_experts = InitialExperts.of_loaded(model, keep=self.config.mode.keeps_replicas)
         self._frozen = FrozenFingerprint(model)
         return fragment(model, placement, self.fabric, rows=ROW_LEVELS[experts.rows])
 

@@ -13,6 +13,7 @@ from moe_fragment.backends.base import Backend
 from moe_fragment.backends.expert_kernel import select_kernel
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
+from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.models.placement import split_group_warning
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers
@@ -26,6 +27,7 @@ from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.optimizer import OptimizerConfig
@@ -35,7 +37,7 @@ from moe_fragment.sync.health import slow_sync_warning
 
 def shared_settings(config: FleetConfig) -> dict[str, Any]:
     """Return the settings and package versions that must be equal on all clusters, keyed by display name."""
-    settings = {}
+    settings: dict[str, Any] = {"having a deepspeed section": config.deepspeed is not None}
     for key, value in config.facts().items():
         path = key.removeprefix("recipe ")
         settings[f"recipe {standard_path(path)}"] = standard_value(path, value)
@@ -87,6 +89,20 @@ def as_backend(config: FleetConfig, model: Any, optimizer: Any, accumulation: in
         raise ConfigError(f"FleetManager.prepare: {error}") from error
 
 
+def check_same_precision(config: FleetConfig, fabric: Fabric) -> None:
+    """Raise `FleetError` if the default precision, which follows each site's topology, differs between clusters."""
+    if config.deepspeed is not None:  # The precision was compared on connecting.
+        return
+    cluster = fabric.names[fabric.cluster]
+    ours = "bf16" if is_bf16(config.deepspeed_config(cluster)) else "fp32"
+    for peer, theirs in fabric.gather("precision", [cluster, ours], kept=True):
+        if theirs != ours:
+            raise FleetError(
+                f"cluster {cluster} would train in {ours}, but cluster {peer} in {theirs}; name the same accelerators "
+                "in every copy of the topology, or set the precision, such as with deepspeed=zero1-bf16"
+            )
+
+
 def refuse_engine_settings(config: FleetConfig) -> None:
     """Raise `ConfigError` for settings that a script's own model or optimizer would ignore."""
     if config.script and config.engine_settings:
@@ -129,7 +145,7 @@ def build_executor(
         clip_norm=train.clip_norm,
         sync=sync,
         defer=config.experts.defer,
-        exchange_tokens=config.experts.uses_remote_experts,
+        exchange_tokens=config.mode.uses_remote_experts,
         exchange_every=config.experts.exchange_every,
         router_bias_update_rate=info.router_bias_update_rate,
     )
@@ -193,7 +209,7 @@ def build_state(
         tokenizer=tokenizer,
         data_fingerprint=data_fingerprint,
         lockstep=executor.lockstep,
-        masks_lost_experts=context.config.experts.masks_lost_experts,
+        masks_lost_experts=context.config.mode.masks_lost_experts,
         saves_buffers=context.rank.replica == 0
         and context.rank.rank % context.rank.tensor_parallel_size == 0,
     )

@@ -100,6 +100,6 @@ def resolve_mode(experts: ExpertsConfig, pipeline: CrossClusterPipelineConfig | 
 def _loss_response(experts: ExpertsConfig) -> LossResponse:
     if experts.exchange == "replicas":
         return "keep_replicas"
-    if experts.exchange == "local":
+    if experts.masks_lost_experts:
         return "mask"
     return "load_replicas" if experts.on_cluster_loss == "replicas" else experts.on_cluster_loss

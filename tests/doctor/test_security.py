@@ -10,6 +10,7 @@ from moe_fragment.doctor.checks import credentials
 from moe_fragment.doctor.context import CheckContext
 from moe_fragment.doctor.firewall import _gateway_rules, firewall_rules
 from moe_fragment.fabric.lanes import LaneLayout
+from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Cluster
 from tests.coordination.credentials import Authority
 from tests.train.runs import load
@@ -34,6 +35,25 @@ def test_rules_are_printed(bed):
         "TCP 29410 to 127.0.0.1 (cluster ada), forwarded from [2001:db8::7]:40000",
         "TCP 29410 to 127.0.0.9 (cluster bob)",
     ]
+
+
+def test_gateways_of_a_cross_cluster_pipeline_are_the_first_ranks():
+    clusters = [
+        {"name": name, "hosts": [{"host": f"127.0.{index}.{host}", "slots": 2} for host in (1, 2)]}
+        for index, name in enumerate(["ada", "bob"], 1)
+    ]
+    topology = {"clusters": clusters, "rails": 2}
+    topology["links"] = [{"between": ["ada", "bob"], "bandwidth": "1 Gbit/s", "rtt": "10 ms"}]
+    config = FleetConfig.from_dict(
+        {
+            "name": "run",
+            "topology": topology,
+            "deepspeed": {"config": {"pipeline": {"stages": 2}}},
+            "cross_cluster_pipeline": {},
+        }
+    )
+    rules = firewall_rules(config, "127.0.0.9:7000")
+    assert [(rule.host, rule.last_port) for rule in rules if rule.cluster == "ada"] == [("127.0.1.1", 29411)]
 
 
 def test_local_fleet_needs_no_rules(bed):

@@ -1,16 +1,18 @@
 """`FleetManager` refuses or reports mistakes that would silently change a run."""
 
 from itertools import chain
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
 from moe_fragment import Callback, ConfigError, FleetConfig
 from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.fabric import FleetError
 from moe_fragment.run_directory import checkpoint_path
 from moe_fragment.runtime import loop
 from moe_fragment.runtime.manager import _check_callbacks
-from moe_fragment.runtime.setup import check_arguments, shared_settings
+from moe_fragment.runtime.setup import check_arguments, check_same_precision, shared_settings
 from tests.fleet.harness import topology_of
 from tests.fleet.train.test_manager import SIZES, loss_and_tokens, prepared
 
@@ -66,3 +68,12 @@ def save_from_callback(rank, home):
 
 def test_manual_checkpoints_are_consistent_and_unsaved_steps_are_reported(fleets, tmp_path):
     assert [*chain(*fleets(*SIZES).run(save_from_callback, tmp_path))] == [[3], [], [3]]
+
+
+def test_default_precision_must_agree():
+    config = script_config()
+    fabric = SimpleNamespace(
+        names=config.fleet().names, cluster=0, gather=lambda _, ours, kept: [ours, ["far", "bf16"]]
+    )
+    with pytest.raises(FleetError, match="in fp32, but cluster far in bf16"):
+        check_same_precision(config, fabric)

@@ -195,6 +195,11 @@ def test_user_fields_extend_the_pod():
         ([], {"ada": kubernetes(nodes=2)}, "kubernetes.volume: required"),
         ([], {"ada": kubernetes(container={"args": []})}, "`args` is generated"),
         (["topology.coordinator=null"], {"ada": skypilot()}, "the clusters cannot find each other"),
+        (
+            ["topology.coordinator=null", "cross_cluster_pipeline={}"],
+            {"ada": skypilot()},
+            "needs direct links",
+        ),
         (["fabric.emulate=true"], {"platform": "skypilot"}, "fabric.emulate=false"),
     ],
 )
