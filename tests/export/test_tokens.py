@@ -13,6 +13,7 @@ from moe_fragment.export import export
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.data_agreement import open_data
 from moe_fragment.train.model_builder import check_model
+from tests.building.test_vocabulary import TEMPLATE, chat_recipe, extended_recipe
 from tests.train.published import (
     checkpoint_with_noise,
     edit_config,
@@ -22,7 +23,6 @@ from tests.train.published import (
     tensors_of,
 )
 from tests.train.runs import load
-from tests.train.test_vocabulary import TEMPLATE, chat_recipe, extended_recipe
 
 LORA = {"r": 2, "target_modules": ["q_proj"], "trainable_token_indices": [5]}
 TOKENIZER_CODE = """

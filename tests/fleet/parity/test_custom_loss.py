@@ -169,7 +169,11 @@ def test_loss_per_sample_matches_one_process_across_a_resume(
     log = RunLog(tmp_path / "run")
     assert log.evaluations["loss"].iloc[-1] == pytest.approx(expected_evaluation[0], abs=1e-5)
     assert log.steps["metric_accuracy"].dropna().between(0, 1).sum() >= STEPS
-    metrics = [event["metrics"] for event in events(tmp_path, "run", "evaluation") if event["step"] == STEPS]
+    metrics = [
+        event["fields"]["metrics"]
+        for event in events(tmp_path, "run", "evaluation")
+        if event["step"] == STEPS
+    ]
     assert metrics == [pytest.approx({"accuracy": expected_evaluation[1]})] * 2
 
 

@@ -4,10 +4,10 @@ import pytest
 from transformers import AutoTokenizer
 
 from moe_fragment.export import export
+from tests.building.test_generation_config import chat_recipe
 from tests.data.chats import turns
 from tests.train.published import load_plain
 from tests.train.runs import train
-from tests.train.test_generation_config import chat_recipe
 
 
 @pytest.mark.slow

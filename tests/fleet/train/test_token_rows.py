@@ -11,6 +11,7 @@ from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.export import export
 from moe_fragment.models.loss import chunked
 from moe_fragment.observe import RunLog
+from tests.building.test_vocabulary import ASSISTANT, END, EOS, USER, chat_recipe, publish_chat_model
 from tests.export.test_tokens import follow_card
 from tests.fleet.finetuning import finetune_recipe
 from tests.fleet.parity.test_tensor_parallel import with_tensor_parallelism
@@ -18,7 +19,6 @@ from tests.fleet.sync.test_strategies import STRATEGIES
 from tests.fleet.train.test_lora import OVERLAP, RECOMPUTED, cases, reference_losses
 from tests.train.published import edit_tensors, load_plain, publish, tensors_of
 from tests.train.runs import EVERYWHERE, load, losses_of, state_of, train, train_to
-from tests.train.test_vocabulary import ASSISTANT, END, EOS, USER, chat_recipe, publish_chat_model
 
 ADDED = [259, 260, 261]
 PIPELINE = {"zero": "pipeline2-zero1-fp32", "sizes": (2, 2)}

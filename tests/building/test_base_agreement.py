@@ -14,10 +14,10 @@ from moe_fragment.run_directory import checkpoint_path, read_manifest, write_man
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.fingerprint import joining_facts
 from moe_fragment.train.model_builder import check_model
+from tests.building.test_base_model import change_one_expert
 from tests.fleet.harness import topology_of
 from tests.train.published import edit_config, finetune, finetune_recipe, offline_hub, publish
 from tests.train.runs import load
-from tests.train.test_base_model import change_one_expert
 
 OLD, NEW = "a" * 40, "b" * 40
 
