@@ -31,6 +31,7 @@ _HOMES = {
     "ModelConfig": "moe_fragment.settings.model",
     "OptimizerConfig": "moe_fragment.settings.optimizer",
     "ModelInfo": "moe_fragment.checkpoint.train_state",
+    "ModelUnavailableError": "moe_fragment.runtime.between_steps",
     "RankInfo": "moe_fragment.runtime.rank",
     "Placement": "moe_fragment.placement",
     "Recipe": "moe_fragment.settings.recipe",
@@ -60,6 +61,7 @@ if TYPE_CHECKING:
     from moe_fragment.placement import Placement as Placement
     from moe_fragment.placement import place_experts as place_experts
     from moe_fragment.planning import plan as plan
+    from moe_fragment.runtime.between_steps import ModelUnavailableError as ModelUnavailableError
     from moe_fragment.runtime.manager import Callback as Callback
     from moe_fragment.runtime.manager import FleetManager as FleetManager
     from moe_fragment.runtime.process_group import World as World

@@ -17,7 +17,7 @@ import torch
 from moe_fragment.catalog.first_saves import delete_first_saves
 from moe_fragment.catalog.identity import Identity
 from moe_fragment.checkpoint.background import BackgroundWriter
-from moe_fragment.checkpoint.canonical_state import step_counts
+from moe_fragment.checkpoint.canonical_state import WEIGHT, step_counts
 from moe_fragment.checkpoint.compatibility import check_compatible
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, Manifest, save
 from moe_fragment.checkpoint.progress import Progress
@@ -133,6 +133,19 @@ class Checkpointer:
         fabric = self.fabric
         return save(
             directory, manifest, tensors, rank=fabric.local_rank, gather=fabric.cluster_gather, keep=None
+        )
+
+    def save_weights(self, directory: Path, progress: Progress) -> Path:
+        """Write only the weights and buffers below another directory. Collective over the cluster."""
+        manifest, tensors = self._collect(progress)
+        return save(
+            directory,
+            replace(manifest, user_state={}),
+            {key: tensor for key, tensor in tensors.items() if key.partition("|")[0] in (WEIGHT, "buffer")},
+            rank=self.fabric.local_rank,
+            gather=self.fabric.cluster_gather,
+            keep=None,
+            beside=self._write_tokenizer,
         )
 
     def wait(self) -> None:

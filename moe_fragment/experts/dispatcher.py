@@ -202,6 +202,8 @@ class ExpertPath:
         """Whether to compute local tokens after received ones, which keeps the link busier when interleaving."""
         self.after_last_rows: Callable[[], None] = lambda: None
         """Callback that runs once this layer's backward has started its last transfer."""
+        self.supervisor: Callable[[Callable[[], torch.Tensor], torch.Tensor], torch.Tensor] | None = None
+        """During inference, runs the layer's computation, given with its input, and repeats it if an exchange fails."""
         self._exchanges: list[weakref.ref[Exchange]] = []
         """Exchanges that await backward, oldest first. Each lives as long as its autograd graph."""
 

@@ -47,6 +47,14 @@ def cross_cluster_experts_forward(
     If a transfer between clusters fails, remote experts contribute zeros and the fleet discards the training step.
     """
     path: ExpertPath = getattr(module, ATTRIBUTE)
+    compute = functools.partial(_group_experts, module, path, hidden_TD, ids_TK, weights_TK)
+    return compute() if path.supervisor is None else path.supervisor(compute, hidden_TD)
+
+
+def _group_experts(
+    module: Any, path: ExpertPath, hidden_TD: torch.Tensor, ids_TK: torch.Tensor, weights_TK: torch.Tensor
+) -> torch.Tensor:
+    """Run the routed experts, dividing the tokens among the ranks of a tensor-parallel group if there is one."""
     if (group := path.tensor_parallel) is None:
         return _routed_experts(module, path, hidden_TD, ids_TK, weights_TK)
     own = group.scatter(hidden_TD, ids_TK, weights_TK)

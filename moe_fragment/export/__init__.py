@@ -8,9 +8,7 @@ The export holds at most one layer in memory at a time.
 
 from __future__ import annotations
 
-import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -22,20 +20,10 @@ from moe_fragment.catalog.restore import Plan
 from moe_fragment.catalog.warnings import later_step_warnings, stale_warnings
 from moe_fragment.checkpoint.consolidate import ConsolidatedModel
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
-from moe_fragment.export.adapter import write_adapter
-from moe_fragment.export.base import find_base, find_script_base
-from moe_fragment.export.card import write_model_card
 from moe_fragment.export.checkpoints import StoredRun, open_checkpoints, whole_state
-from moe_fragment.export.files import copy_base_files, copy_run_files
-from moe_fragment.export.finetuned import FineTunedModel, write_finetuned
-from moe_fragment.export.initial_experts import UnsavedExperts
 from moe_fragment.export.remote import downloaded_run
 from moe_fragment.export.result import Exported, Serving
-from moe_fragment.export.script_runs import is_script_run, unsaved_parameters
-from moe_fragment.export.serving.adapters import write_server_adapters
-from moe_fragment.export.serving.commands import serve_model
-from moe_fragment.export.standalone import write_standalone
-from moe_fragment.models.pretrained.loading import Pretrained
+from moe_fragment.export.writing import write_model
 from moe_fragment.observe.run_warnings import newest_logged_save, run_warnings
 from moe_fragment.remote_storage.address import remote_address
 
@@ -96,46 +84,22 @@ def _write(
     _check_empty(out)
     run = stored.directory
     first = next(iter(checkpoints.values()))
-    joined = ConsolidatedModel(checkpoints)
-    manifest, cluster_directory = first.manifest, first.path.parent.parent
+    manifest = first.manifest
     if adapter and not manifest.peft and (manifest.base is None or manifest.base.lora is None):
         raise CheckpointError(
             f"{run}: the run was trained without model.lora and has no adapter; omit --adapter"
         )
-    unsaved = [] if manifest.base else unsaved_parameters(manifest, joined.outline)
-    pretrained: Pretrained | None
-    if unsaved or (base and manifest.base is None and is_script_run(cluster_directory)):
-        pretrained, left_out = find_script_base(manifest, base, unsaved), list[str]()
-    else:
-        pretrained, left_out = find_base(manifest, base)
-    if plan.state.missing:
-        joined.read_unsaved = UnsavedExperts(manifest, pretrained, cluster_directory).read
-    with _remove_on_failure(out):
-        copy_run_files(cluster_directory, out)
-        if pretrained is None:
-            exported = write_standalone(joined, first, out, cast)
-        elif adapter:
-            model = FineTunedModel(pretrained, joined, first)
-            exported = write_adapter(model, out, cast)
-            exported.serving.extend(write_server_adapters(model, out, cast))
-        else:
-            left_out += copy_base_files(pretrained.source, out)
-            exported = write_finetuned(FineTunedModel(pretrained, joined, first), out, cast)
-        if not exported.adapter:
-            exported.serving.extend(serve_model(exported, pretrained))
-        exported.left_out.extend(left_out)
-        if not (out / "tokenizer_config.json").exists():
-            exported.left_out.append(
-                "the tokenizer, which the run did not save; add it with save_pretrained()"
-            )
-        if unsaved:
-            exported.warnings.append(
-                f"{len(unsaved)} frozen parameters come from the base model; the run has no fingerprint of them, so "
-                "make sure that the script trained with these same weights"
-            )
-        exported.warnings.extend(run_warnings(run, manifest.step))
-        exported.warnings.extend(stale_warnings(plan.state))
-        write_model_card(exported, manifest, pretrained, cluster_directory)
+    exported = write_model(
+        ConsolidatedModel(checkpoints),
+        first,
+        first.path.parent.parent,
+        out,
+        cast=cast,
+        adapter=adapter,
+        base=base,
+        lacks_experts=bool(plan.state.missing),
+        warnings=[*run_warnings(run, manifest.step), *stale_warnings(plan.state)],
+    )
     # These are not for the card's readers.
     exported.warnings.extend(
         later_step_warnings(stored.catalog, plan, newest_logged_save(run), stored.advice)
@@ -152,20 +116,3 @@ def _check_empty(out: Path) -> None:
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
         problem = "the output directory is not empty" if out.is_dir() else "the output path is a file"
         raise CheckpointError(f"{out}: {problem}; choose another directory")
-
-
-@contextmanager
-def _remove_on_failure(out: Path) -> Iterator[None]:
-    existed = out.exists()
-    out.mkdir(parents=True, exist_ok=True)
-    try:
-        yield
-    except BaseException:
-        for path in out.iterdir():
-            if path.is_dir():
-                shutil.rmtree(path)
-            else:
-                path.unlink()
-        if not existed:
-            out.rmdir()
-        raise

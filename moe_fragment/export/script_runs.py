@@ -91,6 +91,6 @@ def restore_adapters(model: Any, configs: Mapping[str, Any]) -> Adapters:
 
 def _unsupported(feature: str) -> CheckpointError:
     return CheckpointError(
-        f"cannot export a peft model with {feature}. Call model.save_pretrained() after the training loop of your "
+        f"cannot export a peft model with {feature}. Call fleet.save_model() after the training loop of your "
         "script instead, then launch the script again. Training resumes from the last checkpoint."
     )

@@ -14,6 +14,8 @@ from moe_fragment.fabric.vote_result import OK, VoteResult
 class Participant(Protocol):
     """The members of `Fabric` that a commit scope uses."""
 
+    in_commit_scope: bool
+
     @property
     def cluster(self) -> int: ...
 
@@ -46,17 +48,20 @@ class CommitScope:
         self._fabric = fabric
         self._step = step
         self._apart = apart
+        self._is_nested = fabric.in_commit_scope
 
     def __enter__(self) -> CommitScope:
         if self._apart:
             self._fabric.begin_async(self._step)
         else:
             self._fabric.begin_step(self._step)
+        self._fabric.in_commit_scope = True
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._fabric.in_commit_scope = self._is_nested
         if error is None:
             return
         self._fabric.request_rendezvous()
@@ -83,6 +88,7 @@ class LocalCommitScope(CommitScope):
     """A context manager for work that one cluster commits or discards on its own. Use `Fabric.local_commit_scope`."""
 
     def __enter__(self) -> CommitScope:
+        self._fabric.in_commit_scope = True
         return self
 
     @property

@@ -136,6 +136,8 @@ class Fabric:
         self.gateways = gateways
         self.stage = stage
         self.emulated = emulated
+        self.in_commit_scope = False
+        """Whether a commit scope is open, so that its vote will discard the results of a failed exchange."""
         self.is_late_joiner = False
         """Whether the fleet was already training when this cluster connected. Identical on all its ranks."""
         self.failed_over: tuple[str, ...] = ()

@@ -34,6 +34,7 @@ from moe_fragment.models.moe_layers import (
 from moe_fragment.models.optimizer_guard import mark_replaced
 from moe_fragment.models.peft_support import guard_experts, unwrap_peft
 from moe_fragment.models.router import routers
+from moe_fragment.models.save_guard import guard_saving
 from moe_fragment.models.selection_bias import selection_biases
 from moe_fragment.observe.layout import SAMPLED
 from moe_fragment.placement import Placement
@@ -94,7 +95,9 @@ def fragment(
     native_routers = tuple(routers(model))
     biases = () if native_routers else selection_biases(model, layers, placement.num_experts)
     use_routers_in_fp32(model, layers)
-    fragmented = Fragmented(placement, fabric.cluster, layers, statistics, native_routers, biases, parallel)
+    fragmented = Fragmented(
+        placement, fabric.cluster, layers, statistics, native_routers, biases, parallel, is_stage=part
+    )
     for position, layer in zip(fragmented.positions(), layers, strict=True):
         experts = list(fragmented.held(layer))
         for attribute, parameter in list(layer.stacked()):
@@ -128,6 +131,7 @@ def fragment(
             overlap_shared_experts(model.get_submodule(layer.name.rpartition(".")[0]))
     _use_cross_cluster(model, layers)
     model.fragmented = fragmented
+    guard_saving(wrapper)
     return wrapper
 
 

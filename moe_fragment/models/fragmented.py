@@ -56,6 +56,12 @@ class Fragmented:
     """The group of ranks that compute the same tokens, or None without tensor parallelism."""
     unsplit: dict[str, torch.Tensor] = field(default_factory=dict, compare=False)
     """Meta tensors like the parameters that tensor parallelism has split. `parameters()` omits their slices."""
+    is_stage: bool = False
+    """Whether the model is one stage of a pipeline."""
+
+    def paths(self) -> list[ExpertPath]:
+        """Return the token dispatcher of each of this rank's MoE layers."""
+        return [getattr(layer.module, ATTRIBUTE) for layer in self.layers]
 
     def held(self, layer: ExpertLayer) -> tuple[int, ...]:
         """Return the global ids of this rank's experts in a layer, in the order in which they are stacked."""
@@ -254,7 +260,7 @@ class Fragmented:
         If each cluster routes only to its own experts, experts on different clusters never see the same tokens. A group
         then consists of the experts held by the same set of active clusters.
         """
-        paths: list[ExpertPath] = [getattr(layer.module, ATTRIBUTE) for layer in self.layers]
+        paths = self.paths()
         if not paths or not self.routes_locally or self.replicates_all:
             return [self.present_experts()]
         held_CLE = torch.zeros(

@@ -22,6 +22,7 @@ from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.watchdog import Watchdog
 from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED
 from moe_fragment.runtime.batch_balancing import BatchBalancer
+from moe_fragment.runtime.between_steps import BetweenSteps, ModelUnavailableError
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.lr_control import LearningRateControl
@@ -103,6 +104,9 @@ class TrainLoop:
         self.outer = OuterSteps(
             context, progress, hooks, executor, self.replicas, self.balancer, self.policy.admit
         )
+        self.between_steps = BetweenSteps(
+            context, progress, self.saver, self.replicas, self.outer.wait_for_peers
+        )
         self._route_for_training()
 
     def start(self, cleanup: ExitStack) -> None:
@@ -135,6 +139,7 @@ class TrainLoop:
         propagates.
         """
         self._is_running = True
+        self.between_steps.has_entered_loop = True
         try:
             yield from self.policy.run(self._remaining_steps)
             self._watchdog.peers = []  # from here on, a rank that exits has not failed
@@ -201,6 +206,7 @@ class TrainLoop:
         A step can fail when a link to another cluster breaks. It is retried up to `fabric.max_retries` times. A step
         that is skipped because its gradients overflowed is not retried.
         """
+        self.between_steps.has_entered_loop = True
         if self._rank.cluster_index in self._fabric.catching_up and not self.executor.lockstep:
             self._pass_step()
             return
@@ -345,10 +351,14 @@ class TrainLoop:
         backend.fragmented.route_locally(is_local)
         modes = {module: module.training for module in backend.module.modules()}
         backend.module.eval()
+        self.between_steps.is_evaluating = True
         try:
             for callback in self._hooks.callbacks:
                 callback.evaluate()
+        except ModelUnavailableError as error:
+            self._hooks.log_event("not_evaluated", f"step {self.progress.step} is not evaluated: {error}")
         finally:  # a pipeline that loses a stage here rolls back and trains on
+            self.between_steps.is_evaluating = False
             for module, mode in modes.items():
                 module.training = mode
             self._route_for_training()

@@ -7,8 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict, replace
 from os import PathLike
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
 from torch.utils.data import DataLoader
 
 from moe_fragment.backends.base import Backend
@@ -28,6 +30,7 @@ from moe_fragment.models.fragment import fragment
 from moe_fragment.models.frozen_fingerprint import FrozenFingerprint
 from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.placement import place_model
+from moe_fragment.models.save_guard import guard_saving
 from moe_fragment.run_directory import (
     CheckpointError,
     make_directory,
@@ -38,7 +41,9 @@ from moe_fragment.run_directory import (
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.data_source import open_loader
 from moe_fragment.runtime.hooks import HookDispatcher, Hooks
+from moe_fragment.runtime.inference.control import Inference
 from moe_fragment.runtime.loop import TrainLoop
+from moe_fragment.runtime.model_saving.saver import ModelSaver
 from moe_fragment.runtime.process_group import World, init_world, launcher_settings
 from moe_fragment.runtime.rank import RankInfo
 from moe_fragment.runtime.schedule import Schedule, agree_on_schedule, check_same_arguments
@@ -133,6 +138,9 @@ class FleetManager:
         self._cleanup.callback(self.fabric.close)
         if self._backup is not None:
             self._cleanup.callback(self._backup.close)
+        self._inference = Inference(self.fabric, self.device)
+        self._cleanup.callback(self._inference.stop)
+        self._model_saver: ModelSaver | None = None
         announce_phase("building the model")
 
     @classmethod
@@ -223,6 +231,7 @@ class FleetManager:
             self._builder = ModelBuilder(config, spec, self.fabric, self.log_event)
             if not lazy and config.mode.replicates_trunk and self.rank.stages == 1:
                 self._builder.load(config)
+                self._inference.attach(self._builder.model)
         return self._builder.model
 
     def fragment(self, model: Any) -> Any:
@@ -237,7 +246,9 @@ class FleetManager:
         placement = place_model(model, self.config, self.topology)
         self._initial_experts = InitialExperts.of_loaded(model, keep=self.config.mode.keeps_replicas)
         self._frozen = FrozenFingerprint(model)
-        return fragment(model, placement, self.fabric, rows=ROW_LEVELS[experts.rows])
+        fragment(model, placement, self.fabric, rows=ROW_LEVELS[experts.rows])
+        self._inference.attach(model)
+        return model
 
     def prepare(
         self,
@@ -334,11 +345,20 @@ class FleetManager:
             callback.fleet = self
         self._cleanup.callback(self._loop.executor.sync.close)
         self._loop.start(self._cleanup)
+        self._enable_model_access(context, backend.module if isinstance(model, Backend) else model)
         if self.rank.is_first and self.config.script is not None:
             self._cleanup.callback(self._loop.warn_if_unsaved)
             write_total_steps(self.directory, steps)
         if not self.config.train.only_measure:
             announce_phase("taking the first step")
+
+    def _enable_model_access(self, context: RunContext, model: Any) -> None:
+        """Set up `inference` and `save_model` for `model`, which includes its wrappers."""
+        loop = self._loop
+        guard_saving(model)
+        self._inference.start(self.backend.module, model, loop.between_steps)
+        self._model_saver = ModelSaver(context, loop.checkpointer, loop.between_steps, model)
+        self._cleanup.callback(setattr, self, "_model_saver", None)
 
     def _base_fingerprint(self, info: ModelInfo) -> str:
         if info.base is not None:
@@ -442,6 +462,51 @@ class FleetManager:
     def request_checkpoint(self) -> None:
         """Start a background checkpoint before the next step. `train.keep_checkpoints` prunes older ones."""
         self._loop.save_requested = True
+
+    def save_model(
+        self,
+        directory: str | Path,
+        *,
+        cluster: str | None = None,
+        merge: bool = False,
+        dtype: torch.dtype | None = None,
+    ) -> Path | None:
+        """Write the whole model, or its LoRA adapter, for `from_pretrained`. Call this between steps or after the last.
+
+        One cluster receives the weights that it lacks, and its first rank writes the files. All ranks wait for that.
+
+        Args:
+            directory: where to write. An earlier model there is replaced, and unrelated files are kept.
+            cluster: the name of the cluster that writes. Default: the first one that is training.
+            merge: write the model with its adapter merged, instead of only the adapter.
+            dtype: the dtype of the written weights. Default: the model's, or fp32 for an adapter.
+
+        Returns:
+            The directory on the rank that wrote it, and None on all other ranks.
+
+        Raises:
+            ConfigError: the model cannot be exported, or its files cannot be written.
+            ModelUnavailableError: the weights of another cluster are out of reach.
+        """
+        if self._model_saver is None:
+            raise RuntimeError("call save_model() after FleetManager.prepare() and before close()")
+        writer = self._model_saver.save(Path(directory), cluster=cluster, merge=merge, dtype=dtype)
+        return Path(directory) if writer == self.rank.cluster and self.rank.is_first else None
+
+    def inference(self) -> AbstractContextManager[None]:
+        """Return a context manager in which each rank may run any number of forward passes or `generate` calls.
+
+        The model runs in eval mode, without gradients. At the end of the block, a rank serves the other ranks until
+        all have finished. The ranks of a tensor-parallel group must pass the same inputs.
+
+        Between steps, a failed exchange is repeated, and a lost cluster's experts are replaced as in training. Inside
+        a step, tokens are routed as in that step, and a failure discards the step.
+
+        Raises:
+            ConfigError: the model is split into pipeline stages.
+            ModelUnavailableError: some experts are out of reach. The current step is saved, and training can continue.
+        """
+        return self._inference.block()
 
     def local_work(self, *, loading: bool = False) -> AbstractContextManager[None]:
         """Return a context manager that keeps other clusters from timing out during slow work between steps.

@@ -124,6 +124,6 @@ def test_parameters_trained_beside_the_adapter_are_merged(options):
 )
 def test_adapters_that_cannot_be_merged_are_refused(config, cause):
     train(peft.get_peft_model(load_plain(publish(BASE, tie_word_embeddings=True)), config))
-    with pytest.raises(ConfigError, match=f"{cause}.*save_pretrained"):
+    with pytest.raises(ConfigError, match=f"{cause}.*fleet.save_model"):
         export(RUN, OUT)
     assert not OUT.exists()

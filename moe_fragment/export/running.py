@@ -1,0 +1,157 @@
+"""Exports the model of a running script into a directory that, as with `save_pretrained`, may already have files."""
+
+from __future__ import annotations
+
+import logging
+import re
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Any
+
+import torch
+
+from moe_fragment.checkpoint.consolidate import ConsolidatedModel
+from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
+from moe_fragment.checkpoint.train_state import TrainState
+from moe_fragment.data.tokenizer import export_tokenizer
+from moe_fragment.export.writing import write_model
+from moe_fragment.models.peft_support import PEFT_PREFIX
+from moe_fragment.models.pretrained.loading import GENERATION
+from moe_fragment.models.save_guard import is_sharded
+
+log = logging.getLogger(__name__)
+
+_STAGING = ".save_model"
+_ADAPTER_CONFIG = "adapter_config.json"
+_WEIGHT_FILES = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")
+_ARGUMENTS = {"omit --adapter": "pass merge=True", "with --base": "to `moe-fragment export --base`"}
+"""How the advice in the messages of `moe-fragment export` reads for a script."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelWriter:
+    """Writes the model of `state` to `out`. For `merge` and `dtype`, see `FleetManager.save_model`.
+
+    Attributes:
+        outermost: the model with the wrappers through which it is trained.
+        cluster_directory: the run directory of this cluster.
+    """
+
+    state: TrainState
+    outermost: torch.nn.Module
+    cluster_directory: Path
+    out: Path
+    merge: bool
+    dtype: torch.dtype | None
+
+    @property
+    def _is_adapter(self) -> bool:
+        base = self.state.info.base
+        has_adapter = hasattr(self.state.model, "peft_config") or (base is not None and base.lora is not None)
+        return has_adapter and not self.merge
+
+    def check(self) -> None:
+        """Raise for unusable arguments before any weights are transferred."""
+        if self.dtype not in (None, torch.float64, torch.float32, torch.float16, torch.bfloat16):
+            raise CheckpointError(f"dtype: expected a dtype such as torch.bfloat16, got {self.dtype!r}")
+        info = self.state.info
+        base = info.base.name if info.base else info.config.get("_name_or_path")
+        if base and Path(base).resolve() == self.out.resolve():
+            raise CheckpointError(
+                f"{self.out} holds the base model, which the run needs; choose another directory"
+            )
+        self.out.mkdir(parents=True, exist_ok=True)
+        TemporaryFile(dir=self.out).close()
+        if not self._is_adapter and (self.out / _ADAPTER_CONFIG).exists():
+            raise CheckpointError(
+                f"{self.out} holds an adapter, which from_pretrained would apply to the model; choose another directory"
+            )
+
+    def write(self, checkpoints: Sequence[Checkpoint], warnings: list[str]) -> None:
+        """Write the model. Each checkpoint supplies the parameters that those before it lack.
+
+        An earlier model in the directory is replaced only when the new one is complete.
+        """
+        first, *others = checkpoints
+        joined = ConsolidatedModel(
+            {"own": first} | {f"other/{index}": item for index, item in enumerate(others)}
+        )
+        staged = self.out / _STAGING / self.out.resolve().name  # the name is the title of the model card
+        shutil.rmtree(staged.parent, ignore_errors=True)
+        try:
+            peft_model = next(
+                (item for item in self.outermost.modules() if hasattr(type(item), "get_base_model")), None
+            )
+            if self._is_adapter and peft_model is not None:
+                self._write_with_peft(peft_model, joined, staged)
+            else:
+                warnings = self._export(joined, first, staged, warnings)
+            self._publish(staged)
+        except CheckpointError as error:
+            raise CheckpointError(_for_script(str(error))) from None
+        finally:
+            shutil.rmtree(staged.parent, ignore_errors=True)
+        for warning in warnings:
+            log.warning("%s: %s", self.out, _for_script(warning))
+
+    def _export(
+        self, joined: ConsolidatedModel, first: Checkpoint, staged: Path, warnings: list[str]
+    ) -> list[str]:
+        model = self.state.model
+        dtype = self.dtype or (torch.float32 if self._is_adapter else model.dtype)
+        exported = write_model(
+            joined,
+            first,
+            self.cluster_directory,
+            staged,
+            cast=dtype,
+            adapter=self._is_adapter,
+            warnings=warnings,
+        )
+        if self.state.info.base is None and not exported.adapter and model.can_generate():
+            model.generation_config.to_json_file(staged / GENERATION)  # the script may have changed it
+        return exported.warnings
+
+    def _write_with_peft(self, peft_model: Any, joined: ConsolidatedModel, staged: Path) -> None:
+        """Let peft save the adapter that a script added. This supports all peft methods, and needs no base model."""
+        tensors = {
+            name: tensor.detach()
+            for name, tensor in (
+                *peft_model.named_parameters(remove_duplicate=False),
+                *peft_model.named_buffers(),
+            )
+            if not is_sharded(tensor)
+        }
+        for name, parameter in self.state.model.named_parameters():
+            if parameter.requires_grad and self.state.model.fragmented.expert_ids(name) is not None:
+                raise CheckpointError(
+                    f"the run also trained {name}, which is outside its adapter; pass merge=True"
+                )
+            if parameter.requires_grad:
+                tensors[PEFT_PREFIX + name] = joined.read(name).to(self.dtype or torch.float32)
+        peft_model.save_pretrained(
+            staged, state_dict={name: item for name, item in tensors.items() if item.numel()}
+        )
+        if (self.cluster_directory / "tokenizer").is_dir():
+            export_tokenizer(self.cluster_directory / "tokenizer", staged)
+
+    def _publish(self, staged: Path) -> None:
+        """Move the staged files into place. The configuration comes last, so that a mix of two models never loads."""
+        config = _ADAPTER_CONFIG if self._is_adapter else "config.json"
+        (self.out / config).unlink(missing_ok=True)
+        for path in self.out.iterdir():
+            if not self._is_adapter and _WEIGHT_FILES.fullmatch(path.name):
+                path.unlink()
+        for path in sorted(filter(Path.is_file, staged.rglob("*")), key=lambda path: path.name == config):
+            target = self.out / path.relative_to(staged)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            path.replace(target)
+
+
+def _for_script(message: str) -> str:
+    for flag, argument in _ARGUMENTS.items():
+        message = message.replace(flag, argument)
+    return message

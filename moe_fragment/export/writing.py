@@ -1,0 +1,101 @@
+"""Writes consolidated checkpoints as a model or an adapter, with the files that accompany the weights."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import torch
+
+from moe_fragment.checkpoint.consolidate import ConsolidatedModel
+from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.export.adapter import write_adapter
+from moe_fragment.export.base import find_base, find_script_base
+from moe_fragment.export.card import write_model_card
+from moe_fragment.export.files import copy_base_files, copy_run_files
+from moe_fragment.export.finetuned import FineTunedModel, write_finetuned
+from moe_fragment.export.initial_experts import UnsavedExperts
+from moe_fragment.export.result import Exported
+from moe_fragment.export.script_runs import is_script_run, unsaved_parameters
+from moe_fragment.export.serving.adapters import write_server_adapters
+from moe_fragment.export.serving.commands import serve_model
+from moe_fragment.export.standalone import write_standalone
+from moe_fragment.models.pretrained.loading import Pretrained
+
+
+def write_model(
+    joined: ConsolidatedModel,
+    first: Checkpoint,
+    cluster_directory: Path,
+    out: Path,
+    *,
+    cast: torch.dtype | None,
+    adapter: bool,
+    base: str | Path | None = None,
+    lacks_experts: bool = False,
+    warnings: Sequence[str] = (),
+) -> Exported:
+    """Write the weights in `joined` to the empty or absent directory `out`. For `adapter` and `base`, see `export`.
+
+    Args:
+        first: the checkpoint that describes the model.
+        cluster_directory: has the run's settings and tokenizer.
+        cast: the dtype of the written weights, or None for that of the base model.
+        lacks_experts: whether some experts were never saved, and have their initial weights.
+        warnings: further warnings for the model card.
+    """
+    manifest = first.manifest
+    unsaved = [] if manifest.base else unsaved_parameters(manifest, joined.outline)
+    pretrained: Pretrained | None
+    if unsaved or (base and manifest.base is None and is_script_run(cluster_directory)):
+        pretrained = find_script_base(manifest, base, unsaved)
+        left_out: list[str] = []
+    else:
+        pretrained, left_out = find_base(manifest, base)
+    if lacks_experts:
+        joined.read_unsaved = UnsavedExperts(manifest, pretrained, cluster_directory).read
+    with _remove_on_failure(out):
+        copy_run_files(cluster_directory, out)
+        if pretrained is None:
+            exported = write_standalone(joined, first, out, cast)
+        elif adapter:
+            model = FineTunedModel(pretrained, joined, first)
+            exported = write_adapter(model, out, cast)
+            exported.serving.extend(write_server_adapters(model, out, cast))
+        else:
+            left_out += copy_base_files(pretrained.source, out)
+            exported = write_finetuned(FineTunedModel(pretrained, joined, first), out, cast)
+        if not exported.adapter:
+            exported.serving.extend(serve_model(exported, pretrained))
+        exported.left_out.extend(left_out)
+        if not (out / "tokenizer_config.json").exists():
+            exported.left_out.append(
+                "the tokenizer, which the run did not save; add it with save_pretrained()"
+            )
+        if unsaved:
+            exported.warnings.append(
+                f"{len(unsaved)} frozen parameters come from the base model; the run has no fingerprint of them, so "
+                "make sure that the script trained with these same weights"
+            )
+        exported.warnings.extend(warnings)
+        write_model_card(exported, manifest, pretrained, cluster_directory)
+    return exported
+
+
+@contextmanager
+def _remove_on_failure(out: Path) -> Iterator[None]:
+    existed = out.exists()
+    out.mkdir(parents=True, exist_ok=True)
+    try:
+        yield
+    except BaseException:
+        for path in out.iterdir():
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+        if not existed:
+            out.rmdir()
+        raise

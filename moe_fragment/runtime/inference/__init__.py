@@ -1,0 +1,1 @@
+"""Generation and other forward passes without gradients, of which each rank may run a different number."""
