@@ -11,7 +11,7 @@ from fnmatch import fnmatchcase
 from typing import Any
 
 from moe_fragment.models.lora import Adapters, add_adapters
-from moe_fragment.models.moe_layers import expert_layers, is_router
+from moe_fragment.models.moe_layers import ExpertLayer, expert_layers, is_router
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import LoraLayout, ModelConfig
 
@@ -33,12 +33,12 @@ def select_trainable(model: Any, config: ModelConfig, layout: LoraLayout | None 
 
 def has_trainable_experts(model: Any) -> bool:
     """Return whether any routed expert of an unsharded model is trainable."""
-    return any(weight.requires_grad for layer in expert_layers(model) for weight in layer.module.parameters())
+    return any(weight.requires_grad for layer in _moe_layers(model) for weight in layer.module.parameters())
 
 
 def has_trainable_routers(model: Any) -> bool:
     """Return whether any router weight of an unsharded model is trainable."""
-    layers = expert_layers(model)
+    layers = _moe_layers(model)
     return any(weight.requires_grad and is_router(name, layers) for name, weight in model.named_parameters())
 
 
@@ -57,3 +57,8 @@ def _freeze(model: Any, patterns: Sequence[str]) -> None:
             parameters[name].requires_grad_(False)
     if not any(parameter.requires_grad for parameter in parameters.values()):
         raise ConfigError("model.freeze: the patterns match every parameter, so nothing would be trained")
+
+
+def _moe_layers(model: Any) -> tuple[ExpertLayer, ...]:
+    # `expert_layers` checks the shapes of the weights, which are empty once ZeRO-3 has partitioned them.
+    return model.fragmented.layers if hasattr(model, "fragmented") else expert_layers(model)
