@@ -10,6 +10,7 @@ import torch
 
 from moe_fragment.experts.frozen import has_frozen_weights
 from moe_fragment.experts.kernels import ExpertKernel
+from moe_fragment.models.fsdp_support import compute_dtype
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.experts import ExpertsConfig
 from moe_fragment.topology import Cluster
@@ -39,7 +40,7 @@ def select_kernel(
     """
     if not modules or config.kernel == "grouped_mm":
         return
-    dtype = modules[0].down_proj.dtype
+    dtype = compute_dtype(modules[0].down_proj)
     # Triton would compute fp32 in TF32, and only torch's kernel can delay weight gradients.
     if config.kernel == "auto" and (device.type != "cuda" or dtype.itemsize > 2 or config.defer):
         return

@@ -12,13 +12,13 @@ from moe_fragment.backends.pytorch import PyTorchBackend
 
 
 def wrap(model: nn.Module, optimizer: Any = None, *, accumulation: int | None = None) -> Backend:
-    """Wrap a user's model and optimizer in a PyTorch or DeepSpeed training back end.
+    """Wrap a user's model and optimizer in a PyTorch, FSDP2 or DeepSpeed training back end.
 
     All ranks of the default process group must call this.
 
     Args:
         model: a model returned by `FleetManager.fragment`, already on its device. It may be wrapped in a peft model,
-            DDP or a DeepSpeed engine.
+            DDP or a DeepSpeed engine, or sharded with `fully_shard`.
         optimizer: the torch optimizer of the model's trainable parameters. A DeepSpeed engine has its own.
         accumulation: micro-batches per step. Defaults to a DeepSpeed engine's setting, and otherwise to 1.
 
@@ -32,6 +32,11 @@ def wrap(model: nn.Module, optimizer: Any = None, *, accumulation: int | None = 
             "DeepSpeed's PipelineEngine is not supported in a custom training loop. "
             "Use ZeRO, or a recipe with pipeline.stages."
         )
+    uses_fsdp = any(_is_from(inner, "torch.distributed.fsdp") for inner in model.modules())
+    if uses_fsdp:
+        from moe_fragment.backends.fsdp.checks import check_wrappers
+
+        check_wrappers(model)
     module = _find_fragmented(model)
     if _is_from(model, "deepspeed."):
         from moe_fragment.backends.deepspeed.user_engine import wrap_engine
@@ -42,6 +47,10 @@ def wrap(model: nn.Module, optimizer: Any = None, *, accumulation: int | None = 
             f"Expected a torch optimizer, got {type(optimizer).__name__}. Pass the model with its optimizer, or the "
             f"engine that deepspeed.initialize returned."
         )
+    if uses_fsdp:
+        from moe_fragment.backends.fsdp.backend import FSDPBackend
+
+        return FSDPBackend(model, module, optimizer, accumulation or 1)
     return PyTorchBackend(model, module, optimizer, accumulation or 1)
 
 
@@ -59,8 +68,6 @@ def _find_fragmented(model: nn.Module) -> Any:
     module: Any = next((inner for inner in model.modules() if "fragmented" in vars(inner)), None)
     if module is None:
         raise ValueError(f"{type(model).__name__} is not fragmented. Call fleet.fragment(model) first.")
-    if any(_is_from(inner, "torch.distributed.fsdp") for inner in model.modules()):
-        raise ValueError("FSDP is not supported. Use DeepSpeed ZeRO-3 to shard the model inside a cluster.")
     if module.fragmented.parallel is not None:
         raise ValueError(
             "Expert parallelism inside a cluster is not supported in a custom training loop. "

@@ -16,7 +16,7 @@ DDP's own synchronization is disabled with `no_sync`, for three reasons:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -27,11 +27,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from moe_fragment.backends.base import Backend
-from moe_fragment.optim.state_layout import inspect_optimizer
+from moe_fragment.backends.buckets import run_in_buckets
+from moe_fragment.backends.torch_optimizer import TorchOptimizerState, trainable_parameters
 from moe_fragment.sync.sharded_state import Gather, Shard, ShardedState
-
-BUCKET_BYTES = 25 * 2**20
-"""Small tensors are concatenated up to this size for one collective. The value is DDP's default."""
 
 
 class PyTorchBackend(Backend):
@@ -43,7 +41,7 @@ class PyTorchBackend(Backend):
     def __init__(
         self, model: nn.Module, module: Any, optimizer: torch.optim.Optimizer, accumulation: int
     ) -> None:
-        parameters = _trainable_parameters(module, optimizer)
+        parameters = trainable_parameters(module, optimizer)
         width = dist.get_world_size() if dist.is_initialized() else 1
         super().__init__(module, module, next(iter(parameters.values())).device, accumulation, width)
         self._cleanup = ExitStack()
@@ -51,7 +49,7 @@ class PyTorchBackend(Backend):
         for ddp in wrappers:
             _check_ddp(ddp, width)
         if width > 1 and not wrappers:  # DDP has done this already
-            _run_in_buckets(partial(dist.broadcast, src=0), [*module.parameters(), *module.buffers()])
+            run_in_buckets(partial(dist.broadcast, src=0), [*module.parameters(), *module.buffers()])
         self._state = PyTorchState(self, parameters, optimizer)
         self._cleanup.callback(self._state.release_optimizer)
         for ddp in wrappers:
@@ -74,7 +72,7 @@ class PyTorchBackend(Backend):
         self._cleanup.close()
 
 
-class PyTorchState(ShardedState):
+class PyTorchState(TorchOptimizerState):
     """Master weights, gradients and optimizer state for the plain PyTorch back end.
 
     Each parameter is owned by one rank and has its own flat buffer. That buffer is empty on all other ranks.
@@ -83,24 +81,12 @@ class PyTorchState(ShardedState):
     def __init__(
         self, backend: Backend, parameters: Mapping[str, nn.Parameter], optimizer: torch.optim.Optimizer
     ) -> None:
-        super().__init__(backend)
-        self.optimizer, layouts = inspect_optimizer(optimizer, backend.device)
-        self.num_zero_flats = len(parameters)
-        self._optimizer, self._parameters = optimizer, list(parameters.values())
+        super().__init__(backend, parameters, optimizer)
         self._rank = dist.get_rank() if backend.width > 1 else 0
         self._flats_by_rank = _assign_owners(self._parameters, backend.width)
-        self._gradients: dict[int, torch.Tensor] = {}
-        layout_of = {
-            parameter: layout
-            for group, layout in zip(optimizer.param_groups, layouts, strict=True)
-            for parameter in group["params"]
-        }
-        self._layouts = [layout_of[parameter] for parameter in self._parameters]
-        self._owned: dict[int, torch.Tensor] = {}
-        """The fp32 tensors that the optimizer updates on this rank, by buffer index."""
-        self._masters = [torch.empty(0, device=backend.device)] * len(parameters)
         for flat, (name, parameter) in enumerate(parameters.items()):
-            parameter.grad, parameter.data = None, parameter.data.contiguous()
+            parameter.grad = None
+            parameter.data = parameter.data.contiguous()
             if flat in self._flats_by_rank[self._rank]:
                 is_fp32 = parameter.dtype == torch.float32
                 self._owned[flat] = parameter if is_fp32 else nn.Parameter(parameter.detach().float())
@@ -121,8 +107,7 @@ class PyTorchState(ShardedState):
         self._substitute({master: self._parameters[flat] for flat, master in self._owned.items()})
 
     def _substitute(self, replacements: Mapping[torch.Tensor, torch.Tensor]) -> None:
-        for group in self._optimizer.param_groups:
-            group["params"] = [replacements.get(parameter, parameter) for parameter in group["params"]]
+        self._replace_parameters(replacements)
         for old, new in replacements.items():
             if state := self._optimizer.state.pop(old, None):
                 self._optimizer.state[new] = {
@@ -140,16 +125,13 @@ class PyTorchState(ShardedState):
     def _collect(self, flat: int, parameter: torch.Tensor) -> None:
         if parameter.grad is None:
             return
-        gradient, parameter.grad = parameter.grad.to_dense().reshape(-1), None
-        if flat in self._gradients:
-            self._gradients[flat].add_(gradient)
-        else:
-            self._gradients[flat] = gradient.float()
+        self._accumulate(flat, parameter.grad.to_dense().reshape(-1))
+        parameter.grad = None
 
     def reduce_gradients(self) -> None:
         """Average each gradient onto its owning rank and free it elsewhere. Collective over the cluster."""
         for rank, flats in enumerate(self._flats_by_rank):
-            _run_in_buckets(partial(dist.reduce, dst=rank), [self._accumulator(flat) for flat in flats])
+            run_in_buckets(partial(dist.reduce, dst=rank), [self._accumulator(flat) for flat in flats])
             for flat in flats:
                 if rank == self._rank:
                     self._gradients[flat].div_(len(self._flats_by_rank))
@@ -161,85 +143,13 @@ class PyTorchState(ShardedState):
             self._gradients[flat] = torch.zeros_like(self._parameters[flat], dtype=torch.float32).view(-1)
         return self._gradients[flat]
 
-    def gradient(self, flat: int) -> torch.Tensor:
-        return self._accumulator(flat) if flat in self._owned else self._masters[flat]
-
-    def set_gradients(self, flats: list[torch.Tensor]) -> None:
-        self._gradients = dict(enumerate(flats))
-
-    def step(self) -> None:
-        self.before_step()
-        for flat, master in self._owned.items():
-            master.grad = self.gradient(flat).view_as(master)
-        self._optimizer.step()  # skips the parameters of other ranks, which have no gradient
-        # DeepSpeed's FusedAdam counts steps in a group's last parameter only, which changes with the number of ranks.
-        counting = [state for state in self._optimizer.state.values() if isinstance(state.get("step"), int)]
-        steps = max((state["step"] for state in counting), default=0)
-        for state in counting:
-            state["step"] = steps
-        self.discard_step()
-        self._update_replicas()
-
-    def discard_step(self) -> None:
-        self._gradients = {}
-        for parameter in (*self._parameters, *self._owned.values()):
-            parameter.grad = None
-
-    def masters(self) -> list[torch.Tensor]:
-        return list(self._masters)
-
-    def publish_masters(self) -> None:
-        self.after_publish()
-        self._update_replicas()
-
-    def _update_replicas(self) -> None:
+    def _update_model(self) -> None:
         for flat, master in self._owned.items():
             if master is not self._parameters[flat]:
                 self._parameters[flat].detach().copy_(master.detach())
         if len(self._flats_by_rank) > 1:
             for rank, flats in enumerate(self._flats_by_rank):
-                _run_in_buckets(partial(dist.broadcast, src=rank), [self._parameters[flat] for flat in flats])
-
-    @property
-    def learning_rate(self) -> float:
-        return float(self._optimizer.param_groups[0]["lr"])
-
-    def set_learning_rate(self, rate: float) -> None:
-        for group in self._optimizer.param_groups:
-            group["lr"] = rate
-
-    def moment_kinds(self, flat: int) -> tuple[str, ...]:
-        return tuple(self._layouts[flat].keys)
-
-    def moments(self, flat: int) -> Mapping[str, torch.Tensor]:
-        state = self._optimizer.state.get(self._owned[flat], {}) if flat in self._owned else {}
-        return self._layouts[flat].to_moments(state)
-
-    def set_moments(self, flat: int, moments: Mapping[str, torch.Tensor]) -> None:
-        if (master := self._owned.get(flat)) is not None:
-            self._optimizer.state[master] = self._layouts[flat].to_state(moments, master)
-
-
-def _trainable_parameters(module: nn.Module, optimizer: torch.optim.Optimizer) -> dict[str, nn.Parameter]:
-    """Return the trainable parameters by name, after checking that the optimizer holds exactly these."""
-    trainable = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
-    optimized = {parameter for group in optimizer.param_groups for parameter in group["params"]}
-    for name, parameter in trainable.items():
-        if parameter not in optimized:
-            raise ValueError(
-                f"{name} is trainable but not in the optimizer. Build the optimizer after fleet.fragment(model), "
-                f"and freeze the parameters that it should not update."
-            )
-        if parameter.dtype not in (torch.float32, torch.bfloat16):
-            raise ValueError(f"{name} has the unsupported dtype {parameter.dtype}. Use float32 or bfloat16.")
-    if extra := [parameter for parameter in optimized - {*trainable.values()} if parameter.requires_grad]:
-        raise ValueError(
-            f"The optimizer holds {len(extra)} parameter(s) outside the model, which would not be synchronized. "
-            f"Register them in the model that you pass to fleet.fragment()."
-        )
-    if len(devices := sorted({str(parameter.device) for parameter in trainable.values()})) > 1:
-        raise ValueError(f"The model is spread over {', '.join(devices)}. Use one device per process.")
-    return trainable
+                run_in_buckets(partial(dist.broadcast, src=rank), [self._parameters[flat] for flat in flats])
 
 
 def _check_ddp(ddp: DistributedDataParallel, width: int) -> None:
@@ -269,29 +179,3 @@ def _assign_owners(parameters: Sequence[torch.Tensor], ranks: int) -> list[list[
         owned[rank].append(index)
         loads[rank] += parameters[index].numel()
     return owned
-
-
-@torch.no_grad()
-def _run_in_buckets(collective: Callable[[torch.Tensor], object], tensors: Sequence[torch.Tensor]) -> None:
-    """Apply an in-place collective to every tensor, concatenating small tensors into one call."""
-    for bucket in _buckets(tensors):
-        if len(bucket) == 1 and bucket[0].is_contiguous():
-            collective(bucket[0].detach())
-            continue
-        packed = torch.cat([tensor.reshape(-1) for tensor in bucket])
-        collective(packed)
-        for tensor, part in zip(bucket, packed.split([tensor.numel() for tensor in bucket]), strict=True):
-            tensor.copy_(part.view_as(tensor))
-
-
-def _buckets(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    bucket: list[torch.Tensor] = []
-    size_bytes = 0
-    for tensor in sorted(tensors, key=lambda tensor: str(tensor.dtype)):
-        if bucket and (tensor.dtype != bucket[0].dtype or size_bytes + tensor.nbytes > BUCKET_BYTES):
-            yield bucket
-            bucket, size_bytes = [], 0
-        bucket.append(tensor)
-        size_bytes += tensor.nbytes
-    if bucket:
-        yield bucket

@@ -8,7 +8,6 @@ Shape symbols in this module: T tokens, K experts per token.
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -86,8 +85,9 @@ class LayerReplicas:
         self.held = self.experts if parallel is None else parallel.own(experts)
         """Global ids of the replicas on this rank."""
         self.local_path = None if parallel is None else ParallelPath(parallel, len(experts), clock)
-        self.module = copy.copy(module)
+        self.module = object.__new__(type(module))  # `copy.copy` fails after `fully_shard(module)`
         """An experts module whose weights are this rank's replicas."""
+        vars(self.module).update(vars(module))
         self.module.num_experts = len(self.held)
         if isinstance(activation := getattr(module, "act_fn", None), torch.nn.Module):
             # ZeRO-3 requires all ranks to call the same modules, but a rank may have no replica.

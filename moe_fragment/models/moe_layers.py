@@ -9,6 +9,7 @@ from typing import Any
 from torch import nn
 
 from moe_fragment.experts.frozen import PROJECTIONS, factor_names
+from moe_fragment.models.fsdp_support import is_fully_sharded
 from moe_fragment.models.peft_support import check_not_adapted
 from moe_fragment.schema import ConfigError
 
@@ -89,6 +90,8 @@ def placeable_layers(model: nn.Module, *, part: bool = False) -> tuple[ExpertLay
         ConfigError: If the model has no supported MoE layers, or its experts have tensors other than linear
             projections. Only the projections can be divided among clusters.
     """
+    if is_fully_sharded(model):
+        raise ConfigError("the model is sharded already; call fleet.fragment(model) before fully_shard")
     layers = expert_layers(model, may_have_none=part)
     for layer in layers:
         check_not_adapted(model.get_submodule(layer.name.rpartition(".")[0]), layer.name)

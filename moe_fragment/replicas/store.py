@@ -17,6 +17,7 @@ import torch.distributed as dist
 from moe_fragment.experts import ExpertParallel
 from moe_fragment.experts.replicas import LayerReplicas, ReplicaSpec
 from moe_fragment.fabric import Fabric
+from moe_fragment.models.fsdp_support import compute_dtype
 from moe_fragment.models.moe_layers import layer_index, locate
 from moe_fragment.observe.layout import REPLICA_AGE, REPLICA_BYTES
 from moe_fragment.settings.replica_formats import FAILOVER_MEMORY_FRACTION, ReplicaQuantization
@@ -49,7 +50,7 @@ class ReplicaStore:
         for name, layer, parameter in self._fragmented.stacked():
             original = self._fragmented.unsharded[name]
             self.specs[name] = ReplicaSpec.of(
-                _attribute(name), original.shape[1:], parameter.dtype, quantization
+                _attribute(name), original.shape[1:], compute_dtype(parameter), quantization
             )
             if (parameter if self._fragmented.held(layer) else original).requires_grad:
                 self.trainable.add(name)

@@ -21,6 +21,7 @@ from moe_fragment.models.fragment import fragment
 from moe_fragment.placement import Placement
 from moe_fragment.schema import ConfigError
 from tests.fleet import training
+from tests.fleet.fsdp import Sharding, unsharded
 from tests.fleet.harness import Fleets, Rank
 from tests.fleet.models import VOCABULARY, build, join
 
@@ -37,7 +38,7 @@ slow = partial(pytest.param, marks=pytest.mark.slow)
 
 @dataclass(frozen=True)
 class Setup:
-    """What the user builds. `wrapper` is `plain`, `ddp`, or `zero0` to `zero3`."""
+    """What the user builds. `wrapper` is `plain`, `ddp`, `fsdp`, `hsdp`, or `zero0` to `zero3`."""
 
     wrapper: str
     optimizer: str = "adamw"
@@ -48,7 +49,7 @@ class Setup:
     def __str__(self) -> str:
         return "-".join([self.wrapper, self.optimizer, *["bf16"] * self.bf16, *["lora"] * self.lora])
 
-    def customize(self, model: Any) -> tuple[Any, torch.optim.Optimizer]:
+    def customize(self, model: Any, *, shard: bool = False) -> tuple[Any, torch.optim.Optimizer]:
         """Add a frozen and an unused parameter, and build an optimizer with two different groups."""
         model.model.norm.requires_grad_(False)
         model.unused = nn.Linear(3, 3)
@@ -56,6 +57,9 @@ class Setup:
             import peft
 
             model = peft.get_peft_model(model, peft.LoraConfig(target_modules=["q_proj", "v_proj"]))
+        if shard and self.wrapper in ("fsdp", "hsdp"):
+            model.unused.to(model.dtype)  # FSDP needs one dtype for the trainable parameters of a unit
+            Sharding(replicas=2 if self.wrapper == "hsdp" else 1)(model)
         named = dict(model.named_parameters())
         groups = [
             {"params": [named[name] for name in named if "q_proj" not in name], "weight_decay": 0.1},
@@ -97,12 +101,12 @@ class Loop:
     def __init__(self, rank: Rank, setup: Setup) -> None:
         self.rank, self.setup = rank, setup
         model = fragmented_model(rank)
-        self.model, self.optimizer = setup.customize(model.bfloat16() if setup.bf16 else model)
+        self.model, self.optimizer = setup.customize(model.bfloat16() if setup.bf16 else model, shard=True)
         if setup.wrapper == "plain":
             model.lm_head.weight.data += rank.place.rank  # `wrap` must broadcast the weights of rank 0
         elif setup.wrapper == "ddp":
             self.model = DistributedDataParallel(self.model, **setup.config)
-        else:
+        elif setup.wrapper.startswith("zero"):
             config = {"bf16": {"enabled": setup.bf16}, **setup.config}
             self.model = initialize(self.model, self.optimizer, int(setup.wrapper[-1]), **config)
         self.backend = wrap(self.model, self.optimizer, accumulation=ACCUMULATION)
@@ -122,7 +126,9 @@ class Loop:
 
     def check_replicas(self) -> None:
         if self.setup.wrapper != "zero3":
-            weights = {name: value.float() for name, value in self.backend.module.state_dict().items()}
+            weights = {
+                name: unsharded(value).float() for name, value in self.backend.module.state_dict().items()
+            }
             assert len(set(self.rank.fabric.cluster_gather(training.digest(weights)))) == 1
 
     def save(self) -> dict[str, Any]:
@@ -196,6 +202,11 @@ def train_discard_and_resume(rank: Rank, first: Setup, wrapper: str) -> None:
         slow(Setup("ddp", "adagrad", bf16=True, config={"gradient_as_bucket_view": True}), "ddp"),
         slow(Setup("plain", "momentum", bf16=True), "plain"),
         slow(Setup("ddp", lora=True), "zero3"),
+        (Setup("fsdp"), "zero3"),
+        slow(Setup("zero2"), "hsdp"),
+        slow(Setup("fsdp", "fused", bf16=True), "fsdp"),
+        slow(Setup("hsdp", "adagrad", bf16=True), "hsdp"),
+        slow(Setup("fsdp", lora=True), "plain"),
         slow(Setup("zero0"), "plain"),
         slow(Setup("zero1", "fused"), "zero0"),
         slow(Setup("zero2", lora=True), "plain"),
@@ -259,7 +270,15 @@ def catch_up_while_training(rank: Rank, setup: Setup) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    "setup", [Setup("ddp"), slow(Setup("plain", "momentum", bf16=True)), slow(Setup("ddp", "sgd"))], ids=str
+    "setup",
+    [
+        Setup("ddp"),
+        slow(Setup("plain", "momentum", bf16=True)),
+        slow(Setup("ddp", "sgd")),
+        slow(Setup("fsdp", "fused")),
+        slow(Setup("hsdp", bf16=True)),
+    ],
+    ids=str,
 )
 def test_catch_up_restores_weights_and_optimizer_state(fleets: Fleets, setup: Setup) -> None:
     (rejoined, _), (donor,) = fleets(2, 1).run(catch_up_while_training, setup)
@@ -271,7 +290,7 @@ def use_own_objects(rank: Rank) -> None:
     hook = mock.Mock()
     loop.optimizer.register_step_post_hook(hook)
     buffer = loop.backend.module.model.rotary_emb.original_inv_freq.fill_(rank.place.rank)
-    with mock.patch("moe_fragment.backends.pytorch.BUCKET_BYTES", 5000):
+    with mock.patch("moe_fragment.backends.buckets.BUCKET_BYTES", 5000):
         loop.train(0)
     hook.assert_called_once()
     assert (buffer == rank.place.rank).all()

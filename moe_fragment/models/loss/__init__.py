@@ -18,6 +18,7 @@ import torch.nn.functional as F
 from moe_fragment.data.batch import IGNORED as IGNORED
 from moe_fragment.data.batch import Batch as Batch
 from moe_fragment.experts.interleave import run_interleaved
+from moe_fragment.models.fsdp_support import original_class
 from moe_fragment.models.loss.chunked import chunked_head, labels_for
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.peft_support import unwrap_peft
@@ -212,7 +213,7 @@ def _transformers_auxiliary(
     micro-batches or pipeline stages. The two definitions agree when routing is balanced.
     """
     inner = unwrap_peft(getattr(model, "module", model))
-    balance = sys.modules[type(inner).__module__].load_balancing_loss_func
+    balance = sys.modules[original_class(inner).__module__].load_balancing_loss_func
     fragmented = getattr(inner, "fragmented", None)
     # Not len(router_logits): a pipeline stage has only some layers, and hash-routed layers have no logits.
     layers = len(expert_layers(inner)) if fragmented is None else len(fragmented.placement.layers)

@@ -27,6 +27,7 @@ from torch import nn
 
 from moe_fragment.data.batch import IGNORED
 from moe_fragment.experts.tensor_parallel import TensorParallel
+from moe_fragment.models.fsdp_support import original_class
 from moe_fragment.models.peft_support import unwrap_peft
 from moe_fragment.models.token_rows import TokenRowLinear
 from moe_fragment.schema import ConfigError
@@ -105,7 +106,7 @@ def chunked_head(model: Any, labels_BS: torch.Tensor) -> Iterator[Callable[[torc
     """
     model = unwrap_peft(getattr(model, "module", model))
     head: Any = getattr(model, "lm_head", None)
-    family = type(model)
+    family = original_class(model)
     if (
         type(head) not in (nn.Linear, TokenRowLinear)
         or labels_BS.numel() * head.out_features <= MAX_WHOLE_LOGITS

@@ -21,6 +21,7 @@ import torch
 from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.fabric import Fabric
+from moe_fragment.models.fsdp_support import compute_dtype
 from moe_fragment.runtime.optimizer_step import StepExecutor
 
 _BUCKETS = 65521
@@ -189,7 +190,7 @@ class IntegrityMonitor:
             "recomputed": self._fabric.cluster_gather(self._recomputed),
             "trunk": trunk_checksum(self._shards, self._fabric),
             "kept_equal": self._kept_equal,
-            "bits": 8 * min(parameter.element_size() for parameter in self._parameters.values()),
+            "bits": 8 * min(compute_dtype(parameter).itemsize for parameter in self._parameters.values()),
         }
 
     def _before_update(self) -> None:

@@ -17,6 +17,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 import pytest
@@ -186,10 +187,12 @@ def test_matches_single_process(fleets: Fleets, row: Row) -> None:
     assert_matches_single_process(fleets, scenario, name_of(row))
 
 
-def assert_matches_single_process(fleets: Fleets, scenario: Scenario, name: str) -> None:
+def assert_matches_single_process(
+    fleets: Fleets, scenario: Scenario, name: str, case: Callable[..., History] = train
+) -> None:
     """Compare losses, gradients, norms and router biases using the tolerances in the module docstring."""
     last = scenario.steps - 1
-    histories = fleets(*scenario.sizes, stages=scenario.stages).run(train, scenario, (0, last))
+    histories = fleets(*scenario.sizes, stages=scenario.stages).run(case, scenario, (0, last))
     fleet = check_agreement(histories, scenario.steps)
     baseline = reference(scenario)
 

@@ -87,7 +87,7 @@ def test_single_cluster_version_trains(home, example):
     assert printed[-1] < printed[0] - 1
 
 
-@pytest.mark.parametrize("example", LOOPS)
+@pytest.mark.parametrize("example", [*LOOPS, pytest.param("fsdp_loop", marks=slow)])
 @pytest.mark.parametrize(
     ("sizes", "sync"),
     [((1, 1), {}), pytest.param((2, 1), {"strategy": "diloco", "every": 4}, marks=slow)],
@@ -122,6 +122,8 @@ def test_loop_matches_the_losses_of_the_recipe(fleets, home, example, sizes, syn
         ("pytorch_loop", (1, 1)),
         pytest.param("pytorch_loop", (1, 2), marks=slow),
         pytest.param("deepspeed_loop", (1, 2), marks=slow),
+        pytest.param("fsdp_loop", (1, 2), marks=slow),
+        pytest.param("fsdp_loop", (2, 1), marks=slow),
     ],
 )
 def test_killed_cluster_rejoins_with_an_identical_trunk(home, example, sizes):
@@ -129,6 +131,7 @@ def test_killed_cluster_rejoins_with_an_identical_trunk(home, example, sizes):
     command = launch(home, example, "--steps", 100_000, sizes=sizes, **settings)
     run = home / "script"
     kill_and_rejoin(home, command)
+    assert "served by frozen replicas on ada" in events(home, "script", "replicas")[0]["message"]
     last = saved_steps(run / "ada")[-1]
     assert len(losses(home, "script")["ada"]) == last
     ada, bob = (Checkpoint(checkpoint_path(run / name, last)) for name in ("ada", "bob"))
