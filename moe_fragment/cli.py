@@ -29,7 +29,7 @@ from moe_fragment.commands.join import join
 from moe_fragment.commands.launch import demo, launch
 from moe_fragment.commands.notebooks import notebooks
 from moe_fragment.commands.place import place
-from moe_fragment.commands.plan import plan
+from moe_fragment.commands.plan.command import plan
 from moe_fragment.commands.prepare import prepare
 from moe_fragment.commands.profile import profile
 from moe_fragment.commands.script import ScriptCommand

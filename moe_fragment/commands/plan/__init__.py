@@ -1,0 +1,1 @@
+"""The `moe-fragment plan` command. Heavy imports are deferred to keep `--help` fast."""

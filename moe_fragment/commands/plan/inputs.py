@@ -1,0 +1,41 @@
+"""Completes a planning query from the recipe and the model that the user named."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from moe_fragment.planning.query import PlanQuery
+    from moe_fragment.planning.shape import ModelShape
+    from moe_fragment.settings.recipe import Recipe
+
+
+def apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[PlanQuery, Recipe]:
+    """Fill in the unset fields of `query` from the recipe file at `path`.
+
+    Return the completed query and the loaded recipe. A pretrained model given with `--model` replaces the recipe's
+    model.
+    """
+    from moe_fragment.settings.recipe import Recipe
+    from moe_fragment.train.preflight.data_lengths import find_sample, with_lengths
+    from moe_fragment.train.preflight.planner_inputs import job_from_recipe, with_pretrained
+
+    recipe = Recipe.load(path, overrides)
+    if recipe.model.is_partly_frozen:
+        query = query.with_weights()
+    if query.pretrained is not None:
+        recipe = with_pretrained(recipe, query.pretrained)
+    job = job_from_recipe(recipe, query.full_topology() if query.topology else None)
+    job = with_lengths(job, recipe, find_sample(recipe))
+    query = query.with_recipe(job, recipe.fleet(), emulated=recipe.fabric.emulate)
+    return replace(query, streams=query.streams or recipe.fabric.streams), recipe
+
+
+def describe_model(config: Mapping[str, Any]) -> ModelShape | None:
+    """Return the shape of the model with this transformers configuration, or None for an unknown type."""
+    from moe_fragment.models.shape import shape_of_dict  # Imports torch, which is otherwise not needed.
+
+    return shape_of_dict(config)
