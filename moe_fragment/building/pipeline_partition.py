@@ -109,6 +109,7 @@ def _profile_cluster(
             weights=weights,
             width=width,
             sample=(sequences, sequence_length),
+            expert_shares=config.local_shares(topology, local.name),
         )
     memory_bytes = local.memory_bytes
     if memory_bytes is None and local.accelerator != "cpu":

@@ -191,6 +191,7 @@ def _stage_bounds(
         weights=weights,
         sample=layout.micro_batch_shape,
         micro_batches=layout.micro_batches,
+        expert_shares=layout.expert_shares,
     )
 
 

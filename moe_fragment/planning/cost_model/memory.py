@@ -235,11 +235,12 @@ class _Rank:
         saved += self.outer.copies + self.outer.error_feedback / 2  # The pending residual is not saved.
         replicas = stage.sparse * self.replicas * stored_bytes(self.job) if self.replicas else 0.0
         reference = state.weights + experts.weights + (replicas if trained.one_expert else 0.0)
+        on_device = state.without_offloaded(zero) if offload else state
         return Memory(
             weights=state.weights + frozen,
-            gradients=(0.0 if offload and zero > 1 else state.gradients) + extra_gradients,
-            masters=0.0 if offload else state.masters,
-            optimizer=0.0 if offload else state.moments,
+            gradients=on_device.gradients + extra_gradients,
+            masters=on_device.masters,
+            optimizer=on_device.moments,
             expert_weights=experts.weights + frozen_shard,
             expert_gradients=experts.gradients,
             expert_masters=experts.masters,

@@ -11,11 +11,13 @@ Bytes per trainable parameter, for d data-parallel ranks and b bytes per weight:
 
 ZeRO-1 in bf16 (`runtime/bf16_optimizer.py`) keeps unsharded fp32 and bf16 gradients, so ZeRO-2 needs less memory. A
 recipe's ZeRO-0 runs, and is estimated, as ZeRO-1.
+
+The planner and the measured pipeline partitions both use these estimates.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from moe_fragment.planning.cost_model.activations import ITEM_BYTES
@@ -37,6 +39,15 @@ class ModelState:
     moments: float
     updated: float
     """Parameters (not bytes) that this rank's optimizer updates."""
+
+    @property
+    def total_bytes(self) -> float:
+        """The sum of weights, gradients, master weights and moments."""
+        return self.weights + self.gradients + self.masters + self.moments
+
+    def without_offloaded(self, zero: int) -> ModelState:
+        """Return the state that stays on the device when ZeRO stage `zero` offloads the optimizer."""
+        return replace(self, gradients=0.0 if zero > 1 else self.gradients, masters=0.0, moments=0.0)
 
 
 def moments_bytes(muon_share: float) -> float:

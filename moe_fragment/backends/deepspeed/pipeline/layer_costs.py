@@ -6,7 +6,7 @@ import statistics
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from deepspeed.accelerator import get_accelerator
@@ -25,8 +25,9 @@ from moe_fragment.models.loss.chunked import chunked_head
 from moe_fragment.models.materialize import Weights, materialize
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.placement import Placement
+from moe_fragment.planning.cost_model.model_state import expert_parallel_state, zero_state
 from moe_fragment.planning.pipeline_partition import minimax_partition
-from moe_fragment.settings.deepspeed import is_bf16
+from moe_fragment.settings.deepspeed import is_bf16, offloads
 
 _REPEATS = 3
 _SLACK = 0.03
@@ -45,6 +46,37 @@ class Cost:
     """Memory for the activations that one micro-batch saves for its backward pass."""
 
 
+@dataclass(frozen=True)
+class ParameterBytes:
+    """The device memory that each rank of a stage needs for one of the stage's parameters."""
+
+    trainable: float
+    frozen: float
+
+    def of(self, parameter: torch.Tensor) -> float:
+        """Return the bytes for all elements of `parameter`."""
+        return parameter.numel() * (self.trainable if parameter.requires_grad else self.frozen)
+
+
+def parameter_bytes(
+    config: Mapping[str, Any], width: int, *, on_cpu: bool, expert_shares: Sequence[float] | None = None
+) -> ParameterBytes:
+    """Return the planner's estimate for a resolved DeepSpeed configuration and a stage of `width` ranks.
+
+    The estimate assumes AdamW's two moments, because a script chooses its optimizer after the model is partitioned.
+    With `expert_shares`, it applies to routed experts under expert parallelism, on the rank with the largest share.
+    """
+    dtype: Literal["bf16", "fp32"] = "bf16" if is_bf16(config) else "fp32"
+    if expert_shares is not None:
+        state = expert_parallel_state(max(expert_shares) / sum(expert_shares), dtype)
+    else:
+        zero = config.get("zero_optimization", {}).get("stage", 1)
+        state = zero_state(1, dtype, zero, width, offload=offloads(config))
+        if offloads(config) and not on_cpu:
+            state = state.without_offloaded(zero)
+    return ParameterBytes(trainable=state.total_bytes, frozen=state.weights)
+
+
 def measure_costs(
     model: Any,
     config: Mapping[str, Any],
@@ -54,6 +86,7 @@ def measure_costs(
     weights: Weights | None = None,
     width: int,
     sample: tuple[int, int],
+    expert_shares: Sequence[float] | None = None,
 ) -> list[Cost]:
     """Profile a copy of each pipeline layer of a complete model.
 
@@ -64,39 +97,39 @@ def measure_costs(
         weights: the source of values for parameters on the meta device, loaded one layer at a time.
         width: number of ranks per stage.
         sample: (sequences, tokens per sequence) of a micro-batch.
+        expert_shares: the relative share of the experts on each rank of a stage; None without expert parallelism.
     """
     device = torch.device(get_accelerator().current_device_name())
     dtype = torch.bfloat16 if is_bf16(config) else torch.float32
-    zero = config.get("zero_optimization", {}).get("stage", 1)
-    # Master weights and two moments, fp32 gradients, working weights: each ZeRO stage shards one more.
-    item_bytes = sum(size / width if at < zero else size for at, size in enumerate((12, 4, dtype.itemsize)))
-    frozen_bytes = dtype.itemsize / (width if zero == 3 else 1)
-    frozen = _count_parameters(model, placement, cluster, trainable=False)
+    on_cpu = device.type == "cpu"
+    trunk = parameter_bytes(config, width, on_cpu=on_cpu)
+    experts = parameter_bytes(config, width, on_cpu=on_cpu, expert_shares=expert_shares)
     costs = []
-    for index, parameters in enumerate(_count_parameters(model, placement, cluster, trainable=True)):
+    for index, state_bytes in enumerate(_state_bytes(model, placement, cluster, trunk, experts)):
         piece, stage = copy_layer(model, index)
         if weights is not None:
             materialize(piece, weights, device=device, dtype=dtype)
         seconds, activation_bytes = _profile(piece.to(device, dtype).train(), stage, sample)
-        costs.append(Cost(seconds, parameters * item_bytes + frozen[index] * frozen_bytes, activation_bytes))
+        costs.append(Cost(seconds, state_bytes, activation_bytes))
     return costs
 
 
-def _count_parameters(model: Any, placement: Placement, cluster: int, *, trainable: bool) -> list[float]:
-    """Count the trainable or the frozen parameters that this cluster holds in each pipeline layer."""
+def _state_bytes(
+    model: Any, placement: Placement, cluster: int, trunk: ParameterBytes, experts: ParameterBytes
+) -> list[float]:
+    """Return the memory per rank for the parameters that this cluster holds in each pipeline layer."""
     fractions = {
         id(stack): len(placement.experts_of(layer.index, cluster)) / placement.num_experts
         for layer in expert_layers(model)
         for _, stack in layer.stacked()
     }
-    return [
-        sum(
-            parameter.numel() * fractions.get(id(parameter), 1.0)
-            for parameter in parameters_of(piece.module)
-            if parameter.requires_grad == trainable
-        )
-        for piece in pipeline_layers(model)
-    ]
+
+    def size(parameter: torch.Tensor) -> float:
+        if id(parameter) in fractions:
+            return fractions[id(parameter)] * experts.of(parameter)
+        return trunk.of(parameter)
+
+    return [sum(map(size, parameters_of(piece.module))) for piece in pipeline_layers(model)]
 
 
 def _profile(model: Any, stage: StageRange, sample: tuple[int, int]) -> tuple[float, float]:

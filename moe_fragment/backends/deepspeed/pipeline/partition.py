@@ -66,6 +66,7 @@ def partition_by_measurement(
     weights: Weights | None = None,
     sample: tuple[int, int],
     micro_batches: int,
+    expert_shares: Sequence[float] | None = None,
 ) -> list[int]:
     """Measure the cost of each layer, and return pipeline stage boundaries that balance the costs.
 
@@ -84,7 +85,14 @@ def partition_by_measurement(
     if fabric.local_rank == 0:
         width = fabric.local_ranks // stages
         costs = measure_costs(
-            model, config, placement, fabric.cluster, weights=weights, width=width, sample=sample
+            model,
+            config,
+            placement,
+            fabric.cluster,
+            weights=weights,
+            width=width,
+            sample=sample,
+            expert_shares=expert_shares,
         )
         measured = [asdict(cost) for cost in costs]
     gathered = fabric.gather("layer costs", measured, kept=True)
