@@ -13,6 +13,7 @@ from moe_fragment.building.base_agreement import agree_on_base
 from moe_fragment.building.base_model import record_base
 from moe_fragment.building.generation_config import generation_config
 from moe_fragment.building.models import build_deferred_model
+from moe_fragment.building.parallelize import check_no_layout, create_backend, parallelize
 from moe_fragment.building.pipeline_partition import agree_on_partition
 from moe_fragment.building.spec import ModelSpec
 from moe_fragment.building.vocabulary import vocabulary_notes
@@ -45,6 +46,8 @@ class ModelBuilder:
     def __init__(
         self, config: FleetConfig, spec: ModelSpec, fabric: Fabric, log_event: Callable[[str, str], None]
     ) -> None:
+        if spec.parallelize_fn is not None:
+            check_no_layout(config)
         self.spec = spec
         self.shard: ModelShard | None = None
         self._fabric = fabric
@@ -107,6 +110,8 @@ class ModelBuilder:
                 self.info, skipped_weights=InitialWeights(self.model, self._weights, layout.dtype)
             )
         self.shard = shard_model(self.model, self._weights, layout, self._fabric)
+        if self.spec.parallelize_fn is not None:
+            parallelize(self.model, self.spec.parallelize_fn)
         self.shard.load(self._weights, skip_trainable=skips)
         self._trainable = self._trainable_names()
 
@@ -163,16 +168,19 @@ class ModelBuilder:
         return {name for name, parameter in self.model.named_parameters() if parameter.requires_grad}
 
     def initialize(self, config: FleetConfig, optimizer: OptimizerConfig) -> Backend:
-        """Create the optimizer and the DeepSpeed engine, and seed this rank's random number generators."""
+        """Create the optimizer and the back end, and seed this rank's random number generators."""
         assert self.shard is not None, "the model is not loaded"
-        engine = initialize_engine(
-            self.shard,
-            optimizer,
-            self._fabric,
-            accumulation=config.train.accumulation,
-            interleave=config.experts.interleave,
-            overlap_forward=config.experts.ahead,
-        )
+        if self.spec.parallelize_fn is not None:
+            engine = create_backend(self.model, optimizer, config.train.accumulation)
+        else:
+            engine = initialize_engine(
+                self.shard,
+                optimizer,
+                self._fabric,
+                accumulation=config.train.accumulation,
+                interleave=config.experts.interleave,
+                overlap_forward=config.experts.ahead,
+            )
         if engine.outline is not None:
             self._log_event("stages", engine.outline)
         seed_everything(config.train.seed, self._fabric.cluster, self._fabric.local_rank)

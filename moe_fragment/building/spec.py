@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from os import PathLike, fspath
@@ -28,6 +28,7 @@ class ModelSpec:
     tokenizer: PreTrainedTokenizerBase | None = None
     stop_token_id: int | None = None
     trust_remote_code: bool = False
+    parallelize_fn: Callable[[Any], object] | None = None
 
 
 def model_settings(

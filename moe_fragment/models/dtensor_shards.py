@@ -5,6 +5,9 @@ from __future__ import annotations
 import math
 from typing import Any
 
+import torch
+from torch.distributed.tensor import DTensor
+
 
 def shard_bounds(parameter: Any) -> tuple[int, range]:
     """Return the sharded dimension, and this rank's indices along it.
@@ -28,3 +31,20 @@ def element_ranges(parameter: Any) -> list[range]:
         range(outer * block + indices.start * stride, outer * block + indices.stop * stride)
         for outer in range(parameter.shape[:dim].numel())
     ]
+
+
+def local_shard(parameter: Any, whole: torch.Tensor) -> torch.Tensor:
+    """Return a copy of this rank's part of `whole`, which has the parameter's unsharded shape."""
+    dim, indices = shard_bounds(parameter)
+    return whole.narrow(dim, indices.start, len(indices)).clone(memory_format=torch.contiguous_format)
+
+
+def sharded_like(parameter: Any, local: torch.Tensor) -> torch.Tensor:
+    """Return a `DTensor` with the layout of `parameter`, whose shard on this rank is `local`."""
+    return DTensor.from_local(
+        local.contiguous(),
+        parameter.device_mesh,
+        parameter.placements,
+        shape=parameter.shape,
+        stride=parameter.stride(),
+    )

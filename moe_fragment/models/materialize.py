@@ -1,8 +1,8 @@
 """Materialize a meta-device model one parameter at a time, directly on the target device.
 
 The model is built without storage, then split into stages and fragmented, so that a rank reads only the weights that it
-keeps. Under ZeRO-3 each parameter is partitioned before the next is read: no rank holds two complete parameters.
-The ranks then also divide the reading of pretrained weights among themselves.
+keeps. Under ZeRO-3 and FSDP2 each parameter is partitioned before the next is read: no rank holds two complete
+parameters. The ranks then also divide the reading of pretrained weights among themselves.
 """
 
 from __future__ import annotations
@@ -17,8 +17,11 @@ from typing import Any, Protocol, runtime_checkable
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.tensor import DTensor
 
+from moe_fragment.models.dtensor_shards import local_shard, shard_bounds, sharded_like
 from moe_fragment.models.fragmented import Fragmented
+from moe_fragment.models.fsdp_support import is_fully_sharded
 from moe_fragment.models.lora import Adapters, base_name
 from moe_fragment.models.meta_init import DeferredWeights
 
@@ -101,7 +104,8 @@ def materialize(
 ) -> None:
     """Load the weights of `model` onto `device`, creating new `nn.Parameter` objects.
 
-    `model` may be part of a larger model. It may hold only this cluster's experts, or only one pipeline stage.
+    `model` may be part of a larger model. It may hold only this cluster's experts, or only one pipeline stage. If
+    `fully_shard` was applied to it, all ranks of the cluster must call this function, and each keeps its shards.
 
     Args:
         weights: the source of the full model's weights, or None to keep the values already in `model`.
@@ -112,7 +116,8 @@ def materialize(
     """
     fragmented: Fragmented | None = getattr(model, "fragmented", None)
     replaced: dict[int, nn.Parameter] = {}
-    shared = weights if on_parameter is None else share_reads(weights, device)
+    is_collective = on_parameter is not None or is_fully_sharded(model)
+    shared = share_reads(weights, device) if is_collective else weights
 
     def values(name: str, original: torch.Tensor, source: Weights | None = weights) -> torch.Tensor:
         rows = fragmented.expert_ids(name) if fragmented is not None else None
@@ -122,7 +127,14 @@ def materialize(
     def parameter(name: str, original: nn.Parameter, *, on_all_ranks: bool = False) -> nn.Parameter:
         target_dtype = dtype if original.is_floating_point() else original.dtype
         rows = fragmented.expert_ids(name) if fragmented is not None else None
-        if skip_trainable and original.requires_grad:
+        is_skipped = skip_trainable and original.requires_grad
+        if isinstance(original, DTensor):
+            if is_skipped:
+                local = torch.full(original.to_local().shape, math.nan, device=device, dtype=target_dtype)
+            else:
+                local = _read_shard(weights, shared, name, rows, original, device).to(device, target_dtype)
+            return nn.Parameter(sharded_like(original, local), requires_grad=original.requires_grad)
+        if is_skipped:
             data = torch.full(original.shape, math.nan, device=device, dtype=target_dtype)
         elif on_all_ranks and isinstance(weights, DeferredWeights) and original.is_meta and original.numel():
             data = _draw_and_gather(weights, name, rows, original.to(target_dtype), device)
@@ -156,6 +168,33 @@ def materialize(
         for name, layer, original in fragmented.stacked():
             layer.module.__dict__[name.rpartition(".")[2]] = parameter(name, original)
             trim_heap()
+
+
+def _read_shard(
+    weights: Weights | None,
+    shared: Weights | None,
+    name: str,
+    rows: Sequence[int] | None,
+    parameter: DTensor,
+    device: torch.device,
+) -> torch.Tensor:
+    """Return this rank's shard of an FSDP2 parameter that stacks the experts `rows`, if any.
+
+    `shared` is the result of `share_reads(weights)`. Collective over the cluster.
+    """
+    current = parameter.to_local()
+    if weights is None or shared is None:
+        return current
+    dim, indices = shard_bounds(parameter)
+    if rows is not None and (dim == 0 or not rows):  # each rank reads its own experts
+        own = rows[indices.start : indices.stop]
+        local = weights.read(name, own) if own else torch.empty(current.shape)
+        return current if local is None else local
+    if isinstance(weights, DeferredWeights) and current.is_meta:
+        meta = current.new_empty(parameter.shape)
+        return local_shard(parameter, _draw_and_gather(weights, name, rows, meta, device))
+    whole = shared.read(name, rows)
+    return current if whole is None else local_shard(parameter, whole)
 
 
 def share_reads(weights: Weights | None, device: torch.device) -> Weights | None:

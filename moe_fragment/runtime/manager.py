@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import atexit
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict, replace
 from os import PathLike
@@ -189,6 +189,7 @@ class FleetManager:
         stop_token_id: int | None = None,
         trust_remote_code: bool = False,
         lazy: bool = False,
+        parallelize_fn: Callable[[Any], object] | None = None,
         **options: Any,
     ) -> Any:
         """Return a transformers MoE model that holds only this rank's part of the weights, on its device.
@@ -205,6 +206,8 @@ class FleetManager:
             trust_remote_code: whether the model's own tokenizer may run its Python code.
             lazy: whether to stay on the meta device until `prepare`, which skips the weights that a checkpoint
                 replaces. A pipeline is always lazy, because its partition depends on the batch size.
+            parallelize_fn: a function that applies `fully_shard` to the fragmented model, before its weights are
+                loaded. The model then trains with FSDP2 instead of DeepSpeed.
             **options: further fields of a recipe's `model` section, such as `activation_checkpointing` or `freeze`.
 
         Raises:
@@ -226,7 +229,7 @@ class FleetManager:
             check_same_precision(config, self.fabric)
             if tokenizer is None:
                 tokenizer = default_tokenizer(config, settings, trust_remote_code=trust_remote_code)
-            spec = ModelSpec(settings, tokenizer, stop_token_id, trust_remote_code)
+            spec = ModelSpec(settings, tokenizer, stop_token_id, trust_remote_code, parallelize_fn)
             check_buildable(config, spec, self.topology)
             self._builder = ModelBuilder(config, spec, self.fabric, self.log_event)
             if not lazy and config.mode.replicates_trunk and self.rank.stages == 1:
@@ -273,7 +276,7 @@ class FleetManager:
 
         Args:
             model: the result of `build` or `fragment`. With a torch optimizer, it may be wrapped in
-                `DistributedDataParallel` or a DeepSpeed engine.
+                `DistributedDataParallel` or a DeepSpeed engine, or sharded with `fully_shard`.
             optimizer: an `OptimizerConfig` for a model from `build`, which defaults to AdamW. Otherwise the model's
                 torch optimizer, or None for a DeepSpeed engine.
             steps: number of optimizer steps in the whole run.

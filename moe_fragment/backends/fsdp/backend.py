@@ -42,6 +42,8 @@ class FSDPBackend(Backend):
         device = next(iter(parameters.values())).device
         super().__init__(model, module, device, accumulation, dist.get_world_size())
         self._state = FSDPShards(self, parameters, optimizer, self._reshard)
+        # peft's `generate` and TRL call inner modules, which bypasses the hook that gathers the root's weights.
+        self._gather_hook = module.base_model.register_forward_pre_hook(lambda *_: model.unshard())
 
     def _reshard(self) -> None:
         """Free the unsharded weights, which FSDP may keep after a forward pass without a backward pass."""
@@ -61,4 +63,5 @@ class FSDPBackend(Backend):
         return self._state
 
     def destroy(self) -> None:
+        self._gather_hook.remove()
         self._state.release_optimizer()

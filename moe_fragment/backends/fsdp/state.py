@@ -110,6 +110,8 @@ class FSDPShards(TorchOptimizerState):
     def collect_gradients(self, *, last: bool) -> None:
         """Move the reduced gradients into fp32 accumulators. `last` marks the step's final micro-batch."""
         for flat, parameter in enumerate(self._parameters):
+            # peft's `disable_adapter` can freeze the sharded parameter, and then unfreeze only the gathered one.
+            parameter.requires_grad = True
             # FSDP accumulates in the parameter's dtype. For fp32 that is exact enough, and needs no second buffer.
             if parameter.grad is not None and (last or parameter.dtype != torch.float32):
                 self._accumulate(flat, _local(parameter.grad)[self._windows[flat]])

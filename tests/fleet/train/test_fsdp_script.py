@@ -5,6 +5,7 @@ The first cluster holds one expert per layer, so its second rank has empty shard
 
 import contextlib
 
+import peft
 import pytest
 import torch
 from torch.utils.data import DataLoader
@@ -16,6 +17,7 @@ from tests.backends.test_wrap import initialize
 from tests.fleet.fsdp import Sharding
 from tests.fleet.harness import topology_of
 from tests.fleet.train import test_manager as loop
+from tests.fleet.train.test_inference import assert_generates_like
 from tests.train.runs import shared_world
 
 reference = loop.reference
@@ -105,3 +107,20 @@ def test_frozen_replicas_train_as_under_deepspeed(fleets, tmp_path):
     actual = fleet.run(train, tmp_path, sections, Sharding(expert_dim=1, expert_units=True))[0][0]
     assert actual == pytest.approx(expected, abs=1e-5)
     assert RunLog(tmp_path / "run").steps.remote_pairs.sum() == 0
+
+
+def generate_through_peft(rank, home):
+    whole = loop.build_model().eval()
+    with join(rank, home, {}) as fleet:
+        lora = peft.LoraConfig(task_type="CAUSAL_LM", target_modules=["q_proj"])
+        model = peft.get_peft_model(fleet.fragment(loop.build_model()), lora)
+        Sharding()(model)
+        fleet.prepare(model, loop.build_optimizer(model)[0], steps=1)
+        with fleet.inference():
+            if rank.place.rank == 0:
+                assert_generates_like(model, whole, rank.place.cluster)
+
+
+@pytest.mark.slow
+def test_peft_model_generates_while_a_rank_is_idle(fleets, tmp_path):
+    fleets(*loop.SIZES).run(generate_through_peft, tmp_path)
