@@ -1,4 +1,4 @@
-"""Tokens per CPU second of `recipes/finetune.yaml`, against TRL's SFTTrainer with peft in one process.
+"""Tokens per CPU second of `recipes/finetune.yaml`, against TRL's SFTTrainer or DPOTrainer with peft in one process.
 
 Both sides train the same adapters in fp32 on the same examples in each step, with one thread per process and without
 activation checkpointing. The two clusters have an unlimited link, and their CPU times are added. The first step is a
@@ -8,6 +8,7 @@ warm-up. The sides run one after the other, because they do not fit into memory 
 from __future__ import annotations
 
 import json
+import random
 import tempfile
 import time
 from collections.abc import Sequence
@@ -20,6 +21,7 @@ from huggingface_hub import constants as hub_constants
 from benchmarks.fleet import Rank, Wiring, answer, command_line, peak_bytes, say, start, table
 from moe_fragment import Recipe
 from moe_fragment.models.trainable import select_trainable
+from moe_fragment.shipped import home
 from moe_fragment.train.data_agreement import open_data
 from moe_fragment.train.model_builder import build_meta_model, configuration_of
 
@@ -41,20 +43,27 @@ def reference_model(recipe: Recipe, trainable_tokens: list[int] | None = None) -
     if config.lora is None:
         select_trainable(model, config)
         return model
-    adapters = select_trainable(build_meta_model(configuration_of(recipe), "eager"), config)
-    state = {}
-    for adapter in adapters.by_weight.values():
-        state |= adapter.to_peft(
-            *(adapters.initial_factor(name, config.seed) for name in (adapter.a, adapter.b))
-        )
+    adapters = _adapters(recipe)
     if trainable_tokens:
         adapters.peft_config.trainable_token_indices = dict.fromkeys(
             ("embed_tokens", "lm_head"), trainable_tokens
         )
     model = peft.get_peft_model(model, adapters.peft_config)
-    state = peft.get_peft_model_state_dict(model, save_embedding_layers=False) | state
-    assert not peft.set_peft_model_state_dict(model, state).unexpected_keys
+    _load_initial_factors(model, adapters, config.seed)
     return model
+
+
+def _adapters(recipe: Recipe) -> Any:
+    return select_trainable(build_meta_model(configuration_of(recipe), "eager"), recipe.model)
+
+
+def _load_initial_factors(model: Any, adapters: Any, seed: int) -> None:
+    import peft
+
+    state = peft.get_peft_model_state_dict(model, save_embedding_layers=False)
+    for adapter in adapters.by_weight.values():
+        state |= adapter.to_peft(*(adapters.initial_factor(name, seed) for name in (adapter.a, adapter.b)))
+    assert not peft.set_peft_model_state_dict(model, state).unexpected_keys
 
 
 def rows_in_training_order(recipe: Recipe) -> list[dict[str, Any]]:
@@ -72,45 +81,86 @@ def rows_in_training_order(recipe: Recipe) -> list[dict[str, Any]]:
     ]
 
 
+def trainer_arguments(recipe: Recipe) -> dict[str, Any]:
+    """Return the arguments with which a TRL trainer takes the same steps as the recipe."""
+    train = recipe.train
+    return {
+        "output_dir": recipe.out,
+        "max_steps": train.steps,
+        "per_device_train_batch_size": train.batch,
+        "train_sampling_strategy": "sequential",
+        "max_length": recipe.data.sequence_length + 1,
+        "pad_to_multiple_of": None,
+        "learning_rate": train.learning_rate,
+        "lr_scheduler_type": "constant",
+        "adam_beta1": train.betas[0],
+        "adam_beta2": train.betas[1],
+        "adam_epsilon": train.eps,
+        "weight_decay": train.weight_decay,
+        "max_grad_norm": train.clip_norm,
+        "activation_checkpointing": False,
+        "bf16": False,
+        "use_cpu": True,
+        "logging_steps": 1,
+        "save_strategy": "no",
+        "report_to": "none",
+        "disable_tqdm": True,
+    }
+
+
 def sft_trainer(recipe: Recipe, rows: Sequence[dict[str, Any]], tokenizer: Any, **options: Any) -> Any:
     """Build an SFTTrainer that reads `rows` in order, with the recipe's optimizer at a constant learning rate."""
     from datasets import Dataset
     from trl import SFTConfig, SFTTrainer
 
-    train = recipe.train
-    arguments = SFTConfig(
-        output_dir=recipe.out,
-        max_steps=train.steps,
-        per_device_train_batch_size=train.batch,
-        train_sampling_strategy="sequential",
-        max_length=recipe.data.sequence_length + 1,
-        pad_to_multiple_of=None,
-        learning_rate=train.learning_rate,
-        lr_scheduler_type="constant",
-        adam_beta1=train.betas[0],
-        adam_beta2=train.betas[1],
-        adam_epsilon=train.eps,
-        weight_decay=train.weight_decay,
-        max_grad_norm=train.clip_norm,
-        activation_checkpointing=False,
-        bf16=False,
-        use_cpu=True,
-        logging_steps=1,
-        save_strategy="no",
-        report_to="none",
-        disable_tqdm=True,
-        **options,
-    )
+    arguments = SFTConfig(**trainer_arguments(recipe), **options)
     dataset = Dataset.from_list(list(rows))
     return SFTTrainer(reference_model(recipe), arguments, train_dataset=dataset, processing_class=tokenizer)
 
 
+def dpo_trainer(recipe: Recipe, rows: Sequence[dict[str, Any]], tokenizer: Any) -> Any:
+    """Like `sft_trainer`, for preference pairs."""
+    from datasets import Dataset
+    from trl import DPOConfig, DPOTrainer
+
+    adapters = _adapters(recipe)
+    base = recipe.model_copy(update={"model": recipe.model.model_copy(update={"lora": None})})
+    trainer = DPOTrainer(
+        reference_model(base),
+        ref_model=None if adapters else reference_model(base),
+        peft_config=adapters.peft_config if adapters else None,
+        args=DPOConfig(**trainer_arguments(recipe), beta=recipe.train.dpo_beta),
+        train_dataset=Dataset.from_list(list(rows)),
+        processing_class=tokenizer,
+    )
+    if adapters:
+        _load_initial_factors(trainer.model, adapters, recipe.model.seed)
+    return trainer
+
+
+def preference_overrides(directory: Path) -> list[str]:
+    """Write pairs that reject the answer to another question. Return the overrides for DPO with `finetune`."""
+    overrides = ["data.domains.helpdesk.format=preference"]
+    for field, name in (("files", "helpdesk.jsonl"), ("eval_files", "helpdesk-eval.jsonl")):
+        lines = (home() / "recipes" / "data" / name).read_text().splitlines()
+        chats = [json.loads(line)["messages"] for line in lines]
+        generator = random.Random(0)
+        with (directory / name).open("w") as file:
+            for *prompt, chosen in chats:
+                rejected = generator.choice([chat[-1] for chat in chats if chat[-1] != chosen])
+                file.write(json.dumps({"prompt": prompt, "chosen": [chosen], "rejected": [rejected]}) + "\n")
+        overrides.append(f"data.domains.helpdesk.{field}={directory / name}")
+    return overrides
+
+
 def train_cluster(rank: Rank, recipe: Recipe) -> dict[str, Any]:
     """Train one cluster; return the CPU clock after each step, the tokens of each step, and the last loss."""
+    from moe_fragment.backends.objective import MicroBatch
     from moe_fragment.building.builder import ModelBuilder
     from moe_fragment.building.spec import ModelSpec
     from moe_fragment.runtime.optimizer_step import StepExecutor
     from moe_fragment.settings.optimizer import OptimizerConfig
+    from moe_fragment.train.dpo import recipe_objective
 
     fleet = recipe.fleet()
     name, size = fleet.names[rank.cluster], recipe.batches(fleet)[rank.cluster]
@@ -118,6 +168,8 @@ def train_cluster(rank: Rank, recipe: Recipe) -> dict[str, Any]:
     builder = ModelBuilder(recipe, ModelSpec(recipe.model, data.tokenizer), rank.fabric, lambda *_: None)
     builder.load(recipe)
     backend = builder.initialize(recipe, OptimizerConfig.of(recipe.train))
+    objective = recipe_objective(recipe)
+    backend.record_reference(copies_weights=objective.reference and recipe.model.lora is None)
     stepper = StepExecutor(
         backend,
         rank.fabric,
@@ -129,10 +181,11 @@ def train_cluster(rank: Rank, recipe: Recipe) -> dict[str, Any]:
     clock_s, tokens = [], []
     for step in range(recipe.train.steps):
         batch = data.collate(data.sequences(step * size, size))
-        report = stepper.step(step, [batch], learning_rate=recipe.train.learning_rate)
+        with stepper.open_step(step) as totals:
+            totals.add(objective.train(backend, [MicroBatch(batch, size)], stepper.expected_tokens))
         clock_s.append(time.process_time())
         tokens.append(batch.input_tokens)
-    return {"clock_s": clock_s, "tokens": tokens, "loss": report.loss, "peak": peak_bytes()}
+    return {"clock_s": clock_s, "tokens": tokens, "loss": totals.report.loss, "peak": peak_bytes()}
 
 
 def train_trl(recipe: Recipe) -> dict[str, Any]:
@@ -148,11 +201,13 @@ def train_trl(recipe: Recipe) -> dict[str, Any]:
         def on_step_end(self, *args: Any, **kwargs: Any) -> None:
             clock_s.append(time.process_time())
 
-    rows = [
-        {"prompt": row["messages"][:-1], "completion": row["messages"][-1:]}
-        for row in rows_in_training_order(recipe)
-    ]
-    trainer = sft_trainer(recipe, rows, AutoTokenizer.from_pretrained(recipe.model.pretrained))
+    rows = rows_in_training_order(recipe)
+    tokenizer = AutoTokenizer.from_pretrained(recipe.model.pretrained)
+    if recipe.data.has_pairs:
+        trainer = dpo_trainer(recipe, rows, tokenizer)
+    else:
+        rows = [{"prompt": row["messages"][:-1], "completion": row["messages"][-1:]} for row in rows]
+        trainer = sft_trainer(recipe, rows, tokenizer)
     trainer.add_callback(Clock())
     trainer.remove_callback(PrinterCallback)
     trainer.train()
@@ -163,12 +218,15 @@ def main() -> None:
     parser = command_line("finetune", __doc__)
     parser.add_argument("overrides", nargs="*", help="changes to recipes/finetune.yaml")
     parser.add_argument("--steps", type=int, default=3, help="timed steps")
+    parser.add_argument("--dpo", action="store_true", help="train on preference pairs, against DPOTrainer")
     options = parser.parse_args()
     hub_constants.HF_HUB_DISABLE_TELEMETRY = True  # TRL reports its use by default
     torch.set_num_threads(1)
     wiring = Wiring(sizes=(1, 1))
     with tempfile.TemporaryDirectory() as out:
         fixed = [f"out={out}", f"topology={json.dumps(wiring.topology().to_dict())}"]
+        if options.dpo:
+            fixed += preference_overrides(Path(out))
         recipe = Recipe.load("finetune", [*options.overrides, *fixed]).with_steps(options.steps + 1)
         say("moe_fragment")
         with start(wiring) as (group,):

@@ -14,6 +14,7 @@ from moe_fragment.data.batch import Batch
 from moe_fragment.fabric import FleetError
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.loss import Criterion, Losses, micro_batch_losses
+from moe_fragment.models.reference import ReferenceModel
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.sharded_state import Gather, ShardedState, expert_name
 from moe_fragment.sync.sharded_state import Shared as Shared
@@ -60,6 +61,8 @@ class Backend(ABC):
     """Gradient clipping threshold taken over from the user's DeepSpeed engine. The caller must apply it."""
     lr_scheduler: Any = None
     """Learning rate scheduler taken over from the user's DeepSpeed engine. The caller must step it."""
+    reference: ReferenceModel
+    """The model as it was before training. `FleetManager.prepare` records it."""
 
     def __init__(
         self, wrapped: Any, module: Any, device: torch.device, accumulation: int, width: int
@@ -159,6 +162,13 @@ class Backend(ABC):
 
         self.evaluate(batches, [Criterion(record)] * len(batches))
         return results
+
+    def record_reference(self, *, copies_weights: bool) -> None:
+        """Make the current model the `reference`. Only adapters can be undone without `copies_weights`."""
+        self.reference = ReferenceModel(self.module, copies_weights=copies_weights, reshard=self._reshard)
+
+    def _reshard(self) -> None:  # noqa: B027
+        """Free the weights that were gathered from their shards, so that the next pass gathers them again."""
 
     @property
     def reports_loss(self) -> bool:

@@ -31,6 +31,8 @@ class MicroBatch:
 
     def __init__(self, data: Any, samples: int = 0) -> None:
         self.samples = samples
+        self.reference_BS: torch.Tensor | None = None
+        """The reference model's log-probabilities of the labels of `batch`, if the loss needs them."""
         self.originals = data.batches if isinstance(data, BatchGroup) else [data]
         self._collated: list[CollatedBatch] = []
         if len(self.originals) == 1 and isinstance(self.originals[0], Batch):
@@ -53,12 +55,18 @@ class Objective:
 
     loss_fn: LossFunction | None = None
     per: LossUnit = "token"
+    reference: bool = False
+    """Whether the function takes the reference model's log-probabilities as its third argument."""
 
     def __post_init__(self) -> None:
         if self.per not in ("token", "sample"):
             raise ConfigError(f"per: expected 'token' or 'sample', got {self.per!r}")
         if self.loss_fn is None and self.per != "token":
             raise ConfigError("per='sample' needs a loss_fn, because the default loss is a mean over tokens")
+        if self.loss_fn is None and self.reference:
+            raise ConfigError(
+                "reference=True needs a loss_fn, because the default loss has no reference model"
+            )
 
     def train(
         self, backend: Backend, micro_batches: Sequence[MicroBatch], expected_tokens: float
@@ -77,6 +85,11 @@ class Objective:
         if self.loss_fn is None:
             tokens, loss = run(batches)
             return LossTotals(tokens, loss, tokens)
+        if self.reference:
+            with backend.reference.activated():
+                references = backend.log_probs(batches)  # empty on pipeline stages that compute no loss
+            for micro_batch, reference_BS in zip(micro_batches, references, strict=False):
+                micro_batch.reference_BS = reference_BS
         totals = LossTotals()
         run(batches, criteria=[self._criterion(micro_batch, totals) for micro_batch in micro_batches])
         return totals if backend.reports_loss else LossTotals()
@@ -99,8 +112,11 @@ class Objective:
         device = log_probs_BS.device
         masks = micro_batch.align(micro_batch.batch.labels != IGNORED)
         parts = micro_batch.align(log_probs_BS)
-        for original, part_BS, is_label_BS in zip(micro_batch.originals, parts, masks, strict=True):
-            result = self.loss_fn(part_BS, to_device(original, device))
+        columns = [micro_batch.originals, parts, masks]
+        if micro_batch.reference_BS is not None:
+            columns.append(micro_batch.align(micro_batch.reference_BS))
+        for original, part_BS, is_label_BS, *reference in zip(*columns, strict=True):
+            result = self.loss_fn(part_BS, to_device(original, device), *reference)
             losses, metrics = self._unpack(result, part_BS)
             counted = is_label_BS.to(device) if self.per == "token" else slice(None)
             terms = losses[counted]

@@ -87,6 +87,7 @@ class ModelBuilder:
             base=None if base is None else record_base(base, settings),
             generation_config=None if base is None else generation_config(base, self.spec.stop_token_id),
             initial_experts=InitialExperts(model, self._weights, is_pretrained=base is not None),
+            keeps_initial_weights=self.spec.reference and settings.lora is None,
         )
 
     def load(self, config: FleetConfig, *, sequence_length: int = 1, skip_saved: bool = False) -> None:
@@ -104,7 +105,7 @@ class ModelBuilder:
             self.info = replace(
                 self.info, pipeline_layers=layout.cluster_partition.by_name(self._fabric.names)
             )
-        skips = skip_saved and self._has_checkpoint(config)
+        skips = skip_saved and not self.info.keeps_initial_weights and self._has_checkpoint(config)
         if skips:
             self.info = replace(
                 self.info, skipped_weights=InitialWeights(self.model, self._weights, layout.dtype)

@@ -29,6 +29,7 @@ class ModelSpec:
     stop_token_id: int | None = None
     trust_remote_code: bool = False
     parallelize_fn: Callable[[Any], object] | None = None
+    reference: bool = False
 
 
 def model_settings(

@@ -80,13 +80,23 @@ class LossEvaluator(_HeldOutCallback):
         batches: a list or an unshuffled `DataLoader` with the same batches on every rank. The ranks divide them.
         loss_fn: as in `Step.forward_backward`. Default: cross-entropy.
         per: as in `Step.forward_backward`.
+        reference: as in `Step.forward_backward`.
     """
 
     def __init__(
-        self, batches: Iterable[Any], loss_fn: LossFunction | None = None, *, per: LossUnit = "token"
+        self,
+        batches: Iterable[Any],
+        loss_fn: LossFunction | None = None,
+        *,
+        per: LossUnit = "token",
+        reference: bool = False,
     ) -> None:
         super().__init__(batches)
-        self._objective = Objective(loss_fn, per)
+        self._objective = Objective(loss_fn, per, reference)
+
+    def check_start(self, resumed_step: int | None) -> None:
+        if self._objective.reference:
+            self.fleet.backend.reference.check_available()
 
     def _local_totals(self) -> LossTotals:
         totals = LossTotals()

@@ -38,6 +38,8 @@ class ModelInfo:
     """The weights of all experts before training, from which frozen replicas can be loaded."""
     skipped_weights: InitialWeights | None = None
     """The initial weights, if the model was built without them. They are loaded only if no checkpoint applies."""
+    keeps_initial_weights: bool = False
+    """Whether each rank keeps a host copy of its initial trainable weights, as the reference model."""
 
 
 @dataclass(frozen=True, kw_only=True)

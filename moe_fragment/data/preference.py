@@ -10,7 +10,7 @@ from typing import Any
 
 from moe_fragment.data.cells import RowError, as_text
 from moe_fragment.data.chat import ExampleEncoder
-from moe_fragment.data.messages import Message, holds_messages
+from moe_fragment.data.messages import REASONING, Message, holds_messages
 from moe_fragment.data.rendering.turns import prefix_length
 from moe_fragment.data.report import KTO_ADVICE, Report, ignore, is_filled
 from moe_fragment.data.rows import (
@@ -80,20 +80,30 @@ def _chat_pair(cells: dict[str, Any], source: str, answers: list[Any], report: R
     sides = [
         as_messages(answer, name, "assistant", report) for answer, name in zip(answers, ANSWERS, strict=True)
     ]
-    shared = prefix_length(sides[0][:-1], sides[1][:-1])
+    shared = prefix_length(_turns(sides[0][:-1]), _turns(sides[1][:-1]))
+    if any(side[shared]["role"] != "assistant" for side in sides):
+        raise RowError(
+            f"chosen[{shared}] and rejected[{shared}]: expected two assistant messages after the same prompt, but the "
+            "prompts differ or an answer is missing"
+        )
     has_own_prompt = any(side[0]["role"] != "assistant" for side in sides)
     prompt = _prompt_messages(cells, source, report)
     if has_own_prompt or not prompt:
         prompt = _implicit_prompt(sides[0][:shared], prompt, source, report)
         sides = [side[shared:] for side in sides]
-    if any(side[0]["role"] != "assistant" for side in sides):
-        raise RowError("'chosen' and 'rejected' must continue the same prompt with an assistant message")
     if prompt[-1]["role"] == "assistant" and not has_own_prompt:
         raise RowError(f"{source}: expected a prompt, but the messages end with an assistant's answer")
     # Building a conversation removes the cells that it reads, and both sides need them.
     return [
         build_conversation(own_cells, [*({**message, "weight": 0} for message in prompt), *side], report)
         for own_cells, side in zip((dict(cells), cells), sides, strict=True)
+    ]
+
+
+def _turns(messages: list[Message]) -> list[list[Any]]:
+    """Return what the messages say, without metadata such as ids, which may differ between copies of a prompt."""
+    return [
+        [message.get(key) for key in ("role", "content", "tool_calls", REASONING)] for message in messages
     ]
 
 
@@ -109,9 +119,9 @@ def _implicit_prompt(
     shared: list[Message], given: list[Message], source: str, report: Report
 ) -> list[Message]:
     """Return the prompt that both answers begin with. Many datasets repeat a part of it in the column `source`."""
-    if not shared and not given:
+    if not shared:
         raise RowError(_NO_PROMPT)
-    if any(message not in shared for message in given):
+    if any(turn not in _turns(shared) for turn in _turns(given)):
         report(f"the column {source!r} is not used, because 'chosen' and 'rejected' contain another prompt")
     return shared
 

@@ -93,6 +93,7 @@ class LayerReplicas:
             # ZeRO-3 requires all ranks to call the same modules, but a rank may have no replica.
             self.module.__dict__["act_fn"] = activation.forward
         self._stacks: dict[str, torch.Tensor] = {}
+        self._initial: dict[str, torch.Tensor] = {}
         for attribute, spec in specs.items():
             if spec.storage is None:
                 stack = torch.zeros(len(self.held), *spec.shape, dtype=spec.dtype, device=device)
@@ -107,8 +108,21 @@ class LayerReplicas:
 
         `data` holds either floating-point values or quantized bytes from `ReplicaSpec.encode`.
         """
-        spec, target = self._specs[attribute], self._stacks[attribute][self.held.index(expert)]
-        data = data.to(target.device)
+        self._store(attribute, self._stacks[attribute][self.held.index(expert)], data)
+
+    def write_initial(self, attribute: str, expert: int, data: torch.Tensor) -> None:
+        """Like `write`, but keep the values in host memory, for the reference model."""
+        if attribute not in self._initial:
+            self._initial[attribute] = torch.zeros_like(self._stacks[attribute], device="cpu")
+        self._store(attribute, self._initial[attribute][self.held.index(expert)], data)
+
+    def initial_stacks(self) -> list[tuple[torch.Tensor, torch.Tensor]]:
+        """Return each tensor for which `write_initial` was called, with its initial values."""
+        return [(self._stacks[attribute], initial) for attribute, initial in self._initial.items()]
+
+    def _store(self, attribute: str, target: torch.Tensor, data: torch.Tensor) -> None:
+        spec = self._specs[attribute]
+        data = data.to(self._stacks[attribute].device)
         if spec.storage is not None and data.is_floating_point():
             data = quantize(data, spec.storage)
         elif spec.storage is None and spec.wire is not None and not data.is_floating_point():

@@ -18,6 +18,7 @@ from moe_fragment.observe.layout import (
     ABSENT,
     EVALUATIONS_FILE,
     EVENTS_FILE,
+    LOSS_METRIC,
     METRICS_FILE,
     REPLICAS,
     SCHEMA_FILE,
@@ -160,7 +161,14 @@ class Follower:
                 if self._evaluated.setdefault(row["step"], name) != name:
                     continue
                 loss = "not finite" if row["loss"] is None else f"{row['loss']:.4f}"
-                messages.append(f"step {row['step']}: evaluation loss {loss} on {row['tokens']:,} tokens")
+                metrics = "".join(
+                    f", {key.removeprefix(LOSS_METRIC)} {value:.4g}"
+                    for key, value in row.items()
+                    if key.startswith(LOSS_METRIC) and isinstance(value, float)
+                )
+                messages.append(
+                    f"step {row['step']}: evaluation loss {loss} on {row['tokens']:,} tokens{metrics}"
+                )
         for name in self._clusters:
             events = self._files[name, EVENTS_FILE].new()
             messages += [

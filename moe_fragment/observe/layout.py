@@ -38,6 +38,8 @@ VERSION = 1
 SCHEMA_FILE = "schema.json"
 METRICS_FILE = "metrics.jsonl"
 EVALUATIONS_FILE = "evaluations.jsonl"
+LOSS_METRIC = "metric_"
+"""Prefix of the columns that hold the metrics of a loss function."""
 EVENTS_FILE = "events.jsonl"
 CHANNELS = ("dispatch", "combine", "trunk", "heal")
 CLUSTER_AXES = {"traffic.bin": -1, "wan.bin": -3}

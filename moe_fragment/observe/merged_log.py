@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 import pandas as pd
 
-from moe_fragment.observe.layout import CLUSTER_AXES, METRICS_FILE, SCHEMA_FILE, RunLogError
+from moe_fragment.observe.layout import CLUSTER_AXES, LOSS_METRIC, METRICS_FILE, SCHEMA_FILE, RunLogError
 from moe_fragment.observe.reader import ClusterLog
 
 StepSelection = slice | Sequence[int] | npt.NDArray[np.int64] | None
@@ -123,14 +123,19 @@ class MergedLog:
 
     @property
     def evaluations(self) -> pd.DataFrame:
-        """One row per evaluated step and cluster: `step`, `cluster`, `loss`, `tokens`, `time`."""
+        """One row per evaluated step and cluster: `step`, `cluster`, `loss`, `tokens`, `time`, any `metric_NAME`."""
         frames = {
             name: log.evaluations[self._is_member(name, log.evaluations["step"].to_numpy())]
             for name, log in self._logs.items()
         }
+        metrics = sorted(
+            {name for frame in frames.values() for name in frame.columns if name.startswith(LOSS_METRIC)}
+        )
         return self._cached(
             "evaluations",
-            lambda: self._concat(frames).reindex(columns=["step", "cluster", "loss", "tokens", "time"]),
+            lambda: self._concat(frames).reindex(
+                columns=["step", "cluster", "loss", "tokens", "time", *metrics]
+            ),
         )
 
     @property

@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from moe_fragment.observe import layout
-from moe_fragment.observe.layout import ABSENT, CHANNELS, DamagedSchemaError, Schema
+from moe_fragment.observe.layout import ABSENT, CHANNELS, LOSS_METRIC, DamagedSchemaError, Schema
 
 WanBytes = Mapping[str, Mapping[str, Mapping[str, int]]]
 """Payload bytes of one step: peer -> channel -> {"sent": bytes, "received": bytes}."""
@@ -162,12 +162,13 @@ class RunWriter:
             },
         )
 
-    def evaluation(self, step: int, loss: float, tokens: int) -> None:
-        """Record an evaluation of the weights after `step`: mean loss (nats per token) and token count."""
-        _append(
-            self._evaluations,
-            {"step": int(step), "loss": _finite(float(loss)), "tokens": int(tokens), "time": time.time()},
-        )
+    def evaluation(
+        self, step: int, loss: float, tokens: int, metrics: Mapping[str, float] | None = None
+    ) -> None:
+        """Record an evaluation of the weights after `step`: the mean loss, the token count and the loss's metrics."""
+        row = {"step": int(step), "loss": _finite(float(loss)), "tokens": int(tokens), "time": time.time()}
+        row |= {LOSS_METRIC + name: _finite(float(value)) for name, value in (metrics or {}).items()}
+        _append(self._evaluations, row)
 
     def close(self) -> None:
         """Close all files; further calls on the writer fail."""

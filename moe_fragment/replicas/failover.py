@@ -178,7 +178,8 @@ class ReplicaFailover(ReplicaPolicy):
 
     def _serve(self, step: int, lost: Sequence[int]) -> None:
         found = [self._found[cluster].step if cluster in self._found else _NO_SOURCE for cluster in lost]
-        offers = self._all_gather(step, [self._store.capacity(), *found])
+        capacity = self._store.capacity(2 if self._sources.loads_reference else 1)
+        offers = self._all_gather(step, [capacity, *found])
         steps = {cluster: dict(zip(lost, offer[1:], strict=True)) for cluster, offer in offers.items()}
         capacities, failure = {cluster: offer[0] for cluster, offer in offers.items()}, ""
         while True:  # each round excludes the clusters that failed to load in the previous one

@@ -52,6 +52,8 @@ class ReplicaSources:
         self._initial = checkpointer.state.info.initial_experts
         self._shares = shares
         self.trains_experts = any(self._fabric.cluster_gather(bool(store.trainable)))
+        self.loads_reference = self.trains_experts and checkpointer.state.info.keeps_initial_weights
+        """Whether each replica has a second copy with the initial weights, for the reference model."""
 
     @property
     def is_pretrained(self) -> bool:
@@ -119,6 +121,8 @@ class ReplicaSources:
         store = self._store
         opened = {cluster: [*map(Checkpoint, source.paths)] for cluster, source in sources.items()}
         for stack, spec in store.specs.items():
+            if self.loads_reference and stack in store.trainable:
+                self._load_reference(stack)
             initial = []
             for expert in store.held(stack):
                 if (name := expert_name(stack, expert)) in store.steps:
@@ -154,6 +158,20 @@ class ReplicaSources:
             )
         for expert, values in zip(experts, self._initial.read(stack, experts), strict=True):
             self._store.write(expert_name(stack, expert), values, 0)
+
+    def _load_reference(self, stack: str) -> None:
+        """Round the initial weights like the replicas, so that an untrained model equals its reference."""
+        store = self._store
+        spec = store.specs[stack]
+        experts = store.held(stack)
+        if not experts:
+            return
+        assert self._initial is not None
+        for expert, values in zip(experts, self._initial.read(stack, experts), strict=True):
+            name = expert_name(stack, expert)
+            rounded = values.to(spec.dtype).float()
+            was_sent = name in store.steps
+            store.write_initial(name, spec.encode(rounded) if was_sent else rounded)
 
     def release(self) -> None:
         """Free the host copy of the initial expert weights, which was kept for filling replicas."""

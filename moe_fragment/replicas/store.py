@@ -131,6 +131,11 @@ class ReplicaStore:
         self._layers[index].write(_attribute(name), expert, data)
         self.steps[name] = step
 
+    def write_initial(self, name: str, data: torch.Tensor) -> None:
+        """Keep the values that the expert parameter `name` had before training, for the reference model."""
+        index, expert = locate(name)
+        self._layers[index].write_initial(_attribute(name), expert, data)
+
     def read(self, name: str) -> torch.Tensor:
         """Return this rank's frozen copy of the expert parameter `name` as a new CPU tensor.
 
@@ -139,12 +144,12 @@ class ReplicaStore:
         index, expert = locate(name)
         return self._layers[index].read(_attribute(name), expert)
 
-    def capacity(self) -> int:
-        """Return how many expert replicas per layer fit in the cluster's device memory.
+    def capacity(self, copies: int = 1) -> int:
+        """Return how many expert replicas per layer fit in the cluster's device memory, with `copies` of each.
 
         A replica is a frozen copy of another cluster's expert. Collective over the cluster.
         """
-        expert_bytes = sum(spec.stored_bytes for spec in self.specs.values())
+        expert_bytes = copies * sum(spec.stored_bytes for spec in self.specs.values())
         room = int(FAILOVER_MEMORY_FRACTION * self._free_bytes()) // expert_bytes if expert_bytes else _NEVER
         return self._width * self.fabric.cluster_min(max(0, min(room, self.placement.num_experts)))
 

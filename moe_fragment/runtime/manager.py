@@ -190,6 +190,7 @@ class FleetManager:
         trust_remote_code: bool = False,
         lazy: bool = False,
         parallelize_fn: Callable[[Any], object] | None = None,
+        reference: bool = False,
         **options: Any,
     ) -> Any:
         """Return a transformers MoE model that holds only this rank's part of the weights, on its device.
@@ -208,6 +209,8 @@ class FleetManager:
                 replaces. A pipeline is always lazy, because its partition depends on the batch size.
             parallelize_fn: a function that applies `fully_shard` to the fragmented model, before its weights are
                 loaded. The model then trains with FSDP2 instead of DeepSpeed.
+            reference: whether the loss needs the initial model, as DPO does. Without LoRA, each rank then keeps a
+                copy of its trainable weights in host memory.
             **options: further fields of a recipe's `model` section, such as `activation_checkpointing` or `freeze`.
 
         Raises:
@@ -229,7 +232,7 @@ class FleetManager:
             check_same_precision(config, self.fabric)
             if tokenizer is None:
                 tokenizer = default_tokenizer(config, settings, trust_remote_code=trust_remote_code)
-            spec = ModelSpec(settings, tokenizer, stop_token_id, trust_remote_code, parallelize_fn)
+            spec = ModelSpec(settings, tokenizer, stop_token_id, trust_remote_code, parallelize_fn, reference)
             check_buildable(config, spec, self.topology)
             self._builder = ModelBuilder(config, spec, self.fabric, self.log_event)
             if not lazy and config.mode.replicates_trunk and self.rank.stages == 1:
@@ -320,6 +323,7 @@ class FleetManager:
                 tokenizer = self._builder.spec.tokenizer if tokenizer is None else tokenizer
             info = info or describe_model(backend.module)
             info = replace(info, initial_experts=info.initial_experts or self._initial_experts)
+            backend.record_reference(copies_weights=info.keeps_initial_weights)
             context = RunContext(self.config, self.topology, self.rank, self.directory, self.fabric)
             executor = build_executor(context, self._hooks, backend, info, sequence_length)
             train_state = build_state(

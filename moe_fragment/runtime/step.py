@@ -144,7 +144,9 @@ class Step:
         if weight and self._backend.reports_loss:
             self._totals.add(LossTotals(int(tokens), loss.detach().double() * weight, weight))
 
-    def forward_backward(self, loss_fn: LossFunction | None = None, *, per: LossUnit = "token") -> None:
+    def forward_backward(
+        self, loss_fn: LossFunction | None = None, *, per: LossUnit = "token", reference: bool = False
+    ) -> None:
         """Run the forward and backward passes of all micro-batches, in the order that the layout needs.
 
         Unlike a loop over `batches`, this method supports pipelines and communication overlap, and never holds all
@@ -157,12 +159,15 @@ class Step:
                 a tuple of those and a dict of metrics with the same shape. Default: cross-entropy.
             per: `token` if the losses have the shape of `log_probs`, or `sample` for a vector with one loss per row of
                 the dataset. The step optimizes their mean over the fleet.
+            reference: whether to call `loss_fn(log_probs, batch, reference_log_probs)`. The reference is the model
+                without its adapters, or with the initial weights that `FleetManager.build(reference=True)` keeps.
         """
         if self._backwards or not self._is_open:
             raise RuntimeError(
                 "step.forward_backward() runs all micro-batches; call it once, inside `with step:`"
             )
-        totals = Objective(loss_fn, per).train(self._backend, self._micro_batches(), self._expected_tokens)
+        objective = Objective(loss_fn, per, reference)
+        totals = objective.train(self._backend, self._micro_batches(), self._expected_tokens)
         self._totals.add(totals)
         if loss_fn is not None:
             self.loss_metrics = totals.over_cluster(self._fabric).mean_metrics

@@ -31,9 +31,9 @@ class Trackers:
         finite = {name: value for name, value in scalars.items() if math.isfinite(value)}
         self._for_each(lambda tracker: tracker.step(step, finite, wan_bytes))
 
-    def evaluation(self, step: int, loss: float) -> None:
-        """Send a held-out loss to every tracker."""
-        self._for_each(lambda tracker: tracker.evaluation(step, loss))
+    def evaluation(self, step: int, value: float, name: str = "loss") -> None:
+        """Send a held-out loss or metric to every tracker."""
+        self._for_each(lambda tracker: tracker.evaluation(step, value, name))
 
     def close(self) -> None:
         """Flush and close every tracker."""

@@ -37,9 +37,9 @@ class PrometheusTracker:
             channel = name.removeprefix("wan/").removesuffix("_sent_bytes")
             self._sent.labels(**self._labels, channel=channel).inc(size)
 
-    def evaluation(self, step: int, loss: float) -> None:
-        """Update the gauge of the held-out loss."""
-        self._set("evaluation_loss", loss)
+    def evaluation(self, step: int, value: float, name: str = "loss") -> None:
+        """Update the gauge of a held-out loss or metric."""
+        self._set(f"evaluation_{name}", value)
 
     def _set(self, name: str, value: float) -> None:
         if name not in self._gauges:

@@ -58,9 +58,9 @@ class TensorBoardTracker:
         for name, count in sent_bytes(wan_bytes).items():
             self._add(name, count, step)
 
-    def evaluation(self, step: int, loss: float) -> None:
-        """Log a held-out loss as `eval/loss`."""
-        self._add("eval/loss", loss, step)
+    def evaluation(self, step: int, value: float, name: str = "loss") -> None:
+        """Log a held-out loss or metric as `eval/NAME`."""
+        self._add(f"eval/{name}", value, step)
 
     def close(self) -> None:
         """Flush and close the event file."""

@@ -33,8 +33,8 @@ class Tracker(Protocol):
         the numbers of bytes sent to and received from another cluster.
         """
 
-    def evaluation(self, step: int, loss: float) -> None:
-        """Log the held-out loss after `step`."""
+    def evaluation(self, step: int, value: float, name: str = "loss") -> None:
+        """Log the held-out loss, or the metric `name`, after `step`."""
 
     def close(self) -> None:
         """Flush pending metrics and release resources."""

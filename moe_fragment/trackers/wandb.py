@@ -54,9 +54,9 @@ class WandbTracker:
             {_STEP: step, **{tag(name): value for name, value in scalars.items()}, **sent_bytes(wan_bytes)}
         )
 
-    def evaluation(self, step: int, loss: float) -> None:
-        """Log a held-out loss as `eval/loss`."""
-        self._run.log({_STEP: step, "eval/loss": loss})
+    def evaluation(self, step: int, value: float, name: str = "loss") -> None:
+        """Log a held-out loss or metric as `eval/NAME`."""
+        self._run.log({_STEP: step, f"eval/{name}": value})
 
     def close(self) -> None:
         """Finish the W&B run. Raise TimeoutError if its metrics could not be uploaded in time."""

@@ -12,15 +12,19 @@ from collections.abc import Callable, Sequence
 import torch
 
 from moe_fragment import Backend, Callback
+from moe_fragment.backends.objective import MicroBatch, Objective
+from moe_fragment.backends.totals import LossTotals
 from moe_fragment.data.batch import Batch, Layout
 from moe_fragment.data.mixture import ClusterData, HeldOut
 from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.train.dpo import recipe_objective
 
 _MAX_BATCH = 8
 _SMALL_LOGITS = 1 << 23
 """An evaluation batch may exceed a training micro-batch if it yields at most this many logits (32 MB in fp32)."""
 _PROBE_TOKENS = 64
+_CROSS_ENTROPY = Objective()
 
 
 class HeldOutEvaluator(Callback):
@@ -37,10 +41,11 @@ class HeldOutEvaluator(Callback):
             shares = rank.micro_batch_ranges(
                 count, math.ceil(count * recipe.train.accumulation / recipe.train.batch)
             )
-        loss, tokens = evaluate(
+        totals = evaluate(
             fleet.backend,
             fleet.fabric,
             data.held_out(),
+            objective=recipe_objective(recipe),
             batch_size=evaluation_batch_size(recipe, rank.replicas, len(data.tokenizer)),
             layout=data.layout,
             step=fleet.progress.step,
@@ -52,7 +57,7 @@ class HeldOutEvaluator(Callback):
             shares=shares,
             recompute=fleet.check_arithmetic if recipe.mode.replicates_trunk else None,
         )
-        fleet.log_evaluation(loss, tokens)
+        fleet.log_evaluation(totals.mean_loss, int(totals.tokens), totals.mean_metrics)
 
 
 def evaluation_batch_size(recipe: Recipe, replicas: Sequence[int], vocabulary: int) -> int:
@@ -66,7 +71,8 @@ def evaluation_batch_size(recipe: Recipe, replicas: Sequence[int], vocabulary: i
         # In a cross-cluster pipeline, which sizes its own batches, the count of another cluster can be 0.
         for batch, count in zip(recipe.batches(recipe.fleet()), replicas, strict=True)
     )
-    return min(_MAX_BATCH, max(1, trained, _SMALL_LOGITS // (recipe.data.sequence_length * vocabulary)))
+    logits = recipe.data.sequences_per_sample * recipe.data.sequence_length * vocabulary
+    return min(_MAX_BATCH, max(1, trained, _SMALL_LOGITS // logits))
 
 
 def evaluate(
@@ -84,8 +90,9 @@ def evaluate(
     recompute: Callable[[Batch], None] | None = None,
     batch_size: int = _MAX_BATCH,
     layout: Layout = "padded",
-) -> tuple[float, int]:
-    """Return the mean cross-entropy (nats per token) on held-out data, and the number of tokens.
+    objective: Objective = _CROSS_ENTROPY,
+) -> LossTotals:
+    """Return the fleet's sums of a loss and its metrics on held-out data.
 
     Every rank of the fleet must call this function.
 
@@ -127,15 +134,14 @@ def evaluate(
                 ]
             else:
                 parts = [common[0][first:end] for first, end in shares]
-            batches = [Batch.of(part, filler, layout) for part in parts]
-            sums = torch.tensor(engine.evaluate(batches), dtype=torch.float64)
+            batches = [MicroBatch(Batch.of(part, filler, layout)) for part in parts]
+            sums = objective.evaluate(engine, batches)
             if recompute is not None:
-                synthetic = torch.arange(min(_PROBE_TOKENS, groups[0].sequences.shape[1])) % max(2, filler)
+                synthetic = torch.arange(min(_PROBE_TOKENS, groups[0].sequences.shape[-1])) % max(2, filler)
                 recompute(Batch.of(common[0][:1] if common else synthetic[None], filler, layout))
-            vote = scope.vote(OK, fabric.cluster_sum(sums).tolist())
-        if vote.outcome != FAILED:
-            tokens, total = (sum(row[part] for row in vote.values_CV) for part in (0, 1))
-            return total / tokens if tokens else math.nan, int(tokens)
+            totals = sums.over_fleet(fabric, scope)
+        if totals is not None:
+            return totals
     raise FleetError(
         f"the evaluation after step {step} failed {retries + 1} times in a row: {fabric.failure_reason()}"
     )

@@ -19,6 +19,7 @@ from moe_fragment import (
 from moe_fragment.optim.lr_schedule import learning_rate
 from moe_fragment.train.batches import RecipeBatches
 from moe_fragment.train.data_agreement import agree_on_data, data_notes, open_data, record_data
+from moe_fragment.train.dpo import recipe_objective
 from moe_fragment.train.evaluation import HeldOutEvaluator
 from moe_fragment.train.fingerprint import joining_facts
 from moe_fragment.train.model_builder import answer_end_id, check_model
@@ -33,6 +34,7 @@ class RecipeTrainer:
 
     def __init__(self, recipe: Recipe, world: World) -> None:
         self.recipe = recipe
+        self._objective = recipe_objective(recipe)
         link_checkpoints(recipe, world)
         check_model(recipe, recipe.fleet())
         self.data = open_data(recipe, world.cluster)
@@ -56,6 +58,7 @@ class RecipeTrainer:
             stop_token_id=answer_end_id(self.data) if recipe.model.pretrained else None,
             trust_remote_code=recipe.data.trust_remote_code,
             lazy=True,
+            reference=self._objective.reference,
         )
         fleet.prepare(
             model,
@@ -86,20 +89,20 @@ class RecipeTrainer:
         elif self.recipe.train.replay is not None:
             replay(self.fleet, self.step)
         else:
-            _run(self.fleet.steps())
+            self._run(self.fleet.steps())
 
     def step(self) -> float:
         """Run one optimizer step and return its compute time in seconds."""
-        return _run(self.fleet.single_step())
+        return self._run(self.fleet.single_step())
 
-
-def _run(steps: Iterable[Step]) -> float:
-    compute_s = 0.0
-    for step in steps:
-        with step:
-            step.forward_backward()
-        compute_s = step.metrics.get("compute_s", 0.0)
-    return compute_s
+    def _run(self, steps: Iterable[Step]) -> float:
+        objective = self._objective
+        compute_s = 0.0
+        for step in steps:
+            with step:
+                step.forward_backward(objective.loss_fn, per=objective.per, reference=objective.reference)
+            compute_s = step.metrics.get("compute_s", 0.0)
+        return compute_s
 
 
 def train_recipe(recipe: Recipe, world: World) -> None:

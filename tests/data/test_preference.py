@@ -36,6 +36,7 @@ def read(path, **fields):
         {"prompt": turns("Q"), **LAST},
         {"prompt": "Q", **LAST},
         WHOLE,
+        WHOLE | {"rejected": [{"role": "user", "content": "Q", "id": 2}, *LAST["rejected"]]},
         {"prompt": "Q", **WHOLE},
         {"prompt": turns("Q"), **WHOLE},
         {"Question": "Q", **ANSWERS},

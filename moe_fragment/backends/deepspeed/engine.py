@@ -75,6 +75,11 @@ class ClusterEngine(Backend):
     def _full_shape(self, parameter: torch.Tensor) -> torch.Size:
         return full_shape(parameter)
 
+    def _reshard(self) -> None:
+        if self.deepspeed.zero_optimization_stage() == 3:
+            self.deepspeed.optimizer.empty_partition_cache()
+            self.deepspeed.optimizer.invalidate_secondary_tensor()
+
     def _run_passes(
         self, count: int, forward: Callable[[int], Losses], backward: Callable[..., None]
     ) -> None:

@@ -147,10 +147,12 @@ class LogWriter:
             message += "".join(f", {name} {value:.4g}" for name, value in metrics.items())
             evidence["metrics"] = dict(metrics)
         if self._writer is not None:
-            self._writer.evaluation(step, loss, tokens)
+            self._writer.evaluation(step, loss, tokens, metrics)
             self._writer.event("evaluation", message, step=step, wan_sent_bytes=sent_bytes, **evidence)
         if self._trackers is not None:
             self._trackers.evaluation(step, loss)
+            for name, value in (metrics or {}).items():
+                self._trackers.evaluation(step, value, name)
         if self._progress is not None:
             self._progress.note(f"step {step}: evaluation {message}")
 

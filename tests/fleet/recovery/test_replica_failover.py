@@ -11,6 +11,7 @@ import torch
 import yaml
 
 from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.data.batch import IGNORED
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.models.loss import Batch, micro_batch_losses
 from moe_fragment.run_directory import checkpoint_path, saved_steps
@@ -30,6 +31,7 @@ from tests.fleet.parity.test_replicas import DILOCO, replica_recipe
 from tests.fleet.recovery.test_cluster_loss import events, signal_cluster, wait_for
 from tests.fleet.recovery.test_lora_recovery import launch
 from tests.fleet.replica_reference import simulate_replicas
+from tests.fleet.train.test_dpo import dpo_recipe
 from tests.patience import limits
 from tests.train.runs import load, losses_of, recipe_for
 
@@ -182,6 +184,42 @@ def test_backup_partner_serves_the_whole_fleet(home, options, experts):
     assert_trains_the_complete_model(
         sites, Checkpoint(checkpoint_path(sites.directory("bob"), int(message.split()[-1])))
     )
+
+
+@slow
+@torch.no_grad()
+def test_dpo_reference_keeps_the_initial_experts_of_a_lost_cluster(home):
+    sections = {"experts": EXACT, "fabric": {"backup_bandwidth_fraction": 1.0}}
+    sites = Sites(
+        home, dpo_recipe(home, save_base(home / "base"), "full", sizes=(1, 1), sections=sections, **ENDLESS)
+    )
+    sites.wait(lambda: latest_backup(sites.directory("ada"), "bob"))
+    sites.kill("bob")
+    backup_step = int(sites.event("ada", "replicas")["message"].split()[-1])
+    step = (sites.train("ada", 8)["step"] - 1) // 5 * 5
+    sites.wait(lambda: step in saved_steps(sites.directory("ada")))
+    sites.kill("ada")
+    backup = Checkpoint(checkpoint_path(sites.directory("bob"), backup_step))
+    saved = Checkpoint(checkpoint_path(sites.directory("ada"), step))
+    data = ClusterData(sites.config.data, sites.names, 0)
+    batch = data.collate(data.sequences(saved.manifest.consumed, 3))
+    model = build_model(sites.config.model, data.tokenizer)
+
+    def chosen_log_probs():
+        logits = model(batch.input_ids).logits
+        losses = torch.nn.functional.cross_entropy(
+            logits.mT, batch.labels, ignore_index=IGNORED, reduction="none"
+        )
+        return -losses.sum(1)[::2]
+
+    reference = chosen_log_probs()
+    for checkpoint in (backup, saved):
+        for name, size in checkpoint.manifest.sizes.items():
+            stack, _, expert = name.partition("#")
+            weight = model.get_parameter(stack)[int(expert) if expert else ...]
+            weight.view(-1).copy_(checkpoint.read("weight", name, 0, size))
+    reward = sites.config.train.dpo_beta * (chosen_log_probs() - reference).mean()
+    assert sites.rows("ada")[step + 1]["metric_chosen_reward"] == pytest.approx(float(reward), abs=1e-5)
 
 
 def assert_saves_and_waits(sites, reason):

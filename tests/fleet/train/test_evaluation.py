@@ -21,7 +21,7 @@ def evaluate_on(rank: Rank, scenario: Scenario, drop: Drop | None) -> tuple[floa
     stepper = start(rank, scenario)
     reader = scenario.reader(rank.place)
     with inject_disconnect(rank, drop, StepTrace()):
-        loss, tokens = evaluate(
+        totals = evaluate(
             stepper.engine,
             rank.fabric,
             SEQUENCES,
@@ -37,7 +37,7 @@ def evaluate_on(rank: Rank, scenario: Scenario, drop: Drop | None) -> tuple[floa
     assert report.outcome == 2, report.reason
     counted = stepper.statistics.drain()
     stepper.engine.destroy()
-    return loss, tokens, counted.remote_rows
+    return totals.mean_loss, int(totals.tokens), counted.remote_rows
 
 
 @pytest.mark.parametrize(

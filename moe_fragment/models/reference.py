@@ -1,0 +1,117 @@
+"""The reference model of losses such as DPO: the model that is being trained, as it was before training.
+
+No second model is built. Adapters are disabled, and whatever else training changes is replaced with a host copy of its
+initial value: this rank's shards of the weights, its replicas of remote experts, and the routers' biases. The reference
+therefore has the same layout as the trained model. It is never saved, because every start loads it from the base model.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from operator import attrgetter
+from typing import Any
+
+import torch
+
+from moe_fragment.experts.interface import ATTRIBUTE
+from moe_fragment.models.lora import disable_adapters
+from moe_fragment.models.selection_bias import NAMES as BIAS_NAMES
+from moe_fragment.models.token_rows import ROWS
+from moe_fragment.schema import ConfigError
+
+_ADAPTER_NAMES = ("lora_", ROWS, "modules_to_save", "trainable_tokens")
+"""Parts of the names of the parameters that `disable_adapters` bypasses."""
+
+
+class ReferenceModel:
+    """Records the initial state of this rank's part of `model`. Create it before a checkpoint is loaded.
+
+    Args:
+        copies_weights: whether to copy the trainable weights. Otherwise only a model with adapters has a reference.
+        reshard: frees the weights that the back end has gathered from their shards.
+    """
+
+    def __init__(self, model: Any, *, copies_weights: bool, reshard: Callable[[], None]) -> None:
+        self._model = model
+        self._reshard = reshard
+        self._copies_weights = copies_weights
+        weights = _trained_weights(model)
+        self._uncopied = [] if copies_weights else list(weights)
+        self._weights = [(weight, _host_copy(weight)) for weight in weights.values() if copies_weights]
+        self._biases = {
+            name: _host_copy(buffer)
+            for name, buffer in model.named_buffers()
+            if name.rpartition(".")[2] in BIAS_NAMES
+        }
+
+    def check_available(self) -> None:
+        """Raise `ConfigError` if training changes a weight whose initial value was not kept."""
+        if self._uncopied:
+            raise ConfigError(
+                f"reference=True needs the initial value of {self._uncopied[0]}, which is being trained; create the "
+                "model with FleetManager.build(..., reference=True), or train only LoRA adapters"
+            )
+
+    @contextmanager
+    def activated(self) -> Iterator[None]:
+        """Make the model compute as the reference, without gradients.
+
+        A rank's experts also compute other ranks' tokens, so all ranks must run the same passes inside this context.
+        """
+        self.check_available()
+        with torch.no_grad(), disable_adapters(self._model), ExitStack() as restore:
+            if self._copies_weights:
+                self._reshard()
+            for tensor, initial in self._replacements():
+                restore.enter_context(_replaced(tensor, initial))
+            if self._copies_weights:
+                restore.callback(self._reshard)
+            yield
+
+    def _replacements(self) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        yield from self._weights
+        for name, initial in self._biases.items():
+            yield self._model.get_buffer(name), initial
+        for layer in self._model.fragmented.layers:
+            replicas = getattr(layer.module, ATTRIBUTE).replicas
+            if replicas is not None:
+                yield from replicas.initial_stacks()
+
+
+def _trained_weights(model: Any) -> dict[str, torch.Tensor]:
+    """Return the trainable parameters other than adapters, including those of expert and tensor parallelism."""
+    parameters = dict(model.named_parameters())
+    parameters |= {name: stack for name, _, stack in model.fragmented.stacked()}
+    parameters |= {name: attrgetter(name)(model) for name in model.fragmented.unsplit}
+    return {
+        name: parameter
+        for name, parameter in parameters.items()
+        if parameter.requires_grad and not any(part in name for part in _ADAPTER_NAMES)
+    }
+
+
+def _local_shard(tensor: Any) -> torch.Tensor:
+    """Return the part of a parameter that this rank stores under FSDP or ZeRO-3, or else the parameter itself."""
+    shard: torch.Tensor = (
+        tensor.to_local() if hasattr(tensor, "to_local") else getattr(tensor, "ds_tensor", tensor)
+    )
+    return shard
+
+
+def _host_copy(tensor: torch.Tensor) -> torch.Tensor:
+    return _local_shard(tensor).detach().to("cpu", copy=True)
+
+
+@contextmanager
+def _replaced(tensor: torch.Tensor, values: torch.Tensor) -> Iterator[None]:
+    """Temporarily give this rank's shard of `tensor` other values."""
+    shard = _local_shard(tensor)
+    with ExitStack() as restore:
+        if hasattr(tensor, "to_local"):  # FSDP gathers from its own view of the shard's storage.
+            restore.callback(shard.copy_, shard.clone())
+            shard.copy_(values)
+        else:
+            restore.callback(setattr, shard, "data", shard.data)
+            shard.data = values.to(shard.device)
+        yield
