@@ -11,12 +11,12 @@ import yaml
 from pydantic import BaseModel
 from pydantic_core import PydanticUndefined
 
-from moe_fragment.settings.codec_stages import STAGES
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.spelling import FIELDS, VALUES, standard_path, standard_value
 from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.units import exact_duration
+from moe_fragment.wire_formats.codec_stages import STAGES
 
 HEAD = """# Recipe reference
 

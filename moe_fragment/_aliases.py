@@ -144,6 +144,8 @@ _MOVED = {
     "planning.trips": "planning.cost_model.dispatch_traffic",
     "planning.wire": "planning.cost_model.wire_bytes",
     "settings.chain": "settings.cross_cluster_pipeline",
+    "settings.codec_stages": "wire_formats.codec_stages",
+    "settings.codecs": "wire_formats.codecs",
     "settings.rows": "settings.dispatch_quantization",
     "sweep.show": "sweep.render",
     "sync.config": "settings.sync",

@@ -17,7 +17,8 @@ import torch
 
 from benchmarks.fleet import answer, command_line, say, table
 from moe_fragment.codecs import VectorLayout
-from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormat
+from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
+from moe_fragment.wire_formats.rows import RowFormat
 
 CPU = torch.device("cpu")
 ROWS, CHANNELS = 4096, 2048

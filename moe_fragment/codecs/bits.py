@@ -15,7 +15,7 @@ import torch
 
 from moe_fragment.codecs.chunks import scalar
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.settings.codec_stages import packed_bytes
+from moe_fragment.wire_formats.codec_stages import packed_bytes
 
 _WIDE = {1: torch.int64, 2: torch.int32, 4: torch.int16}
 

@@ -15,7 +15,7 @@ from moe_fragment.codecs.blocks import check_finite, read_floats, write_floats
 from moe_fragment.codecs.chunks import chunk_size, chunks
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import Decoder, ValueFormat
-from moe_fragment.settings.codec_stages import block_count, packed_bytes
+from moe_fragment.wire_formats.codec_stages import block_count, packed_bytes
 
 
 class BlockFormat(ValueFormat):

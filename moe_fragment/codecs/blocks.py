@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import torch
 
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.settings.codec_stages import SCALE_BYTES, block_count
+from moe_fragment.wire_formats.codec_stages import SCALE_BYTES, block_count
 
 _LARGEST = torch.finfo(torch.float32).max
 

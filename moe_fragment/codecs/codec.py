@@ -19,7 +19,7 @@ from moe_fragment.codecs.chunks import chunks
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import Sparsifier, ValueFormat
 from moe_fragment.codecs.staging import HostCopy, to_device
-from moe_fragment.settings.codecs import CodecConfig
+from moe_fragment.wire_formats.codecs import CodecConfig
 
 __all__ = ["Codec", "NonFiniteError"]
 

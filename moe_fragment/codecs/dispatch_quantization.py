@@ -27,8 +27,8 @@ from moe_fragment.codecs.blocks import absmax, inverse
 from moe_fragment.codecs.packing import RowLayout
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.staging import HostCopy
-from moe_fragment.settings.codec_stages import block_count, packed_bytes
-from moe_fragment.settings.dispatch_quantization import RowFormat
+from moe_fragment.wire_formats.codec_stages import block_count, packed_bytes
+from moe_fragment.wire_formats.rows import RowFormat
 
 Column = tuple[int, torch.dtype]
 _ROTATION_SIZE = 128

@@ -5,7 +5,7 @@ from __future__ import annotations
 from moe_fragment.codecs import stages
 from moe_fragment.codecs.codec import Codec
 from moe_fragment.codecs.stage import STAGES, discover
-from moe_fragment.settings.codecs import read_stages
+from moe_fragment.wire_formats.codecs import read_stages
 
 
 def parse_codec(spec: object) -> Codec:

@@ -1,6 +1,6 @@
 """Base classes and registry of codec stages. The stages themselves are in `moe_fragment/codecs/stages/`.
 
-A stage inherits its validated options from `moe_fragment/settings/codec_stages.py` and adds methods to encode and
+A stage inherits its validated options from `moe_fragment/wire_formats/codec_stages.py` and adds methods to encode and
 decode. Stages are stateless and use the codec's `Scratch` buffers. All vectors are fp32 [n], contiguous and finite.
 """
 
@@ -17,7 +17,7 @@ import torch
 
 from moe_fragment.codecs.chunks import chunk_size, chunks
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.settings.codec_stages import SparsifierOptions, ValueFormatOptions
+from moe_fragment.wire_formats.codec_stages import SparsifierOptions, ValueFormatOptions
 
 Decoder = Callable[[slice, torch.Tensor], None]
 """Decodes one span of a vector into an fp32 tensor of that span's length. Raises ValueError for corrupt data."""

@@ -15,7 +15,7 @@ import math
 import torch
 import torch.nn.functional as F
 
-from moe_fragment.settings.replica_formats import HEADER_BYTES, BlockFormat
+from moe_fragment.wire_formats.blocks import HEADER_BYTES, BlockFormat
 
 _ROUND_UP = 1 + 2**-8
 """A positive number times this factor is not rounded below the number in bf16."""

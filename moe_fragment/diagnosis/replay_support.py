@@ -11,8 +11,8 @@ from moe_fragment.diagnosis.replay_comparison import ReplayMode
 from moe_fragment.observe import RunLog
 from moe_fragment.observe.layout import REPLICA_AGE
 from moe_fragment.run_directory import saved_steps
-from moe_fragment.settings.codecs import read_codec
 from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.wire_formats.codecs import read_codec
 
 
 def uncompressed_overrides(recipe: FleetConfig) -> list[str]:

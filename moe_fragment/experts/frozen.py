@@ -20,7 +20,7 @@ import torch.nn.functional as F
 
 from moe_fragment.codecs.weight_quantization import dequantize
 from moe_fragment.experts.kernels import GroupedMatmul, kernel_of
-from moe_fragment.settings.replica_formats import BlockFormat
+from moe_fragment.wire_formats.blocks import BlockFormat
 
 PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")
 """Attribute names of the fused weights of a transformers experts module."""

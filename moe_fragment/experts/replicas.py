@@ -18,7 +18,8 @@ from moe_fragment.codecs.weight_quantization import dequantize, payload_bytes, q
 from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
 from moe_fragment.experts.frozen import PROJECTIONS, QuantizedWeight
 from moe_fragment.fabric import WaitClock
-from moe_fragment.settings.replica_formats import BLOCK_FORMATS, BlockFormat, ReplicaQuantization
+from moe_fragment.settings.replica_formats import BLOCK_FORMATS, ReplicaQuantization
+from moe_fragment.wire_formats.blocks import BlockFormat
 
 
 @dataclass(frozen=True)

@@ -10,44 +10,21 @@ In this module, a row is one token's vector. `codecs.dispatch_quantization` does
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal
 
-from moe_fragment.settings.codec_stages import block_count, packed_bytes
+from moe_fragment.wire_formats.rows import RowFormat
 
 RowLevel = Literal["exact", "safe", "half", "deep"]
-
-
-@dataclass(frozen=True, kw_only=True)
-class RowFormat:
-    """The fixed-size wire format of one token's hidden vector."""
-
-    bits: int | None = None
-    """Bits per channel; None keeps the tensor's dtype."""
-    block: int | None = None
-    """Number of channels that share one integer quantization scale; None for floating-point formats."""
-    rotated: bool = False
-    """Whether a Hadamard rotation spreads outliers over neighboring channels before quantization."""
-
-    def row_bytes(self, width: int, item_bytes: float) -> float:
-        """Return the encoded size of one token's vector in bytes, including any quantization scales.
-
-        Before encoding, the vector has `width` elements of `item_bytes` each.
-        """
-        if self.bits is None:
-            return width * item_bytes
-        if self.block is None:
-            return width * min(item_bytes, self.bits / 8)
-        return 1 + block_count(width, self.block) + packed_bytes(width, self.bits)
 
 
 @dataclass(frozen=True, kw_only=True)
 class RowFormats:
     """The pair of wire formats for tokens sent to remote experts (dispatch) and for the results (combine)."""
 
-    copied: RowFormat = RowFormat()
+    copied: RowFormat = field(default_factory=RowFormat)
     """Format of dispatched hidden vectors, and of the gradients of the combined outputs."""
-    summed: RowFormat = RowFormat()
+    summed: RowFormat = field(default_factory=RowFormat)
     """Format of the summed expert outputs, and of the gradients of the dispatched hidden vectors."""
 
     def row_bytes(self, width: int, item_bytes: float) -> tuple[float, float]:

@@ -2,27 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import Literal
 
+from moe_fragment.wire_formats.blocks import BlockFormat
+
 ReplicaQuantization = Literal["none", "int8", "int4"]
-HEADER_BYTES = 4
-"""Size of a block's minimum and step, which are two bf16 values."""
 FAILOVER_MEMORY_FRACTION = 0.8
 """The fraction of a rank's free memory that failover may fill with replicas. Activations and loading need the rest."""
-
-
-@dataclass(frozen=True)
-class BlockFormat:
-    """Asymmetric integer quantization with `bits` per weight, in blocks of `block` consecutive weights."""
-
-    bits: int
-    block: int
-
-    @property
-    def block_bytes(self) -> int:
-        """The bytes of one block of quantized weights, including the header with its minimum and step size."""
-        return self.block * self.bits // 8 + HEADER_BYTES
 
 
 BLOCK_FORMATS = {"int8": BlockFormat(8, 128), "int4": BlockFormat(4, 32)}

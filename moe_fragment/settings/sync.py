@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 from pydantic import Field, field_validator, model_validator
 
 from moe_fragment.schema import Count, FieldError, Section, match_case
-from moe_fragment.settings.codecs import normalize_codec_case, read_codec
 from moe_fragment.settings.spelling import RecipeSection, standard_value
 from moe_fragment.settings.strategies import ALL_REDUCE, PRESETS, STRATEGIES, Strategy, StrategyName
+from moe_fragment.wire_formats.codecs import normalize_codec_case, read_codec
 
 if TYPE_CHECKING:
     from moe_fragment.codecs import Codec

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from moe_fragment.codecs import VectorLayout
 from moe_fragment.codecs.dispatch_quantization import rotate
-from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormat
+from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
+from moe_fragment.wire_formats.rows import RowFormat
 
 CPU = torch.device("cpu")
 FORMATS = {

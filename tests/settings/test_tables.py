@@ -11,11 +11,11 @@ from moe_fragment.codecs import parse_codec
 from moe_fragment.codecs.stage import STAGES as ENCODERS
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter, describe_codec
 from moe_fragment.planning.search.strategies import HAS_PUBLISHED_PENALTY, SEARCH_GRIDS
-from moe_fragment.settings.codec_stages import STAGES, BlockScaledOptions, FloatOptions
-from moe_fragment.settings.codecs import read_codec
 from moe_fragment.settings.spelling import standard_value
 from moe_fragment.settings.strategies import PRESETS, STRATEGIES, StrategyName
 from moe_fragment.settings.sync import SyncConfig
+from moe_fragment.wire_formats.codec_stages import STAGES, BlockScaledOptions, FloatOptions
+from moe_fragment.wire_formats.codecs import read_codec
 
 TRUNK_SYNC = Path(__file__).parents[2] / "docs" / "concepts" / "sync.md"
 

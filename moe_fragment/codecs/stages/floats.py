@@ -10,7 +10,7 @@ from moe_fragment.codecs.blocks import check_finite
 from moe_fragment.codecs.chunks import chunks
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import Decoder, ValueFormat, stage
-from moe_fragment.settings.codec_stages import Bf16Options, FloatOptions, Fp16Options, Fp32Options
+from moe_fragment.wire_formats.codec_stages import Bf16Options, FloatOptions, Fp16Options, Fp32Options
 
 
 class _Float(ValueFormat, FloatOptions):

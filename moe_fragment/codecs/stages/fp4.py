@@ -18,7 +18,7 @@ from moe_fragment.codecs.blocks import (
 from moe_fragment.codecs.chunks import scalar
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import stage
-from moe_fragment.settings.codec_stages import Fp4Options
+from moe_fragment.wire_formats.codec_stages import Fp4Options
 
 _LAST_ZERO = 2 * (127 - 7) - 1
 """Bits 22 to 29 of the largest fp32 number that rounds to zero, which is just below 2**-7."""

@@ -17,7 +17,7 @@ from moe_fragment.codecs.blocks import (
 )
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import stage
-from moe_fragment.settings.codec_stages import Fp8Options
+from moe_fragment.wire_formats.codec_stages import Fp8Options
 
 _DTYPE = torch.float8_e4m3fn
 _LARGEST = torch.finfo(_DTYPE).max

@@ -20,7 +20,7 @@ from moe_fragment.codecs.blocks import (
 from moe_fragment.codecs.chunks import scalar
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import stage
-from moe_fragment.settings.codec_stages import (
+from moe_fragment.wire_formats.codec_stages import (
     Int2Options,
     Int4Options,
     Int8Options,

@@ -33,7 +33,7 @@ from moe_fragment.codecs.blocks import inverse, read_floats, write_floats
 from moe_fragment.codecs.chunks import chunks
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import Decoder, ValueFormat, stage
-from moe_fragment.settings.codec_stages import SCALE_BYTES, PursuitOptions, block_count, packed_bytes
+from moe_fragment.wire_formats.codec_stages import SCALE_BYTES, PursuitOptions, block_count, packed_bytes
 
 _TOP = 2**PursuitOptions.level_bits - 1
 _LEVELS = (0.0, *(2 ** ((level - _TOP) / 2) for level in range(1, _TOP + 1)))

@@ -22,7 +22,7 @@ from moe_fragment.codecs.blocks import (
 )
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import stage
-from moe_fragment.settings.codec_stages import SigmaOptions, block_count
+from moe_fragment.wire_formats.codec_stages import SigmaOptions, block_count
 
 
 @stage("sigma")

@@ -14,7 +14,7 @@ from moe_fragment.codecs.block_format import BlockFormat
 from moe_fragment.codecs.blocks import by_block, scale_blocks
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import stage
-from moe_fragment.settings.codec_stages import SignOptions, block_count
+from moe_fragment.wire_formats.codec_stages import SignOptions, block_count
 
 
 @stage("sign")

@@ -14,7 +14,7 @@ from moe_fragment.codecs.chunks import chunk_size
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.sparse_indices import global_indices
 from moe_fragment.codecs.stage import Sparsifier, stage
-from moe_fragment.settings.codec_stages import ThresholdOptions, block_count, packed_bytes
+from moe_fragment.wire_formats.codec_stages import ThresholdOptions, block_count, packed_bytes
 
 _SMALLEST = torch.finfo(torch.float32).tiny
 """The minimum threshold, which ensures that zeros are never sent."""

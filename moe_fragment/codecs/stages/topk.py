@@ -10,7 +10,7 @@ from moe_fragment.codecs.chunks import chunk_size, chunks
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.sparse_indices import global_indices
 from moe_fragment.codecs.stage import Sparsifier, stage
-from moe_fragment.settings.codec_stages import TopKOptions
+from moe_fragment.wire_formats.codec_stages import TopKOptions
 
 
 @stage("topk")

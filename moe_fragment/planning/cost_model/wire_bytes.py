@@ -8,8 +8,8 @@ from __future__ import annotations
 import functools
 import re
 
-from moe_fragment.settings.codec_stages import STAGES, BlockScaledOptions, FloatOptions
-from moe_fragment.settings.codecs import LOSSLESS, read_codec
+from moe_fragment.wire_formats.codec_stages import STAGES, BlockScaledOptions, FloatOptions
+from moe_fragment.wire_formats.codecs import LOSSLESS, read_codec
 
 FP32_BITS = 32
 

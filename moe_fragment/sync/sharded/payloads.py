@@ -21,10 +21,10 @@ from moe_fragment.codecs.block_format import BlockFormat
 from moe_fragment.codecs.stages.floats import Bf16, Fp16, Fp32
 from moe_fragment.codecs.stages.topk import TopK
 from moe_fragment.fabric.intra_cluster import ClusterGroup
-from moe_fragment.settings.codec_stages import block_count, packed_bytes
 from moe_fragment.sync.canonical import FlatRun
 from moe_fragment.sync.sharded.redistribution import Layouts, Redistribution
 from moe_fragment.sync.sharded.vector import ShardedVector
+from moe_fragment.wire_formats.codec_stages import block_count, packed_bytes
 
 SEGMENT_ELEMENTS = 1 << 24
 """The size of an independently encoded segment. It is part of the wire format.

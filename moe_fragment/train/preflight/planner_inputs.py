@@ -15,12 +15,12 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.planning.search.pipelines import Partitioner
 from moe_fragment.schema import ConfigError, FieldError, explain, parse_yaml
-from moe_fragment.settings.codecs import read_codec
 from moe_fragment.settings.deepspeed import is_bf16, offloads
 from moe_fragment.settings.deepspeed_auto import resolve_config
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster, Topology
 from moe_fragment.topology.measurements import MeasuredCompute
+from moe_fragment.wire_formats.codecs import read_codec
 
 _PLACEHOLDER_CPU_TFLOPS = 0.05
 _PLACEHOLDER_GPU_TFLOPS = 50.0

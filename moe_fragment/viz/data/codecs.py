@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from moe_fragment.schema import parse_yaml
-from moe_fragment.settings.codec_stages import PursuitOptions
-from moe_fragment.settings.codecs import LOSSLESS, read_codec
+from moe_fragment.wire_formats.codec_stages import PursuitOptions
+from moe_fragment.wire_formats.codecs import LOSSLESS, read_codec
 
 PLAIN = LOSSLESS
 _PLAIN_BITS = float(read_codec(None).value_bits)

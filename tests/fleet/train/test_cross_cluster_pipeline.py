@@ -22,7 +22,8 @@ from moe_fragment.export import export, open_checkpoints, whole_state
 from moe_fragment.models.loss import Batch, micro_batch_losses
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import checkpoint_path
-from moe_fragment.settings.dispatch_quantization import ROW_LEVELS, RowFormat
+from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
+from moe_fragment.wire_formats.rows import RowFormat
 from tests.fleet.commands import no_leaked_processes
 from tests.fleet.harness import NAMES, Fleets, Rank
 from tests.fleet.recovery.test_resume import assert_same_bits, copy_run_until

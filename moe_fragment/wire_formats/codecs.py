@@ -13,7 +13,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from moe_fragment.schema import FieldError, Section, explain, match_case
-from moe_fragment.settings.codec_stages import STAGES, SparsifierOptions, ValueFormatOptions
+from moe_fragment.wire_formats.codec_stages import STAGES, SparsifierOptions, ValueFormatOptions
 
 LOSSLESS = "fp32"
 """The value format that is used when no codec is configured."""
