@@ -67,6 +67,8 @@ def script_fleet(rank, home, layout):
         FleetManager(FleetConfig.from_dict(settings | sections), world) as fleet,
     ):
         yield fleet
+        if fleet._prepared is not None:
+            fleet.backend.destroy()  # the next test reuses this process
 
 
 def run_layout(fleets, case, home, base, layout):
