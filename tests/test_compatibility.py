@@ -11,6 +11,7 @@ import pytest
 
 from moe_fragment.planning.candidate import Engine
 from moe_fragment.planning.simulator import predict
+from moe_fragment.planning.simulator.failures import _on_survivors
 from moe_fragment.schema import ConfigError, FieldError
 from moe_fragment.settings import options
 from moe_fragment.settings.files import read_recipe
@@ -132,6 +133,11 @@ def test_manual_agrees_with_validation_on_all_pairs(script: bool) -> None:
             for exchange, strategy in product(exchanges, strategies)
         )
         assert accepted == (second not in conflicts[first]), (first.label, second.label)
+
+
+def test_survivors_of_a_failure_are_checked_with_their_own_engines() -> None:
+    planned = candidate(engines=(Engine(1, False, 1, tensor_parallel=2), Engine(1, False, 1)))
+    assert predict(JOB, fleet_of(1, ranks=1), _on_survivors(planned, (1,), (1,))).step_s > 0
 
 
 def test_rules_refer_only_to_listed_options() -> None:

@@ -355,4 +355,9 @@ def _on_survivors(candidate: Candidate, members: tuple[int, ...], training: Coll
     for index in range(lost):
         pinned[index % len(pinned)] += 1
     batches = tuple(candidate.batches[site] if site in training else 0 for site in members)
-    return replace(candidate, batches=batches, pinned=tuple(pinned))
+    return replace(
+        candidate,
+        engines=tuple(candidate.engines[member] for member in members) if candidate.engines else (),
+        batches=batches,
+        pinned=tuple(pinned),
+    )
