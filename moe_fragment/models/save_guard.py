@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
 from moe_fragment.models.peft_support import unwrap_peft
@@ -20,6 +21,11 @@ _GUARDED = "refuses_partial_model"
 def is_sharded(parameter: torch.Tensor) -> bool:
     """Return whether ZeRO-3 or FSDP currently keeps only a shard of `parameter` on this rank."""
     return isinstance(parameter, DTensor) or parameter.numel() < getattr(parameter, "ds_numel", 0)
+
+
+def uses_fsdp(model: nn.Module) -> bool:
+    """Return whether FSDP manages `model`. Its state dict then has shards, even while the weights are gathered."""
+    return any(isinstance(module, FSDPModule) for module in model.modules())
 
 
 def guard_saving(model: nn.Module) -> None:
@@ -35,8 +41,7 @@ def _guarded(method: Callable[..., Any], owner: Any, model: Any) -> Callable[...
     @functools.wraps(method)
     def guarded(*args: Any, **kwargs: Any) -> Any:
         arguments = {**inspect.signature(method).bind(*args, **kwargs).arguments, **kwargs}
-        saves_adapter = unwrap_peft(owner) is not owner or getattr(owner, "_hf_peft_config_loaded", False)
-        if problem := _find_problem(model, arguments.get("state_dict"), saves_adapter=saves_adapter):
+        if problem := _find_problem(owner, model, arguments.get("state_dict")):
             raise ConfigError(
                 f"{method.__name__}() would write an incomplete model, because {problem}. Call "
                 "fleet.save_model(directory) on all ranks, or run `moe-fragment export` on the run directory"
@@ -47,13 +52,14 @@ def _guarded(method: Callable[..., Any], owner: Any, model: Any) -> Callable[...
     return guarded
 
 
-def _find_problem(model: Any, given: Mapping[str, torch.Tensor] | None, *, saves_adapter: bool) -> str:
-    """Say why this rank cannot save `model`, or return an empty string. `given` is the caller's own state dict."""
+def _find_problem(owner: Any, model: Any, given: Mapping[str, torch.Tensor] | None) -> str:
+    """Say why `owner` cannot save `model`, or return an empty string. `given` is the caller's own state dict."""
     fragmented = model.fragmented
     if fragmented.is_stage:
         return "this rank holds only one pipeline stage"
     if fragmented.tensor_parallel is not None:
         return "tensor parallelism splits the weights among ranks"
+    saves_adapter = unwrap_peft(owner) is not owner or getattr(owner, "_hf_peft_config_loaded", False)
     parameters = dict(model.named_parameters())
     if saves_adapter:
         parameters = {
@@ -77,6 +83,6 @@ def _find_problem(model: Any, given: Mapping[str, torch.Tensor] | None, *, saves
     is_gathered = given is not None and all(
         value.numel() and not is_sharded(value) for value in given.values()
     )
-    if any(map(is_sharded, parameters.values())) and not is_gathered:
+    if (uses_fsdp(owner) or any(map(is_sharded, parameters.values()))) and not is_gathered:
         return "ZeRO-3 or FSDP shards the weights among ranks"
     return ""

@@ -364,7 +364,7 @@ class FleetManager:
         loop = self._loop
         guard_saving(model)
         self._inference.start(self.backend.module, model, loop.between_steps)
-        self._model_saver = ModelSaver(context, loop.checkpointer, loop.between_steps, model)
+        self._model_saver = ModelSaver(context, self._hooks, loop.checkpointer, loop.between_steps, model)
         self._cleanup.callback(setattr, self, "_model_saver", None)
 
     def _base_fingerprint(self, info: ModelInfo) -> str:

@@ -14,7 +14,7 @@ from transformers import PreTrainedModel
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.peft_support import unwrap_peft
-from moe_fragment.models.save_guard import is_sharded
+from moe_fragment.models.save_guard import is_sharded, uses_fsdp
 from moe_fragment.runtime.between_steps import BetweenSteps, ModelUnavailableError
 from moe_fragment.runtime.inference.lockstep import Lockstep
 from moe_fragment.runtime.inference.peers import Peers, PeersBetweenSteps, PeersInStep
@@ -135,6 +135,7 @@ class Inference:
             fragmented.parallel is not None
             or fragmented.tensor_parallel is not None
             or not fragmented.placement.is_fully_replicated  # frozen replicas are divided among the ranks
+            or uses_fsdp(self._outermost)
             or any(map(is_sharded, self._model.parameters()))
         )
 

@@ -46,7 +46,7 @@ class Source:
 
 
 class Collection:
-    """One attempt to collect the weights. All methods but `close` are collective."""
+    """One attempt to collect the weights. Construction and `collect` are collective."""
 
     def __init__(
         self, context: RunContext, checkpointer: Checkpointer, progress: Progress, agreement: Agreement
@@ -59,12 +59,14 @@ class Collection:
         self._state = checkpointer.state
         self._progress = progress
         self._agreement = agreement
+        # A cluster without experts cannot tell whether a script trains them.
+        self._has_frozen_experts = all(agreement.gather(self._state.info.frozen_experts).values())
 
     def remote_parts(self, clusters: Sequence[int]) -> Parts:
         """Return the trained parts of the model that none of `clusters` holds."""
         state = self._state
         names = self._fabric.names
-        if state.info.frozen_experts and not state.info.pipeline_layers:
+        if self._has_frozen_experts and not state.info.pipeline_layers:
             return 0
         return state.parts_of(names) & ~state.parts_of([names[cluster] for cluster in clusters])
 

@@ -11,6 +11,7 @@ from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.export.running import ModelWriter
 from moe_fragment.runtime.between_steps import BetweenSteps, ModelUnavailableError
 from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.model_saving.agreement import Agreement, SaveInterruptedError
 from moe_fragment.runtime.model_saving.collection import Collection, WeightsOnly
 from moe_fragment.schema import ConfigError
@@ -22,11 +23,13 @@ class ModelSaver:
     def __init__(
         self,
         context: RunContext,
+        hooks: HookDispatcher,
         checkpointer: Checkpointer,
         between_steps: BetweenSteps,
         outermost: torch.nn.Module,
     ) -> None:
         self._context = context
+        self._hooks = hooks
         self._fabric = context.fabric
         self._checkpointer = checkpointer
         self._between_steps = between_steps
@@ -92,4 +95,8 @@ class ModelSaver:
                 )
             checkpoints = (WeightsOnly(Path(source.path)) for source in sources)
             agreement.run_on(writer, lambda: output.write(list(checkpoints), warnings))
+        message = f"cluster {fabric.names[writer]} saved the model of step {progress.step}"
+        if fabric.cluster == writer:
+            message += f" to {output.out}"
+        self._hooks.log_event("model_saved", "; ".join([message, *warnings]))
         return fabric.names[writer]

@@ -109,6 +109,7 @@ def generate_through_failures(rank, home):
         return committed
 
 
+@pytest.mark.slow
 def test_failed_exchanges_change_neither_logits_nor_training(fleets, tmp_path, reference):
     for committed in chain(*fleets(*SIZES).run(generate_through_failures, tmp_path)):
         assert committed[:3] == [True, False, True]

@@ -7,15 +7,18 @@ from unittest import mock
 import peft
 import pytest
 import torch
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM
 
-from moe_fragment import ConfigError, FleetConfig, FleetManager
-from moe_fragment.export import standalone
+from moe_fragment import ConfigError, FleetConfig, FleetManager, ModelConfig
+from moe_fragment.data.tokenizer import byte_tokenizer
+from moe_fragment.export import export, standalone
 from tests.fleet.harness import topology_of
 from tests.fleet.train.test_inference import assert_generates_like, disconnect, index_of, run_step
 from tests.fleet.train.test_manager import SIZES, TOKENS, build_model, prepared
-from tests.train.runs import shared_world
+from tests.train.runs import MODELS, shared_world
 
 REMEDY = r"fleet\.save_model.*moe-fragment export"
 
@@ -50,7 +53,7 @@ def save_pinned(rank, home):
                 fleet.save_model(out)
             run_step(step, model)
             if step.index == 0:
-                with disconnect(rank, 11):  # in the transfer
+                with disconnect(rank, 13):  # in the transfer
                     written.append(fleet.save_model(out))
                 assert_generates_like(model.module, AutoModelForCausalLM.from_pretrained(out), 1)
         written.append(fleet.save_model(out, cluster="bob"))
@@ -110,3 +113,50 @@ def save_peft(rank, home, zero3):
 @pytest.mark.parametrize("zero3", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_adapter_that_a_script_added(fleets, tmp_path, zero3):
     fleets(*SIZES).run(save_peft, tmp_path, zero3)
+
+
+def save_fsdp(rank, home, lora):
+    with manager(rank, home, {"placement": {"policy": "replicated"}} if lora else {}) as fleet:
+        model = fleet.fragment(build_model())
+        layers = model.model.layers
+        if lora:
+            model = peft.get_peft_model(model, peft.LoraConfig(target_modules=["q_proj"]))
+        mesh = init_device_mesh("cpu", (rank.place.size,))
+        for module in (*layers, model):
+            fully_shard(module, mesh=mesh, reshard_after_forward=not lora)
+        optimizer = torch.optim.AdamW([value for value in model.parameters() if value.requires_grad], lr=0.05)
+        fleet.prepare(model, optimizer, data=DataLoader(TOKENS, batch_size=2), steps=2)
+        for step in fleet.steps():
+            run_step(step, model)
+            fleet.save_model(home / "saved")
+            if lora:
+                whole = peft.PeftModel.from_pretrained(build_model(), home / "saved")
+            else:
+                whole = AutoModelForCausalLM.from_pretrained(home / "saved")
+            assert_generates_like(model, whole, index_of(rank))
+            assert_refuses_to_save(model, home / "part")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lora", [False, True])
+def test_fsdp_model_generates_and_saves(fleets, tmp_path, lora):
+    fleets(*SIZES).run(save_fsdp, tmp_path, lora)
+
+
+def save_native_model(rank, home):
+    with manager(rank, home, {}) as fleet:
+        model = fleet.build(ModelConfig.model_validate(MODELS["fragment"]), tokenizer=byte_tokenizer())
+        fleet.prepare(model, data=DataLoader(TOKENS, batch_size=2), steps=1)
+        for step in fleet.steps():
+            run_step(step, fleet.backend.wrapped)
+        fleet.save_model(home / "saved")
+        assert_generates_like(model, AutoModelForCausalLM.from_pretrained(home / "saved"), index_of(rank))
+
+
+@pytest.mark.slow
+def test_model_built_from_scratch(fleets, tmp_path):
+    fleets(*SIZES).run(save_native_model, tmp_path)
+
+    export(tmp_path / "run", tmp_path / "exported")
+    for name in ("model.safetensors", "config.json", "tokenizer.json"):
+        assert (tmp_path / "saved" / name).read_bytes() == (tmp_path / "exported" / name).read_bytes()
