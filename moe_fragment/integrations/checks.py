@@ -16,11 +16,12 @@ from transformers import EarlyStoppingCallback, Trainer
 
 from moe_fragment.data.loader import SeekableLoader
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.fleet import FleetConfig
 
 _UNSUPPORTED = {
-    "deepspeed": "use FleetManager with your own DeepSpeed engine, or a recipe",
+    "deepspeed": "move it to the `deepspeed` section of the fleet's configuration",
     "fsdp": "for sharded training, use FleetManager with your own DeepSpeed engine, or a recipe",
-    "parallelism_config": "the Trainer can only use DDP inside a cluster",
+    "parallelism_config": "select ZeRO or expert parallelism in the fleet's configuration",
     "fp16": "clusters do not share a loss scale, so use bf16",
     "torch_compile": "turn it off",
     "auto_find_batch_size": "set per_device_train_batch_size, which must be equal on all clusters",
@@ -40,6 +41,12 @@ _BATCH_STATISTICS = {
 }
 """Arguments of TRL, each with the values that need no statistic of the whole generation batch."""
 _BYPASSED_METHODS = ("get_batch_samples", "_run_epoch", "_clip_grad_norm")
+_SCHEDULING_SETTINGS = (
+    "cross_cluster_pipeline",
+    "experts.interleave",
+    "experts.overlap_forward_backward",
+    "train.overlap",
+)
 _INSPECTED_BATCHES = 32
 
 
@@ -74,6 +81,21 @@ def check_arguments(args: Any) -> None:
                 f"{name}={value!r} needs statistics of the whole batch, but each cluster sees only its own "
                 f"completions; set {name}={supported[0]!r}"
             )
+
+
+def check_layout(config: FleetConfig) -> None:
+    """Check that the fleet's configuration lets each rank run the whole model on its own micro-batches, in order."""
+    clusters = config.fleet().names
+    conflicts = [name for name in config.engine_settings if name.startswith(_SCHEDULING_SETTINGS)]
+    if any(config.stages_of(name) > 1 for name in clusters):
+        conflicts.append("pipeline parallelism")
+    if any(config.tensor_parallel_size(name) > 1 for name in clusters):
+        conflicts.append("tensor parallelism")
+    if conflicts:
+        raise ConfigError(
+            f"{conflicts[0]} does not work with the Trainer, which runs each rank's forward and backward passes "
+            "itself; use ZeRO and expert parallelism, or write a loop with step.forward_backward(loss_fn)"
+        )
 
 
 def check_training(trainer: Any, *, shard_data: bool) -> None:
@@ -113,7 +135,7 @@ def generates(trainer: Any) -> bool:
 
 
 def check_local_generation(trainer: Any) -> None:
-    """Check that a forward pass needs no other rank, since ranks generate different numbers of tokens."""
+    """Check that a forward pass needs no other cluster, which would cost a round trip per layer and token."""
     experts = trainer.fleet.config.experts
     if trainer.fleet.config.mode.uses_remote_experts:
         raise ConfigError(

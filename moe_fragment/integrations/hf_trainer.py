@@ -7,6 +7,8 @@ scheduler, callbacks, logging and evaluation remain in use.
 
 from __future__ import annotations
 
+import copy
+import inspect
 import math
 from collections.abc import Sized
 from functools import partial
@@ -19,9 +21,13 @@ from transformers import TrainingArguments, set_seed
 
 from moe_fragment.integrations import checks
 from moe_fragment.integrations.batch_statistics import FleetStatistics, count_tokens, gather_uneven
+from moe_fragment.integrations.engine_optimizer import optimizer_config, schedule_function
+from moe_fragment.integrations.evaluation import check_evaluation, count_padding_batches
+from moe_fragment.integrations.model_loading import ModelLoader
 from moe_fragment.integrations.patching import replaced
 from moe_fragment.integrations.rollouts import Rollouts, independent_sampling, works_in_rounds
 from moe_fragment.integrations.trainer_state import TrainerHistory, TrainerSnapshot
+from moe_fragment.runtime.between_steps import ModelUnavailableError
 from moe_fragment.runtime.manager import FleetManager
 from moe_fragment.runtime.step import Step
 from moe_fragment.schema import ConfigError
@@ -30,8 +36,6 @@ if TYPE_CHECKING:
     from transformers import Trainer
 else:
     Trainer = object
-
-_WHOLE_MODEL = "placement.policy: replicated and experts.exchange: local"
 
 
 class FleetTrainerMixin(Trainer):
@@ -46,22 +50,25 @@ class FleetTrainerMixin(Trainer):
         FleetSFTTrainer(fleet=fleet, model=name, args=SFTConfig("output"), train_dataset=dataset).train()
         ```
 
-    `train` always resumes from the fleet's latest checkpoint. Each cluster writes to `output_dir/CLUSTER`. If the
-    experts are divided among the clusters, none has the whole model, so the Trainer cannot evaluate or save it; use
-    `moe-fragment export`.
+    `train` always resumes from the fleet's latest checkpoint. Each cluster writes to `output_dir/CLUSTER`.
+
+    `model` may be the result of `FleetManager.build`. ZeRO and expert parallelism then follow the fleet's
+    configuration. A model that is named is built in that way if the configuration or `peft_config` needs it.
 
     Args:
         fleet: a `FleetManager` whose `prepare` method has not been called.
         shard_data: whether all clusters have the same dataset and divide it. Pass False for site-local data.
 
     Raises:
-        ConfigError: a training argument or callback does not work across clusters.
+        ConfigError: the Trainer class, a training argument or a callback does not work across clusters.
     """
 
     control: Any
     _tr_loss: Any
     _globalstep_last_logged: int
     current_flos: float
+    _repeat_prediction: Any = None
+    _has_started = False
     _eval_tokens = 0
     _prepared_tokens = 0
     _fleet_rollouts: Rollouts | None = None
@@ -70,12 +77,22 @@ class FleetTrainerMixin(Trainer):
     def __init__(self, *args: Any, fleet: FleetManager, shard_data: bool = True, **kwargs: Any) -> None:
         self.fleet = fleet
         self._shard_data = shard_data
-        given = (*args, *kwargs.values())
-        arguments = next((value for value in given if isinstance(value, TrainingArguments)), None)
+        given = _arguments_by_name(super().__init__, args, kwargs)
+        arguments = next(
+            (value for value in (*args, *kwargs.values()) if isinstance(value, TrainingArguments)), None
+        )
         checks.check_class(type(self), FleetTrainerMixin)
         checks.check_arguments(arguments)
+        checks.check_layout(fleet.config)
+        loader = ModelLoader(fleet, given, arguments)
+        if loader.builds and (peft_config := given.get("peft_config")) is not None:
+            args = tuple(None if value is peft_config else value for value in args)
+            kwargs.pop("peft_config", None)
         set_seed(getattr(arguments, "seed", 0))  # TRL initializes adapters before the Trainer seeds
-        super().__init__(*args, **kwargs)
+        with loader.intercepting(self):
+            super().__init__(*args, **kwargs)
+        self._built = loader.built
+        self._uses_engine = bool(fleet.config.engine_settings)
         if not hasattr(self.model, "fragmented"):
             if self.optimizer is not None:
                 raise ConfigError(
@@ -83,7 +100,7 @@ class FleetTrainerMixin(Trainer):
                 )
             fleet.fragment(self.model)
         self._has_all_experts = self.model.fragmented.placement.is_fully_replicated
-        self._can_evaluate = self._has_all_experts and not fleet.config.mode.uses_remote_experts
+        self._saves_locally = self._has_all_experts and self._built is None
         self.args.output_dir = str(Path(self.args.output_dir, fleet.rank.cluster))
         self.args.save_only_model = True  # the optimizer state is in the fleet's checkpoints
         self.args.average_tokens_across_devices = False  # the fleet weights micro-batches by their tokens
@@ -100,11 +117,8 @@ class FleetTrainerMixin(Trainer):
                 f"resume_from_checkpoint={resume_from_checkpoint!r}: a fleet always resumes from its latest checkpoint "
                 f"in {self.fleet.directory}; pass True, or load these weights as the model of a new run"
             )
-        if (args.eval_strategy != "no" or args.eval_on_start) and not self._can_evaluate:
-            raise ConfigError(
-                f"the Trainer's evaluation needs the whole model on every cluster; set {_WHOLE_MODEL} in the "
-                "fleet's configuration, or pass eval_strategy='no'"
-            )
+        if args.eval_strategy != "no" or args.eval_on_start:
+            check_evaluation(self, self.eval_dataset)
         checks.check_training(self, shard_data=self._shard_data)
         try:
             return super().train(**kwargs)
@@ -112,32 +126,39 @@ class FleetTrainerMixin(Trainer):
             if self._fleet_rollouts is not None:
                 self._fleet_rollouts.close()
 
-    def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
-        """Evaluate this cluster's copy of the model, without communicating with the other clusters."""
-        if not self._can_evaluate:
+    def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+        """Evaluate the whole dataset on this cluster. With pinned experts, all clusters must do so together."""
+        if not self._has_started and (self._uses_engine or not self._has_all_experts):
             raise ConfigError(
-                f"the Trainer's evaluation needs the whole model on every cluster; set {_WHOLE_MODEL} in the "
-                "fleet's configuration, or run `moe-fragment export` and evaluate the exported model instead"
+                "a model that is divided among ranks can be evaluated only once train() has started; to evaluate the "
+                "initial model, set eval_on_start=True"
             )
-        self.model.fragmented.route_locally(True)
-        with self.model.fragmented.micro_batch(0, counted=False):
-            return super().evaluation_loop(*args, **kwargs)
+        check_evaluation(self, dataloader)
+        self.model.eval()  # this must outlast the block, because TRL logs the metrics of the current mode
+        with self.fleet.inference(), replaced(self, "_repeat_prediction", None):
+            padding = count_padding_batches(self, dataloader)
+            output = super().evaluation_loop(dataloader, *args, **kwargs)
+            if padding:
+                snapshot = TrainerSnapshot(self)
+                for _ in range(padding):
+                    self._repeat_prediction()
+                snapshot.restore()
+        return output
 
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
-        """Save this cluster's copy of the model.
+    def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
+        """Save the whole model, or its adapter. Call this on all ranks of all clusters.
 
-        Raises `ConfigError` if this cluster holds only some of the experts. Use `moe-fragment export` in that case.
+        If the experts are pinned or the fleet has built the model, the first cluster collects the weights and writes
+        them. Otherwise, each cluster saves its own copy.
         """
-        if not self._has_all_experts:
-            raise ConfigError(
-                f"cluster {self.fleet.rank.cluster} holds only some experts and cannot save the model; run "
-                f"`moe-fragment export` on {self.fleet.config.run_directory}"
-            )
-        super().save_model(*args, **kwargs)
+        if self._saves_locally:
+            super().save_model(output_dir, _internal_call)
+        else:
+            self.fleet.save_model(output_dir or self.args.output_dir)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         self.fleet.request_checkpoint()
-        if self._has_all_experts:
+        if self._saves_locally:
             super()._save_checkpoint(model, trial)
 
     def get_train_dataloader(self) -> Any:
@@ -190,7 +211,16 @@ class FleetTrainerMixin(Trainer):
         return int(self.args.seed if self.args.data_seed is None else self.args.data_seed)
 
     def _prepare_for_training(self, max_steps: int, loader: Any, checkpoint: None) -> tuple[Any, Any]:
+        if self._uses_engine:
+            # This adds autocast, and keeps Accelerate from wrapping the model in DDP later.
+            self.accelerator.prepare_model(self.model, device_placement=False, evaluation_mode=True)
+            self.model._is_accelerate_prepared = True
         model, loader = super()._prepare_for_training(max_steps, loader, checkpoint)
+        optimizer = self.optimizer.optimizer  # without Accelerate's wrapper
+        schedule = self.lr_scheduler
+        if self._uses_engine:
+            schedule = schedule_function(schedule, optimizer)
+            optimizer = optimizer_config(optimizer, model)
         rollouts = self._fleet_rollouts
         state: dict[str, Any] = {"trainer": TrainerHistory(self.state)}
         if rollouts is not None:
@@ -199,18 +229,25 @@ class FleetTrainerMixin(Trainer):
             state["reference"] = vars(self)["ref_model"]
         self.fleet.prepare(
             model,
-            self.optimizer.optimizer,  # without accelerate's wrapper
+            optimizer,
             steps=max_steps,
             data=loader if rollouts is None else rollouts,
             shard_data=self._shard_data,
             data_seed=self._data_seed(),
             global_batch_size=None if rollouts is None else self.get_total_train_batch_size(self.args),
             gradient_accumulation_steps=self.args.gradient_accumulation_steps,
-            lr_scheduler=self.lr_scheduler,
+            lr_scheduler=schedule,
             max_grad_norm=self.args.max_grad_norm,
             tokenizer=self.processing_class,
             state=state,
+            info=None if self._built is None else self._built.describe(),
         )
+        if self._uses_engine:
+            model = self.fleet.backend.wrapped
+            self.model_wrapped = model
+        if self._built is not None and self._built.reference is not None:
+            self._built.reference.activated = self.fleet.backend.reference.activated
+        self._has_started = True
         self._set_step(self.fleet.progress.step)
         return model, loader
 
@@ -239,6 +276,10 @@ class FleetTrainerMixin(Trainer):
             snapshot = TrainerSnapshot(self)
             with step, independent_sampling(self, step.index):
                 self._run_micro_batches(model, step)
+                if self._uses_engine:  # the engine steps its own optimizer
+                    self._fire("on_pre_optimizer_step")
+            if self._uses_engine and step.committed:
+                self._fire("on_optimizer_step")
             if self.fleet.progress.step == step.index:
                 snapshot.restore()
             elif step.error is None:
@@ -333,15 +374,33 @@ class FleetTrainerMixin(Trainer):
     def prediction_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Evaluate one batch, and count its tokens for the run log."""
         labels = self._get_num_items_in_batch([inputs], self.args.device)
+        self._repeat_prediction = partial(super().prediction_step, model, copy.copy(inputs), *args, **kwargs)
         outputs = super().prediction_step(model, inputs, *args, **kwargs)
         self._eval_tokens += int(labels or self._prepared_tokens or count_tokens(inputs) or 1)
         return outputs
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
         self._eval_tokens = 0
-        metrics: dict[str, float] = super()._evaluate(*args, **kwargs)
+        snapshot = TrainerSnapshot(self)
+        try:
+            metrics: dict[str, float] = super()._evaluate(*args, **kwargs)
+        except ModelUnavailableError as error:  # training can continue without a lost cluster
+            snapshot.restore()
+            self.control.should_evaluate = False
+            self.fleet.log_event("not_evaluated", f"step {self.state.global_step} is not evaluated: {error}")
+            return {}
         if "eval_loss" in metrics:
             self.fleet.log_evaluation(
                 metrics["eval_loss"], sum(self.fleet.fabric.cluster_gather(self._eval_tokens))
             )
         return metrics
+
+    def _determine_best_metric(self, metrics: dict[str, float], trial: Any) -> bool:
+        return bool(metrics and super()._determine_best_metric(metrics, trial))
+
+
+def _arguments_by_name(constructor: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    """Name the arguments of a Trainer's constructor. If it only forwards `*args`, the first one is the model."""
+    parameters = inspect.signature(constructor).parameters.values()
+    names = [parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD]
+    return {**dict(zip(names or ["model"], args, strict=False)), **kwargs}

@@ -100,6 +100,11 @@ def recompute_layers(model: Any) -> None:
 
     The recomputation sends each token to the same experts as the original forward pass.
     """
+    model.activation_checkpointing_enable(checkpoint_options())
+
+
+def checkpoint_options() -> dict[str, Any]:
+    """Return the arguments with which `torch.utils.checkpoint` replays a layer's routing."""
     _resolve_operators()
     # Reentrant checkpointing would run a nested backward.
-    model.activation_checkpointing_enable({"use_reentrant": False, "context_fn": _contexts})
+    return {"use_reentrant": False, "context_fn": _contexts}

@@ -7,20 +7,28 @@ import hashlib
 import torch
 from torch import nn
 
+from moe_fragment.models.materialize import Weights
+
 _SAMPLE = 1024
 """The number of evenly spaced values that stand for a parameter."""
 
 
 class FrozenFingerprint:
-    """Samples the parameters of `model` while it still has all experts, so that all clusters get the same result."""
+    """Samples the parameters of `model` while it still has all experts, so that all clusters get the same result.
 
-    def __init__(self, model: nn.Module) -> None:
-        self._samples = [
-            (module, name, _hash_sample(parameter))
-            for module in model.modules()
-            for name, parameter in module.named_parameters(recurse=False)
-            if not parameter.is_meta
-        ]
+    Parameters on the meta device are read from `weights`, one at a time.
+    """
+
+    def __init__(self, model: nn.Module, weights: Weights | None = None) -> None:
+        self._samples: list[tuple[nn.Module, str, bytes]] = []
+        full_names = {parameter: name for name, parameter in model.named_parameters()}
+        for module in model.modules():
+            for name, parameter in module.named_parameters(recurse=False):
+                values: torch.Tensor | None = parameter
+                if parameter.is_meta:
+                    values = None if weights is None else weights.read(full_names[parameter])
+                if values is not None:
+                    self._samples.append((module, name, _hash_sample(values)))
 
     def compute(self) -> str:
         """Return `Identity.base` for the parameters that are frozen by now, or an empty string if none is."""

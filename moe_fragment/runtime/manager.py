@@ -29,6 +29,7 @@ from moe_fragment.launch.startup_phases import announce_phase
 from moe_fragment.models.fragment import fragment
 from moe_fragment.models.frozen_fingerprint import FrozenFingerprint
 from moe_fragment.models.initial_experts import InitialExperts
+from moe_fragment.models.materialize import Weights
 from moe_fragment.models.placement import place_model
 from moe_fragment.models.save_guard import guard_saving
 from moe_fragment.run_directory import (
@@ -246,12 +247,18 @@ class FleetManager:
         The model must have the same weights on all clusters. It is modified in place and returned. Call this method
         before moving the model to its device, creating the optimizer, or wrapping the model in DDP or DeepSpeed.
         """
+        return self._fragment(model, None)
+
+    def _fragment(self, model: Any, weights: Weights | None) -> Any:
+        """Fragment a loaded model, or one on the meta device whose pretrained values are in `weights`."""
         experts = self.config.experts
         refuse_engine_settings(self.config)
         check_locality_bias(model, self.config)
         placement = place_model(model, self.config, self.topology)
         self._initial_experts = InitialExperts.of_loaded(model, keep=self.config.mode.keeps_replicas)
-        self._frozen = FrozenFingerprint(model)
+        if weights is not None:
+            self._initial_experts = InitialExperts(model, weights, is_pretrained=True)
+        self._frozen = FrozenFingerprint(model, weights)
         fragment(model, placement, self.fabric, rows=ROW_LEVELS[experts.rows])
         self._inference.attach(model)
         return model

@@ -1,28 +1,20 @@
 """The transformers Trainer and TRL's SFTTrainer across clusters, compared with the same trainer in one process."""
 
 import contextlib
-import os
 from itertools import chain
-from unittest import mock
 
 import pytest
 import torch
-from accelerate.state import AcceleratorState
 from datasets import Dataset
 from peft import LoraConfig
 from safetensors.torch import load_file
-from transformers import AutoModelForCausalLM, Trainer, TrainerCallback, TrainingArguments, set_seed
+from transformers import AutoModelForCausalLM, Trainer, TrainingArguments, set_seed
 from trl import SFTConfig, SFTTrainer
 
-from moe_fragment import ConfigError, FleetConfig, FleetManager, FleetTrainerMixin, RunLog
+from moe_fragment import ConfigError, FleetTrainerMixin, RunLog
 from moe_fragment.data.tokenizer import byte_tokenizer
 from tests.fleet.finetuning import save_base
-from tests.fleet.harness import topology_of
-from tests.train.runs import shared_world
-
-SIZES = (2, 1)
-REPLICATED = {"placement": {"policy": "replicated"}, "experts": {"exchange": "local"}}
-DILOCO = {**REPLICATED, "sync": {"strategy": "diloco", "every": 3}}
+from tests.fleet.train.trainers import DILOCO, SIZES, Crash, assert_same_history, column, joined
 
 
 @pytest.fixture(scope="module")
@@ -63,44 +55,26 @@ def build(kind, base, home, fleet=None, **overrides):
     return trainer_class(model=model, args=config, train_dataset=dataset, eval_dataset=dataset, **options)
 
 
-class Crash(TrainerCallback):
-    def on_step_end(self, args, state, control, **kwargs):
-        if state.global_step == 5:
-            raise InterruptedError
-
-
 def train(rank, kind, base, home, sections, overrides, crash=False):
-    topology = topology_of(SIZES).to_dict()
-    settings = {"name": "run", "out": str(home), "script": __file__, "topology": topology}
-    config = FleetConfig.from_dict({**settings, "train": {"checkpoint_every": 0}, **sections})
-    with mock.patch.dict(os.environ), shared_world(rank) as world, FleetManager(config, world) as fleet:
+    with joined(rank, home, sections) as fleet:
         try:
             trainer = build(kind, base, home, fleet, **overrides)
             if crash:
-                trainer.add_callback(Crash())
+                trainer.add_callback(Crash(5))
             with contextlib.suppress(InterruptedError):
                 trainer.train(resume_from_checkpoint=True)
         except ConfigError as error:
             return str(error)
-        finally:
-            AcceleratorState._reset_state(reset_partial_state=True)
         return trainer.state.log_history
-
-
-def column(history, key):
-    return [entry[key] for entry in history if key in entry and "train_loss" not in entry]
 
 
 @pytest.mark.parametrize("kind", ["trainer", "sft"])
 def test_pinned_experts_match_one_process(fleets, base, tmp_path, kind):
-    reference = build(kind, base, tmp_path / "reference")
+    reference = build(kind, base, tmp_path / "reference", eval_strategy="epoch")
     reference.train()
-    for history in chain(*fleets(*SIZES).run(train, kind, base, tmp_path, {}, {})):
-        assert column(history, "step") == [1, 2, 3, 4, 5, 6]
-        for key in ("loss", "grad_norm", "learning_rate", "epoch"):
-            assert column(history, key) == pytest.approx(
-                column(reference.state.log_history, key), abs=1e-5
-            ), key
+    for history in chain(*fleets(*SIZES).run(train, kind, base, tmp_path, {}, {"eval_strategy": "epoch"})):
+        assert column(history, "step") == [1, 2, 3, 3, 4, 5, 6, 6]
+        assert_same_history(history, reference.state.log_history, "eval_loss")
 
 
 @pytest.mark.parametrize(("kind", "file"), [("trainer", "model"), ("sft", "adapter_model")])
@@ -123,10 +97,6 @@ def test_diloco_resumes_exactly_with_its_history_and_evaluations(fleets, base, t
 @pytest.mark.parametrize(
     ("overrides", "message"),
     [
-        (
-            {"eval_strategy": "epoch"},
-            "evaluation needs the whole model on every cluster; set placement.policy: replicated",
-        ),
         ({"auto_find_batch_size": True}, "auto_find_batch_size is not supported across clusters"),
         ({"optim": "adafactor"}, "Adafactor"),
     ],

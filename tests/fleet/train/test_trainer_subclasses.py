@@ -22,6 +22,8 @@ from tests.fleet.train.trainers import (
     SIZES,
     TRL_ARGUMENTS,
     Crash,
+    FixedCompletions,
+    FixedGRPO,
     assert_same_history,
     column,
     create,
@@ -35,20 +37,6 @@ slow = pytest.mark.slow
 @pytest.fixture(scope="module")
 def base(tmp_path_factory):
     return str(save_base(tmp_path_factory.mktemp("base")))
-
-
-class FixedCompletions:
-    """Replaces sampling, whose random numbers depend on the number of processes, by completions of unequal length."""
-
-    def _generate_single_turn(self, prompt_ids, *args, **kwargs):
-        sampled = super()._generate_single_turn(prompt_ids, *args, **kwargs)
-        generators = [random.Random(f"{ids} {row % 2}") for row, ids in enumerate(prompt_ids)]
-        completions = [rng.choices(range(70, 120), k=rng.randint(1, 6)) for rng in generators]
-        return (completions, *sampled[1:]) if isinstance(sampled, tuple) else completions
-
-
-class FixedGRPO(FixedCompletions, GRPOTrainer):
-    pass
 
 
 class FixedRLOO(FixedCompletions, RLOOTrainer):

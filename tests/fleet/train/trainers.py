@@ -2,11 +2,13 @@
 
 import contextlib
 import os
+import random
 from unittest import mock
 
 import pytest
 from accelerate.state import AcceleratorState
 from transformers import TrainerCallback
+from trl import GRPOTrainer
 
 from moe_fragment import FleetConfig, FleetManager, FleetTrainerMixin
 from tests.fleet.harness import topology_of
@@ -50,6 +52,20 @@ def create(trainer_class, fleet, *args, **kwargs):
     return type("FleetTrainer", (FleetTrainerMixin, trainer_class), {})(*args, fleet=fleet, **kwargs)
 
 
+class FixedCompletions:
+    """Replaces sampling, whose random numbers depend on the number of processes, by completions of unequal length."""
+
+    def _generate_single_turn(self, prompt_ids, *args, **kwargs):
+        sampled = super()._generate_single_turn(prompt_ids, *args, **kwargs)
+        generators = [random.Random(f"{ids} {row % 2}") for row, ids in enumerate(prompt_ids)]
+        completions = [rng.choices(range(70, 120), k=rng.randint(1, 6)) for rng in generators]
+        return (completions, *sampled[1:]) if isinstance(sampled, tuple) else completions
+
+
+class FixedGRPO(FixedCompletions, GRPOTrainer):
+    pass
+
+
 class Crash(TrainerCallback):
     def __init__(self, step):
         self.step = step
@@ -65,5 +81,7 @@ def column(history, key):
 
 def assert_same_history(actual, expected, *keys):
     for key in ("step", "loss", "grad_norm", "learning_rate", "epoch", *keys):
-        assert column(expected, key), key
-        assert column(actual, key) == pytest.approx(column(expected, key), abs=1e-5, rel=1e-5), key
+        values = column(actual, key)
+        wanted = column(expected, key)
+        assert wanted, f"{key} was not logged"
+        assert values == pytest.approx(wanted, abs=1e-5, rel=1e-5), f"{key}: {values} != {wanted}"
