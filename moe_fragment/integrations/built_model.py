@@ -60,17 +60,19 @@ class BuiltModel:
         builder = fleet._builder
         return cls(model, builder.info) if builder is not None and builder.model is model else None
 
-    def finish_construction(self) -> None:
-        """Account for what the trainer's constructor has done to the model."""
+    def finish_construction(self, *, fuses_head: bool) -> None:
+        """Account for what the trainer's constructor has done to the model.
+
+        `fuses_head` says whether the trainer reads the LM head's weight without calling the head, as TRL's trainers do.
+        """
         model = self.model
         if model.get_input_embeddings().num_embeddings != self._vocabulary_size:
             raise ConfigError(
                 "the trainer resized the embedding of a model that the fleet built; add the tokens to the tokenizer "
                 "first, and pass it to fleet.build() and as processing_class"
             )
-        if "forward" not in vars(model):
+        if not fuses_head:
             return
-        # TRL's fused forward pass reads the LM head's weight without calling the head.
         head = model.get_output_embeddings()
         if isinstance(head, TokenRowLinear):
             raise ConfigError(

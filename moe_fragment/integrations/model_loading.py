@@ -78,13 +78,13 @@ class ModelLoader:
         config = copy.deepcopy(self._peft_config)
         config.init_lora_weights = False  # some initializations read the weights
         config.trainable_token_indices = None
-        with torch.device("meta"):
-            model = AutoModelForCausalLM.from_config(copy.deepcopy(self._base.config))
-            layers = expert_layers(model)
-            try:
+        try:
+            with torch.device("meta"):
+                model = AutoModelForCausalLM.from_config(copy.deepcopy(self._base.config))
+                layers = expert_layers(model)
                 peft.inject_adapter_in_model(config, model, low_cpu_mem_usage=True)
-            except ValueError:  # the trainer reports this, unless it loads another model class
-                return False
+        except ValueError:  # the trainer reports this, unless it loads another model class
+            return False
         self._resolved_targets = config.target_modules
         return any(model.get_submodule(layer.name) is not layer.module for layer in layers)
 
@@ -108,7 +108,7 @@ class ModelLoader:
                 f"{name} needs a second copy of the model; load that copy yourself, and pass it"
             )
         if self.built is not None:
-            self.built.finish_construction()
+            self.built.finish_construction(fuses_head=any(module.startswith("trl.") for module in names))
 
     def _load(self, original: Callable[..., Any], name: str, architecture: Any = None, **options: Any) -> Any:
         is_policy = name == self._pending_name
@@ -122,7 +122,7 @@ class ModelLoader:
                     f"loads {architecture.__name__}; adapt other layers, and remove the layout from the configuration"
                 )
             return self._build(name, options)
-        if is_policy and getattr(self._peft_config, "target_modules", None) == "all-linear":
+        if is_policy and self._resolved_targets and self._peft_config.target_modules == "all-linear":
             log.warning(
                 "peft's all-linear leaves the routed experts of %s without adapters; to adapt them too, pass "
                 "model=fleet.build(name, lora=peft_config) to the trainer",

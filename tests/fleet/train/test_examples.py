@@ -179,3 +179,19 @@ def test_sft_trainer_rejoins_resumes_and_ends_with_one_adapter(home):
     assert {1, joined + 20, steps} <= set(logged)
     assert joined not in logged
     assert history[-1]["loss"] < history[0]["loss"]
+
+
+@slow
+def test_dpo_trainer_rejoins_with_pinned_experts_and_saves_their_adapters(home):
+    rows = [{"prompt": f"question {row}", "chosen": " yes", "rejected": " no"} for row in range(20)]
+    (home / "pairs.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    arguments = (*sft_arguments(home), "--data", home / "pairs.jsonl")
+    settings = {"fabric": limits(heartbeat=2)}
+    kill_and_rejoin(home, launch(home, "dpo_trainer", *arguments, "--steps", 100_000, **settings))
+    steps = max(saved_steps(home / "script" / name)[-1] for name in ("ada", "bob")) + 2
+    command = launch(home, "dpo_trainer", *arguments, "--steps", steps, **settings)
+    assert command.wait() == 0, command.output
+
+    assert moe_fragment.RunLog(home / "script").summary()["eval_loss"] < 0.6  # it starts at log(2)
+    adapter = load_file(home / "runs/dpo-output/ada/adapter_model.safetensors")
+    assert any(".experts.lora_B" in name and factor.any() for name, factor in adapter.items())

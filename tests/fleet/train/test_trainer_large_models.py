@@ -12,7 +12,7 @@ from datasets import Dataset
 from transformers import AutoConfig, AutoModelForCausalLM
 from trl import DPOConfig, DPOTrainer, GRPOConfig, KTOConfig, KTOTrainer, SFTConfig, SFTTrainer
 
-from moe_fragment import ConfigError, LoraConfig
+from moe_fragment import ConfigError, LoraConfig, ModelUnavailableError
 from moe_fragment.building.models import build_meta_model
 from moe_fragment.integrations.model_loading import ModelLoader
 from moe_fragment.models.lora import add_adapters
@@ -33,6 +33,11 @@ ZERO_3 = {
     "deepspeed": {"config": {"zero_optimization": {"stage": 3, "stage3_param_persistence_threshold": 0}}}
 }
 EXPERT_PARALLEL = {"experts": {"expert_parallel": True}}
+BF16 = {
+    "bf16": {"enabled": True},
+    "data_types": {"grad_accum_dtype": "fp32"},
+    "zero_optimization": {"stage": 1},
+}
 ATTENTION = ["q_proj", "v_proj"]
 SEED = 42
 slow = pytest.mark.slow
@@ -147,7 +152,7 @@ def assert_saved_model_matches(home, base, expected):
 def test_built_model_trains_evaluates_and_saves_like_one_process(
     fleets, base, tmp_path, kind, targets, sections
 ):
-    with mock.patch(f"trl.trainer.{kind}_trainer.get_peft_model", lambda *_: with_initial_adapters(base)):
+    with mock.patch(f"trl.trainer.{kind}_trainer.get_peft_model", return_value=with_initial_adapters(base)):
         reference = build_trainer(kind, base, targets, tmp_path / "reference")
     reference.train()
     evaluated = {"grpo": [], "dpo": ["eval_loss", "eval_rewards/margins"]}.get(kind, ["eval_loss"])
@@ -169,6 +174,43 @@ def test_engine_resumes_with_its_schedule_and_reference(fleets, base, tmp_path):
     assert resumed[: len(before)] == before  # includes timings, so these entries were restored
     for key in ("loss", "learning_rate", "eval_loss"):
         assert column(resumed, key) == column(expected, key), key
+
+
+@slow
+@pytest.mark.parametrize(
+    ("targets", "sections"),
+    [
+        (ATTENTION, {}),
+        ("all-linear", {}),
+        ("all-linear", {**EXPERT_PARALLEL, "deepspeed": {"config": BF16}}),
+    ],
+)
+def test_autocast_stays_close_to_fp32(fleets, base, tmp_path, targets, sections):
+    overrides = {"max_steps": 2, "warmup_steps": 0}
+    exact = fleets(*SIZES).run(train, "sft", base, targets, tmp_path / "fp32", {}, overrides)[0][0]
+    rounded = fleets(*SIZES).run(
+        train, "sft", base, targets, tmp_path, sections, {**overrides, "bf16": True}
+    )[0][0]
+    for key in ("loss", "eval_loss"):
+        assert column(rounded, key) != column(exact, key)
+        assert column(rounded, key) == pytest.approx(column(exact, key), rel=0.01)
+
+
+def train_with_unreachable_experts(rank, base, home):
+    with joined(rank, home, {}) as fleet:
+        trainer = build_trainer(
+            "sft", base, ATTENTION, home, fleet, eval_on_start=True, metric_for_best_model="loss"
+        )
+        blocks = [fleet.inference(), ModelUnavailableError("a cluster is lost"), fleet.inference()]
+        with mock.patch.object(fleet, "inference", side_effect=blocks):
+            trainer.train()
+        return [entry["step"] for entry in trainer.state.log_history if "eval_loss" in entry]
+
+
+@slow
+def test_training_continues_after_an_evaluation_that_lacks_experts(fleets, base, tmp_path):
+    for evaluated in chain(*fleets(*SIZES).run(train_with_unreachable_experts, base, tmp_path)):
+        assert evaluated == [0, 4]
 
 
 def start_with_whole_model(rank, base, home):

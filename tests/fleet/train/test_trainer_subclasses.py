@@ -4,17 +4,32 @@ import contextlib
 import random
 from collections import Counter
 from itertools import chain
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import torch
 from datasets import Dataset
 from peft import LoraConfig
+from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
-from trl import DPOConfig, DPOTrainer, GRPOConfig, GRPOTrainer, KTOConfig, KTOTrainer, RLOOConfig, RLOOTrainer
+from trl import (
+    DistillationConfig,
+    DistillationTrainer,
+    DPOConfig,
+    DPOTrainer,
+    GRPOConfig,
+    GRPOTrainer,
+    KTOConfig,
+    KTOTrainer,
+    RLOOConfig,
+    RLOOTrainer,
+)
+from trl.trainer.utils import RepeatSampler
 
-from moe_fragment import ConfigError, RunLog
+from moe_fragment import ConfigError, RankInfo, RunLog
 from moe_fragment.fabric import FAILED
+from moe_fragment.integrations.rollouts import Rollouts
 from tests.fleet.finetuning import save_base
 from tests.fleet.train.trainers import (
     ARGUMENTS,
@@ -105,6 +120,51 @@ def test_online_trainer_matches_plain_trl(fleets, base, tmp_path, trainer_class,
         assert_same_history(history, reference.state.log_history)
     rounds = zip(*(generated for _, generated in results), strict=True)
     assert [list(chain(*ranks)) for ranks in rounds] == expected
+
+
+class FixedDistillation(FixedCompletions, DistillationTrainer):
+    pass
+
+
+def distill(rank, base, teacher, home):
+    with contextlib.nullcontext() if rank is None else joined(rank, home, REPLICATED) as fleet:
+        config = DistillationConfig(
+            str(home / "output"),
+            per_device_train_batch_size=2 if fleet else 6,
+            gradient_accumulation_steps=2,
+            max_completion_length=2,
+            shuffle_dataset=False,
+            save_strategy="no",
+            **ARGUMENTS,
+        )
+        dataset = Dataset.from_dict({"prompt": PROMPTS})
+        trainer = create(
+            FixedDistillation, fleet, base, teacher_model=teacher, args=config, train_dataset=dataset
+        )
+        trainer.train()
+        return trainer.state.log_history
+
+
+@slow
+def test_distillation_matches_plain_trl(fleets, base, tmp_path):
+    teacher = str(save_base(tmp_path / "teacher", num_experts=4))
+    expected = distill(None, base, teacher, tmp_path / "reference")
+    for history in chain(*fleets(*SIZES).run(distill, base, teacher, tmp_path)):
+        assert_same_history(history, expected)
+
+
+def test_prompts_continue_after_a_cluster_is_added():
+    def open_rollouts(sizes):
+        trainer = SimpleNamespace(args=SimpleNamespace(gradient_accumulation_steps=2), _step=0)
+        sampler = RepeatSampler(range(30), mini_repeat_count=2, repeat_count=2, shuffle=False)
+        loader = DataLoader(range(30), 2, sampler=sampler, collate_fn=list)
+        return Rollouts(trainer, loader, RankInfo("bob", 1, 0, sizes), seed=0, shard=True)
+
+    rollouts = open_rollouts((1, 1, 1))
+    rollouts.continue_after([{"step": 4, "data_split": open_rollouts((1, 1)).split}])
+    for step, prompt in ((4, 9), (5, 12)):  # two clusters have read the prompts 0 to 7
+        rollouts.seek(step)
+        assert rollouts.read(0, 2, [(0, 1), (1, 2)]) == [[prompt, prompt]] * 2
 
 
 def test_grpo_divides_prompts_and_samples_independently(fleets, base, tmp_path):
