@@ -52,6 +52,7 @@ nav:
       - how-to/data.md
       - how-to/custom-loss.md
       - how-to/trainer.md
+      - how-to/fsdp.md
       - how-to/generate.md
       - how-to/export.md
       - how-to/serve.md

@@ -20,7 +20,6 @@ from moe_fragment.settings.fleet import FleetConfig
 
 _UNSUPPORTED = {
     "deepspeed": "move it to the `deepspeed` section of the fleet's configuration",
-    "fsdp": "for sharded training, use FleetManager with your own DeepSpeed engine, or a recipe",
     "parallelism_config": "select ZeRO or expert parallelism in the fleet's configuration",
     "fp16": "clusters do not share a loss scale, so use bf16",
     "torch_compile": "turn it off",

@@ -23,10 +23,12 @@ from moe_fragment.integrations import checks
 from moe_fragment.integrations.batch_statistics import FleetStatistics, count_tokens, gather_uneven
 from moe_fragment.integrations.engine_optimizer import optimizer_config, schedule_function
 from moe_fragment.integrations.evaluation import check_evaluation, count_padding_batches
+from moe_fragment.integrations.fsdp import TrainerSharding
 from moe_fragment.integrations.model_loading import ModelLoader
 from moe_fragment.integrations.patching import replaced
 from moe_fragment.integrations.rollouts import Rollouts, independent_sampling, works_in_rounds
 from moe_fragment.integrations.trainer_state import TrainerHistory, TrainerSnapshot
+from moe_fragment.models.fsdp_support import is_fully_sharded
 from moe_fragment.runtime.between_steps import ModelUnavailableError
 from moe_fragment.runtime.manager import FleetManager
 from moe_fragment.runtime.step import Step
@@ -84,12 +86,13 @@ class FleetTrainerMixin(Trainer):
         checks.check_class(type(self), FleetTrainerMixin)
         checks.check_arguments(arguments)
         checks.check_layout(fleet.config)
-        loader = ModelLoader(fleet, given, arguments)
+        sharding = TrainerSharding(arguments, fleet.config, fleet.device)
+        loader = ModelLoader(fleet, given, arguments, sharding)
         if loader.builds and (peft_config := given.get("peft_config")) is not None:
             args = tuple(None if value is peft_config else value for value in args)
             kwargs.pop("peft_config", None)
         set_seed(getattr(arguments, "seed", 0))  # TRL initializes adapters before the Trainer seeds
-        with loader.intercepting(self):
+        with loader.intercepting(self), sharding.hidden_from(self):
             super().__init__(*args, **kwargs)
         self._built = loader.built
         self._uses_engine = bool(fleet.config.engine_settings)
@@ -99,8 +102,10 @@ class FleetTrainerMixin(Trainer):
                     "the optimizer was created too early; call fleet.fragment(model) before creating it"
                 )
             fleet.fragment(self.model)
+        sharding.apply(self.model)
+        self._is_sharded = self._uses_engine or is_fully_sharded(self.model)
         self._has_all_experts = self.model.fragmented.placement.is_fully_replicated
-        self._saves_locally = self._has_all_experts and self._built is None
+        self._saves_locally = self._has_all_experts and self._built is None and not self._is_sharded
         self.args.output_dir = str(Path(self.args.output_dir, fleet.rank.cluster))
         self.args.save_only_model = True  # the optimizer state is in the fleet's checkpoints
         self.args.average_tokens_across_devices = False  # the fleet weights micro-batches by their tokens
@@ -128,7 +133,7 @@ class FleetTrainerMixin(Trainer):
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
         """Evaluate the whole dataset on this cluster. With pinned experts, all clusters must do so together."""
-        if not self._has_started and (self._uses_engine or not self._has_all_experts):
+        if not self._has_started and (self._is_sharded or not self._has_all_experts):
             raise ConfigError(
                 "a model that is divided among ranks can be evaluated only once train() has started; to evaluate the "
                 "initial model, set eval_on_start=True"
@@ -148,8 +153,8 @@ class FleetTrainerMixin(Trainer):
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
         """Save the whole model, or its adapter. Call this on all ranks of all clusters.
 
-        If the experts are pinned or the fleet has built the model, the first cluster collects the weights and writes
-        them. Otherwise, each cluster saves its own copy.
+        If the experts are pinned, or the model is sharded or built by the fleet, the first cluster collects the weights
+        and writes them. Otherwise, each cluster saves its own copy.
         """
         if self._saves_locally:
             super().save_model(output_dir, _internal_call)
@@ -211,7 +216,7 @@ class FleetTrainerMixin(Trainer):
         return int(self.args.seed if self.args.data_seed is None else self.args.data_seed)
 
     def _prepare_for_training(self, max_steps: int, loader: Any, checkpoint: None) -> tuple[Any, Any]:
-        if self._uses_engine:
+        if self._is_sharded:
             # This adds autocast, and keeps Accelerate from wrapping the model in DDP later.
             self.accelerator.prepare_model(self.model, device_placement=False, evaluation_mode=True)
             self.model._is_accelerate_prepared = True

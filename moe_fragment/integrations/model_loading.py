@@ -2,7 +2,7 @@
 
 A named model is loaded in the first of these ways that applies:
 
-1. `FleetManager.build`, if the fleet's configuration selects a layout, or if peft would adapt the routed experts.
+1. `FleetManager.build`, if the fleet's configuration or `fsdp` selects a layout, or if peft would adapt routed experts.
 2. Without the experts of other clusters, if peft adds plain LoRA. The trainer still gets its `PeftModel`.
 3. By TRL, as a whole.
 
@@ -23,6 +23,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from moe_fragment.integrations.built_model import BuiltModel, check_built_arguments, load_generation_config
+from moe_fragment.integrations.fsdp import TrainerSharding
 from moe_fragment.integrations.patching import replaced
 from moe_fragment.integrations.reference import SharedReference
 from moe_fragment.models.materialize import materialize
@@ -50,8 +51,11 @@ class ModelLoader:
         built: the model from `FleetManager.build`, once there is one.
     """
 
-    def __init__(self, fleet: FleetManager, given: Mapping[str, Any], arguments: Any) -> None:
+    def __init__(
+        self, fleet: FleetManager, given: Mapping[str, Any], arguments: Any, sharding: TrainerSharding
+    ) -> None:
         self._fleet = fleet
+        self._parallelize_fn = sharding.apply if sharding.is_enabled else None
         self._arguments = arguments
         self._peft_config: Any = given.get("peft_config")
         self._tokenizer = given.get("processing_class")
@@ -60,7 +64,8 @@ class ModelLoader:
         self._base = _open_base(model) if isinstance(model, str) and self._peft_config is not None else None
         self._resolved_targets = None
         adapts_experts = self._try_peft()
-        self.builds = isinstance(model, str) and (bool(fleet.config.engine_settings) or adapts_experts)
+        has_layout = bool(fleet.config.engine_settings) or sharding.is_enabled
+        self.builds = isinstance(model, str) and (has_layout or adapts_experts)
         self.built = BuiltModel.find(fleet, model)
         if self.builds or self.built is not None:
             check_built_arguments(arguments)
@@ -150,6 +155,7 @@ class ModelLoader:
         model = self._fleet.build(
             name,
             lora=lora,
+            parallelize_fn=self._parallelize_fn,
             tokenizer=getattr(self._tokenizer, "tokenizer", self._tokenizer),
             trust_remote_code=bool(options.get("trust_remote_code")),
             attention=options.get("attn_implementation") or _default_attention(Pretrained(name)),
@@ -192,7 +198,7 @@ class ModelLoader:
         """Return whether the constructor only adds adapters to a text model, without running or changing it."""
         needs_whole_model = any(
             getattr(self._arguments, name, None)
-            for name in ("precompute_ref_log_probs", "chat_template_path", "fsdp")
+            for name in ("precompute_ref_log_probs", "chat_template_path")
         )
         return (
             self._resolved_targets is not None

@@ -51,7 +51,8 @@ def test_matches_one_process(fleets, scenario, sharding):
     assert_matches_single_process(fleets, scenario, "fsdp", partial(train, sharding))
 
 
-@pytest.mark.parametrize("strategy", ["diloco", slow("streaming_diloco")])
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["diloco", "streaming_diloco"])
 def test_diloco_matches_deepspeed(fleets, strategy):
     scenario = Scenario(steps=6, sync={"strategy": strategy, "every": 4})
     (first, _), (second,) = fleets(2, 1).run(partial(train, Sharding()), scenario)
