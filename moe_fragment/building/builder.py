@@ -56,8 +56,8 @@ class ModelBuilder:
         self._base = agree_on_base(config, spec, fabric)
         self.model, self._weights = build_deferred_model(spec.model, spec.tokenizer, self._base)
         self._select_trainable()
+        self.info = self._describe()  # also turns router selection biases into buffers
         self._trainable = self._trainable_names()
-        self.info = self._describe()
 
     def _select_trainable(self) -> None:
         base = self._base

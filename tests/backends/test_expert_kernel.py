@@ -15,8 +15,7 @@ from moe_fragment.experts.kernels import ExpertKernel, kernel_of
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.experts import ExpertsConfig
-from moe_fragment.settings.recipe import Recipe
-from tests.train.runs import recipe_for
+from tests.train.runs import load, recipe_for
 
 
 def experts_module(family="qwen3_moe", **options):
@@ -124,4 +123,4 @@ def test_unusable_kernel_is_refused(kernel, family, dtype, trainable, reason, mo
 )
 def test_invalid_setting_is_refused(section, reason, tmp_path):
     with pytest.raises(ConfigError, match=reason):
-        Recipe.from_dict({**recipe_for(tmp_path), "experts": section})
+        load({**recipe_for(tmp_path), "experts": section})

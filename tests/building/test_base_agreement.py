@@ -27,7 +27,11 @@ def base(tmp_path):
     return publish(tmp_path / "base")
 
 
-def agree(home, *models, act=agree_on_base):
+def agreed_base(recipe, fabric):
+    return agree_on_base(recipe, ModelSpec(recipe.model), fabric)
+
+
+def agree(home, *models, act=agreed_base):
     """Run `act` on two clusters with separate disks."""
     recipes = [
         load(finetune_recipe(home / site, model)) for site, model in zip(("ada", "bob"), models, strict=True)
@@ -57,7 +61,7 @@ def test_download_reports_progress(base, tmp_path):
             return weight_files(source)
 
         with mock.patch.object(Source, "weight_files", download):
-            agree_on_base(recipe, ModelSpec(recipe.model), fabric)
+            agreed_base(recipe, fabric)
 
     in_threads(topology_of((1,)), act)
     assert progress == [True]
@@ -95,17 +99,17 @@ def test_late_cluster_takes_the_revision_and_compares(base, tmp_path, monkeypatc
     old = push(OLD)
 
     def rejoin(recipe, fabric):
-        agree_on_base(recipe, ModelSpec(recipe.model), fabric)
+        agreed_base(recipe, fabric)
         if fabric.cluster == 0:
             return
         new = push(NEW)
         with mock.patch.object(fabric, "is_late_joiner", True):
-            assert agree_on_base(recipe, ModelSpec(recipe.model), fabric).source.revision == OLD
+            assert agreed_base(recipe, fabric).source.revision == OLD
             shutil.rmtree(old)
-            assert agree_on_base(recipe, ModelSpec(recipe.model), fabric).source.revision == NEW
+            assert agreed_base(recipe, fabric).source.revision == NEW
             change_one_expert(new)
             with pytest.raises(FleetError, match=f"bob and ada differ in the weights.*{NEW}.*{OLD}"):
-                agree_on_base(recipe, ModelSpec(recipe.model), fabric)
+                agreed_base(recipe, fabric)
 
     agree(tmp_path, "lab/tiny", "lab/tiny", act=rejoin)
 

@@ -95,7 +95,7 @@ class Inference:
         if self._fragmented.is_stage:
             raise ConfigError(
                 "generate() and fleet.inference() need every layer on every rank, but this model is split into "
-                "pipeline stages; compute losses with fleet.evaluate(), or generate from the model that "
+                "pipeline stages; compute losses with LossEvaluator, or generate from the model that "
                 "fleet.save_model() writes"
             )
         is_partitioned = any(hasattr(parameter, "ds_id") for parameter in self._model.parameters())
