@@ -10,11 +10,11 @@ from typing import Any
 
 import torch
 
+from moe_fragment.backends.reference import ReferenceModel
 from moe_fragment.data.batch import Batch
 from moe_fragment.fabric import FleetError
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.loss import Criterion, Losses, micro_batch_losses
-from moe_fragment.models.reference import ReferenceModel
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.sharded_state import Gather, ShardedState, expert_name
 from moe_fragment.sync.sharded_state import Shared as Shared

@@ -8,6 +8,7 @@ from typing import Any
 
 from transformers import GenerationConfig
 
+from moe_fragment.backends.deepspeed.parameters import is_zero3
 from moe_fragment.checkpoint.train_state import ModelInfo
 from moe_fragment.integrations.reference import SharedReference
 from moe_fragment.models.activation_checkpointing import checkpoint_options
@@ -79,7 +80,7 @@ class BuiltModel:
                 f"LoRA would also train the LM head's rows of {len(head.token_ids)} token(s), which TRL's fused LM "
                 "head ignores; set trainable_token_indices=[] and add no tokens, fine-tune all weights, or use a recipe"
             )
-        if hasattr(head.weight, "ds_id"):
+        if is_zero3(head.weight):
             from moe_fragment.backends.deepspeed.external_parameters import gather_with_module
 
             gather_with_module(model, head.parameters())

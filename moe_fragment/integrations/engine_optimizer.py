@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from moe_fragment.backends.deepspeed.parameters import full_shape
 from moe_fragment.runtime.lr_control import LearningRateControl
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.optimizer import OptimizerConfig
@@ -46,7 +47,7 @@ def _find_difference(optimizer: Any, model: Any) -> str:
             return f"the Trainer's parameter groups differ in {key}; use one value"
     decays = {parameter: group["weight_decay"] for group in groups for parameter in group["params"]}
     for name, parameter in model.named_parameters():
-        is_matrix = len(getattr(parameter, "ds_shape", parameter.shape)) > 1
+        is_matrix = len(full_shape(parameter)) > 1
         expected = _weight_decay(optimizer) if is_matrix else 0.0
         if parameter.requires_grad and parameter not in decays:
             return (

@@ -20,7 +20,8 @@ _GUARDED = "refuses_partial_model"
 
 def is_sharded(parameter: torch.Tensor) -> bool:
     """Return whether ZeRO-3 or FSDP currently keeps only a shard of `parameter` on this rank."""
-    return isinstance(parameter, DTensor) or parameter.numel() < getattr(parameter, "ds_numel", 0)
+    # ZeRO-3 leaves an empty vector in its place. An empty stack of experts has more dimensions.
+    return isinstance(parameter, DTensor) or parameter.shape == (0,)
 
 
 def uses_fsdp(model: nn.Module) -> bool:

@@ -11,7 +11,8 @@ import torch
 from moe_fragment.backends.base import Backend
 from moe_fragment.backends.deepspeed.gradient_copies import chunk_gradient_casts
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
-from moe_fragment.backends.deepspeed.zero import ZeroShards, full_shape
+from moe_fragment.backends.deepspeed.parameters import full_shape
+from moe_fragment.backends.deepspeed.zero import ZeroShards
 from moe_fragment.experts.forward_backward_overlap import ForwardBackwardOverlap
 from moe_fragment.experts.interface import ATTRIBUTE, YIELDS_PER_LAYER
 from moe_fragment.models.loss import Losses

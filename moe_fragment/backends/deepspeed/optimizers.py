@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
+from moe_fragment.backends.deepspeed.parameters import full_shape
 from moe_fragment.backends.deepspeed.sharding import ModelShard
 from moe_fragment.backends.deepspeed.tensor_parallel.weights import SplitWeights
-from moe_fragment.backends.deepspeed.zero import full_shape
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.optim.adamw import AdamW
 from moe_fragment.optim.muon import MuonAdamW, parameter_group

@@ -19,6 +19,7 @@ import torch
 
 from moe_fragment.backends.deepspeed.gradient_copies import join_gradients
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
+from moe_fragment.backends.deepspeed.parameters import full_shape
 from moe_fragment.optim.adamw import AdamW
 from moe_fragment.optim.distributed_muon import DistributedMuon, MatrixShard
 from moe_fragment.optim.muon_parameters import MatrixLayout
@@ -334,11 +335,6 @@ def _kind_of(engine: Any) -> str:
             f"ZeRO stage {stage} has no sharded state, which this back end requires. Use stage 1, 2 or 3."
         )
     return "bf16" if hasattr(engine.optimizer, "fp32_groups_gradient_flat_partition") else "flat"
-
-
-def full_shape(parameter: torch.Tensor) -> torch.Size:
-    """Return a parameter's unsharded shape, even if ZeRO-3 has partitioned the parameter."""
-    return getattr(parameter, "ds_shape", parameter.shape)
 
 
 def _starts(group: list[torch.Tensor]) -> list[int]:

@@ -11,6 +11,7 @@ import torch
 from torch import nn
 from transformers import PreTrainedModel
 
+from moe_fragment.backends.deepspeed.parameters import is_zero3
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.peft_support import unwrap_peft
@@ -98,8 +99,8 @@ class Inference:
                 "pipeline stages; compute losses with LossEvaluator, or generate from the model that "
                 "fleet.save_model() writes"
             )
-        is_partitioned = any(hasattr(parameter, "ds_id") for parameter in self._model.parameters())
-        if is_partitioned and not hasattr(self._model, "ds_id"):
+        is_partitioned = any(is_zero3(parameter) for parameter in self._model.parameters())
+        if is_partitioned and not is_zero3(self._model):
             raise ConfigError(
                 "a model under ZeRO-3 cannot run without its engine; call fleet.prepare() first"
             )

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 
 from moe_fragment.backends.base import Backend
-from moe_fragment.backends.deepspeed.zero import full_shape
+from moe_fragment.backends.deepspeed.parameters import full_shape
 from moe_fragment.models.peft_support import unwrap_peft
 from moe_fragment.models.shape import LIMITED_CONTEXT
 from moe_fragment.planning.catalogue import accelerators, find_accelerator

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from moe_fragment.backends.deepspeed.parameters import local_partition
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.models.lora import disable_adapters
 from moe_fragment.models.selection_bias import NAMES as BIAS_NAMES
@@ -93,9 +94,7 @@ def _trained_weights(model: Any) -> dict[str, torch.Tensor]:
 
 def _local_shard(tensor: Any) -> torch.Tensor:
     """Return the part of a parameter that this rank stores under FSDP or ZeRO-3, or else the parameter itself."""
-    shard: torch.Tensor = (
-        tensor.to_local() if hasattr(tensor, "to_local") else getattr(tensor, "ds_tensor", tensor)
-    )
+    shard: torch.Tensor = tensor.to_local() if hasattr(tensor, "to_local") else local_partition(tensor)
     return shard
 
 
