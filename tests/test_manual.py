@@ -16,6 +16,7 @@ from docs import generate
 from moe_fragment.cli import app
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.spelling import FIELDS
+from tests.fleet.finetuning import save_base
 from tests.fleet.launch.test_demo import run
 
 ROOT = Path(__file__).parents[1]
@@ -96,10 +97,11 @@ def test_sharding_example_runs() -> None:
 def test_readme_loop_trains_with_the_tutorial_callbacks(tmp_path: Path) -> None:
     parts = [
         (EXAMPLES / "toy.py").read_text(),
-        "model = build_model()",
         "loader = held_out_loader = torch.utils.data.DataLoader(load_tokens(None)[:16], batch_size=4)",
         code_blocks(PAGES["docs/tutorials/own-loop.md"], "python")[-1],
-        code_blocks(PAGES["README.md"], "python")[0].replace("steps=1000", "steps=3, callbacks=callbacks"),
+        code_blocks(PAGES["README.md"], "python")[0]
+        .replace("steps=1000", "steps=3, callbacks=callbacks")
+        .replace("Qwen/Qwen3-30B-A3B", str(save_base(tmp_path / "base"))),
     ]
     script = tmp_path / "train.py"
     script.write_text("\n".join(parts))
