@@ -109,10 +109,13 @@ def fleet_settings(out: Path) -> dict[str, Any]:
 def run_rank(options: argparse.Namespace) -> None:
     """Train as one of the launched ranks, and write its measurements."""
     fixed = {**fleet_settings(options.out), "train.schedule": "constant", "train.warmup_steps": 0}
+    fixed["train.epochs"] = None
+    fixed["train.steps"] = options.steps + 1
     fixed["data.eval_sequences"] = 1  # the final evaluation is not measured
     overrides = [*options.overrides, *(f"{key}={json.dumps(value)}" for key, value in fixed.items())]
-    recipe = Recipe.load("finetune", overrides).with_steps(options.steps + 1)
+    recipe = Recipe.load("finetune", overrides)
     measurements = SIDES[options.side](recipe)
+    assert len(measurements) == options.steps + 1
     (options.out / f"rank-{os.getpid()}.json").write_text(json.dumps(measurements))
 
 
