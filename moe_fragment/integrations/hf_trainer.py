@@ -15,15 +15,15 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import torch
 from torch.utils.data import DistributedSampler
 from transformers import TrainingArguments, set_seed
 
 from moe_fragment.integrations import checks
-from moe_fragment.integrations.batch_statistics import FleetStatistics, count_tokens, gather_uneven
+from moe_fragment.integrations.batch_statistics import count_tokens
 from moe_fragment.integrations.engine_optimizer import optimizer_config, schedule_function
 from moe_fragment.integrations.evaluation import check_evaluation, count_padding_batches
 from moe_fragment.integrations.fsdp import TrainerSharding
+from moe_fragment.integrations.micro_batches import MicroBatchRunner
 from moe_fragment.integrations.model_loading import ModelLoader
 from moe_fragment.integrations.patching import replaced
 from moe_fragment.integrations.rollouts import Rollouts, independent_sampling, works_in_rounds
@@ -72,12 +72,11 @@ class FleetTrainerMixin(Trainer):
     _repeat_prediction: Any = None
     _has_started = False
     _eval_tokens = 0
-    _prepared_tokens = 0
     _fleet_rollouts: Rollouts | None = None
-    _fleet_statistics: FleetStatistics | None = None
 
     def __init__(self, *args: Any, fleet: FleetManager, shard_data: bool = True, **kwargs: Any) -> None:
         self.fleet = fleet
+        self._micro_batch_runner = MicroBatchRunner()
         self._shard_data = shard_data
         given = _arguments_by_name(super().__init__, args, kwargs)
         arguments = next(
@@ -280,7 +279,7 @@ class FleetTrainerMixin(Trainer):
             self._fire("on_step_begin")
             snapshot = TrainerSnapshot(self)
             with step, independent_sampling(self, step.index):
-                self._run_micro_batches(model, step)
+                self._micro_batch_runner.run(self, model, step)
                 if self._uses_engine:  # the engine steps its own optimizer
                     self._fire("on_pre_optimizer_step")
             if self._uses_engine and step.committed:
@@ -292,58 +291,17 @@ class FleetTrainerMixin(Trainer):
         self._set_step(self.fleet.progress.step)
         self.control.should_training_stop = True
 
-    def _run_micro_batches(self, model: Any, step: Step) -> None:
-        fleet = self.fleet
-        share = fleet.batch_shares()[fleet.rank.cluster_index]
-        ranges = fleet.rank.micro_batch_ranges(share, self.args.gradient_accumulation_steps)
-        is_even = share % (len(ranges) * fleet.world.size) == 0
-        gather = self.accelerator.gather if is_even else partial(gather_uneven, fleet.fabric)
-        for index, inputs in enumerate(step.batches()):
-            if index:
-                self._fire("on_substep_end")
-            first, end = ranges[index]
-            statistics = FleetStatistics(fleet.fabric, end - first) if fleet.config.sync.is_gradient else None
-            self.accelerator.sync_gradients = index + 1 == len(ranges)
-            with (
-                replaced(self, "_fleet_statistics", statistics),
-                replaced(self.accelerator, "gather", gather),
-            ):
-                self._run_micro_batch(model, step, inputs, end - first)
-            self.current_flos += float(self.floating_point_ops(inputs))
-            self._track_num_input_tokens(inputs)
-
-    def _run_micro_batch(self, model: Any, step: Step, inputs: Any, samples: int) -> None:
-        """Run `training_step`, and pass the micro-batch's mean loss to `Step.backward`.
-
-        As in the Trainer, the step's loss is a mean over the labels if they can be counted, and else over the samples.
-        """
-        labels = self._get_num_items_in_batch([inputs], self.args.device)
-        is_per_token = labels is not None and getattr(self, "loss_is_scaled_for_ga", None) is not False
-        accumulation = 1 if is_per_token else self.args.gradient_accumulation_steps
-        self.current_gradient_accumulation_steps = accumulation
-        self._prepared_tokens = 0
-
-        def backward(loss: torch.Tensor) -> None:
-            if is_per_token:
-                step.backward(loss, labels)
-            else:
-                tokens = self._prepared_tokens or count_tokens(inputs)
-                step.backward(loss * accumulation, tokens, samples=samples)
-
-        with replaced(self.accelerator, "backward", backward):
-            self.training_step(model, inputs, None if labels is None else labels.clamp(min=1))
-
     def _prepare_inputs(self, inputs: Any) -> Any:
         inputs = super()._prepare_inputs(inputs)  # online trainers turn prompts into completions here
-        self._prepared_tokens = count_tokens(inputs)
-        return inputs if self._fleet_statistics is None else self._fleet_statistics.extend(inputs)
+        return self._micro_batch_runner.observe(inputs)
 
     def _compute_kl_logps(self, *args: Any, **kwargs: Any) -> Any:
         """Let TRL's `KTOTrainer`, which uses only the mean of this result, estimate its KL term over the fleet."""
-        log_probs = super()._compute_kl_logps(*args, **kwargs)  # type: ignore[misc]
-        if log_probs is None or self._fleet_statistics is None:
+        log_probs = super()._compute_kl_logps(*args, **kwargs)
+        statistics = self._micro_batch_runner.statistics
+        if log_probs is None or statistics is None:
             return log_probs
-        return self._fleet_statistics.mean(log_probs)
+        return statistics.mean(log_probs)
 
     def _finish_step(self, model: Any, step: Step, context: dict[str, Any]) -> None:
         state = self.state
@@ -381,7 +339,9 @@ class FleetTrainerMixin(Trainer):
         labels = self._get_num_items_in_batch([inputs], self.args.device)
         self._repeat_prediction = partial(super().prediction_step, model, copy.copy(inputs), *args, **kwargs)
         outputs = super().prediction_step(model, inputs, *args, **kwargs)
-        self._eval_tokens += int(labels or self._prepared_tokens or count_tokens(inputs) or 1)
+        self._eval_tokens += int(
+            labels or self._micro_batch_runner.prepared_tokens or count_tokens(inputs) or 1
+        )
         return outputs
 
     def _evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:

@@ -62,7 +62,7 @@ class ModelLoader:
         model = given.get("model")
         self._pending_name = model if isinstance(model, str) else None
         self._base = _open_base(model) if isinstance(model, str) and self._peft_config is not None else None
-        self._resolved_targets = None
+        self._resolved_targets: Any = None
         adapts_experts = self._try_peft()
         has_layout = bool(fleet.config.engine_settings) or sharding.is_enabled
         self.builds = isinstance(model, str) and (has_layout or adapts_experts)
