@@ -130,18 +130,19 @@ class FleetTrainerMixin(Trainer):
             if self._fleet_rollouts is not None:
                 self._fleet_rollouts.close()
 
-    def evaluation_loop(self, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+    def evaluation_loop(self, *args: Any, **kwargs: Any) -> Any:
         """Evaluate the whole dataset on this cluster. With pinned experts, all clusters must do so together."""
         if not self._has_started and (self._is_sharded or not self._has_all_experts):
             raise ConfigError(
                 "a model that is divided among ranks can be evaluated only once train() has started; to evaluate the "
                 "initial model, set eval_on_start=True"
             )
+        dataloader = args[0] if args else kwargs["dataloader"]
         check_evaluation(self, dataloader)
         self.model.eval()  # this must outlast the block, because TRL logs the metrics of the current mode
         with self.fleet.inference(), replaced(self, "_repeat_prediction", None):
             padding = count_padding_batches(self, dataloader)
-            output = super().evaluation_loop(dataloader, *args, **kwargs)
+            output = super().evaluation_loop(*args, **kwargs)
             if padding:
                 snapshot = TrainerSnapshot(self)
                 for _ in range(padding):
