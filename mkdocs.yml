@@ -50,6 +50,7 @@ nav:
       - how-to/models.md
       - how-to/init.md
       - how-to/data.md
+      - how-to/dpo.md
       - how-to/custom-loss.md
       - how-to/trainer.md
       - how-to/fsdp.md

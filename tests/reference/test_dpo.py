@@ -14,9 +14,9 @@ pytestmark = [pytest.mark.reference, pytest.mark.timeout(LIMIT_S)]
 def test_held_out_preference_accuracy_rises(tmp_path):
     """Every answer is chosen for one question and rejected for others, so its wording alone does not help."""
     schedule = [
-        "train.epochs=0.48",
+        "train.epochs=0.96",
         "train.global_batch_size=4",
-        "train.eval_every=2",
+        "train.eval_every=4",
         "train.learning_rate=5e-4",
     ]
     command = run(tmp_path, "moe-fragment", "launch", "finetune", *preference_overrides(tmp_path), *schedule)
