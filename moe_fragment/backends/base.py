@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
+from torch.distributed.tensor import DTensor
 
 from moe_fragment.backends.reference import ReferenceModel
 from moe_fragment.data.batch import Batch
@@ -165,7 +166,13 @@ class Backend(ABC):
 
     def record_reference(self, *, copies_weights: bool) -> None:
         """Make the current model the `reference`. Only adapters can be undone without `copies_weights`."""
-        self.reference = ReferenceModel(self.module, copies_weights=copies_weights, reshard=self._reshard)
+        self.reference = ReferenceModel(
+            self.module, copies_weights=copies_weights, reshard=self._reshard, local_shard=self._local_shard
+        )
+
+    def _local_shard(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return the part of a parameter or buffer that this rank stores."""
+        return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
     def _reshard(self) -> None:  # noqa: B027
         """Free the weights that were gathered from their shards, so that the next pass gathers them again."""

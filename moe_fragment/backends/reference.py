@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 
-from moe_fragment.backends.deepspeed.parameters import local_partition
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.models.lora import disable_adapters
 from moe_fragment.models.selection_bias import NAMES as BIAS_NAMES
@@ -31,15 +30,26 @@ class ReferenceModel:
     Args:
         copies_weights: whether to copy the trainable weights. Otherwise only a model with adapters has a reference.
         reshard: frees the weights that the back end has gathered from their shards.
+        local_shard: returns the part of a tensor that this rank stores.
     """
 
-    def __init__(self, model: Any, *, copies_weights: bool, reshard: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        model: Any,
+        *,
+        copies_weights: bool,
+        reshard: Callable[[], None],
+        local_shard: Callable[[torch.Tensor], torch.Tensor],
+    ) -> None:
         self._model = model
         self._reshard = reshard
+        self._local_shard = local_shard
         self._copies_weights = copies_weights
         weights = _trained_weights(model)
         self._uncopied = [] if copies_weights else list(weights)
-        self._weights = [(weight, _host_copy(weight)) for weight in weights.values() if copies_weights]
+        self._weights = [
+            (weight, _host_copy(local_shard(weight))) for weight in weights.values() if copies_weights
+        ]
         self._biases = {
             name: _host_copy(buffer)
             for name, buffer in model.named_buffers()
@@ -65,7 +75,7 @@ class ReferenceModel:
             if self._copies_weights:
                 self._reshard()
             for tensor, initial in self._replacements():
-                restore.enter_context(_replaced(tensor, initial))
+                restore.enter_context(_replaced(tensor, self._local_shard(tensor), initial))
             if self._copies_weights:
                 restore.callback(self._reshard)
             yield
@@ -92,20 +102,13 @@ def _trained_weights(model: Any) -> dict[str, torch.Tensor]:
     }
 
 
-def _local_shard(tensor: Any) -> torch.Tensor:
-    """Return the part of a parameter that this rank stores under FSDP or ZeRO-3, or else the parameter itself."""
-    shard: torch.Tensor = tensor.to_local() if hasattr(tensor, "to_local") else local_partition(tensor)
-    return shard
-
-
 def _host_copy(tensor: torch.Tensor) -> torch.Tensor:
-    return _local_shard(tensor).detach().to("cpu", copy=True)
+    return tensor.detach().to("cpu", copy=True)
 
 
 @contextmanager
-def _replaced(tensor: torch.Tensor, values: torch.Tensor) -> Iterator[None]:
-    """Temporarily give this rank's shard of `tensor` other values."""
-    shard = _local_shard(tensor)
+def _replaced(tensor: torch.Tensor, shard: torch.Tensor, values: torch.Tensor) -> Iterator[None]:
+    """Temporarily give this rank's `shard` of `tensor` other values."""
     with ExitStack() as restore:
         if hasattr(tensor, "to_local"):  # FSDP gathers from its own view of the shard's storage.
             restore.callback(shard.copy_, shard.clone())

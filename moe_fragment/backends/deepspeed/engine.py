@@ -11,7 +11,7 @@ import torch
 from moe_fragment.backends.base import Backend
 from moe_fragment.backends.deepspeed.gradient_copies import chunk_gradient_casts
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
-from moe_fragment.backends.deepspeed.parameters import full_shape
+from moe_fragment.backends.deepspeed.parameters import full_shape, local_partition
 from moe_fragment.backends.deepspeed.zero import ZeroShards
 from moe_fragment.experts.forward_backward_overlap import ForwardBackwardOverlap
 from moe_fragment.experts.interface import ATTRIBUTE, YIELDS_PER_LAYER
@@ -72,6 +72,9 @@ class ClusterEngine(Backend):
 
     def sharded_state(self, gather: Gather, *, equal_copies: bool = False) -> ShardedState:
         return ZeroShards(self, gather, equal_copies=equal_copies)
+
+    def _local_shard(self, tensor: torch.Tensor) -> torch.Tensor:
+        return local_partition(tensor)
 
     def _full_shape(self, parameter: torch.Tensor) -> torch.Size:
         return full_shape(parameter)
