@@ -20,7 +20,7 @@ from moe_fragment.run_directory import (
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 
-_TRAINER_MODULES = ("moe_fragment.train.main", "moe_fragment.train.trainer")
+_TRAINER_MODULES = ("moe_fragment.train.main", "moe_fragment.train.trainer", "moe_fragment.building.builder")
 """The modules that a rank imports before it starts training."""
 
 
