@@ -9,9 +9,9 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.distributed.fsdp import FSDPModule
 from torch.distributed.tensor import DTensor
 
+from moe_fragment.models.fsdp_support import is_fully_sharded
 from moe_fragment.models.peft_support import unwrap_peft
 from moe_fragment.schema import ConfigError
 
@@ -22,11 +22,6 @@ def is_sharded(parameter: torch.Tensor) -> bool:
     """Return whether ZeRO-3 or FSDP currently keeps only a shard of `parameter` on this rank."""
     # ZeRO-3 leaves an empty vector in its place. An empty stack of experts has more dimensions.
     return isinstance(parameter, DTensor) or parameter.shape == (0,)
-
-
-def uses_fsdp(model: nn.Module) -> bool:
-    """Return whether FSDP manages `model`. Its state dict then has shards, even while the weights are gathered."""
-    return any(isinstance(module, FSDPModule) for module in model.modules())
 
 
 def guard_saving(model: nn.Module) -> None:
@@ -84,6 +79,7 @@ def _find_problem(owner: Any, model: Any, given: Mapping[str, torch.Tensor] | No
     is_gathered = given is not None and all(
         value.numel() and not is_sharded(value) for value in given.values()
     )
-    if (uses_fsdp(owner) or any(map(is_sharded, parameters.values()))) and not is_gathered:
+    # FSDP's state dict has shards even while the weights are gathered.
+    if (is_fully_sharded(owner) or any(map(is_sharded, parameters.values()))) and not is_gathered:
         return "ZeRO-3 or FSDP shards the weights among ranks"
     return ""

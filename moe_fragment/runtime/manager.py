@@ -197,7 +197,7 @@ class FleetManager:
         """Return a transformers MoE model that holds only this rank's part of the weights, on its device.
 
         The fleet's configuration sets the precision and the layout: ZeRO, and expert, tensor and pipeline parallelism.
-        No rank loads more than its part. Pass the result to `prepare`.
+        Weights are read one tensor at a time. Pass the result to `prepare`.
 
         Args:
             model: a name on the Hugging Face Hub, a directory, or a recipe's `model` section.

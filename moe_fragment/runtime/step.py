@@ -149,7 +149,7 @@ class Step:
     ) -> None:
         """Run the forward and backward passes of all micro-batches, in the order that the layout needs.
 
-        Unlike a loop over `batches`, this method supports pipelines and communication overlap, and never holds all
+        Unlike a loop over `batches`, this method supports pipelines and communication overlap, and chunks large
         logits. It adds the model's load-balancing loss. Each batch is a dict with `input_ids`, and optionally
         `attention_mask`, `position_ids` and unshifted `labels`, as the collators of transformers return it.
 

@@ -14,8 +14,9 @@ from transformers import PreTrainedModel
 from moe_fragment.backends.deepspeed.parameters import is_zero3
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fragmented import Fragmented
+from moe_fragment.models.fsdp_support import is_fully_sharded
 from moe_fragment.models.peft_support import unwrap_peft
-from moe_fragment.models.save_guard import is_sharded, uses_fsdp
+from moe_fragment.models.save_guard import is_sharded
 from moe_fragment.runtime.between_steps import BetweenSteps, ModelUnavailableError
 from moe_fragment.runtime.inference.lockstep import Lockstep
 from moe_fragment.runtime.inference.peers import Peers, PeersBetweenSteps, PeersInStep
@@ -111,7 +112,7 @@ class Inference:
         return self._between_steps.saving_on_failure()
 
     def _find_peers(self) -> Peers | None:
-        """Return the clusters to which tokens are dispatched, or None if tokens stay in this cluster."""
+        """Return the clusters to which tokens are dispatched, or None with local routing."""
         fragmented = self._fragmented
         if fragmented.placement.is_fully_replicated:
             return None
@@ -136,7 +137,7 @@ class Inference:
             fragmented.parallel is not None
             or fragmented.tensor_parallel is not None
             or not fragmented.placement.is_fully_replicated  # frozen replicas are divided among the ranks
-            or uses_fsdp(self._outermost)
+            or is_fully_sharded(self._outermost)
             or any(map(is_sharded, self._model.parameters()))
         )
 

@@ -34,7 +34,7 @@ AUTOCAST_DTYPES = (None, torch.bfloat16, torch.float16)
 
 
 class Peers:
-    """The other clusters of an inference block. This base class is for tokens that stay in their cluster."""
+    """The other clusters of an inference block. This base class is for local routing."""
 
     error: FleetError | None = None
     """The failure that made the current pass invalid."""
