@@ -18,6 +18,10 @@ from moe_fragment.run_directory import DamagedError
 from moe_fragment.settings.cluster_list import check_change, describe_change
 
 
+class NoCommonCheckpointError(FleetError):
+    """Training must start again from step 0, but the running processes no longer have their initial weights."""
+
+
 class Resume(Restorer):
     """Resumes a run at startup. A cross-cluster pipeline also uses it to roll back after a failure."""
 
@@ -50,9 +54,7 @@ class Resume(Restorer):
             self._events.append((WENT_BACK, message))
         if plan.state is None:
             if has_trained:
-                raise FleetError(
-                    "no checkpoint was completed by all clusters; restart them to train from step 0"
-                )
+                raise NoCommonCheckpointError("no checkpoint was completed by all clusters")
             return self._start_fresh()
         return self._start_from(plan.state.step, self._prepare_checkpoint(plan, self._find_change(plan)))
 

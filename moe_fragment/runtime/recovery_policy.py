@@ -12,7 +12,7 @@ from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.rejoin import Rejoin
 from moe_fragment.fault_tolerance.restore import StartListener
-from moe_fragment.fault_tolerance.resume import Resume
+from moe_fragment.fault_tolerance.resume import NoCommonCheckpointError, Resume
 from moe_fragment.observe.layout import WAITING
 from moe_fragment.replicas.policy import ReplicaPolicy
 from moe_fragment.run_directory import read_failed_over, write_failed_over
@@ -219,8 +219,9 @@ class ContinuePolicy(RecoveryPolicy):
 class RollbackPolicy(RecoveryPolicy):
     """Waits for a lost stage of a cross-cluster pipeline, then rolls all stages back to their latest common checkpoint.
 
-    The surviving processes keep running. The fleet restarts only to repartition the layers: when the survivors take
-    over a lost cluster's layers, or when a cluster joins a pipeline that started without it.
+    The surviving processes keep running. The fleet restarts only if no common checkpoint is left, or to repartition
+    the layers: when the survivors take over a lost cluster's layers, or when a cluster joins a pipeline that started
+    without it.
     """
 
     def start(self) -> Progress:
@@ -290,6 +291,8 @@ class RollbackPolicy(RecoveryPolicy):
             self.admit_or_restart()
         try:
             self._progress.restore(self._restore())
+        except NoCommonCheckpointError as error:
+            self._stops.restart(str(error))
         except FleetError:
             self._fabric.request_rendezvous()
             self._fabric.begin_step(step)

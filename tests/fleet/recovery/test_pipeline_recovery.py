@@ -151,3 +151,30 @@ def test_preemption_loses_no_step_and_an_unsaved_crash_loses_all(home: Path) -> 
         command.process.send_signal(signal.SIGTERM)
         assert command.wait(60.0) == 0, command.output
     assert_losses_of_one_process(home, recipe, left)
+
+
+@pytest.mark.timeout(LIMIT_S)
+@pytest.mark.parametrize("launcher", ["launch", "join"])
+def test_disk_loss_before_any_upload_restarts_from_step_0(home: Path, launcher: str) -> None:
+    recipe, path = written(home, Case((1, 1), (1, 1), ("zero1",) * 2, accumulation=2), every=0, copy_share=0)
+    bucket = home / "bucket"
+    bucket.mkdir()
+    path.write_text(
+        yaml.safe_dump({**recipe, "train": {**recipe["train"], "remote_storage": bucket.as_uri()}})
+    )
+    if launcher == "launch":
+        commands = [Command(home, "moe-fragment", "launch", path)]
+    else:
+        coordinator = coordinator_for(home, recipe)
+        join = partial(Command, home, "moe-fragment", "join", "--coordinator", address_of(coordinator), path)
+        commands = [join("ada"), join("bob"), coordinator]
+    wait = partial(wait_for, commands[0])
+    wait(lambda: len(losses(home, "run").get("bob", [])) > 3)
+    signal_cluster(home, "bob", signal.SIGKILL)
+    shutil.rmtree(home / "run" / "bob")
+    wait(lambda: len(losses(home, "run").get("bob", [])) > 3)
+    for command in commands:
+        command.process.send_signal(signal.SIGTERM)
+        assert command.wait(60.0) == (130 if launcher == "launch" else 0), command.output
+    assert "no checkpoint was completed by all clusters; restarting all clusters" in commands[0].output
+    assert_losses_of_one_process(home, recipe, 3)
