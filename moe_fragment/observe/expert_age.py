@@ -61,7 +61,7 @@ def _warning(cluster: str, gaps: Iterable[tuple[int, int]], step: int) -> str | 
         last = max(last, end)
     if not missed or (last < step and missed < _NEGLIGIBLE_FRACTION * step):
         return None
-    advice = "Raise train.steps or train.epochs and launch the run again to train them."
+    advice = "To train them, launch the run again with more steps or epochs."
     if missed >= step:
         return (
             f"Cluster {cluster} holds untrained experts: they have their initial weights at step {step:,}, because no "

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import math
 import struct
+from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -28,6 +29,8 @@ from moe_fragment.observe.layout import (
 
 _TAIL_BYTES = 1 << 16
 """Bytes read from the end of an existing log; enough to include the step that the slowest cluster has reached."""
+_REMEMBERED_ROWS = 1024
+"""Rows per file that are recognized when they are read again; more than fit into `_TAIL_BYTES`."""
 _ROUTINE = ("checkpoint", "evaluation", UPLOADED)
 _EVERY = "exchange_every"
 _NUMBER = (int, float)
@@ -154,7 +157,7 @@ class Follower:
         """
         messages = []
         for name in self._clusters:
-            for row in self._files[name, EVALUATIONS_FILE].new():
+            for row in self._files[name, EVALUATIONS_FILE].unseen():
                 # The evaluation loss is fleet-wide, so every cluster logs the same value.
                 if "loss" not in row or row["time"] < self._since:
                     continue
@@ -170,7 +173,7 @@ class Follower:
                     f"step {row['step']}: evaluation loss {loss} on {row['tokens']:,} tokens{metrics}"
                 )
         for name in self._clusters:
-            events = self._files[name, EVENTS_FILE].new()
+            events = self._files[name, EVENTS_FILE].unseen()
             messages += [
                 f"cluster {name}: {event['message']}"
                 for event in events
@@ -216,6 +219,13 @@ class _JsonlTail:
     def __init__(self, path: Path, fields: Mapping[str, Any], tail_bytes: int | None = None) -> None:
         self._path, self._fields, self._tail_bytes = path, fields, tail_bytes or _TAIL_BYTES
         self._offset: int | None = None
+        self._seen: deque[dict[str, Any]] = deque(maxlen=_REMEMBERED_ROWS)
+
+    def unseen(self) -> list[dict[str, Any]]:
+        """Return the new rows, without the earlier ones that come back when a lost file is restored from a bucket."""
+        rows = [row for row in self.new() if row not in self._seen]
+        self._seen.extend(rows)
+        return rows
 
     def new(self) -> list[dict[str, Any]]:
         try:

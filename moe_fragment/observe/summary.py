@@ -138,23 +138,32 @@ def _absences(log: MergedLog) -> list[dict[str, Any]]:
     """Return one record per cluster outage, sorted by first step."""
     steps, absences = log.step_numbers, []
     healed = log.events[log.events["kind"] == "healed"]
+    retried = set(log.events.loc[log.events["kind"] == STEP_DISCARDED, "step"] + 1)
     for name, missed in log.absent.groupby("cluster", observed=True)["step"]:
         places = np.searchsorted(steps, missed)
         recorded = log.steps.loc[log.steps["cluster"] == name, "step"].to_numpy()
         for outage in np.split(places, np.flatnonzero(np.diff(places) > 1) + 1):
             last = int(steps[outage[-1]])
-            # With local steps, peers only notice an outage at their next outer step.
-            before = recorded[recorded < steps[outage[0]]]
-            first = int(steps[np.searchsorted(steps, before[-1]) + 1] if len(before) else steps[outage[0]])
-            rejoins = healed[(healed["cluster"] == name) & (healed["step"] == last)]["fields"]
+            first = int(steps[outage[0]])
+            before = recorded[recorded < first]
+            if len(before) and first not in retried:
+                # With local steps, peers only notice an outage at their next outer step.
+                first = int(steps[np.searchsorted(steps, before[-1]) + 1])
+            # The outage's last steps are in no log if the cluster that trained them lost its disk.
+            next_step = int(steps[outage[-1] + 1]) if last < steps[-1] else last + 1
+            rejoins = healed[(healed["cluster"] == name) & healed["step"].between(last, next_step - 1)]
+            experts_step = None
+            if len(rejoins):
+                last = int(rejoins["step"].iloc[-1])
+                # Experts restored from live replicas are up to date.
+                experts_step = rejoins["fields"].iloc[-1].get("experts_step", last)
             absences.append(
                 {
                     "cluster": str(name),
                     "first_step": first,
                     "last_step": last,
                     "back": last < int(steps[-1]) and (name in log.members or bool((recorded > last).any())),
-                    # Experts restored from live replicas are up to date.
-                    "experts_step": rejoins.iloc[-1].get("experts_step", last) if len(rejoins) else None,
+                    "experts_step": experts_step,
                 }
             )
     return sorted(absences, key=lambda absence: absence["first_step"])

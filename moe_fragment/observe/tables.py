@@ -58,9 +58,12 @@ def overview(summary: Mapping[str, Any]) -> TextTable:
     tokens = f"{summary['tokens']:,}"
     if summary.get("input_tokens", 0) > summary["tokens"]:
         tokens = f"{summary['input_tokens']:,} ({tokens} with a loss)"
+    steps = f"{summary['steps']:,}"
+    if summary.get("last_step", 0) > summary["steps"]:  # part of the log was lost with a disk
+        steps = f"{summary['last_step']:,} ({steps} in the logs)"
     rows = [
         ("clusters", ", ".join(summary["clusters"])),
-        ("steps", f"{summary['steps']:,}"),
+        ("steps", steps),
         ("tokens", tokens),
         ("final loss", format_number(summary["final_loss"], "{:.4f}")),
         ("evaluation loss", format_number(summary["eval_loss"], "{:.4f}")),
@@ -156,7 +159,9 @@ def interruptions(summary: Mapping[str, Any]) -> TextTable:
 def missing(summary: Mapping[str, Any]) -> str:
     """Return a notice about clusters whose logs are missing, or an empty string if none are."""
     names = ", ".join(summary["missing_clusters"])
-    return f"The logs of {names} are missing. Copy their directories into this run." if names else ""
+    if not names:
+        return ""
+    return f"The logs of {names} are missing. Copy their directories into this run, or open the run in its bucket."
 
 
 def format_number(value: float | None, form: str) -> str:

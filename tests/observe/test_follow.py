@@ -118,8 +118,24 @@ def test_incomplete_line_is_ignored(tmp_path: Path) -> None:
     line = json.dumps({"time": 1.0, "step": 1, "kind": "note", "message": "whole", "fields": {}}) + "\n"
     path.write_text(line + line[:20])
     assert follower.new_messages() == [f"cluster {CLUSTERS[0]}: whole"]
-    path.write_text(line + line)
-    assert follower.new_messages() == [f"cluster {CLUSTERS[0]}: whole"]
+    path.write_text(line + line.replace("whole", "completed"))
+    assert follower.new_messages() == [f"cluster {CLUSTERS[0]}: completed"]
+
+
+def test_restored_log_does_not_repeat_messages(tmp_path: Path) -> None:
+    path = tmp_path / CLUSTERS[0] / "events.jsonl"
+    path.parent.mkdir()
+    follower = Follower(tmp_path, CLUSTERS, since=0.0)
+    lines = [
+        json.dumps({"time": time, "step": 1, "kind": "note", "message": "again", "fields": {}}) + "\n"
+        for time in (1.0, 2.0, 3.0)
+    ]
+    path.write_text(lines[0] + lines[1])
+    assert len(follower.new_messages()) == 2
+    path.write_text(lines[0])
+    assert follower.new_messages() == []
+    path.write_text(lines[0] + lines[2])
+    assert follower.new_messages() == [f"cluster {CLUSTERS[0]}: again"]
 
 
 def test_malformed_lines_are_skipped(tmp_path: Path) -> None:

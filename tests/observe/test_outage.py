@@ -224,3 +224,19 @@ def test_rollback_removes_absences(run: Path) -> None:
     log.refresh()
     assert log.absent.values.tolist() == [[4, LOST]]
     assert log.last_complete_step == 5
+
+
+def test_outage_is_dated_although_logs_were_lost_with_disks(tmp_path: Path) -> None:
+    """Oslo's log lacks steps 2 and 3, which it trained. No log has steps 5 and 6."""
+    for cluster in CLUSTERS:
+        with open_writer(tmp_path, cluster) as writer:
+            write_step(writer, 1)
+            if cluster != LOST:
+                write_step(writer, 2)
+                write_step(writer, 3)
+                writer.event(STEP_DISCARDED, "step 4 failed and is retried", step=3)
+    write_without(tmp_path, 4)
+    write_return(tmp_path)
+    summary = report(tmp_path)
+    assert tables.absences(summary).rows == ((LOST, "4", "6", "4 steps old"),)
+    assert ("steps", "8 (6 in the logs)") in tables.overview(summary).rows
