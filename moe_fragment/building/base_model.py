@@ -1,7 +1,7 @@
 """Records and checks which pretrained base model a run fine-tunes.
 
 Checkpoints omit frozen weights, and exports copy from the base whatever training did not change. A run is therefore
-valid only with the base weights and the LoRA and freezing settings that it started with.
+valid only with the base weights and the LoRA, freezing and quantization settings that it started with.
 """
 
 from __future__ import annotations
@@ -67,6 +67,7 @@ def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
         freeze=list(config.freeze),
         legacy_layout=base.legacy_layout,
         lora_layout=base.lora_layout,
+        expert_quantization=config.expert_quantization,
     )
 
 
@@ -81,8 +82,9 @@ def has_checkpoint(config: FleetConfig) -> bool:
 def check_same_base(config: FleetConfig, model: ModelConfig, base: Pretrained | None) -> None:
     """Check that a fine-tuning run resumes with the same pretrained model.
 
-    Raises `CheckpointError` if the pretrained weights, LoRA settings or choice of frozen parameters differ from those
-    recorded in the run's checkpoints. The weights are compared only if they are already downloaded.
+    Raises `CheckpointError` if the pretrained weights, their quantization, the LoRA settings or the choice of frozen
+    parameters differ from those recorded in the run's checkpoints. The weights are compared only if they are already
+    downloaded.
     """
     for path, manifest in _latest_manifests(config):
         if difference := _difference(manifest.base, model, base):
@@ -102,6 +104,11 @@ def _difference(record: BaseRecord | None, config: ModelConfig, base: Pretrained
         return None
     if base is None:
         return f"model.pretrained {record.name!r}, but the recipe has none"
+    if record.expert_quantization != config.expert_quantization:
+        return (
+            f"model.expert_quantization {record.expert_quantization}, but the recipe has "
+            f"{config.expert_quantization}, which changes the frozen experts"
+        )
     # A hub revision is immutable, so it needs no download to be verified.
     is_pinned = record.revision is not None and record.revision == base.source.revision
     if not is_pinned and not base.source.needs_download and base.fingerprint != record.fingerprint:

@@ -43,7 +43,7 @@ from moe_fragment.run_directory import (
 )
 from moe_fragment.run_directory import checkpoint_path as checkpoint_path
 from moe_fragment.schema import explain
-from moe_fragment.settings.model import LoraLayout
+from moe_fragment.settings.model import ExpertQuantization, LoraLayout
 
 
 @dataclass(frozen=True)
@@ -68,6 +68,8 @@ class BaseRecord:
     """Whether the run was started with moe_fragment 0.1 and therefore keeps that release's parameter layout."""
     lora_layout: LoraLayout = field(default=LoraLayout(maps_expert_targets=False))
     """The default describes the runs of releases that did not record a layout."""
+    expert_quantization: ExpertQuantization = "none"
+    """The format of the frozen routed experts during training (`model.expert_quantization`)."""
 
     @property
     def is_required(self) -> bool:

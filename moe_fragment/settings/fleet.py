@@ -74,6 +74,8 @@ OBJECT_STORE_FOLDER = "_messages"
 """Holds the clusters' messages if `fabric.object_store` and `train.remote_storage` are the same whole bucket."""
 _DEFAULT_BACKUP_FRACTION = 0.1
 _DEFAULT_REFRESH_STEPS = 10
+_UNHASHED_DEFAULTS = {"recipe train.dpo_beta": DPO_BETA, "recipe model.expert_quantization": "none"}
+"""Settings that the fingerprints of earlier releases lack. At these values, they are left out of the hash."""
 
 
 class FleetConfig(RecipeSection):
@@ -576,8 +578,9 @@ class FleetConfig(RecipeSection):
     def fingerprint(self) -> str:
         """Return a hash of the settings that must be equal on all clusters. The run's length follows a slash."""
         facts = self.facts()
-        if self.train.dpo_beta == DPO_BETA:
-            del facts["recipe train.dpo_beta"]  # Stored fingerprints do not include this key.
+        for key, default in _UNHASHED_DEFAULTS.items():
+            if facts.get(key) == default:
+                del facts[key]
         length = [facts.pop(f"recipe train.{field}", None) for field in ("steps", "epochs")]
         return f"{short_hash(facts)}/{short_hash(length)}"
 

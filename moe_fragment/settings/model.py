@@ -16,6 +16,8 @@ from pydantic import (
 
 from moe_fragment.schema import Count, FieldError, Positive, Section, Whole
 
+ExpertQuantization = Literal["none", "int8", "int4", "native"]
+
 
 class LoraConfig(Section):
     """The `model.lora` section: low-rank adapters, with the field names of `peft.LoraConfig`."""
@@ -101,6 +103,10 @@ class ModelConfig(Section):
     freeze: list[str] = Field(default_factory=list)
     """Name patterns of pretrained parameters that are not trained, such as `embed_tokens` or `layers.[0-3].*`. A
     pattern matches whole components of the dotted name."""
+    expert_quantization: ExpertQuantization = "none"
+    """Format in which frozen routed experts stay in memory (QLoRA): `int8` (1.03 bytes per weight), `int4` (0.63), or
+    `native` to keep an MXFP4, FP8 or compressed-tensors INT4 checkpoint as published. Requires `lora`, or a `freeze`
+    that covers all routed experts."""
 
     @model_validator(mode="after")
     def _check_frozen(self) -> ModelConfig:
@@ -117,6 +123,12 @@ class ModelConfig(Section):
         if self.lora is not None and self.router_bias_update_rate:
             raise FieldError(
                 "router_bias_update_rate", "must be 0 with model.lora; an adapter cannot store router biases"
+            )
+        if self.expert_quantization != "none" and not self.is_partly_frozen:
+            raise FieldError(
+                "expert_quantization",
+                "quantized experts cannot be trained; set `model.lora: {}` to train adapters, or "
+                "`model.freeze: [experts]` to train the rest of a pretrained model",
             )
         return self
 
