@@ -1,4 +1,4 @@
-"""Block-wise integer quantization, used to store and send frozen copies of other clusters' experts.
+"""Block-wise integer quantization, used to store and send frozen experts. `dequantize` also decodes published formats.
 
 Each weight is rounded to one of 2^bits evenly spaced levels between its block's minimum and maximum.
 
@@ -10,25 +10,25 @@ Tensor name suffixes give the shape: B is the number of blocks, and W is the num
 
 from __future__ import annotations
 
-import math
-
 import torch
 import torch.nn.functional as F
 
-from moe_fragment.wire_formats.blocks import HEADER_BYTES, BlockFormat
+from moe_fragment.codecs.scaled_weights import decode_scaled, unpack_scaled
+from moe_fragment.wire_formats.blocks import HEADER_BYTES, BlockFormat, ScaledFormat, WeightFormat
 
 _ROUND_UP = 1 + 2**-8
 """A positive number times this factor is not rounded below the number in bf16."""
 
 
-def payload_bytes(elements: int, layout: BlockFormat) -> int:
-    """Return the size of the payload that `quantize` produces for a tensor with this many elements."""
-    return math.ceil(elements / layout.block) * layout.block_bytes
+def payload_bytes(elements: int, layout: WeightFormat) -> int:
+    """Return the size of the payload of a tensor with this many elements."""
+    return layout.payload_bytes(elements)
 
 
 def quantize(weight: torch.Tensor, layout: BlockFormat) -> torch.Tensor:
     """Quantize a tensor into a 1-D uint8 payload on the same device."""
-    flat, levels = weight.detach().flatten().float(), 2**layout.bits - 1
+    flat = weight.detach().flatten().float()
+    levels = 2**layout.bits - 1
     values_BW = F.pad(flat, (0, -len(flat) % layout.block)).view(-1, layout.block)
     low_B1 = values_BW.amin(dim=1, keepdim=True).bfloat16()
     values_BW = values_BW - low_B1
@@ -40,13 +40,29 @@ def quantize(weight: torch.Tensor, layout: BlockFormat) -> torch.Tensor:
     return torch.cat([torch.cat([low_B1, step_B1], dim=1).view(torch.uint8).flatten(), codes_BW.flatten()])
 
 
-def dequantize(payloads: torch.Tensor, layout: BlockFormat, shape: torch.Size) -> torch.Tensor:
-    """Decode uint8 payloads [..., bytes] into fp32 weights [..., *shape]."""
+def dequantize(
+    payloads: torch.Tensor, layout: WeightFormat, shape: torch.Size, dtype: torch.dtype = torch.float32
+) -> torch.Tensor:
+    """Decode uint8 payloads [..., bytes] into weights [..., *shape].
+
+    The result equals the fp32 weights rounded to `dtype`, but an accelerator allocates no fp32 copy for 16-bit weights.
+    """
+    if dtype == torch.float64:
+        return dequantize(payloads, layout, shape).double()
+    if isinstance(layout, ScaledFormat):
+        return decode_scaled(unpack_scaled(payloads, layout, shape), layout, dtype)
+    return _decode_blocks(payloads, layout, dtype).flatten(-2)[..., : shape.numel()].unflatten(-1, shape)
+
+
+def _decode_blocks(payloads: torch.Tensor, layout: BlockFormat, dtype: torch.dtype) -> torch.Tensor:
     blocks = payloads.shape[-1] // layout.block_bytes
     headers, codes = payloads.tensor_split([blocks * HEADER_BYTES], dim=-1)
-    low_B1, step_B1 = headers.view(torch.bfloat16).float().unflatten(-1, (blocks, 2)).chunk(2, dim=-1)
+    low_B1, step_B1 = headers.view(torch.bfloat16).unflatten(-1, (blocks, 2)).chunk(2, dim=-1)
     codes_BW = codes.unflatten(-1, (blocks, -1))
     if layout.bits == 4:
         codes_BW = torch.cat([codes_BW & 15, codes_BW >> 4], dim=-1)
-    values_BW = codes_BW.float().mul_(step_B1).add_(low_B1)
-    return values_BW.flatten(-2)[..., : shape.numel()].unflatten(-1, shape)
+    if payloads.is_cpu:  # `addcmul` is not vectorized with two broadcast operands
+        return codes_BW.float().mul_(step_B1).add_(low_B1).to(dtype)
+    if dtype != torch.bfloat16:  # the operands determine the precision of the result
+        low_B1 = low_B1.float()
+    return torch.addcmul(low_B1, codes_BW, step_B1, out=codes_BW.new_empty(codes_BW.shape, dtype=dtype))

@@ -11,55 +11,19 @@ adapter rank.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 
-from moe_fragment.codecs.weight_quantization import dequantize
 from moe_fragment.experts.kernels import GroupedMatmul, kernel_of
-from moe_fragment.wire_formats.blocks import BlockFormat
+from moe_fragment.experts.quantized_weight import QuantizedWeight
 
 PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")
 """Attribute names of the fused weights of a transformers experts module."""
 _RANK_ALIGNMENT = 8
 """The LoRA rank is padded to a multiple of this, because grouped matmul needs 16-byte-aligned strides."""
-
-
-@dataclass(frozen=True)
-class QuantizedWeight:
-    """The quantized, frozen weight matrices of several experts.
-
-    Each expert's matrix is stored separately and is dequantized for every matmul.
-    """
-
-    payloads: torch.Tensor
-    layout: BlockFormat
-    shape: torch.Size
-    requires_grad = False
-
-    def matmul(
-        self, x_PI: torch.Tensor, ends_E: torch.Tensor, kernel: GroupedMatmul, *, transpose: bool
-    ) -> torch.Tensor:
-        """Multiply each token by its expert's dequantized weight matrix, outside of autograd.
-
-        `x_PI` is [tokens, input features], sorted by expert. `ends_E` holds the cumulative token counts of the experts.
-        If `transpose` is true, each weight matrix is transposed first.
-        """
-
-        def decode(payloads: torch.Tensor) -> torch.Tensor:
-            weight = dequantize(payloads, self.layout, self.shape).to(x_PI.dtype)
-            return weight.mT if transpose else weight
-
-        if not x_PI.is_cpu:
-            return kernel(x_PI, decode(self.payloads), ends_E)
-        y_PO = x_PI.new_empty(len(x_PI), self.shape[0 if transpose else 1])
-        for payload, (start, end) in zip(self.payloads, pairwise([0, *ends_E.tolist()]), strict=True):
-            if start < end:
-                torch.mm(x_PI[start:end], decode(payload), out=y_PO[start:end])
-        return y_PO
 
 
 def factor_names(projection: str) -> tuple[str, str]:

@@ -16,7 +16,8 @@ import torch
 
 from moe_fragment.codecs.weight_quantization import dequantize, payload_bytes, quantize
 from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
-from moe_fragment.experts.frozen import PROJECTIONS, QuantizedWeight
+from moe_fragment.experts.frozen import PROJECTIONS
+from moe_fragment.experts.quantized_weight import QuantizedWeight
 from moe_fragment.fabric import WaitClock
 from moe_fragment.settings.replica_formats import BLOCK_FORMATS, ReplicaQuantization
 from moe_fragment.wire_formats.blocks import BlockFormat

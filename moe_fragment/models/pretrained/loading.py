@@ -24,13 +24,14 @@ import moe_fragment.models.register  # noqa: F401 (registers the model type)
 from moe_fragment.models.materialize import materialize
 from moe_fragment.models.pretrained.config import Json, apply_overrides, parse_config, text_section
 from moe_fragment.models.pretrained.multimodal import text_config, text_key
-from moe_fragment.models.pretrained.quantized import check_quantization, dequantize
+from moe_fragment.models.pretrained.quantized import dequantize
 from moe_fragment.models.pretrained.source import Source
 from moe_fragment.models.pretrained.tensors import FileTensor, LazyTensor, fingerprint, open_tensors
 from moe_fragment.models.pretrained.vocabulary import can_grow, grow_vocabulary
 from moe_fragment.models.pretrained.weight_mapping import StoredWeights
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import LoraLayout
+from moe_fragment.wire_formats.quantization_config import check_quantization
 
 GENERATION = "generation_config.json"
 

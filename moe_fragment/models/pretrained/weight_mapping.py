@@ -22,6 +22,7 @@ import torch
 from transformers import AutoModelForCausalLM
 from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import (
+    Transpose,
     WeightConverter,
     WeightRenaming,
     dot_natural_key,
@@ -30,10 +31,13 @@ from transformers.core_model_loading import (
 )
 from transformers.utils import logging
 
+from moe_fragment.codecs.weight_quantization import quantize
 from moe_fragment.models.meta_init import DeferredInit
 from moe_fragment.models.pretrained.multimodal import text_key
+from moe_fragment.models.pretrained.published_experts import PublishedExperts, find_published_experts
 from moe_fragment.models.pretrained.tensors import ByteReader, FileTensor, LazyTensor
 from moe_fragment.models.pretrained.vocabulary import as_stored
+from moe_fragment.wire_formats.blocks import BlockFormat, ScaledFormat, WeightFormat
 
 _EXPERT = re.compile(r"\.experts\.(\d+)\.")
 
@@ -95,6 +99,7 @@ class StoredWeights:
         tie_copies: bool,
     ) -> None:
         self._tensors = tensors
+        self._published: dict[str, PublishedExperts | None] = {}
         self._text_keys = {key: text_key(key) if multimodal else key for key in tensors}
         with torch.device("meta"):
             meta = AutoModelForCausalLM.from_config(configuration)
@@ -171,10 +176,41 @@ class StoredWeights:
         values = self._convert(group.target, keys, self._tensor)[name]
         return values if list(held) == list(rows) else values[[held.index(row) for row in rows]]
 
+    def published_format(self, name: str) -> ScaledFormat | None:
+        """Return the format of the expert parameter `name` in the checkpoint, or None if it is not quantized there.
+
+        The format may differ between layers and projections. No weights are read.
+
+        Raises:
+            ConfigError: the parameter is quantized in a way that cannot be kept.
+        """
+        published = self._published_experts(name)
+        return None if published is None else published.layout
+
+    def read_payloads(self, name: str, rows: Sequence[int], layout: WeightFormat) -> torch.Tensor:
+        """Read the experts `rows` of the parameter `name` as uint8 payloads [experts, bytes] on the CPU.
+
+        With `published_format(name)` as `layout`, codes and scales are copied. With a `BlockFormat`, the stored values
+        are quantized, so the bytes depend on neither the device nor the precision of a run.
+        """
+        size_bytes = layout.payload_bytes(self._state[name].shape[1:].numel())
+        payloads = torch.empty(len(rows), size_bytes, dtype=torch.uint8, device="cpu")
+        if isinstance(layout, BlockFormat):
+            for position, matrix in enumerate(self._read_matrices(name, rows)):
+                payloads[position] = quantize(matrix, layout)
+            return payloads
+        published = self._published_experts(name)
+        assert published is not None, name
+        assert published.layout == layout, name
+        for position, expert in enumerate(rows):
+            payloads[position] = published.read_payload(expert)
+        return payloads
+
     def through(self, reader: ByteReader) -> StoredWeights:
         """Return the same weights, with all file reads made through `reader`."""
         weights = copy(self)
         weights._tensors = {key: tensor.through(reader) for key, tensor in self._tensors.items()}
+        weights._published = {}
         return weights
 
     def to_stored(self, group: TensorGroup, values: dict[str, torch.Tensor]) -> dict[str, torch.Tensor]:
@@ -191,6 +227,37 @@ class StoredWeights:
                 for key, value in revert_weight_conversion(self.model, values).items()
             }
         return {key: self._orient(key, value) for key, value in stored.items()}
+
+    def _read_matrices(self, name: str, rows: Sequence[int]) -> Iterator[torch.Tensor]:
+        """Yield the matrices of the experts `rows`. They are read one by one, unless a conversion needs the stack."""
+        _, group = self._sources[name]
+        is_separable = group.is_verbatim or all(map(_EXPERT.search, group.keys))
+        batches: list[Sequence[int]] = [[expert] for expert in rows] if is_separable else [rows]
+        for batch in batches:
+            matrices = self.read(name, batch)
+            assert matrices is not None
+            yield from matrices
+
+    def _published_experts(self, name: str) -> PublishedExperts | None:
+        if name in self._published:
+            return self._published[name]
+        _, group = self._sources[name]
+        by_pattern: dict[str | None, dict[str, LazyTensor]] = defaultdict(dict)
+        for key in group.keys:
+            by_pattern[self._target(key)[1]][key] = self._tensors[key]
+        operations = [Transpose(1, 2)] if group.keys[0] in self._transposed else []
+        patterns = list(by_pattern)
+        if not group.is_verbatim:
+            converter = self._converter(patterns[0])
+            operations += converter.operations
+            patterns.sort(key=converter.source_patterns.index)
+        projections = [by_pattern[pattern] for pattern in patterns]
+        shape = self._state[name].shape[1:]
+        self._published[name] = find_published_experts(name, shape, projections, operations)
+        return self._published[name]
+
+    def _converter(self, pattern: str | None) -> Any:
+        return next(rule for rule in self._converters if pattern in rule.source_patterns)
 
     def _find_groups(self) -> Iterator[TensorGroup]:
         by_target: dict[str, list[str]] = defaultdict(list)
@@ -236,7 +303,7 @@ class StoredWeights:
             if conversion is None and pattern is None:
                 conversion = WeightRenaming(key, target)
             elif conversion is None:
-                conversion = deepcopy(next(c for c in self._converters if pattern in c.source_patterns))
+                conversion = deepcopy(self._converter(pattern))
             conversion.add_tensor(target, key, pattern or key, partial(read, key, self._state[target].dtype))
         converted = conversion.convert(target, model=self.model, config=self.model.config)
         return {name: value[0] if isinstance(value, list) else value for name, value in converted.items()}

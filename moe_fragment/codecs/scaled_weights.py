@@ -1,0 +1,79 @@
+"""Packs and decodes the weights of FP8, MXFP4 and compressed-tensors INT4 checkpoints, which are never requantized."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from typing import NamedTuple
+
+import torch
+
+from moe_fragment.wire_formats.blocks import ScaledFormat
+
+_FP8 = {"e4m3": torch.float8_e4m3fn, "e5m2": torch.float8_e5m2}
+_E2M1 = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)
+_NIBBLE_VALUES = {"e2m1": (*_E2M1, *(-value for value in _E2M1)), "int4": tuple(range(-8, 8))}
+
+
+class ScaledMatrix(NamedTuple):
+    """The parts of a quantized matrix in the order of a payload. Leading dimensions stack several matrices."""
+
+    scales: torch.Tensor
+    """[..., block rows, block columns]."""
+    zero_points: torch.Tensor | None
+    """int8, in the shape of `scales`."""
+    codes: torch.Tensor
+    """uint8 [..., rows, bytes per row]."""
+
+
+def pack_scaled(matrices: Sequence[ScaledMatrix]) -> torch.Tensor:
+    """Return the payload of the matrix that has the rows of all `matrices`, such as a gate and an up projection."""
+    parts = [part for section in zip(*matrices, strict=True) for part in section if part is not None]
+    data = [part.flatten().view(torch.uint8) for part in parts]
+    padding = data[0].new_zeros(-sum(map(len, data)) % 4)
+    return torch.cat([*data, padding])
+
+
+def unpack_scaled(payloads: torch.Tensor, layout: ScaledFormat, shape: Sequence[int]) -> ScaledMatrix:
+    """Return views of the parts of `payloads` [..., bytes]. `shape` is that of one matrix in the model."""
+    rows, columns = reversed(shape) if layout.is_transposed else shape
+    grid = (rows // layout.block[0], columns // layout.block[1])
+    blocks = grid[0] * grid[1]
+    scale_dtype = getattr(torch, layout.scale_dtype)
+    sizes = [
+        blocks * scale_dtype.itemsize,
+        blocks * layout.has_zero_points,
+        rows * columns * layout.bits // 8,
+    ]
+    scales, zero_points, codes, _ = payloads.split([*sizes, payloads.shape[-1] - sum(sizes)], dim=-1)
+    return ScaledMatrix(
+        scales.view(scale_dtype).unflatten(-1, grid),
+        zero_points.view(torch.int8).unflatten(-1, grid) if layout.has_zero_points else None,
+        codes.unflatten(-1, (rows, -1)),
+    )
+
+
+def decode_scaled(matrix: ScaledMatrix, layout: ScaledFormat, dtype: torch.dtype) -> torch.Tensor:
+    """Return the weights in the model's orientation, in a `dtype` of 16 or 32 bits."""
+    scales, zero_points, codes = matrix
+    if layout.bits == 8:
+        values = codes.view(_FP8[layout.element]).to(dtype)
+    else:
+        pairs = _pair_table(layout.element, dtype, codes.device).index_select(0, codes.int().flatten())
+        values = pairs.view(codes.shape).view(dtype)
+    blocks = values.view(*scales.shape[:-1], layout.block[0], scales.shape[-1], layout.block[1])
+    if zero_points is not None:
+        blocks.sub_(zero_points[..., None, :, None])
+    if scales.dtype == torch.float8_e8m0fnu:  # torch has no arithmetic for it, and bf16 has the same range
+        scales = scales.bfloat16()
+    # All elements are exact in 16 bits, and torch multiplies in fp32, so only the product is rounded.
+    blocks.mul_(scales[..., None, :, None])
+    return values.mT if layout.is_transposed else values
+
+
+@cache
+def _pair_table(element: str, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    """Return the two values of each byte, viewed as one integer so that a single lookup copies both."""
+    values = _NIBBLE_VALUES[element]
+    pairs = torch.tensor([(low, high) for high in values for low in values], dtype=dtype, device=device)
+    return pairs.view(torch.int32 if dtype.itemsize == 2 else torch.int64).flatten()
