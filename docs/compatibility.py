@@ -50,7 +50,7 @@ def _option_row(option: Option) -> str:
     needs = "; ".join(
         _labels(allowed(group, option), " or ") for group in _ALTERNATIVES if {group[0], option} in _REFUSED
     )
-    needs_build = "yes" if option.in_deepspeed or option in ENGINE_OPTIONS else ""
+    needs_build = "yes" if option.in_deepspeed or option.in_model or option in ENGINE_OPTIONS else ""
     return (
         f"| {option.label} | `{option.override}` | {needs} | {_labels(conflicts(option))} | {needs_build} |\n"
     )

@@ -126,10 +126,12 @@ def test_manual_agrees_with_validation_on_all_pairs(script: bool) -> None:
     exchanges = ([], ["experts.exchange=replicas"])
     strategies = ([], ["sync.strategy=diloco"], ["sync.every=8"])
     for first, second in combinations(options.OPTIONS, 2):
-        if first.setting == second.setting:
+        in_model = first.in_model or second.in_model
+        if first.setting == second.setting or (script and in_model):
             continue
+        model = ["model={pretrained: base, lora: {}}", "data.tokenizer=base"] if in_model else []
         accepted = any(
-            is_valid(*exchange, *strategy, first.override, second.override, script=script)
+            is_valid(*model, *exchange, *strategy, first.override, second.override, script=script)
             for exchange, strategy in product(exchanges, strategies)
         )
         assert accepted == (second not in conflicts[first]), (first.label, second.label)

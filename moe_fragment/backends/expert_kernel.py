@@ -29,18 +29,23 @@ class KernelError(ConfigError):
 
 
 def select_kernel(
-    config: ExpertsConfig, modules: Sequence[Any], device: torch.device, log: Callable[[str], None]
+    config: ExpertsConfig,
+    modules: Sequence[Any],
+    device: torch.device,
+    log: Callable[[str], None],
+    dtype: torch.dtype | None = None,
 ) -> None:
     """Make the experts `modules` compute with the kernel that `config.kernel` names.
 
-    `log` receives a message if `auto` considers another kernel than torch's.
+    `log` receives a message if `auto` considers another kernel than torch's. `dtype` is the precision of the matmuls,
+    and defaults to that of the weights, which must then be unquantized.
 
     Raises:
         KernelError: the kernel does not support this device or these experts.
     """
     if not modules or config.kernel == "grouped_mm":
         return
-    dtype = compute_dtype(modules[0].down_proj)
+    dtype = dtype or compute_dtype(modules[0].down_proj)
     # Triton would compute fp32 in TF32, and only torch's kernel can delay weight gradients.
     if config.kernel == "auto" and (device.type != "cuda" or dtype.itemsize > 2 or config.defer):
         return

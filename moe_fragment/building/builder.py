@@ -15,6 +15,7 @@ from moe_fragment.building.generation_config import generation_config
 from moe_fragment.building.models import build_deferred_model
 from moe_fragment.building.parallelize import check_no_layout, create_backend, parallelize
 from moe_fragment.building.pipeline_partition import agree_on_partition
+from moe_fragment.building.quantization_notes import quantization_notes
 from moe_fragment.building.spec import ModelSpec
 from moe_fragment.building.vocabulary import vocabulary_notes
 from moe_fragment.checkpoint.rng_state import seed_everything
@@ -22,7 +23,7 @@ from moe_fragment.checkpoint.train_state import ModelInfo
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.load_balancing import balancing_method
-from moe_fragment.models.materialize import AdaptedWeights, InitialWeights
+from moe_fragment.models.materialize import AdaptedWeights, InitialWeights, find_quantized
 from moe_fragment.models.placement import experts_of, place_model
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers, select_trainable
 from moe_fragment.run_directory import latest_manifest
@@ -111,10 +112,26 @@ class ModelBuilder:
                 self.info, skipped_weights=InitialWeights(self.model, self._weights, layout.dtype)
             )
         self.shard = shard_model(self.model, self._weights, layout, self._fabric)
+        self._load_quantized_experts(self.shard)  # before FSDP2 would shard the parameters that they replace
         if self.spec.parallelize_fn is not None:
             parallelize(self.model, self.spec.parallelize_fn)
         self.shard.load(self._weights, skip_trainable=skips)
         self._trainable = self._trainable_names()
+
+    def _load_quantized_experts(self, shard: ModelShard) -> None:
+        quantized = find_quantized(self._weights)
+        if quantized is None:
+            return
+        assert self._base is not None
+        quantized.load(self.model, shard.device)
+        is_sharded = shard.layout.zero_stage == 3 or self.spec.parallelize_fn is not None
+        notes = quantization_notes(
+            self.model.fragmented,
+            is_requantized=bool(self._base.quantization) and self.spec.model.expert_quantization != "native",
+            shards_weights=is_sharded and self._fabric.local_ranks > 1,
+        )
+        for message in notes:
+            self._log_event("quantization", message)
 
     def _has_checkpoint(self, config: FleetConfig) -> bool:
         latest = (

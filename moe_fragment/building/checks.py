@@ -16,12 +16,16 @@ from moe_fragment.building.vocabulary import check_new_tokens, check_vocabulary_
 from moe_fragment.models.load_balancing import check_balance
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.placement import place_model
+from moe_fragment.models.pretrained.loading import Pretrained
+from moe_fragment.models.quantized_experts import QuantizedExperts, check_frozen_experts, not_quantized_error
 from moe_fragment.models.router import routers
 from moe_fragment.models.trainable import select_trainable
-from moe_fragment.schema import ConfigError
+from moe_fragment.schema import ConfigError, FieldError
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.fragments import check_overlap, split
+from moe_fragment.settings.model import ExpertQuantization
+from moe_fragment.settings.option_rules import check_model_options
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.topology import Topology
 
@@ -37,6 +41,10 @@ def check_buildable(config: FleetConfig, spec: ModelSpec, topology: Topology) ->
     """
     settings = spec.model
     tokenizer = spec.tokenizer
+    try:
+        check_model_options(config, settings)
+    except FieldError as error:
+        raise ConfigError(str(error)) from None
     base = open_base(config, settings, tokenizer)
     check_same_base(config, settings, base)
     configuration = model_configuration(settings, tokenizer) if base is None else base.config
@@ -48,6 +56,8 @@ def check_buildable(config: FleetConfig, spec: ModelSpec, topology: Topology) ->
     check_balance(model, settings)
     check_locality_bias(model, config)
     select_trainable(model, settings, base.lora_layout if base else None)
+    if settings.expert_quantization != "none":
+        check_frozen_experts(model)
     if base is not None and base.new_token_ids and tokenizer is not None:
         check_new_tokens(spec, model, base, tokenizer)
     for name in topology.names:
@@ -58,9 +68,19 @@ def check_buildable(config: FleetConfig, spec: ModelSpec, topology: Topology) ->
     dtype = torch.bfloat16 if is_bf16(config.deepspeed_config(topology.names[0])) else torch.float32
     for cluster in topology.clusters:
         check_kernel(config.experts.kernel, experts, cluster, dtype)
-    if base is not None and not base.source.needs_download:
-        base.open_weights()
+    if base is not None:
+        _check_weights(base, settings.expert_quantization)
     return configuration
+
+
+def _check_weights(base: Pretrained, quantization: ExpertQuantization) -> None:
+    if quantization == "native" and not base.quantization:
+        raise not_quantized_error(base.name)
+    if base.source.needs_download:
+        return
+    stored = base.open_weights()
+    if quantization != "none":
+        QuantizedExperts.of(stored, quantization)
 
 
 def check_locality_bias(model: Any, config: FleetConfig) -> None:

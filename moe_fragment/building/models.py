@@ -15,6 +15,7 @@ from moe_fragment.models.meta_init import DeferredInit, DeferredWeights
 from moe_fragment.models.placement import experts_of
 from moe_fragment.models.pretrained.config import check_fields
 from moe_fragment.models.pretrained.loading import Pretrained, load_weights
+from moe_fragment.models.quantized_experts import QuantizedExperts
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import ModelConfig
 
@@ -62,7 +63,10 @@ def build_deferred_model(
     weights: Weights | None
     if config.pretrained:
         stored = (base or Pretrained(config.pretrained, config.config)).open_weights(config.attention)
-        model, weights = stored.model, stored
+        model = stored.model
+        weights = stored
+        if config.expert_quantization != "none":
+            weights = QuantizedExperts.of(stored, config.expert_quantization)
     else:
         torch.manual_seed(config.seed)
         with DeferredInit() as deferred:

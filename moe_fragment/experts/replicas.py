@@ -20,7 +20,7 @@ from moe_fragment.experts.frozen import PROJECTIONS
 from moe_fragment.experts.quantized_weight import QuantizedWeight
 from moe_fragment.fabric import WaitClock
 from moe_fragment.settings.replica_formats import BLOCK_FORMATS, ReplicaQuantization
-from moe_fragment.wire_formats.blocks import BlockFormat
+from moe_fragment.wire_formats.blocks import BlockFormat, WeightFormat
 
 
 @dataclass(frozen=True)
@@ -30,7 +30,7 @@ class ReplicaSpec:
     shape: torch.Size
     dtype: torch.dtype
     wire: BlockFormat | None
-    storage: BlockFormat | None
+    storage: WeightFormat | None
 
     @staticmethod
     def of(
@@ -126,6 +126,7 @@ class LayerReplicas:
         spec = self._specs[attribute]
         data = data.to(self._stacks[attribute].device)
         if spec.storage is not None and data.is_floating_point():
+            assert isinstance(spec.storage, BlockFormat), "published formats are only copied"
             data = quantize(data, spec.storage)
         elif spec.storage is None and spec.wire is not None and not data.is_floating_point():
             data = dequantize(data, spec.wire, spec.shape)

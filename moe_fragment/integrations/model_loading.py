@@ -142,6 +142,11 @@ class ModelLoader:
         return original(name, architecture, **options)
 
     def _build(self, name: str, options: Mapping[str, Any]) -> Any:
+        if "quantization_config" in options:
+            raise ConfigError(
+                "quantization_config is not supported for a model that the fleet builds; for QLoRA, pass the trainer "
+                'model=fleet.build(name, lora=peft_config, expert_quantization="int4") and no peft_config'
+            )
         if unknown := sorted(options.keys() - _KNOWN_OPTIONS):
             raise ConfigError(
                 f"model_init_kwargs: {unknown[0]} is not supported for a model that the fleet builds; remove it, or "

@@ -17,6 +17,7 @@ from moe_fragment.experts import (
     LayerPlacement,
 )
 from moe_fragment.experts.interface import ATTRIBUTE
+from moe_fragment.experts.quantized_weight import QuantizedWeight
 from moe_fragment.experts.replicas import LayerReplicas
 from moe_fragment.experts.tensor_parallel import TensorParallel
 from moe_fragment.experts.token_dropping import TokenDropper
@@ -84,6 +85,12 @@ class Fragmented:
         for layer in self.layers:
             for attribute, parameter in layer.stacked():
                 yield f"{layer.name}.{attribute}", layer, parameter
+
+    def quantized(self) -> Iterator[tuple[str, ExpertLayer, QuantizedWeight]]:
+        """Yield (name, MoE layer, weight) for every quantized projection on this rank. `stacked` omits these."""
+        for layer in self.layers:
+            for attribute, weight in layer.quantized():
+                yield f"{layer.name}.{attribute}", layer, weight
 
     def holders(self, parameter_name: str, expert: int) -> tuple[int, ...]:
         """Return the indices of the clusters that hold `expert` in the named parameter's layer."""

@@ -73,7 +73,8 @@ class InitialExperts:
     def read(self, name: str, experts: Sequence[int]) -> torch.Tensor:
         """Return the initial values of the parameter `name` for the expert ids in `experts`.
 
-        The result has one expert per index of dimension 0. Raise `ConfigError` if the values cannot be read.
+        The result has one expert per index of dimension 0. A quantized projection is returned as the uint8 payloads
+        that its owner holds. Raise `ConfigError` if the values cannot be read.
         """
         if name in self._tensors:
             return self._tensors[name][list(experts)]

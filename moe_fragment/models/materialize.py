@@ -24,6 +24,7 @@ from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.fsdp_support import is_fully_sharded
 from moe_fragment.models.lora import Adapters, base_name
 from moe_fragment.models.meta_init import DeferredWeights
+from moe_fragment.models.quantized_experts import QuantizedExperts
 
 _MIN_SHARED_BYTES = 2**14
 """Each rank reads smaller tensors itself, which is cheaper than a collective."""
@@ -71,6 +72,12 @@ class AdaptedWeights:
         return None if self.base is None else self.base.read(base_name(name), rows)
 
 
+def find_quantized(weights: Weights | None) -> QuantizedExperts | None:
+    """Return the source of quantized experts within `weights`, or None if the experts are not quantized."""
+    base = weights.base if isinstance(weights, AdaptedWeights) else weights
+    return base if isinstance(base, QuantizedExperts) else None
+
+
 class InitialWeights:
     """Reads the initial values of trainable parameters on demand, for a run that skipped initializing them.
 
@@ -114,6 +121,8 @@ def materialize(
             function, and they divide the reading or random initialization among themselves.
         skip_trainable: fill trainable parameters with NaN, because a checkpoint will overwrite them.
     """
+    if (quantized := find_quantized(weights)) is not None:
+        quantized.load(model, device)
     fragmented: Fragmented | None = getattr(model, "fragmented", None)
     replaced: dict[int, nn.Parameter] = {}
     is_collective = on_parameter is not None or is_fully_sharded(model)

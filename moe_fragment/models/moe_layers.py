@@ -9,6 +9,7 @@ from typing import Any
 from torch import nn
 
 from moe_fragment.experts.frozen import PROJECTIONS, factor_names
+from moe_fragment.experts.quantized_weight import QuantizedWeight
 from moe_fragment.models.fsdp_support import is_fully_sharded
 from moe_fragment.models.peft_support import check_not_adapted
 from moe_fragment.schema import ConfigError
@@ -36,6 +37,13 @@ class ExpertLayer:
             parameter = getattr(self.module, attribute, None)
             if isinstance(parameter, nn.Parameter):
                 yield attribute, parameter
+
+    def quantized(self) -> Iterator[tuple[str, QuantizedWeight]]:
+        """Yield the attribute name and value of each quantized projection. These are not parameters."""
+        for attribute in PROJECTIONS:
+            weight = getattr(self.module, attribute, None)
+            if isinstance(weight, QuantizedWeight):
+                yield attribute, weight
 
     def others(self) -> list[str]:
         """Return the names of the experts module's tensors other than its stacked expert parameters.
@@ -67,7 +75,7 @@ def expert_layers(model: nn.Module, *, may_have_none: bool = False) -> tuple[Exp
             for attribute, parameter in layer.stacked()
             if parameter.shape[0] != module.num_experts
         ]
-        if wrong or not list(layer.stacked()):
+        if wrong or not [*layer.stacked(), *layer.quantized()]:
             raise ConfigError(
                 f"{name}: expected parameters that stack {module.num_experts} experts in the first dimension, "
                 f"got these parameters and shapes: {wrong}"

@@ -63,6 +63,8 @@ def _find_problem(owner: Any, model: Any, given: Mapping[str, torch.Tensor] | No
         }
     elif any("lora_" in name for name in (*parameters, *fragmented.unsharded)):
         return "the LoRA adapters are not merged into the weights"
+    elif any(fragmented.quantized()):
+        return "quantized experts are not part of the state dict"
     for name, _, stack in fragmented.stacked():
         is_omitted = saves_adapter and not stack.requires_grad
         is_given = (

@@ -77,7 +77,7 @@ def assign_servers(
                     f"frozen replicas of {len(experts)} lost experts per layer do not fit in the free device "
                     f"memory of cluster "
                     f"{' and '.join(placement.clusters[cluster] for cluster in offer)} "
-                    "(replicas are smallest with the setting experts.replica_quantization=int4)"
+                    "(replicas of unquantized experts are smallest with experts.replica_quantization=int4)"
                 )
             *_, server = min((-offer[cluster], counts[cluster], cluster) for cluster in fitting)
             servers[layer][expert] = server

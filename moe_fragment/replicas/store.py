@@ -54,6 +54,9 @@ class ReplicaStore:
             )
             if (parameter if self._fragmented.held(layer) else original).requires_grad:
                 self.trainable.add(name)
+        for name, _, weight in self._fragmented.quantized():
+            # These are never sent: each cluster reads the owner's bytes from the base model.
+            self.specs[name] = ReplicaSpec(weight.shape, torch.uint8, wire=None, storage=weight.layout)
         self.steps: dict[str, int] = {}
         """The training step from which each replica on this rank stems, by canonical name."""
         self._layers: dict[int, LayerReplicas] = {}
@@ -82,9 +85,8 @@ class ReplicaStore:
         parallel = self._parallel if any(local.values()) else None
         for layer in self._fragmented.layers:
             if experts := local.get(layer.index):
-                specs = {
-                    attribute: self.specs[f"{layer.name}.{attribute}"] for attribute, _ in layer.stacked()
-                }
+                weights = (*layer.stacked(), *layer.quantized())
+                specs = {attribute: self.specs[f"{layer.name}.{attribute}"] for attribute, _ in weights}
                 self._layers[layer.index] = LayerReplicas(
                     layer.module,
                     experts,

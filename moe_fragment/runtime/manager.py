@@ -212,7 +212,8 @@ class FleetManager:
                 loaded. The model then trains with FSDP2 instead of DeepSpeed.
             reference: whether the loss needs the initial model, as DPO does. Without LoRA, each rank then keeps a
                 copy of its trainable weights in host memory.
-            **options: further fields of a recipe's `model` section, such as `activation_checkpointing` or `freeze`.
+            **options: further fields of a recipe's `model` section, such as `activation_checkpointing`, `freeze` or
+                `expert_quantization`.
 
         Raises:
             ConfigError: the model cannot be loaded, or does not suit the configuration or the run's checkpoints.

@@ -15,6 +15,7 @@ from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
 from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.fault_tolerance.storage import Storage
+from moe_fragment.models.fsdp_support import compute_dtype
 from moe_fragment.models.placement import split_group_warning
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers
 from moe_fragment.observe.layout import MASKED
@@ -137,7 +138,11 @@ def build_executor(
     if warning := split_group_warning(backend.module, backend.fragmented.placement):
         hooks.log_event("groups", warning)
     modules = [layer.module for layer in backend.fragmented.layers]
-    select_kernel(config.experts, modules, backend.device, lambda message: hooks.log_event("kernel", message))
+    # Quantized experts compute in the precision of the trunk.
+    dtype = compute_dtype(next(backend.module.parameters())) if any(backend.fragmented.quantized()) else None
+    select_kernel(
+        config.experts, modules, backend.device, lambda message: hooks.log_event("kernel", message), dtype
+    )
     executor = StepExecutor(
         backend,
         context.fabric,

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from moe_fragment.schema import FieldError
 from moe_fragment.settings import options
 from moe_fragment.settings.options import Option, Values
 from moe_fragment.settings.strategies import STRATEGIES, Strategy
@@ -53,6 +54,7 @@ UNUSED_IN_PIPELINE = Rule(
         options.EXCHANGE_INTERVAL,
         options.REFRESH_INTERVAL,
         options.REPLICA_FORMAT,
+        options.INT4_REPLICAS,
         options.WAIT_OR_MASK,
         *options.DISPATCH_OPTIONS,
     ),
@@ -110,7 +112,7 @@ RULES = (
         is_ignored=True,
     ),
     Rule(
-        refuses=(options.REPLICA_FORMAT,),
+        refuses=(options.REPLICA_FORMAT, options.INT4_REPLICAS),
         given=(options.LOCAL_ROUTING, options.WAIT_OR_MASK),
         reason="that mode keeps no copies of other clusters' experts",
         is_ignored=True,
@@ -120,6 +122,19 @@ RULES = (
         given=(options.TRAFFIC_BUDGET,),
         reason="both limit the same traffic",
         advice="remove one of the two",
+    ),
+    # Quantized experts.
+    Rule(
+        refuses=(options.WEIGHT_GATHERING,),
+        given=(options.QUANTIZED_EXPERTS,),
+        reason="that mode sends experts in the compute precision",
+        advice="set experts.exchange to tokens or replicas",
+    ),
+    Rule(
+        refuses=(options.INT4_REPLICAS,),
+        given=(options.QUANTIZED_EXPERTS,),
+        reason="the replica of a quantized expert has the same format as the original",
+        is_ignored=True,
     ),
     # Parallelism inside a cluster.
     Rule(
@@ -246,3 +261,9 @@ def find_conflict(values: Values, cluster: str = "") -> Conflict | None:
             message = f"`{values[refused.setting]}` {message}"
         return Conflict(refused, message)
     return None
+
+
+def check_model_options(config: object, model: object) -> None:
+    """Raise `FieldError` if a `ModelConfig` cannot be combined with a `FleetConfig` that is valid by itself."""
+    if conflict := find_conflict(options.fleet_values(config) | options.model_values(model)):
+        raise FieldError(conflict.option.setting, conflict.message)

@@ -38,6 +38,11 @@ class Option:
         return self.attribute or self.setting
 
     @property
+    def in_model(self) -> bool:
+        """Whether the setting is in the `model` section, which a script passes to `FleetManager.build`."""
+        return self.setting.startswith("model.")
+
+    @property
     def override(self) -> str:
         """A command-line override that turns the feature on."""
         prefix = "deepspeed.config." if self.in_deepspeed else ""
@@ -95,7 +100,11 @@ FROZEN_REPLICAS = _choice("frozen replicas", "experts.exchange", "replicas")
 LOCAL_ROUTING = _choice("local routing", "experts.exchange", "local")
 EXCHANGE_INTERVAL = Option("exchange interval", "experts.exchange_every", "4", _is_above_one)
 REFRESH_INTERVAL = Option("replica refresh interval", "experts.replica_refresh_every", "4")
-REPLICA_FORMAT = Option("replica format", "experts.replica_quantization", "int4", lambda name: name != "int8")
+REPLICA_FORMAT = Option("replica format", "experts.replica_quantization", "none", lambda name: name != "int8")
+INT4_REPLICAS = _choice("4-bit replicas", "experts.replica_quantization", "int4")
+QUANTIZED_EXPERTS = Option(
+    "quantized experts", "model.expert_quantization", "int4", lambda name: name != "none"
+)
 WAIT_OR_MASK = Option(
     "waiting or masking in an outage",
     "experts.on_cluster_loss",
@@ -175,6 +184,8 @@ OPTIONS = (
     EXCHANGE_INTERVAL,
     REFRESH_INTERVAL,
     REPLICA_FORMAT,
+    INT4_REPLICAS,
+    QUANTIZED_EXPERTS,
     WAIT_OR_MASK,
     *DISPATCH_OPTIONS,
     AUTOMATIC_OVERLAP,
@@ -196,5 +207,12 @@ OPTIONS = (
 
 
 def fleet_values(config: object) -> dict[str, Any]:
-    """Read the values of all options outside the `deepspeed` section from a `FleetConfig`."""
-    return {option.key: attrgetter(option.key)(config) for option in OPTIONS if not option.in_deepspeed}
+    """Read the values of all options outside the `deepspeed` and `model` sections from a `FleetConfig`."""
+    keys = (option.key for option in OPTIONS if not option.in_deepspeed and not option.in_model)
+    return {key: attrgetter(key)(config) for key in keys}
+
+
+def model_values(model: object) -> dict[str, Any]:
+    """Read the values of the options in the `model` section from a `ModelConfig`."""
+    keys = (option.key for option in OPTIONS if option.in_model)
+    return {key: getattr(model, key.removeprefix("model.")) for key in keys}

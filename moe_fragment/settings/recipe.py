@@ -20,6 +20,7 @@ from moe_fragment.settings.files import read_recipe
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.fleet import split_batch as split_batch
 from moe_fragment.settings.model import ModelConfig
+from moe_fragment.settings.option_rules import check_model_options
 from moe_fragment.settings.train import DPO_BETA, TrainConfig
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
@@ -85,7 +86,9 @@ class Recipe(FleetConfig):
             self._check_data(topology)
         except ConfigError as error:
             raise FieldError(*str(error).split(": ", 1)) from None
-        return super()._finalize(topology)
+        recipe = super()._finalize(topology)
+        check_model_options(recipe, recipe.model)
+        return recipe
 
     def _check_data(self, topology: Topology) -> None:
         readers, shares, replay = self.data_readers(), self.train.shares, self.train.replay

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import statistics
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -20,9 +22,10 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
     run,
 )
 from moe_fragment.data.batch import Batch
+from moe_fragment.experts.interface import experts as run_experts
 from moe_fragment.models.loss import token_losses
 from moe_fragment.models.loss.chunked import chunked_head
-from moe_fragment.models.materialize import Weights, materialize
+from moe_fragment.models.materialize import Weights, find_quantized, materialize
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.placement import Placement
 from moe_fragment.planning.cost_model.model_state import expert_parallel_state, zero_state
@@ -104,18 +107,43 @@ def measure_costs(
     on_cpu = device.type == "cpu"
     trunk = parameter_bytes(config, width, on_cpu=on_cpu)
     experts = parameter_bytes(config, width, on_cpu=on_cpu, expert_shares=expert_shares)
+    quantized = _quantized_bytes(model, weights, expert_shares)
     costs = []
-    for index, state_bytes in enumerate(_state_bytes(model, placement, cluster, trunk, experts)):
+    for index, state_bytes in enumerate(_state_bytes(model, placement, cluster, trunk, experts, quantized)):
         piece, stage = copy_layer(model, index)
         if weights is not None:
             materialize(piece, weights, device=device, dtype=dtype)
+        for layer in expert_layers(piece, may_have_none=True):
+            if any(layer.quantized()):
+                # transformers cannot compute with these. The copy avoids a reference cycle, which would keep them.
+                layer.module.forward = partial(run_experts, copy.copy(layer.module))
         seconds, activation_bytes = _profile(piece.to(device, dtype).train(), stage, sample)
         costs.append(Cost(seconds, state_bytes, activation_bytes))
     return costs
 
 
+def _quantized_bytes(
+    model: Any, weights: Weights | None, expert_shares: Sequence[float] | None
+) -> dict[int, float]:
+    """Return the bytes per rank of each parameter that will be quantized, by its `id`. ZeRO does not shard these."""
+    quantized = find_quantized(weights)
+    if quantized is None:
+        return {}
+    share = 1.0 if expert_shares is None else max(expert_shares) / sum(expert_shares)
+    sizes = {}
+    for name, layout in quantized.formats.items():
+        stack = model.get_parameter(name)
+        sizes[id(stack)] = share * stack.numel() * layout.bytes_per_weight
+    return sizes
+
+
 def _state_bytes(
-    model: Any, placement: Placement, cluster: int, trunk: ParameterBytes, experts: ParameterBytes
+    model: Any,
+    placement: Placement,
+    cluster: int,
+    trunk: ParameterBytes,
+    experts: ParameterBytes,
+    quantized: Mapping[int, float],
 ) -> list[float]:
     """Return the memory per rank for the parameters that this cluster holds in each pipeline layer."""
     fractions = {
@@ -126,7 +154,7 @@ def _state_bytes(
 
     def size(parameter: torch.Tensor) -> float:
         if id(parameter) in fractions:
-            return fractions[id(parameter)] * experts.of(parameter)
+            return fractions[id(parameter)] * quantized.get(id(parameter), experts.of(parameter))
         return trunk.of(parameter)
 
     return [sum(map(size, parameters_of(piece.module))) for piece in pipeline_layers(model)]
