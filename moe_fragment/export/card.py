@@ -53,6 +53,8 @@ def write_model_card(
         f"# {title}",
         f"{kind} mixture-of-experts model, trained with moe_fragment {__version__}.",
     ]
+    if manifest.base and manifest.base.expert_quantization != "none":
+        blocks.append(_quantization_note(manifest.base.expert_quantization, exported))
     if (exported.path / BASE_CARD).exists():
         blocks.append(f"The base model's card is in [{BASE_CARD}]({BASE_CARD}).")
     sections = {
@@ -64,6 +66,19 @@ def write_model_card(
     # Unlike a fenced code block, an indented one cannot be ended by its content.
     blocks += [f"## {name}\n\n{textwrap.indent(text, '    ')}" for name, text in sections.items() if text]
     (exported.path / "README.md").write_text("\n\n".join(blocks) + "\n", encoding="utf-8", errors="replace")
+
+
+def _quantization_note(quantization: str, exported: Exported) -> str:
+    if quantization == "native":
+        note = "During training, the frozen routed experts stayed in the base model's quantized format."
+    else:
+        note = f"During training, the frozen routed experts were rounded to {quantization}."
+    if exported.adapter:
+        return note
+    return (
+        f"{note} This model holds their dequantized values with any adapters merged, so that it matches the model "
+        "that was trained and evaluated. Its weights are stored unquantized."
+    )
 
 
 def _metadata(exported: Exported, manifest: Manifest, base: Pretrained | None) -> dict[str, Any]:
@@ -123,6 +138,8 @@ def _training(manifest: Manifest, cluster_directory: Path) -> dict[str, Any]:
             "model.lora": record.lora,
             "model.freeze": record.freeze or None,
         }
+        if record.expert_quantization != "none":
+            settings["model.expert_quantization"] = record.expert_quantization
     with suppress(ConfigError, FieldError):  # checkpoints can be exported without the recipe
         recipe = to_standard(load_yaml(cluster_directory / "recipe.yaml"))
         for section, fields in _RECIPE_FIELDS.items():

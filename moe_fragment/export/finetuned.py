@@ -14,15 +14,20 @@ from transformers import AutoModelForCausalLM
 
 from moe_fragment.checkpoint.consolidate import ConsolidatedModel
 from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.experts.frozen import PROJECTIONS
 from moe_fragment.export.checkpoints import check_tensors
+from moe_fragment.export.frozen_experts import FrozenExperts
 from moe_fragment.export.model_files import StateDict, stays_in_fp32, write_config, write_weights
 from moe_fragment.export.result import Exported
 from moe_fragment.export.script_runs import canonical_name, restore_adapters
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.lora import base_name
+from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.pretrained.loading import Pretrained
+from moe_fragment.models.pretrained.weight_mapping import TensorGroup
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.settings.model import ModelConfig
+from moe_fragment.settings.replica_formats import BLOCK_FORMATS
 
 
 class FineTunedModel:
@@ -65,17 +70,25 @@ class FineTunedModel:
             saved, original = self.read_saved(name), self.weights.read(name)
             if original is not None and torch.equal(saved, original.to(saved.dtype)):
                 del self._trained[name]
+        self.expert_quantization = record.expert_quantization if record else "none"
+        layout = BLOCK_FORMATS.get(self.expert_quantization)
+        self._experts = FrozenExperts(self.weights, layout, self._adapted, self.read_saved)
+        self._frozen_projections = _expert_projections(self.weights.model) - self._trained.keys()
 
     def read_saved(self, name: str) -> torch.Tensor:
         """Read a parameter or buffer as stored in the checkpoints. `name` must be a key of `self.saved`."""
         return self._joined.read(self._saved_names[name])
 
     def is_changed(self, name: str) -> bool:
-        """Return whether training changed this parameter or buffer of the base model."""
+        """Return whether training changed this parameter or buffer of the base model, or kept it quantized."""
+        if self.expert_quantization != "none" and name in self._frozen_projections:
+            return True
         return name in self._trained or name in self._adapted or name in self.token_rows
 
     def read(self, name: str) -> torch.Tensor:
         """Return a parameter or buffer after training, with its adapter merged."""
+        if name in self._frozen_projections:
+            return self._experts.read(name)
         weight = self.read_saved(self._trained[name]) if name in self._trained else self.weights.read(name)
         assert weight is not None, name
         if (rows := self.token_rows.get(name)) is not None:
@@ -83,6 +96,13 @@ class FineTunedModel:
         if (adapter := self._adapted.get(name)) is None:
             return weight
         return adapter.merge(weight, self.read_saved(adapter.a), self.read_saved(adapter.b))
+
+    def stored_parts(self, group: TensorGroup, outlines: StateDict) -> Iterator[StateDict]:
+        """Yield the tensors of `group` after training, with the keys and shapes that they have in `outlines`."""
+        if group.target in self._frozen_projections and group.is_separable:
+            yield from self._experts.stored_parts(group, outlines)
+        else:
+            yield self.weights.to_stored(group, {name: self.read(name) for name in group.names})
 
     def describe(self, out: Path, *, adapter: bool = False) -> Exported:
         """Return a summary of this model's export: the path `out`, the training step and the model class.
@@ -94,6 +114,15 @@ class FineTunedModel:
             architecture = (self.base.config_json.get("architectures") or [architecture])[0]
         why = "the base is a FragmentMoe model" if isinstance(self.base.config, FragmentMoeConfig) else ""
         return Exported(out, self._step, architecture, bool(why), why, adapter)
+
+
+def _expert_projections(model: torch.nn.Module) -> set[str]:
+    return {
+        f"{layer.name}.{attribute}"
+        for layer in expert_layers(model, may_have_none=True)
+        for attribute, _ in layer.stacked()
+        if attribute in PROJECTIONS
+    }
 
 
 def write_finetuned(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -> Exported:
@@ -124,7 +153,7 @@ def write_finetuned(model: FineTunedModel, out: Path, dtype: torch.dtype | None)
 
     def parts() -> Iterator[StateDict]:
         for group in changed:
-            yield weights.to_stored(group, {name: model.read(name) for name in group.names})
+            yield from model.stored_parts(group, outlines)
         for key in copied:
             yield {key: base.tensors[key].read()}
 

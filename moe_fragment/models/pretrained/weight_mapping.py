@@ -70,6 +70,11 @@ class TensorGroup:
     is_verbatim: bool
     """Whether the group is a single checkpoint tensor that loads unchanged into a single parameter."""
 
+    @property
+    def is_separable(self) -> bool:
+        """For a group of expert weights, whether each expert can be converted without the others."""
+        return self.is_verbatim or (len(self.names) == 1 and all(map(_EXPERT.search, self.keys)))
+
 
 class StoredWeights:
     """Reads a pretrained model's weights from its checkpoint files on demand.
@@ -176,6 +181,15 @@ class StoredWeights:
         values = self._convert(group.target, keys, self._tensor)[name]
         return values if list(held) == list(rows) else values[[held.index(row) for row in rows]]
 
+    def read_matrices(self, name: str, rows: Sequence[int]) -> Iterator[torch.Tensor]:
+        """Yield the matrices of the experts `rows`. They are read one by one, unless a conversion needs the stack."""
+        _, group = self._sources[name]
+        batches: list[Sequence[int]] = [[expert] for expert in rows] if group.is_separable else [rows]
+        for batch in batches:
+            matrices = self.read(name, batch)
+            assert matrices is not None
+            yield from matrices
+
     def published_format(self, name: str) -> ScaledFormat | None:
         """Return the format of the expert parameter `name` in the checkpoint, or None if it is not quantized there.
 
@@ -196,7 +210,7 @@ class StoredWeights:
         size_bytes = layout.payload_bytes(self._state[name].shape[1:].numel())
         payloads = torch.empty(len(rows), size_bytes, dtype=torch.uint8, device="cpu")
         if isinstance(layout, BlockFormat):
-            for position, matrix in enumerate(self._read_matrices(name, rows)):
+            for position, matrix in enumerate(self.read_matrices(name, rows)):
                 payloads[position] = quantize(matrix, layout)
             return payloads
         published = self._published_experts(name)
@@ -227,16 +241,6 @@ class StoredWeights:
                 for key, value in revert_weight_conversion(self.model, values).items()
             }
         return {key: self._orient(key, value) for key, value in stored.items()}
-
-    def _read_matrices(self, name: str, rows: Sequence[int]) -> Iterator[torch.Tensor]:
-        """Yield the matrices of the experts `rows`. They are read one by one, unless a conversion needs the stack."""
-        _, group = self._sources[name]
-        is_separable = group.is_verbatim or all(map(_EXPERT.search, group.keys))
-        batches: list[Sequence[int]] = [[expert] for expert in rows] if is_separable else [rows]
-        for batch in batches:
-            matrices = self.read(name, batch)
-            assert matrices is not None
-            yield from matrices
 
     def _published_experts(self, name: str) -> PublishedExperts | None:
         if name in self._published:

@@ -1,0 +1,77 @@
+"""A run with quantized experts exports the model that it trained, and dequantizes less than a layer at a time."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+from peft import PeftModel
+from torch.testing import assert_close
+
+from moe_fragment.codecs.weight_quantization import dequantize, quantize
+from moe_fragment.export import export
+from moe_fragment.settings.replica_formats import BLOCK_FORMATS
+from tests.live_tensors import LiveTensors
+from tests.models.pretrained.quantized_checkpoints import randomize_int4, randomize_mxfp4
+from tests.train.published import config_of, edit_tensors, finetune, load_plain, logits, publish, tensors_of
+
+LORA = {"r": 2}
+
+
+def round_experts(model, quantization):
+    layout = BLOCK_FORMATS[quantization]
+    for stack in model.parameters():
+        if stack.ndim == 3:
+            for matrix in stack.data:
+                matrix.copy_(dequantize(quantize(matrix, layout), layout, matrix.shape))
+    return model
+
+
+@pytest.mark.parametrize(("family", "quantization"), [("qwen3_moe", "int4"), ("qwen3_vl_moe", "int8")])
+def test_adapters_are_merged_into_the_rounded_experts(tmp_path, family, quantization):
+    base = publish(tmp_path / "base", family)
+    finetune(tmp_path, base, lora=LORA, expert_quantization=quantization)
+    merged = export(tmp_path / "run", tmp_path / "merged")
+    adapter = export(tmp_path / "run", tmp_path / "adapter", adapter=True)
+
+    trained = PeftModel.from_pretrained(round_experts(load_plain(base), quantization), adapter.path)
+    assert_close(load_plain(merged.path).state_dict(), trained.merge_and_unload().state_dict())
+    assert any(f"experts rounded to {quantization}" in warning for warning in adapter.warnings)
+    card = (merged.path / "README.md").read_text()
+    assert f"rounded to {quantization}. This model holds their dequantized values" in card
+
+
+def test_experts_without_adapters_are_rounded_too(tmp_path):
+    base = publish(tmp_path / "base", "granitemoe")
+    model = finetune(tmp_path, base, freeze=["experts"], expert_quantization="int4")
+    exported = load_plain(export(tmp_path / "run", tmp_path / "out").path)
+    assert_close(exported.state_dict(), round_experts(model, "int4").state_dict(), atol=0, rtol=0)
+
+
+@pytest.mark.parametrize(("family", "rewrite"), [("gpt_oss", randomize_mxfp4), ("mixtral", randomize_int4)])
+def test_native_experts_are_exported_unquantized(tmp_path, family, rewrite):
+    base = publish(tmp_path / "base", family, intermediate_size=64)
+    plain = shutil.copytree(base, tmp_path / "plain")
+    edit_tensors(plain, rewrite(base))
+    finetune(tmp_path, base, lora=LORA, expert_quantization="native")
+    merged = export(tmp_path / "run", tmp_path / "merged", dtype="auto").path
+    adapter = export(tmp_path / "run", tmp_path / "adapter", adapter=True).path
+
+    assert "quantization_config" not in config_of(merged)
+    assert tensors_of(merged).keys() == tensors_of(plain).keys()
+    assert_close(logits(load_plain(merged)), logits(PeftModel.from_pretrained(load_plain(plain), adapter)))
+
+
+@pytest.mark.parametrize(
+    ("family", "quantization", "layer_fraction"), [("mixtral", "int4", 0.4), ("gpt_oss", "native", 1.0)]
+)
+def test_less_than_one_layer_is_dequantized(tmp_path, family, quantization, layer_fraction):
+    base = publish(tmp_path / "base", family, intermediate_size=256, num_local_experts=16)
+    if quantization == "native":
+        randomize_mxfp4(base)
+    finetune(tmp_path, base, lora=LORA, expert_quantization=quantization)
+    with LiveTensors() as memory:
+        export(tmp_path / "run", tmp_path / "merged")
+        export(tmp_path / "run", tmp_path / "adapter", adapter=True)
+    layer_bytes = 16 * 3 * 256 * 32 * 4
+    assert memory.peak_bytes < layer_fraction * layer_bytes
