@@ -53,14 +53,15 @@ def unpack_scaled(payloads: torch.Tensor, layout: ScaledFormat, shape: Sequence[
     )
 
 
-def decode_scaled(matrix: ScaledMatrix, layout: ScaledFormat, dtype: torch.dtype) -> torch.Tensor:
-    """Return the weights in the model's orientation, in a `dtype` of 16 or 32 bits."""
+def decode_scaled(matrix: ScaledMatrix, layout: ScaledFormat, buffer: torch.Tensor) -> torch.Tensor:
+    """Decode into `buffer`, which has 16 or 32 bits and is resized. Return a view in the model's orientation."""
     scales, zero_points, codes = matrix
-    if layout.bits == 8:
-        values = codes.view(_FP8[layout.element]).to(dtype)
+    values = buffer.resize_(*codes.shape[:-1], codes.shape[-1] * 8 // layout.bits)
+    if layout.bits == 8 and not codes.is_cpu:  # on CPU, this conversion is slower than a lookup
+        values.copy_(codes.view(_FP8[layout.element]))
     else:
-        pairs = _pair_table(layout.element, dtype, codes.device).index_select(0, codes.int().flatten())
-        values = pairs.view(codes.shape).view(dtype)
+        table = _byte_table(layout.element, values.dtype, values.device)
+        torch.index_select(table, 0, codes.int().flatten(), out=values.flatten().view(table.dtype))
     blocks = values.view(*scales.shape[:-1], layout.block[0], scales.shape[-1], layout.block[1])
     if zero_points is not None:
         blocks.sub_(zero_points[..., None, :, None])
@@ -72,8 +73,10 @@ def decode_scaled(matrix: ScaledMatrix, layout: ScaledFormat, dtype: torch.dtype
 
 
 @cache
-def _pair_table(element: str, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-    """Return the two values of each byte, viewed as one integer so that a single lookup copies both."""
+def _byte_table(element: str, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    """Return the value of each byte. Two 4-bit values are viewed as one integer, so that one lookup copies both."""
+    if element in _FP8:
+        return torch.arange(256, dtype=torch.uint8, device=device).view(_FP8[element]).to(dtype)
     values = _NIBBLE_VALUES[element]
     pairs = torch.tensor([(low, high) for high in values for low in values], dtype=dtype, device=device)
     return pairs.view(torch.int32 if dtype.itemsize == 2 else torch.int64).flatten()

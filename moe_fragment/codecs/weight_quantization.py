@@ -16,6 +16,7 @@ import torch.nn.functional as F
 from moe_fragment.codecs.scaled_weights import decode_scaled, unpack_scaled
 from moe_fragment.wire_formats.blocks import HEADER_BYTES, BlockFormat, ScaledFormat, WeightFormat
 
+_LOW_NIBBLES = 0x0F0F0F0F
 _ROUND_UP = 1 + 2**-8
 """A positive number times this factor is not rounded below the number in bf16."""
 
@@ -29,40 +30,63 @@ def quantize(weight: torch.Tensor, layout: BlockFormat) -> torch.Tensor:
     """Quantize a tensor into a 1-D uint8 payload on the same device."""
     flat = weight.detach().flatten().float()
     levels = 2**layout.bits - 1
-    values_BW = F.pad(flat, (0, -len(flat) % layout.block)).view(-1, layout.block)
+    if padding := -len(flat) % layout.block:
+        flat = F.pad(flat, (0, padding))
+    values_BW = flat.view(-1, layout.block)
     low_B1 = values_BW.amin(dim=1, keepdim=True).bfloat16()
     values_BW = values_BW - low_B1
     step_B1 = (values_BW.amax(dim=1, keepdim=True).clamp_min(0) * (_ROUND_UP / levels)).bfloat16()
-    codes_BW = values_BW.div_(step_B1.where(step_B1 > 0, 1.0)).round_().clamp_(0, levels).to(torch.uint8)
+    codes_BW = values_BW.div_(step_B1.where(step_B1 > 0, 1.0)).round_().clamp_(0, levels)
     if layout.bits == 4:
         first, second = codes_BW.chunk(2, dim=1)
-        codes_BW = first | second << 4
+        codes_BW = first.add(second, alpha=16)
+    codes_BW = codes_BW.to(torch.uint8)
     return torch.cat([torch.cat([low_B1, step_B1], dim=1).view(torch.uint8).flatten(), codes_BW.flatten()])
 
 
 def dequantize(
-    payloads: torch.Tensor, layout: WeightFormat, shape: torch.Size, dtype: torch.dtype = torch.float32
+    payloads: torch.Tensor,
+    layout: WeightFormat,
+    shape: torch.Size,
+    dtype: torch.dtype = torch.float32,
+    *,
+    buffer: torch.Tensor | None = None,
 ) -> torch.Tensor:
     """Decode uint8 payloads [..., bytes] into weights [..., *shape].
 
     The result equals the fp32 weights rounded to `dtype`, but an accelerator allocates no fp32 copy for 16-bit weights.
+
+    Args:
+        buffer: a tensor of 16 or 32 bits to resize and decode into. The result may share its memory. Reusing one
+            avoids page faults, which cost a CPU more than the decoding.
     """
-    if dtype == torch.float64:
-        return dequantize(payloads, layout, shape).double()
+    if buffer is None:
+        buffer = payloads.new_empty(0, dtype=dtype if dtype.itemsize == 2 else torch.float32)
     if isinstance(layout, ScaledFormat):
-        return decode_scaled(unpack_scaled(payloads, layout, shape), layout, dtype)
-    return _decode_blocks(payloads, layout, dtype).flatten(-2)[..., : shape.numel()].unflatten(-1, shape)
+        return decode_scaled(unpack_scaled(payloads, layout, shape), layout, buffer).to(dtype)
+    values_BW = _decode_blocks(payloads, layout, buffer)
+    return values_BW.flatten(-2)[..., : shape.numel()].unflatten(-1, shape).to(dtype)
 
 
-def _decode_blocks(payloads: torch.Tensor, layout: BlockFormat, dtype: torch.dtype) -> torch.Tensor:
+def _decode_blocks(payloads: torch.Tensor, layout: BlockFormat, buffer: torch.Tensor) -> torch.Tensor:
     blocks = payloads.shape[-1] // layout.block_bytes
     headers, codes = payloads.tensor_split([blocks * HEADER_BYTES], dim=-1)
     low_B1, step_B1 = headers.view(torch.bfloat16).unflatten(-1, (blocks, 2)).chunk(2, dim=-1)
     codes_BW = codes.unflatten(-1, (blocks, -1))
     if layout.bits == 4:
-        codes_BW = torch.cat([codes_BW & 15, codes_BW >> 4], dim=-1)
-    if payloads.is_cpu:  # `addcmul` is not vectorized with two broadcast operands
-        return codes_BW.float().mul_(step_B1).add_(low_B1).to(dtype)
-    if dtype != torch.bfloat16:  # the operands determine the precision of the result
+        codes_BW = _unpack_nibbles(codes_BW)
+    values_BW = buffer.resize_(codes_BW.shape)
+    if buffer.dtype == torch.float32:  # on CPU, `addcmul` is not vectorized with two broadcast operands
+        return values_BW.copy_(codes_BW).mul_(step_B1).add_(low_B1)
+    if buffer.dtype == torch.float16:  # with bf16 operands, the result would be rounded to bf16 first
         low_B1 = low_B1.float()
-    return torch.addcmul(low_B1, codes_BW, step_B1, out=codes_BW.new_empty(codes_BW.shape, dtype=dtype))
+    return torch.addcmul(low_B1, codes_BW, step_B1, out=values_BW)
+
+
+def _unpack_nibbles(packed: torch.Tensor) -> torch.Tensor:
+    """Expand uint8 [..., B, W / 2] to [..., B, W]. Wide elements make the copy several times faster."""
+    words = packed.view(torch.int32)
+    first = words & _LOW_NIBBLES
+    second = (words >> 4).bitwise_and_(_LOW_NIBBLES)
+    wide = torch.complex128 if packed.is_cpu else torch.int64  # only its size matters
+    return torch.cat([first.view(wide), second.view(wide)], dim=-1).view(torch.uint8)

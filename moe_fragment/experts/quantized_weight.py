@@ -45,9 +45,11 @@ class QuantizedWeight:
     def _matmul_by_expert(self, x_PI: torch.Tensor, ends_E: torch.Tensor, transpose: bool) -> torch.Tensor:
         """Multiply each matrix while it is still in the CPU's cache, and skip experts without tokens."""
         y_PO = x_PI.new_empty(len(x_PI), self._outputs(transpose))
+        buffer = x_PI.new_empty(0, dtype=torch.float32)
         for payload, (start, end) in zip(self.payloads, pairwise([0, *ends_E.tolist()]), strict=True):
             if start < end:
-                torch.mm(x_PI[start:end], self._decode(payload, x_PI.dtype, transpose), out=y_PO[start:end])
+                weight = dequantize(payload, self.layout, self.shape, x_PI.dtype, buffer=buffer)
+                torch.mm(x_PI[start:end], weight.mT if transpose else weight, out=y_PO[start:end])
         return y_PO
 
     def _matmul_in_pieces(

@@ -27,3 +27,18 @@ def test_stacked_payloads_decode_like_single_ones(name, shape):
     first, zero = dequantize(payloads, layout, shape)
     assert torch.equal(first, dequantize(payloads[0], layout, shape))
     assert not zero.any()
+
+
+def test_payload_bytes_stay_as_released(name):
+    """Stored replicas contain payloads, and an export repeats the rounding of its run."""
+    header = [0x80, 0xBF, 0x00, 0x3F]  # a minimum of -1 and a step of 0.5
+    if name == "int4":
+        codes = [*range(16), *reversed(range(16))]
+        packed = [low | (15 - low) << 4 for low in range(16)]
+    else:
+        codes = [*range(127), 255]
+        packed = codes
+    weight = torch.tensor(codes) * 0.5 - 1
+    payload = torch.tensor(header + packed, dtype=torch.uint8)
+    assert torch.equal(dequantize(payload, BLOCK_FORMATS[name], weight.shape), weight)
+    assert torch.equal(quantize(weight.clamp_max(weight.max() - 0.01), BLOCK_FORMATS[name]), payload)

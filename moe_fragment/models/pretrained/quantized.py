@@ -53,7 +53,7 @@ class QuantizedTensor:
     def read(self, index: int | None = None) -> torch.Tensor:
         """Dequantize the tensor, or only the matrix `index` of a stack, into fp32."""
         if index is not None or len(self.shape) == 2:
-            return decode_scaled(self.read_quantized(index), self.layout, torch.float32)
+            return decode_scaled(self.read_quantized(index), self.layout, torch.empty(0, dtype=torch.float32))
         stack = torch.empty(self.shape, dtype=torch.float32)
         for expert in range(len(stack)):
             stack[expert] = self.read(expert)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -11,17 +10,16 @@ import pytest
 import torch
 from torch.testing import assert_close
 from transformers import AutoModelForCausalLM
-from transformers.integrations.mxfp4 import convert_moe_packed_tensors
 
 from moe_fragment.export import export
 from moe_fragment.models.pretrained import tensors
 from moe_fragment.models.pretrained.loading import Pretrained, load_weights
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.model_builder import check_model
+from tests.models.pretrained.quantized_checkpoints import BLOCK_FP8, quantize_fp8, randomize_mxfp4
 from tests.train.published import (
     config_of,
     edit_config,
-    edit_tensors,
     finetune,
     finetune_recipe,
     publish,
@@ -29,34 +27,7 @@ from tests.train.published import (
 )
 from tests.train.runs import load
 
-BLOCK_FP8 = {"quant_method": "fp8", "weight_block_size": [16, 16], "activation_scheme": "dynamic"}
 COMPRESSED = {"quant_method": "compressed-tensors", "format": "float-quantized"}
-
-
-def quantize_fp8(
-    base: Path, config: dict[str, Any], block: tuple[int, int], suffix: str = "_scale_inv"
-) -> dict[str, torch.Tensor]:
-    """Quantize all projections in place, and return the values that the result represents."""
-    stored, expected = {}, {}
-    for key, weight in tensors_of(base).items():
-        if not key.endswith("_proj.weight"):
-            continue
-        rows, columns = (
-            [slice(at, at + step) for at in range(0, size, step)]
-            for size, step in zip(weight.shape, block, strict=True)
-        )
-        codes, values, scales = torch.empty(weight.shape), torch.empty(weight.shape), []
-        for part in itertools.product(rows, columns):
-            scales.append(weight[part].float().abs().max() / 448)
-            codes[part] = (weight[part].float() / scales[-1]).to(torch.float8_e4m3fn).float()
-            values[part] = codes[part] * scales[-1]
-        stored[key], expected[key] = codes.to(torch.float8_e4m3fn), values
-        stored[key + suffix] = torch.stack(scales).view(len(rows), -1) if len(scales) > 1 else scales[0]
-        if config.get("activation_scheme") == "static":
-            stored[key.replace("weight", "input_scale")] = torch.tensor(1.0)
-    edit_tensors(base, stored)
-    edit_config(base, quantization_config=config)
-    return expected
 
 
 @pytest.mark.parametrize(
@@ -97,15 +68,8 @@ def test_block_fp8_matches_transformers(tmp_path: Path) -> None:
 
 
 def test_mxfp4_matches_transformers_and_reads_only_requested_experts(tmp_path: Path) -> None:
-    base, expected = publish(tmp_path / "base", "gpt_oss", torch.bfloat16, intermediate_size=64), {}
-    for key, weight in tensors_of(base).items():
-        if weight.ndim == 3:
-            experts, inputs, outputs = weight.shape
-            blocks = torch.randint(256, (experts, outputs, inputs // 32, 16), dtype=torch.uint8)
-            scales = torch.randint(120, 128, blocks.shape[:-1], dtype=torch.uint8)
-            edit_tensors(base, {key: None, f"{key}_blocks": blocks, f"{key}_scales": scales})
-            expected[key] = convert_moe_packed_tensors(blocks, scales)
-    edit_config(base, quantization_config={"quant_method": "mxfp4"})
+    base = publish(tmp_path / "base", "gpt_oss", torch.bfloat16, intermediate_size=64)
+    expected = {key: value.bfloat16() for key, value in randomize_mxfp4(base).items()}
     name = "model.layers.1.mlp.experts.down_proj"
     with mock.patch.object(tensors, "_read_file", wraps=tensors._read_file) as read:
         weights = Pretrained(str(base)).open_weights()
@@ -120,7 +84,7 @@ def test_mxfp4_matches_transformers_and_reads_only_requested_experts(tmp_path: P
     ("config", "suffix", "message"),
     [
         ({"quant_method": "gptq"}, "_scale", "quantized with gptq, .* use the unquantized release"),
-        (COMPRESSED | {"format": "pack-quantized"}, "_scale", "compressed-tensors pack-quantized"),
+        (COMPRESSED | {"format": "nvfp4-pack-quantized"}, "_scale", "compressed-tensors nvfp4"),
         (BLOCK_FP8, "_other", "weight_scale_inv is missing"),
         (BLOCK_FP8 | {"weight_block_size": [8, 8]}, "_scale_inv", "contradicts quantization_config"),
     ],
