@@ -46,11 +46,17 @@ class Timestamp:
         """Whether the device has finished all work queued before this timestamp."""
         return self._event is None or self._event.query()
 
+    def wait(self) -> None:
+        """Block until the device has finished all work queued before this timestamp."""
+        if self._event is not None:
+            self._event.synchronize()
+
     def seconds_to(self, later: Timestamp) -> float:
         """Return the seconds from this timestamp to `later`, waiting for the device to reach it."""
         if self._event is None or later._event is None:
             return later._at_s - self._at_s
-        later._event.synchronize()
+        if not later.is_reached:
+            later.wait()
         return self._event.elapsed_time(later._event) / 1e3
 
 
@@ -77,7 +83,8 @@ class WaitClock:
 
         On an accelerator, the times are measured with device events. This call blocks until those events complete.
         """
-        for before, after, duration_s in self._queued:
+        # Once the last event has completed, no earlier one needs a wait.
+        for before, after, duration_s in reversed(self._queued):
             self._record(before.seconds_to(after), duration_s)
         self._queued.clear()
         counted = WaitClock(self.exposed_s, self.hidden_s, self.local_s)

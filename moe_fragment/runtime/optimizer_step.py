@@ -35,14 +35,15 @@ import torch
 from moe_fragment.backends.base import Backend, StageTimes
 from moe_fragment.backends.totals import LossTotals
 from moe_fragment.fabric import FAILED, OK, OVERFLOW, Fabric, WaitClock
+from moe_fragment.fabric.transfer import Timestamp
 from moe_fragment.fault_tolerance.rejoin import build_catch_up
 from moe_fragment.models.load_balancing import RouterBalance
 from moe_fragment.models.loss import Batch
 from moe_fragment.runtime.traffic_budget import TrafficBudget
-from moe_fragment.settings.train import gradient_chunk
 from moe_fragment.sync import SyncConfig
+from moe_fragment.sync.buffer_ranges import BufferRanges, squared_norms
 from moe_fragment.sync.replicas import expert_holders
-from moe_fragment.sync.sharded_state import Shard, is_expert
+from moe_fragment.sync.sharded_state import is_expert
 from moe_fragment.sync.strategies import build_sync_strategy
 
 
@@ -159,16 +160,17 @@ class StepExecutor:
         """The limit on cross-cluster dispatch traffic, or None if there is no limit."""
         self._holders = expert_holders(self.shards)
         pinned = {name for name, holders in self._holders.items() if holders != fabric.all_clusters}
-        self._norm_shards: list[Shard] = []
+        self._norm_shards = BufferRanges([])
         """Shards of the experts and pipeline layers that this cluster adds to the global gradient norm.
 
         Each is counted once, by the first live cluster that holds it.
         """
         self._present: tuple[int, ...] = ()
         """The live clusters for which `_norm_shards` was computed."""
-        self._pinned = [shard for shard in self.shards.shards if shard.name in pinned]
+        self._pinned = BufferRanges(shard for shard in self.shards.shards if shard.name in pinned)
         """Shards of the experts that may receive tokens from other clusters."""
-        self._replicated = [shard for shard in self.shards.shards if shard.name not in pinned]
+        self._replicated = BufferRanges(shard for shard in self.shards.shards if shard.name not in pinned)
+        self._mirrors = BufferRanges(self.shards.mirrors)
         held = [*self.shards.shards, *self.shards.mirrors]
         self._trunk_flats = {shard.flat for shard in held if not is_expert(shard.name)}
         """Indices of this rank's flat buffers that contain trunk parameters."""
@@ -267,6 +269,7 @@ class StepExecutor:
         self.sync.finish_step(outcome == OK)
         if outcome == FAILED:
             self.statistics.drain()
+        Timestamp(self.engine.device).wait()  # The step's duration includes the optimizer's kernels.
         elapsed = time.monotonic() - started
         clock, stage = self.fabric.clock.reset(), self.engine.times
         totals.report = StepReport(
@@ -298,7 +301,7 @@ class StepExecutor:
             if self.fabric.filter_present(holders)[:1] == (self.fabric.cluster,)
         }
         first |= self.shards.sizes(experts=False).keys() - self.sync.layout.groups[0].sizes.keys()
-        self._norm_shards = [shard for shard in self.shards.shards if shard.name in first]
+        self._norm_shards = BufferRanges(shard for shard in self.shards.shards if shard.name in first)
 
     def _summed_gradient(self, flat: int) -> torch.Tensor:
         """Return one of this rank's flattened gradient buffers, summed over the cluster's ranks.
@@ -334,39 +337,29 @@ class StepExecutor:
             nonlocal experts
             complete_experts()
             if len(self.sync.layout.groups) == 1 and self.engine.shared is None:  # the gradients are final
-                experts = _squared_norm(flats, self._norm_shards)
+                (experts,) = squared_norms(flats, self._norm_shards)
 
         if not self.sync.reduces_gradients:
             self.sync.reduce(flats, step=number, overlap=complete_experts)
-            local = torch.tensor([_squared_norm(flats, self._replicated)], dtype=torch.float64)
-            return flats, float(self.fabric.cluster_sum(local)), _squared_norm(flats, self._pinned)
+            replicated, pinned = squared_norms(flats, self._replicated, self._pinned)
+            local = torch.tensor([replicated], dtype=torch.float64)
+            return flats, float(self.fabric.cluster_sum(local)), pinned
         intervals = torch.zeros(len(self.fabric.gateways), dtype=torch.float64)
         square = self.sync.reduce(flats, step=number, overlap=during_transfer)
         if self.fabric.is_gateway:
             intervals[self.fabric.lane.layout.rail] = square
         trunk = sum(self.fabric.cluster_sum(intervals).tolist())
-        return flats, trunk, _squared_norm(flats, self._norm_shards) if experts is None else experts
+        if experts is None:
+            (experts,) = squared_norms(flats, self._norm_shards)
+        return flats, trunk, experts
 
     def _clip_factor(self, norm: float) -> float:
         return min(1.0, self._clip_norm / (norm + 1e-6)) if self._clip_norm > 0 else 1.0
 
     def _scale(self, flats: list[torch.Tensor], trunk: float, experts: float) -> None:
-        if trunk == experts:
-            for flat in flats:
-                flat.mul_(trunk)
-            return
-        for shards, factor in (([*self._replicated, *self.shards.mirrors], trunk), (self._pinned, experts)):
-            for shard in shards:
-                flats[shard.flat][shard.position : shard.position + shard.size].mul_(factor)
-
-
-def _squared_norm(flats: list[torch.Tensor], shards: list[Shard]) -> float:
-    """Return the squared L2 norm of the shards' gradients, accumulated in fp64."""
-    parts = [
-        chunk.to(torch.float64, copy=True).square_().sum()
-        for shard in shards
-        for chunk in flats[shard.flat][shard.position : shard.position + shard.size].split(
-            gradient_chunk(on_cpu=flats[shard.flat].is_cpu)
-        )
-    ]
-    return float(torch.stack(parts).sum()) if parts else 0.0
+        if trunk != experts:
+            self._replicated.scale(flats, trunk)
+            self._mirrors.scale(flats, trunk)
+            self._pinned.scale(flats, experts)
+        elif trunk != 1.0:
+            torch._foreach_mul_(flats, trunk)

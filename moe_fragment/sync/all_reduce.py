@@ -25,6 +25,8 @@ from moe_fragment.codecs import Codec, HostCopy, NonFiniteError
 from moe_fragment.codecs.chunks import chunks
 from moe_fragment.fabric import Transfer
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
+from moe_fragment.sync.buffer_ranges import BufferRanges, squared_norms
+from moe_fragment.sync.canonical import clip
 from moe_fragment.sync.error_feedback import settle_residual
 from moe_fragment.sync.merge import DivideBy
 from moe_fragment.sync.norms import SquareNorms, square_norm
@@ -76,6 +78,11 @@ class GradientSync:
         if self._codec is not None and self._wire_dtype is None:
             self._compressed = CompressedMean(vector, self._codec.accelerator, self._codec, error_feedback)
         self._feedback = None if self._compressed is None else self._compressed.feedback
+        self._rail_ranges: list[BufferRanges] = []
+        """This rank's part of each rail's slice. Set only if the sum cannot change any gradient."""
+        if self._fabric.clusters == 1 and self._codec is None and not any(vector.mirrors):
+            owned = vector.shards[self._fabric.local_rank]
+            self._rail_ranges = [BufferRanges(clip(owned, low, high - low)) for low, high in vector.intervals]
         self.codec_loss = (0.0, 0.0, 0.0, 0.0)
         """Squared L2 norms of (compression error, codec input, residual, raw gradient) in this rank's last step.
 
@@ -97,6 +104,9 @@ class GradientSync:
             The norm is computed in fp64 and is equal on all clusters up to rounding. It is NaN if any cluster's
             gradient was not finite, and undefined if the transfer failed.
         """
+        if self._rail_ranges:  # A single cluster needs no copy of its gradients on the host.
+            meanwhile()
+            return self._sum_for_gateway(squared_norms(flats, *self._rail_ranges))
         if self._compressed is None:
             self.send(self.vector.collect(flats), seed=seed)
         else:
@@ -208,7 +218,12 @@ class GradientSync:
         owned.flush(buffers)
         error, codec_input, _ = compressed.squares
         self.codec_loss = error, codec_input, decay**2 * error, raw_square
-        squares = fabric.cluster_sum(torch.tensor(norms.totals(), dtype=torch.float64))
+        return self._sum_for_gateway(norms.totals())
+
+    def _sum_for_gateway(self, by_rail: list[float]) -> float:
+        """Sum one number per rail over the cluster's ranks. A gateway returns its rail's sum, and other ranks 0."""
+        fabric = self._fabric
+        squares = fabric.cluster_sum(torch.tensor(by_rail, dtype=torch.float64))
         return float(squares[fabric.lane.layout.rail]) if fabric.is_gateway else 0.0
 
     def finish_step(self, committed: bool) -> None:

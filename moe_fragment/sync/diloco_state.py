@@ -9,6 +9,7 @@ from typing import Any
 import torch
 
 from moe_fragment.codecs.chunks import chunk_size, chunks
+from moe_fragment.codecs.staging import to_device
 from moe_fragment.fabric import Transfer
 from moe_fragment.sync.merge import DivideBy
 from moe_fragment.sync.norms import SquareNorms
@@ -16,6 +17,7 @@ from moe_fragment.sync.outer_optimizer import OuterSGD, step_in_chunks
 from moe_fragment.sync.sharded.compressed_mean import CompressedMean
 from moe_fragment.sync.sharded.device import staged
 from moe_fragment.sync.sharded.exact_sum import ExactSum
+from moe_fragment.sync.sharded.redistribution import batches
 from moe_fragment.sync.sharded.vector import Chunk
 from moe_fragment.sync.state import (
     FEEDBACK,
@@ -25,7 +27,7 @@ from moe_fragment.sync.state import (
     VELOCITY,
     Reader,
     StoredPiece,
-    checksum,
+    device_checksum,
     read_interval,
     split_interval,
 )
@@ -98,7 +100,7 @@ class DiLoCoFragment:
         return norms.totals()
 
     def _load(self, state: torch.Tensor, chunk: Chunk) -> torch.Tensor:
-        return state[chunk.span].to(self._device)
+        return to_device(state[chunk.span], self._device)
 
     def square_norm(self, state: torch.Tensor) -> float:
         """Return the squared L2 norm of a host tensor with the same layout as `outer`."""
@@ -112,13 +114,12 @@ class DiLoCoFragment:
         return self._checksum(lambda span: self.outer[span].to(self._device))
 
     def _checksum(self, weights: Callable[[slice], torch.Tensor]) -> int:
-        total = torch.zeros((), dtype=torch.int64)  # overflow wraps around, as in `checksum`
+        total = torch.zeros((), dtype=torch.int64, device=self._device)  # overflow wraps around
         for chunk in self.vector.chunks:
-            for run in chunk.runs:
-                step = chunk_size(run.size, self._device)
-                for offset in range(0, run.size, step):
-                    span = slice(run.position + offset, run.position + min(offset + step, run.size))
-                    total += checksum(weights(span), run.start + offset)
+            for runs in batches(chunk.runs, chunk_size(chunk.size, self._device)):
+                values = weights(slice(runs[0].position, runs[-1].position + runs[-1].size))
+                for run, part in zip(runs, values.split([run.size for run in runs]), strict=True):
+                    total += device_checksum(part, run.start)
         return int(total)
 
     def checksum_after(self, optimizer: OuterSGD, mean: torch.Tensor) -> int:
@@ -149,7 +150,11 @@ class DiLoCoFragment:
             return
         buffers = self.vector.open(masters)
         for chunk in self.vector.chunks:
-            outer = self._load(self.outer, chunk)
+            outer = self.outer[chunk.span].to(self._device)  # blocks, because no result is read back
+            if not outer.is_cpu:
+                local = self.vector.read(buffers, chunk)
+                self.vector.write(buffers, chunk, torch.lerp(outer.to(local.dtype), local, mix))
+                continue
             for span, part in self.vector.parts(buffers, chunk):
                 with staged(part, self._device) as local:
                     torch.lerp(outer[span].to(local.dtype), local, mix, out=local)

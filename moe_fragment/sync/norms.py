@@ -29,6 +29,7 @@ class SquareNorms:
             for _, chunk in chunks(part):
                 wide = chunk.double()
                 self._on_device[index].add_(wide.dot(wide))
+                del wide  # or two chunks would be allocated at once
             return
         terms, wide = self._terms[index], self._wide
         whole, rest = divmod(part.numel(), CHUNK)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import torch
 
 from moe_fragment.codecs.chunks import chunk_buffer, chunks, scalar
+from moe_fragment.codecs.staging import to_device
 from moe_fragment.sync.sharded.device import pin, staged
 from moe_fragment.sync.sharded.vector import chunk_spans
 
@@ -92,8 +93,8 @@ def step_in_chunks(
         result = pin(torch.empty_like(weights), device)
     for span in chunk_spans(slice(0, len(weights))):
         with staged(weights[span], device) as chunk:
-            before = None if velocity is None else velocity[span].to(device)
-            after = optimizer.step_in_place(chunk, before, gradient[span].to(device))
+            before = None if velocity is None else to_device(velocity[span], device)
+            after = optimizer.step_in_place(chunk, before, to_device(gradient[span], device))
         if result is not None and after is not None:
             result[span].copy_(after)
     return result

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
 """Keys under which per-element optimizer state is stored and transferred. An optimizer may use both, one or none."""
+MASTER_WEIGHTS = "master weights"
+"""The prefix of the flat buffers' names in `ShardedState.weight_tensors`."""
 Gather = Callable[[Any], list[Any]]
 """A function that all-gathers one picklable object from each rank of the cluster."""
 
@@ -185,7 +187,7 @@ class ShardedState(ABC):
 
         The fp32 master weights come first, followed by the model's parameters.
         """
-        masters = {f"master weights {flat}": master for flat, master in enumerate(self.masters())}
+        masters = {f"{MASTER_WEIGHTS} {flat}": master for flat, master in enumerate(self.masters())}
         return masters | dict(self.engine.module.named_parameters())
 
     def _register(self, part: Shard, numel: int) -> list[Shard]:

@@ -67,10 +67,15 @@ def checksum(values: torch.Tensor, first: int) -> int:
     multiplied by its position in that vector. The products are summed modulo 2**64. Adding the checksums of all slices
     therefore gives the checksum of the whole vector.
     """
+    return int(device_checksum(values, first))
+
+
+def device_checksum(values: torch.Tensor, first: int) -> torch.Tensor:
+    """Return the result of `checksum` as an int64 scalar on the device of `values`, without waiting for it."""
     step = min(chunk_size(len(values), values.device), _MAX_CHECKSUM_CHUNK)
     positions = torch.arange(first + 1, first + 1 + step, device=values.device)
     products, total = torch.empty_like(positions), positions.new_zeros(())
     for _, chunk in chunks(values.detach().view(torch.int32), step):
         total += products[: len(chunk)].copy_(chunk).mul_(positions[: len(chunk)]).sum()
         positions += step
-    return int(total)
+    return total

@@ -1,6 +1,6 @@
 """Moves chunks of sync state between host memory and the device that computes on them.
 
-The copies block, so the host may reuse a buffer at once. If the device is the CPU, nothing is copied.
+The copy back blocks, so the host may then reuse the buffer. If the device is the CPU, nothing is copied.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from moe_fragment.codecs import Codec
+from moe_fragment.codecs.staging import to_device
 
 _MIN_PINNED_BYTES = 1 << 25
 """Smaller allocations may share a memory page, and a page can be pinned only once."""
@@ -47,7 +48,7 @@ def staged(tensor: torch.Tensor, device: torch.device, *, read: bool = True) -> 
     if tensor.device.type == device.type:
         yield tensor
         return
-    copy = tensor.to(device) if read else torch.empty_like(tensor, device=device)
+    copy = to_device(tensor, device) if read else torch.empty_like(tensor, device=device)
     yield copy
     tensor.copy_(copy)
 

@@ -16,6 +16,7 @@ import torch.distributed as dist
 
 from moe_fragment.codecs import HostCopy, host_empty
 from moe_fragment.fabric.intra_cluster import ClusterGroup
+from moe_fragment.sync.batched_copies import scatter
 from moe_fragment.sync.canonical import FlatRun
 
 ROUND_ELEMENTS = 1 << 22
@@ -72,8 +73,7 @@ class Redistribution:
                 if runs
             }
             if self._rank in sent and sent[self._rank][0].device == received[self._rank][0].device:
-                for source, target in zip(sent.pop(self._rank), received.pop(self._rank), strict=True):
-                    target.copy_(source)
+                torch._foreach_copy_(received.pop(self._rank), sent.pop(self._rank))
             device = next((parts[0].device for parts in received.values()), torch.device("cpu"))
             copies = {peer: self._join(parts, device) for peer, parts in sent.items()}
             outgoing = {peer: copy.wait() for peer, copy in copies.items()}
@@ -83,8 +83,7 @@ class Redistribution:
             }
             self._exchange(group, outgoing, incoming)
             for peer, parts in received.items():
-                for part, data in zip(parts, incoming[peer].split([*map(len, parts)]), strict=True):
-                    part.copy_(data, non_blocking=True)
+                scatter(incoming[peer], parts, non_blocking=True)
 
     def _empty(self, parts: list[torch.Tensor], device: torch.device) -> torch.Tensor:
         return host_empty((sum(map(len, parts)),), self._dtype, device)

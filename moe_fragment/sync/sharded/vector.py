@@ -16,6 +16,7 @@ from itertools import chain
 
 import torch
 
+from moe_fragment.sync.batched_copies import concatenate, scatter
 from moe_fragment.sync.canonical import FlatRun, merge
 from moe_fragment.sync.sharded.device import pin
 from moe_fragment.sync.sharded.rail_vector import RailVector
@@ -143,13 +144,11 @@ class ShardedVector:
 
     def read(self, buffers: Sequence[torch.Tensor], chunk: Chunk) -> torch.Tensor:
         """Return a chunk's values on this rank's device. The result may be a view of `buffers`."""
-        parts = [part.to(self.device) for _, part in self.parts(buffers, chunk)]
-        return parts[0] if len(parts) == 1 else torch.cat(parts)
+        return concatenate([part for _, part in self.parts(buffers, chunk)], self.device)
 
     def write(self, buffers: Sequence[torch.Tensor], chunk: Chunk, values: torch.Tensor) -> None:
         """Copy a chunk's `values` into `buffers`. Call `flush` after the last chunk."""
-        for span, part in self.parts(buffers, chunk):
-            part.copy_(values[span])
+        scatter(values, [part for _, part in self.parts(buffers, chunk)])
 
     def collect(self, flats: Sequence[torch.Tensor], *, pinned: bool = True) -> torch.Tensor:
         """Copy sharded weights or gradients, `flats`, into a new state buffer. Collective over the cluster.
@@ -159,8 +158,11 @@ class ShardedVector:
         buffers = self.open(flats)
         state = self.empty() if pinned else torch.empty(self.size, dtype=self.dtype)
         for chunk in self.chunks:
-            for span, part in self.parts(buffers, chunk):
-                state[chunk.span][span].copy_(part)
+            parts = [part for _, part in self.parts(buffers, chunk)]
+            if all(part.is_cpu for part in parts):
+                torch.cat(parts, out=state[chunk.span])
+            else:
+                state[chunk.span].copy_(concatenate(parts, self.device))
         return state
 
     def distribute(self, state: torch.Tensor, flats: Sequence[torch.Tensor]) -> None:

@@ -18,10 +18,7 @@ PLAIN = {
         [part.flatten().to(dtype) for part in parts]
     ),
 }
-CHUNKED = {
-    f"{module}.gradient_chunk": lambda on_cpu: 1000
-    for module in ("backends.deepspeed.gradient_copies", "runtime.optimizer_step")
-}
+CHUNKED = {"backends.deepspeed.gradient_copies.gradient_chunk": lambda on_cpu: 1000}
 
 
 def train_patched(rank, scenario, patches):
