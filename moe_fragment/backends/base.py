@@ -136,7 +136,8 @@ class Backend(ABC):
     @torch.no_grad()
     def evaluate(self, batches: Sequence[Batch], criteria: Sequence[Criterion] = ()) -> tuple[float, float]:
         """Return the number of target tokens in `batches` and their summed cross-entropy (nats), in eval mode."""
-        tokens, cross_entropy = 0, 0.0
+        tokens = 0
+        cross_entropy = torch.zeros((), dtype=torch.float64, device=self.device)
         self.wrapped.eval()
         for index, batch in enumerate(batches):
             with self.fragmented.micro_batch(index, counted=False):
@@ -147,8 +148,8 @@ class Backend(ABC):
                     criterion=criteria[index] if criteria else None,
                 )
             tokens += losses.tokens
-            cross_entropy += float(losses.cross_entropy)
-        return tokens, cross_entropy
+            cross_entropy += losses.cross_entropy
+        return tokens, float(cross_entropy)
 
     def log_probs(self, batches: Sequence[Batch]) -> list[torch.Tensor]:
         """Return the log-probabilities of each batch's labels, in eval mode and without gradients.

@@ -10,7 +10,8 @@ from typing import Any, Literal
 import torch
 
 from moe_fragment.backends.base import Backend
-from moe_fragment.backends.totals import LossTotals
+from moe_fragment.backends.totals import DeviceTotals, LossTotals
+from moe_fragment.codecs import staging
 from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.data.collated import BatchGroup, CollatedBatch, to_batch, to_device
 from moe_fragment.models.loss import Criterion
@@ -90,18 +91,18 @@ class Objective:
                 references = backend.log_probs(batches)  # empty on pipeline stages that compute no loss
             for micro_batch, reference_BS in zip(micro_batches, references, strict=False):
                 micro_batch.reference_BS = reference_BS
-        totals = LossTotals()
+        totals = DeviceTotals()
         run(batches, criteria=[self._criterion(micro_batch, totals) for micro_batch in micro_batches])
-        return totals if backend.reports_loss else LossTotals()
+        return totals.read() if backend.reports_loss else LossTotals()
 
-    def _criterion(self, micro_batch: MicroBatch, totals: LossTotals) -> Criterion:
+    def _criterion(self, micro_batch: MicroBatch, totals: DeviceTotals) -> Criterion:
         sequence_weight = None
         if self.per == "sample":
             sequence_weight = micro_batch.samples / len(micro_batch.batch.spans())
         return Criterion(partial(self._summed_loss, micro_batch, totals), sequence_weight)
 
     def _summed_loss(
-        self, micro_batch: MicroBatch, totals: LossTotals, log_probs_BS: torch.Tensor
+        self, micro_batch: MicroBatch, totals: DeviceTotals, log_probs_BS: torch.Tensor
     ) -> torch.Tensor:
         """Call the loss function, add its results to `totals`, and return the sum to backpropagate."""
         assert self.loss_fn is not None
@@ -118,11 +119,15 @@ class Objective:
         for original, part_BS, is_label_BS, *reference in zip(*columns, strict=True):
             result = self.loss_fn(part_BS, to_device(original, device), *reference)
             losses, metrics = self._unpack(result, part_BS)
-            counted = is_label_BS.to(device) if self.per == "token" else slice(None)
-            terms = losses[counted]
-            loss = loss + terms.sum()
-            sums = {name: float(values.detach()[counted].double().sum()) for name, values in metrics.items()}
-            totals.add(LossTotals(int(is_label_BS.sum()), terms.detach().double().sum(), len(terms), sums))
+            tokens = is_label_BS.sum()
+            if self.per == "token":  # Indexing with the mask would wait for the device.
+                counted_BS = staging.to_device(is_label_BS, device)
+                losses = losses.where(counted_BS, 0)
+                metrics = {name: values.detach().where(counted_BS, 0) for name, values in metrics.items()}
+            loss = loss + losses.sum()
+            sums = {name: values.detach().sum(dtype=torch.float64) for name, values in metrics.items()}
+            terms = tokens if self.per == "token" else len(losses)
+            totals.add(tokens, losses.detach().sum(dtype=torch.float64), terms, sums)
         return loss
 
     def _unpack(

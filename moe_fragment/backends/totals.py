@@ -10,6 +10,9 @@ from dataclasses import dataclass, field
 import torch
 
 from moe_fragment.fabric import FAILED, OK, CommitScope, Fabric
+from moe_fragment.sync.batched_copies import to_host
+
+Scalar = float | torch.Tensor
 
 
 @dataclass
@@ -63,6 +66,28 @@ class LossTotals:
                 return None
             texts = (bytes(map(int, row)).rstrip(b"\0") for row in vote.values_CV)
             totals.metrics = _sum_by_name(map(json.loads, filter(None, texts)))
+        return totals
+
+
+class DeviceTotals:
+    """Collects the sums of micro-batches without waiting for the device that computes them."""
+
+    def __init__(self) -> None:
+        self._rows: list[tuple[list[Scalar], list[str]]] = []
+
+    def add(self, tokens: Scalar, loss: Scalar, terms: Scalar, metrics: Mapping[str, Scalar]) -> None:
+        """Add one micro-batch. The arguments are the fields of `LossTotals`, and must not be modified afterwards."""
+        self._rows.append(([tokens, loss, terms, *metrics.values()], list(metrics)))
+
+    def read(self) -> LossTotals:
+        """Return the sums over all micro-batches, after one wait for the device."""
+        on_host = to_host(value for row, _ in self._rows for value in row if isinstance(value, torch.Tensor))
+        totals = LossTotals()
+        for row, names in self._rows:
+            values = [next(on_host).item() if isinstance(value, torch.Tensor) else value for value in row]
+            tokens, loss, terms, *metrics = values
+            loss = loss if terms else 0.0  # The mean over no terms may have been NaN.
+            totals.add(LossTotals(tokens, loss, terms, dict(zip(names, metrics, strict=True))))
         return totals
 
 

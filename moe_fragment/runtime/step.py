@@ -11,7 +11,7 @@ from typing import Any, Protocol
 import torch
 
 from moe_fragment.backends.objective import LossFunction, LossUnit, MicroBatch, Objective
-from moe_fragment.backends.totals import LossTotals
+from moe_fragment.backends.totals import DeviceTotals
 from moe_fragment.data.collated import BatchGroup
 from moe_fragment.fabric import FAILED, OK, FleetError
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport, StepTotals
@@ -77,6 +77,7 @@ class Step:
         self._backend, self._expected_tokens = executor.engine, executor.expected_tokens
         self._totals, self._ranges, self._read, self._scope = totals, ranges, read, scope
         self._backwards = 0
+        self._backward_totals = DeviceTotals()
         self._is_open = False
 
     @property
@@ -106,6 +107,7 @@ class Step:
                     raise error
                 if self._backwards != len(self._ranges):
                     raise self._count_error(self._backwards)
+                self._totals.add(self._backward_totals.read())
         except FleetError as failure:
             self.error = failure
         return True
@@ -137,12 +139,14 @@ class Step:
         if self._backwards == len(self._ranges):
             raise self._count_error(self._backwards + 1)
         first, end = self._ranges[self._backwards]
-        weight = int(tokens if samples is None else samples) if first < end else 0
+        # A count that is on the device stays there until the step ends.
+        weight = _as_count((tokens if samples is None else samples) if first < end else 0)
         self._backwards += 1
-        scale = weight * self._backend.accumulation / self._expected_tokens
-        self._backend.backward(loss.float() * scale, last=self._backwards == len(self._ranges))
-        if weight and self._backend.reports_loss:
-            self._totals.add(LossTotals(int(tokens), loss.detach().double() * weight, weight))
+        scale = weight.double() * self._backend.accumulation / self._expected_tokens
+        self._backend.backward(loss.float() * scale.float(), last=self._backwards == len(self._ranges))
+        if self._backend.reports_loss:
+            summed = loss.detach().double() * weight
+            self._backward_totals.add(_as_count(tokens) * (weight != 0), summed, weight, {})
 
     def forward_backward(
         self, loss_fn: LossFunction | None = None, *, per: LossUnit = "token", reference: bool = False
@@ -186,3 +190,10 @@ class Step:
             f"step.backward() was called {calls} times in step {self.index + 1}, but gradient_accumulation_steps is "
             f"{len(self._ranges)}; call it once per micro-batch"
         )
+
+
+def _as_count(count: int | torch.Tensor) -> torch.Tensor:
+    """Return a new int64 scalar: on the device of a tensor, and otherwise on the host."""
+    if isinstance(count, torch.Tensor):
+        return count.reshape(()).to(torch.int64, copy=True)
+    return torch.tensor(int(count), device="cpu")

@@ -112,3 +112,15 @@ def test_ambiguous_loss_is_refused(model, loss_fn, per, message):
 def test_unusable_batch_is_refused(batch, message):
     with pytest.raises(ConfigError, match=message):
         MicroBatch(batch)
+
+
+def test_values_without_a_label_are_ignored(model):
+    def loss_fn(log_probs, batch):
+        losses = (-log_probs).masked_fill(log_probs == 0, torch.nan)
+        return losses, {"twice": 2 * losses, "positive": ~(losses <= 0)}
+
+    totals, gradient = train(
+        model, Objective(loss_fn), MicroBatch(padded(ROWS[:2])), MicroBatch(padded(ROWS[2:]))
+    )
+    assert totals.mean_metrics == pytest.approx({"twice": 2 * totals.mean_loss, "positive": 1})
+    assert gradient.isfinite().all()

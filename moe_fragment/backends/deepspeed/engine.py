@@ -56,6 +56,7 @@ class ClusterEngine(Backend):
         accumulation = engine.gradient_accumulation_steps()
         super().__init__(engine, model, torch.device(engine.device), accumulation, engine.dp_world_size)
         chunk_gradient_casts(engine)
+        disable_timer_waits(engine)
         self.deepspeed = engine
         self.local_experts = local_experts
         self.interleave = interleave
@@ -111,6 +112,12 @@ class ClusterEngine(Backend):
         if self._forward_overlap is not None:
             self._forward_overlap.close()
         self.deepspeed.destroy()
+
+
+def disable_timer_waits(engine: Any) -> None:
+    """Stop DeepSpeed's throughput timer from waiting for the device twice per micro-batch, unless it is configured."""
+    if "timers" not in engine._config._param_dict:
+        engine.tput_timer.config.synchronized = False
 
 
 def require_zero_1_or_2(backend: object, field: str) -> ClusterEngine:

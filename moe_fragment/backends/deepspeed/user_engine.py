@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from moe_fragment.backends.base import Backend
-from moe_fragment.backends.deepspeed.engine import ClusterEngine
+from moe_fragment.backends.deepspeed.engine import ClusterEngine, disable_timer_waits
 from moe_fragment.backends.pytorch import PyTorchBackend
 from moe_fragment.optim.state_layout import inspect_optimizer
 from moe_fragment.schema import ConfigError
@@ -25,6 +25,7 @@ class _Stage0Backend(PyTorchBackend):
     def __init__(self, engine: Any, module: Any) -> None:
         super().__init__(engine, module, engine.optimizer, engine.gradient_accumulation_steps())
         self.wrapped = engine
+        disable_timer_waits(engine)
         engine.enable_backward_allreduce = False
         self._cleanup.callback(engine.destroy)
 

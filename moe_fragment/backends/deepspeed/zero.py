@@ -256,11 +256,13 @@ class ZeroShards(ShardedState):
             self.zero.grad_partitions_flat_buffer.zero_()
 
     def weight_tensors(self) -> dict[str, torch.Tensor]:
-        # ZeRO-3 keeps a rank's partition in an attribute of the parameter.
-        tensors = {name: getattr(held, "ds_tensor", held) for name, held in super().weight_tensors().items()}
+        tensors = super().weight_tensors()
+        if self.engine.local_experts is not None:  # These experts are hidden from DeepSpeed.
+            tensors.update((name, stack) for name, _, stack in self._fragmented.stacked())
         if self.engine.split_weights is not None:
             tensors.update(self.engine.split_weights.parameters)
-        return tensors
+        # ZeRO-3 keeps a rank's partition in an attribute of the parameter.
+        return {name: getattr(held, "ds_tensor", held) for name, held in tensors.items()}
 
     @property
     def learning_rate(self) -> float:
