@@ -1,6 +1,6 @@
 """Collects evidence of silent data corruption and bad training data for `moe-fragment diagnose`.
 
-* Weights are checksummed after each step and verified before the next update. This finds any single flipped bit.
+* The checksums of all weights are verified before each update. This finds any single flipped bit.
 * Each batch is scored against a bigram model of the rank's earlier data, independently of the trained model.
 * During an evaluation, all ranks compute the loss of the same sequence, which costs one forward pass.
 
@@ -22,6 +22,7 @@ from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fsdp_support import compute_dtype
+from moe_fragment.runtime.monitoring.weight_checksums import WeightChecksums, as_integers
 from moe_fragment.runtime.optimizer_step import StepExecutor
 
 _BUCKETS = 65521
@@ -30,7 +31,6 @@ _MAX_BIGRAMS = 8192
 """Maximum number of bigrams that are sampled, evenly, from a rank's batches in one step."""
 _WARMUP_STEPS = 5
 """Number of steps during which bigrams are only counted, not scored."""
-_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 
 
 class BigramModel:
@@ -70,14 +70,12 @@ class BigramModel:
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
-    """Return one checksum per tensor.
+    """Return one checksum per tensor. This is the plain reference for `Checksums`, which waits only once.
 
     The bits of each element are reinterpreted as an integer, which avoids a copy. The checksum is the sum of these
     integers, wrapping around on overflow.
     """
-    bits = [tensor.detach().view(_INTEGERS[tensor.element_size()]) for tensor in tensors]
-    sums = [value.sum(dtype=value.dtype) for value in bits]
-    return [int(value) for value in sums]  # synchronize only after all sums are queued
+    return [int(words.sum(dtype=words.dtype)) for words in map(as_integers, tensors)]
 
 
 def flipped_bit(before: int, after: int, bits: int) -> int | None:
@@ -101,12 +99,12 @@ class IntegrityMonitor:
         self._bigrams = BigramModel()
         self._read_s = 0.0
         self._batches: Sequence[Batch] = ()
-        self._checksums: list[int] | None = None
+        self._checksums = WeightChecksums(self._shards)
         self._changes: list[dict[str, Any]] = []
         self._rate = math.nan
         self._recomputed = math.nan
         self._shards.before_step = self._before_update
-        self._shards.after_publish = self._clear_checksums
+        self._shards.after_publish = self._checksums.forget_trained
 
     def read(self, batches: Callable[[], list[Any]]) -> list[Any]:
         """Load training data by calling `batches()`, and return the result.
@@ -129,13 +127,11 @@ class IntegrityMonitor:
         * the applied learning rate;
         * the number of weight checksum mismatches.
         """
-        self._verify_checksums()  # a skipped step has not verified them yet
+        self._verify_checksums()
         local = [self._read_s, *self._bigrams.surprise(self._batches), self._rate, len(self._changes)]
         self._read_s = 0.0
         self._batches = ()
         self._rate = math.nan
-        if self._fabric.cluster in self._fabric.contributing:  # a catch-up overwrites the weights
-            self._checksums = checksums([*self._shards.weight_tensors().values()])
         observations = torch.zeros(self._fabric.local_ranks, len(local), dtype=torch.float64)
         observations[self._fabric.local_rank] = torch.tensor(local, dtype=torch.float64)
         return observations
@@ -195,21 +191,14 @@ class IntegrityMonitor:
 
     def _before_update(self) -> None:
         self._rate = self._shards.learning_rate
-        self._verify_checksums()
-
-    def _clear_checksums(self) -> None:
-        self._checksums = None
+        self._checksums.before_update()
 
     def _verify_checksums(self) -> None:
-        expected = self._checksums
-        self._checksums = None
-        if expected is None:
+        # A catch-up overwrites the trained weights of a cluster that does not contribute yet.
+        change = self._checksums.finish_step(record=self._fabric.cluster in self._fabric.contributing)
+        if change is None:
             return
-        weights = self._shards.weight_tensors()
-        for (name, tensor), before, after in zip(
-            weights.items(), expected, checksums([*weights.values()]), strict=True
-        ):
-            if before != after:
-                bit = flipped_bit(before, after, 8 * tensor.element_size())
-                self._changes.append({"rank": self._fabric.local_rank, "weights": name, "bit": bit})
-                return
+        bit = flipped_bit(change.before, change.after, 8 * as_integers(change.tensor).element_size())
+        if bit is not None:
+            bit %= 8 * change.tensor.element_size()
+        self._changes.append({"rank": self._fabric.local_rank, "weights": change.name, "bit": bit})
