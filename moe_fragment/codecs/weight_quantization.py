@@ -44,6 +44,15 @@ def quantize(weight: torch.Tensor, layout: BlockFormat) -> torch.Tensor:
     return torch.cat([torch.cat([low_B1, step_B1], dim=1).view(torch.uint8).flatten(), codes_BW.flatten()])
 
 
+def quantize_rows(weights: torch.Tensor, layout: BlockFormat) -> torch.Tensor:
+    """Return the payload of each row of a matrix, [rows, bytes], with the kernels of a single `quantize`."""
+    if padding := -weights.shape[1] % layout.block:
+        weights = F.pad(weights, (0, padding))
+    header_bytes = weights.numel() // layout.block * HEADER_BYTES
+    headers, codes = quantize(weights, layout).tensor_split([header_bytes])
+    return torch.cat([headers.view(len(weights), -1), codes.view(len(weights), -1)], dim=1)
+
+
 def dequantize(
     payloads: torch.Tensor,
     layout: WeightFormat,

@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from moe_fragment.codecs.staging import to_device
 from moe_fragment.codecs.weight_quantization import dequantize, payload_bytes, quantize
 from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
 from moe_fragment.experts.frozen import PROJECTIONS
@@ -111,6 +112,16 @@ class LayerReplicas:
         `data` holds either floating-point values or quantized bytes from `ReplicaSpec.encode`.
         """
         self._store(attribute, self._stacks[attribute][self.held.index(expert)], data)
+
+    def write_many(self, attribute: str, experts: Sequence[int], rows: torch.Tensor) -> None:
+        """Like `write` for distinct experts, without waiting for the device. Each row comes from `encode` or `read`."""
+        spec = self._specs[attribute]
+        stack = self._stacks[attribute]
+        rows = to_device(rows, stack.device)
+        if spec.storage is None and spec.wire is not None and not rows.is_floating_point():
+            rows = dequantize(rows, spec.wire, spec.shape, spec.dtype)
+        slots = to_device(torch.tensor([self.held.index(expert) for expert in experts]), stack.device)
+        stack.index_copy_(0, slots, rows.reshape(-1, *stack.shape[1:]).to(stack.dtype))
 
     def write_initial(self, attribute: str, expert: int, data: torch.Tensor) -> None:
         """Like `write`, but keep the values in host memory, for the reference model."""

@@ -19,14 +19,13 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 
-import torch
-
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import FleetError
 from moe_fragment.launch.interruption import announce_interruption
 from moe_fragment.launch.startup_phases import announce_phase
 from moe_fragment.models.moe_layers import locate
 from moe_fragment.observe.layout import FAILOVER_REPLICAS, REPLICAS
+from moe_fragment.replicas.encoding import encode_finite, stack_snapshots
 from moe_fragment.replicas.policy import ReplicaPolicy, Report
 from moe_fragment.replicas.sources import ReplicaSources
 from moe_fragment.replicas.store import ReplicaStore
@@ -214,14 +213,7 @@ class ReplicaRefresh(ReplicaPolicy):
             redistribute(self._fabric, local, self._encoder.__getitem__), key=lambda item: item.offset
         ):
             pieces[piece.name].append(piece.data)
-        snapshots = []
-        for name, parts in pieces.items():
-            values = torch.cat([part.to(parts[0].device) for part in parts])
-            if values.sum().isfinite():  # a faulty cluster must not spread NaN to its peers
-                snapshots.append(
-                    Snapshot(name, step, self._store.specs[name.partition("#")[0]].encode(values).cpu())
-                )
-        return snapshots
+        return [Snapshot(name, step, data) for name, data in encode_finite(pieces, self._store.specs).items()]
 
     def _publish(self, step: int, snapshots: Iterable[Snapshot], peers: Sequence[int]) -> None:
         """Queue encoded expert weights on the gateways, for sending to the clusters in `peers`.
@@ -246,8 +238,9 @@ class ReplicaRefresh(ReplicaPolicy):
         is_done = False
         while not is_done:
             snapshots = self._channel.take(math.inf if self._is_asynchronous else step, _INSTALL_BYTES)
-            for snapshot in redistribute(self._fabric, snapshots, self._holder.__getitem__):
-                self._store.write(snapshot.name, snapshot.data, snapshot.step)
+            received = redistribute(self._fabric, snapshots, self._holder.__getitem__)
+            for steps, rows in stack_snapshots(received):
+                self._store.write_many(steps, rows)
             is_done = bool(
                 self._fabric.cluster_min(sum(item.data.nbytes for item in snapshots) < _INSTALL_BYTES)
             )

@@ -133,6 +133,13 @@ class ReplicaStore:
         self._layers[index].write(_attribute(name), expert, data)
         self.steps[name] = step
 
+    def write_many(self, steps: Mapping[str, int], rows: torch.Tensor) -> None:
+        """Like `write` for several experts of one stacked parameter. `steps` has the name and step of each row."""
+        first = next(iter(steps))
+        experts = [locate(name)[1] for name in steps]
+        self._layers[locate(first)[0]].write_many(_attribute(first), experts, rows)
+        self.steps.update(steps)
+
     def write_initial(self, name: str, data: torch.Tensor) -> None:
         """Keep the values that the expert parameter `name` had before training, for the reference model."""
         index, expert = locate(name)

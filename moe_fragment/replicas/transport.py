@@ -24,6 +24,7 @@ from safetensors import SafetensorError
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.rails import ExchangeError
+from moe_fragment.sync.batched_copies import to_host
 
 log = logging.getLogger(__name__)
 
@@ -48,8 +49,9 @@ class Snapshot:
     offset: int = 0
 
 
-def _pack(snapshots: Iterable[Snapshot]) -> torch.Tensor:
-    tensors = {f"{item.name}|{item.step}|{item.offset}": item.data.to("cpu", copy=True) for item in snapshots}
+def _pack(snapshots: Sequence[Snapshot]) -> torch.Tensor:
+    keys = [f"{item.name}|{item.step}|{item.offset}" for item in snapshots]
+    tensors = dict(zip(keys, to_host(item.data for item in snapshots), strict=True))
     return torch.frombuffer(bytearray(safetensors.torch.save(tensors)), dtype=torch.uint8)
 
 
