@@ -10,8 +10,10 @@ from transformers import CONFIG_MAPPING, AutoModelForCausalLM, PreTrainedTokeniz
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
 from moe_fragment.models.activation_checkpointing import recompute_layers
+from moe_fragment.models.attention.decoder import attention_implementation
 from moe_fragment.models.materialize import Weights
 from moe_fragment.models.meta_init import DeferredInit, DeferredWeights
+from moe_fragment.models.packing import supports_documents
 from moe_fragment.models.placement import experts_of
 from moe_fragment.models.pretrained.config import check_fields
 from moe_fragment.models.pretrained.loading import Pretrained, load_weights
@@ -78,9 +80,9 @@ def build_deferred_model(
 
 
 def _new_model(config: ModelConfig, tokenizer: PreTrainedTokenizerBase | None) -> Any:
-    return AutoModelForCausalLM.from_config(
-        model_configuration(config, tokenizer), dtype=torch.float32, attn_implementation=config.attention
-    )
+    configuration = model_configuration(config, tokenizer)
+    attention = attention_implementation(configuration, config.attention)
+    return AutoModelForCausalLM.from_config(configuration, dtype=torch.float32, attn_implementation=attention)
 
 
 def build_meta_model(configuration: Any, attention: str) -> Any:
@@ -95,7 +97,7 @@ def build_meta_model(configuration: Any, attention: str) -> Any:
             return AutoModelForCausalLM.from_config(configuration, attn_implementation=attention)
 
     try:
-        return build(attention)
+        return build(attention_implementation(configuration, attention))
     except Exception as error:  # the type depends on the architecture
         reason = str(error).strip().partition("\n")[0].partition(". ")[0].removesuffix(".")
     try:
@@ -106,4 +108,6 @@ def build_meta_model(configuration: Any, attention: str) -> Any:
             f"{reason}"
         ) from None
     experts_of(plain)  # report unsupported experts first, since eager attention would not help
-    raise ConfigError(f"model.attention: {attention}: {reason}; set `model.attention: eager`")
+    has_sdpa = supports_documents(configuration) or plain._supports_sdpa
+    alternative = "sdpa" if has_sdpa and attention != "sdpa" else "eager"
+    raise ConfigError(f"model.attention: {attention}: {reason}; set `model.attention: {alternative}`")

@@ -12,12 +12,15 @@ Shape suffixes: B is the batch size, S the sequence length, and T the number of 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import cached_property
 from itertools import pairwise
 from typing import Literal
 
 import torch
 from torch.nn.utils.rnn import pad_sequence
+
+from moe_fragment.codecs.staging import to_device
 
 IGNORED = -100
 """Label of a position that has no loss."""
@@ -38,6 +41,8 @@ _ATTENTION_PARITY = 8192
 class Batch:
     """One micro-batch of one rank.
 
+    A batch on an accelerator keeps its original on the host, so that counts and indices never wait for the device.
+
     Attributes:
         input_ids: int64 [B, S].
         labels: int64 [B, S], already shifted (label t is the token after input t); IGNORED has no loss.
@@ -53,11 +58,19 @@ class Batch:
     filler: bool = False
     position_ids: torch.Tensor | None = None
     lengths: tuple[int, ...] | None = None
+    _host: Batch | None = field(default=None, init=False, repr=False, compare=False)
 
     @property
     def tokens(self) -> int:
         """Number of tokens that contribute to the loss."""
-        return int((self.labels != IGNORED).sum())
+        return int((self.on_host().labels != IGNORED).sum())
+
+    @cached_property
+    def targets(self) -> tuple[torch.Tensor, torch.Tensor]:
+        """The positions in `labels.flatten()` that have a loss, and their labels."""
+        labels = self.on_host().labels.flatten()
+        positions = (labels != IGNORED).nonzero().flatten()
+        return to_device(positions, self.labels.device), to_device(labels[positions], self.labels.device)
 
     @property
     def input_tokens(self) -> int:
@@ -76,8 +89,8 @@ class Batch:
         """
         if self.input_tokens == self.input_ids.numel():
             return None
-        columns_S = torch.arange(self.input_ids.shape[1], device=self.input_ids.device)
-        return columns_S < columns_S.new_tensor(self.lengths).unsqueeze(1)
+        mask_BS = torch.arange(self.input_ids.shape[1]) < torch.tensor(self.lengths).unsqueeze(1)
+        return to_device(mask_BS, self.input_ids.device)
 
     def spans(self) -> list[slice]:
         """Return one slice per sequence that selects its tokens from `input_ids.flatten()`."""
@@ -92,17 +105,30 @@ class Batch:
         """Sum a per-token tensor over each sequence, whether the sequences are padded or concatenated."""
         if self.lengths is None or not self.is_flat:
             return values_BS.sum(1)
-        return torch.stack([part.sum() for part in values_BS.flatten().split(self.lengths)])
+        is_token = torch.arange(max(self.lengths)) < torch.tensor(self.lengths).unsqueeze(1)
+        positions_T = to_device(is_token.flatten().nonzero().flatten(), values_BS.device)
+        padded = values_BS.new_zeros(is_token.numel()).index_copy(0, positions_T, values_BS.flatten())
+        return padded.view(is_token.shape).sum(1)
 
-    def to(self, device: torch.device) -> Batch:
-        """Return the same batch on `device`."""
-        return replace(
+    def to(self, device: torch.device | str) -> Batch:
+        """Return the same batch on `device`. A copy from the host does not wait for the device."""
+        device = torch.device(device)
+        moved = replace(
             self,
-            input_ids=self.input_ids.to(device),
-            labels=self.labels.to(device),
-            attention_mask=None if self.attention_mask is None else self.attention_mask.to(device),
-            position_ids=None if self.position_ids is None else self.position_ids.to(device),
+            input_ids=to_device(self.input_ids, device),
+            labels=to_device(self.labels, device),
+            attention_mask=None if self.attention_mask is None else to_device(self.attention_mask, device),
+            position_ids=None if self.position_ids is None else to_device(self.position_ids, device),
         )
+        if device.type != "cpu":
+            object.__setattr__(moved, "_host", self if self.labels.is_cpu else self._host)
+        return moved
+
+    def on_host(self) -> Batch:
+        """Return the same batch on the host. Only a batch that was created on a device is copied."""
+        if self.labels.is_cpu:
+            return self
+        return self._host or self.to("cpu")
 
     def parts(self, count: int) -> list[Batch]:
         """Split this batch into `count` smaller batches, keeping the order of the sequences.
@@ -111,6 +137,8 @@ class Batch:
         """
         if count == 1:
             return [self]
+        if self._host is not None:
+            return [part.to(self.labels.device) for part in self._host.parts(count)]
         filler = Batch(self.input_ids[:1, :1], torch.full_like(self.labels[:1, :1], IGNORED), filler=True)
         ids, labels = self.split(self.input_ids, count), self.split(self.labels, count)
         masks = None if self.attention_mask is None else self.split(self.attention_mask, count)

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch.nn.utils.rnn import pad_sequence
 
+from moe_fragment.codecs import staging
 from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.schema import ConfigError
 
@@ -52,10 +53,13 @@ class CollatedBatch:
 
     def align(self, values: torch.Tensor) -> torch.Tensor:
         """Move each value in this batch's rows of a `Batch` to the position of its label. Other positions get 0."""
-        columns = torch.arange(values.shape[1], device=values.device)
-        kept = values[columns < columns.new_tensor(self.lengths).unsqueeze(1)]
-        is_label_BS = torch.nn.functional.pad(self._is_input, (1, 0)).to(values.device)
-        return values.new_zeros(is_label_BS.shape).masked_scatter(is_label_BS, kept)
+        is_token = torch.arange(values.shape[1]) < torch.tensor(self.lengths).unsqueeze(1)
+        is_label_BS = torch.nn.functional.pad(self._is_input, (1, 0))
+        # Boolean indices would wait for the device.
+        indices = torch.stack([mask.flatten().nonzero().flatten() for mask in (is_token, is_label_BS)])
+        sources, targets = staging.to_device(indices, values.device)
+        kept = values.flatten().index_select(0, sources)
+        return values.new_zeros(is_label_BS.numel()).index_copy(0, targets, kept).view(is_label_BS.shape)
 
 
 def to_batch(collated: Sequence[CollatedBatch]) -> Batch:
@@ -78,7 +82,9 @@ def to_device(batch: Any, device: torch.device) -> Any:
     """Return a collated batch with its tensors on `device`. A mapping becomes a `dict`."""
     if isinstance(batch, Mapping):
         return {name: to_device(value, device) for name, value in batch.items()}
-    return batch.to(device) if isinstance(batch, torch.Tensor | Batch) else batch
+    if isinstance(batch, torch.Tensor):
+        return staging.to_device(batch, device)
+    return batch.to(device) if isinstance(batch, Batch) else batch
 
 
 def _columns(batch: Any) -> dict[str, torch.Tensor]:

@@ -28,6 +28,7 @@ from moe_fragment.integrations.patching import replaced
 from moe_fragment.integrations.reference import SharedReference
 from moe_fragment.models.materialize import materialize
 from moe_fragment.models.moe_layers import expert_layers
+from moe_fragment.models.packing import supports_documents
 from moe_fragment.models.placement import place_model
 from moe_fragment.models.pretrained.loading import Pretrained, generation_settings
 from moe_fragment.runtime.manager import FleetManager
@@ -223,6 +224,8 @@ def _open_base(name: str) -> Pretrained | None:
 
 
 def _default_attention(base: Pretrained) -> str:
-    """Return the attention implementation that transformers would choose."""
+    """Return `sdpa` if it can run per document, and otherwise the implementation that transformers would choose."""
+    if supports_documents(base.config):
+        return "sdpa"
     with torch.device("meta"):
         return str(AutoModelForCausalLM.from_config(copy.deepcopy(base.config)).config._attn_implementation)

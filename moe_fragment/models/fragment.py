@@ -23,6 +23,7 @@ from moe_fragment.experts import (
 from moe_fragment.experts.interface import ATTRIBUTE
 from moe_fragment.experts.shared_overlap import SHARED_LAST, overlap_shared_experts
 from moe_fragment.fabric import Fabric
+from moe_fragment.models.attention.decoder import use_document_attention
 from moe_fragment.models.fp32_router import use_routers_in_fp32
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.moe_layers import (
@@ -130,6 +131,7 @@ def fragment(
         if model.config.model_type in SHARED_LAST:
             overlap_shared_experts(model.get_submodule(layer.name.rpartition(".")[0]))
     _use_cross_cluster(model, layers)
+    use_document_attention(model)
     model.fragmented = fragmented
     guard_saving(wrapper)
     return wrapper

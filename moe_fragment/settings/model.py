@@ -94,7 +94,7 @@ class ModelConfig(Section):
     activation_checkpointing: bool = False
     """Recompute activations in the backward pass. Tokens received from other clusters are kept in host memory."""
     attention: Literal["sdpa", "eager", "flash_attention_2"] = "sdpa"
-    """The transformers attention implementation. `sdpa` works on every device."""
+    """The attention implementation. `sdpa` uses PyTorch's own kernels, per document, and works on every device."""
     router_bias_update_rate: float | None = Field(default=None, ge=0, allow_inf_nan=False)
     """Step size of the router biases in auxiliary-loss-free load balancing (DeepSeek-V3 and later); 0 freezes them.
     Default: 0.001, or 0 with frozen routers. For FragmentMoe, set it in `config`."""

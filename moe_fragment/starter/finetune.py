@@ -170,7 +170,7 @@ def _update(recipe: Recipe, request: Request, section: str, **values: Any) -> Re
 
 
 def _with_supported_attention(recipe: Recipe, request: Request) -> Recipe:
-    """Fall back to eager attention for a model that has no SDPA implementation, such as gpt-oss."""
+    """Fall back to eager attention for a model that has no SDPA implementation, such as DeepSeek-V4."""
     try:
         build_meta_model(configuration_of(recipe), "sdpa")
     except ConfigError:

@@ -9,13 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from moe_fragment.data.batch import Layout
 from moe_fragment.data.domains import ExampleDomain, TextDomain
 from moe_fragment.data.mixture import BOS_MARK, FEISTEL_MARK, ClusterData
 from moe_fragment.data.sampling.domain import check_local_text
 from moe_fragment.data.tokenizer import bos_prefix, recorded_revisions, run_tokenizer
 from moe_fragment.fabric import Fabric
-from moe_fragment.models.packing import isolates_examples
+from moe_fragment.models.packing import batch_layout
 from moe_fragment.run_directory import (
     latest_manifest,
 )
@@ -39,10 +38,7 @@ def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterD
     `add_bos` allows adding beginning-of-sequence (BOS) tokens. It is ignored when resuming a run that was started
     without BOS tokens, so that the tokenization stays the same.
     """
-    layout: Layout = "padded"
-    if isolates_examples(configuration_of(recipe)):
-        # FlashAttention separates examples only in a batch of one row, and skips the masked blocks.
-        layout = "flat" if recipe.model.attention.startswith("flash") else "auto"
+    layout = batch_layout(configuration_of(recipe), recipe.model.attention)
     names, saved = recipe.fleet().names, _saved_fingerprint(recipe, cluster)
     return ClusterData(
         recipe.data,

@@ -54,7 +54,7 @@ def check_model(recipe: Recipe, topology: Topology) -> None:
     spec = ModelSpec(recipe.model, _load_tokenizer(recipe), trust_remote_code=recipe.data.trust_remote_code)
     configuration = check_buildable(recipe, spec, topology)
     if recipe.data.packing:
-        check_packing(configuration)
+        check_packing(configuration, recipe.model.attention)
 
 
 def answer_end_id(data: ClusterData) -> int | None:

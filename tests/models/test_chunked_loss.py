@@ -134,6 +134,20 @@ def test_unknown_change_of_the_logits_is_refused():
         run(model, batch_of(), 0)
 
 
+def test_the_logits_are_checked_periodically_and_after_a_new_hook(monkeypatch):
+    monkeypatch.setattr(chunked, "MAX_WHOLE_LOGITS", 0)
+    monkeypatch.setattr(chunked, "_CHECK_EVERY", 2)
+    model = build("qwen3", vocab_size=VOCABULARY)
+    micro_batch_losses(model, batch_of())
+    factors = iter([2, 1, 2, 2])
+    model.lm_head.register_forward_hook(lambda _module, _inputs, logits: next(factors) * logits)
+    for unrefused_passes in (0, 2):
+        for _ in range(unrefused_passes):
+            micro_batch_losses(model, batch_of())
+        with pytest.raises(ConfigError, match="logits change after the LM head"):
+            micro_batch_losses(model, batch_of())
+
+
 def test_label_outside_the_vocabulary_makes_the_loss_nan():
     hidden, weight, labels = loss_inputs(4, 8, VOCABULARY, torch.float32)
     labels[0] = VOCABULARY

@@ -5,9 +5,12 @@ from __future__ import annotations
 import pytest
 import torch
 import torch.nn.functional as F
+from transformers.models.mixtral.modeling_mixtral import load_balancing_loss_func
 
-from moe_fragment.models.loss import IGNORED, Batch, micro_batch_losses
+from moe_fragment.models.attention.decoder import use_document_attention
+from moe_fragment.models.loss import IGNORED, Batch, Criterion, balance, micro_batch_losses
 from tests.fleet.models import VOCABULARY, build
+from tests.models.test_packing import PACKED, UNPACKED, sequences
 
 
 def padded_batch() -> Batch:
@@ -59,3 +62,37 @@ def test_losses_add_up_over_micro_batches(kind: str) -> None:
     assert total == pytest.approx(float(whole.total.detach()), rel=1e-5)
     for name, parameter in model.named_parameters():
         torch.testing.assert_close(parameter.grad, expected[name], rtol=1e-4, atol=1e-4, msg=name)
+
+
+@pytest.mark.parametrize("limit", [1, 2**21], ids=["layer by layer", "stacked"])
+@pytest.mark.parametrize("sequence_weight", [None, 0.5])
+@pytest.mark.parametrize("layout", ["flat", "padded"])
+def test_balance_loss_is_that_of_transformers_per_sequence(
+    layout, sequence_weight, limit, monkeypatch
+) -> None:
+    monkeypatch.setattr(balance, "_MAX_STACKED_LOGITS", limit)
+    torch.manual_seed(0)
+    batch = Batch.of(sequences(UNPACKED), 0, layout)
+    logits = torch.randn(3, batch.labels.numel(), 8, requires_grad=True)
+    expected = 0.0
+    for span in batch.spans():
+        weight = sequence_weight or (batch.labels.flatten()[span] != IGNORED).sum()
+        expected += weight * sum(load_balancing_loss_func((layer[span],), 8, 2) for layer in logits)
+    actual = balance.summed_balance_loss(logits.unbind(), 2, batch, sequence_weight)
+    torch.testing.assert_close(actual, expected)
+    torch.testing.assert_close(torch.autograd.grad(actual, logits), torch.autograd.grad(expected, logits))
+
+
+@pytest.mark.parametrize("layout", ["flat", "padded"])
+@pytest.mark.parametrize("kind", ["qwen3", "fragment"])
+def test_no_value_is_read_from_the_device(kind, layout) -> None:
+    """Meta tensors have no values, so any operation that would wait for a GPU raises an error."""
+    model = build(kind, router_aux_loss_coef=1.0).to("meta")
+    model.set_experts_implementation("batched_mm")
+    use_document_attention(model)
+    batch = Batch.of(sequences(PACKED), 0, layout).to("meta")
+    for criterion in (None, Criterion(lambda log_probs: batch.sequence_sums(log_probs).sum())):
+        losses = micro_batch_losses(model, batch, criterion=criterion)
+        losses.total.backward()
+        assert losses.tokens == 18
+    assert [part.tokens for part in batch.parts(3)] == [10, 8, 0]

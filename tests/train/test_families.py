@@ -55,9 +55,14 @@ def test_unsupported_family_is_refused(family: str) -> None:
 def test_unsupported_attention_names_the_field() -> None:
     with pytest.raises(
         ConfigError,
-        match=r"^model\.attention: sdpa: GptOssForCausalLM does not .*; set `model\.attention: eager`$",
+        match=r"^model\.attention: sdpa: DeepseekV4ForCausalLM does not .*; set `model\.attention: eager`$",
     ):
-        build_meta_model(small("gpt_oss"), "sdpa")
+        build_meta_model(small("deepseek_v4"), "sdpa")
+
+
+def test_sdpa_is_the_advice_where_flash_attention_is_unavailable() -> None:
+    with pytest.raises(ConfigError, match=r"; set `model\.attention: sdpa`$"):
+        build_meta_model(small("deepseek_v32"), "flash_attention_2")
 
 
 @pytest.mark.parametrize("family", ["granitemoe", "cohere2_moe", "qwen2_moe", "gpt_oss"])

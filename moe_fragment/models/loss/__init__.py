@@ -7,7 +7,6 @@ and weighted by its token count, so they too are independent of how a step is sp
 from __future__ import annotations
 
 import functools
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -18,8 +17,10 @@ import torch.nn.functional as F
 from moe_fragment.data.batch import IGNORED as IGNORED
 from moe_fragment.data.batch import Batch as Batch
 from moe_fragment.experts.interleave import run_interleaved
-from moe_fragment.models.fsdp_support import original_class
-from moe_fragment.models.loss.chunked import chunked_head, labels_for
+from moe_fragment.models.attention.decoder import attention_options
+from moe_fragment.models.loss.balance import summed_balance_loss
+from moe_fragment.models.loss.chunked import find_head
+from moe_fragment.models.loss.head import loss_head
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.peft_support import unwrap_peft
 
@@ -101,7 +102,7 @@ def _criterion_losses(
 
 
 def _outputs(forward: Any, model: Any, batch: Batch, options: Mapping[str, Any]) -> Any:
-    with chunked_head(model, batch.labels) as normalize:
+    with loss_head(model, batch) as normalize:
         outputs = forward(input_ids=batch.input_ids, **batch_options(model, batch), **options)
     outputs.logits = normalize(outputs.logits)
     return outputs
@@ -110,13 +111,13 @@ def _outputs(forward: Any, model: Any, batch: Batch, options: Mapping[str, Any])
 def batch_options(model: Any, batch: Batch, *, head: bool = True) -> dict[str, Any]:
     """Return the keyword arguments, such as masks and position ids, for running `model` on `batch`.
 
-    Pass `head=False` when calling only the decoder, without the language-model head.
+    Run the model inside `loss_head`. Pass `head=False` when calling only the decoder, without the language-model head.
     """
-    options = {"attention_mask": batch.attention_mask}
+    options = {"attention_mask": batch.attention_mask, **attention_options(model, batch)}
     if batch.position_ids is not None:
         options["position_ids"] = batch.position_ids
     if batch.lengths is not None:
-        if head:
+        if head and find_head(model) is None:
             options["logits_to_keep"] = batch.labels != IGNORED
         if getattr(model, "module", model).config.model_type == "moe_fragment":
             options["token_mask"] = batch.token_mask()
@@ -151,7 +152,7 @@ def token_losses(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
     dimension of size 1 holds the labels' log-probabilities instead, as `chunked_head` returns them.
     """
     exact = logits_BSV.float() if logits_BSV.dtype.itemsize < 4 else logits_BSV
-    labels = labels_for(exact, batch.labels)
+    labels = _labels_for(exact, batch)
     if exact.shape[-1] == 1:
         return -exact.flatten().where(labels != IGNORED, 0).sum()
     return F.cross_entropy(exact.flatten(0, -2), labels, ignore_index=IGNORED, reduction="sum")
@@ -163,14 +164,23 @@ def label_log_probs(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
     The logits may have any form that `token_losses` accepts.
     """
     exact = logits_BSV.float() if logits_BSV.dtype.itemsize < 4 else logits_BSV
-    labels = labels_for(exact, batch.labels)
+    labels = _labels_for(exact, batch)
     if exact.shape[-1] == 1:
         values = exact.flatten().where(labels != IGNORED, 0)
     else:
         values = -F.cross_entropy(exact.flatten(0, -2), labels, ignore_index=IGNORED, reduction="none")
     if exact.dim() == 3:
         return values.view(batch.labels.shape)
-    return values.new_zeros(batch.labels.shape).masked_scatter(batch.labels != IGNORED, values)
+    positions, _ = batch.targets
+    return values.new_zeros(batch.labels.numel()).index_copy(0, positions, values).view(batch.labels.shape)
+
+
+def _labels_for(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
+    """Return the label of each position in `logits`. Two-dimensional logits cover only the positions with a loss."""
+    if logits.dim() == 3:
+        return batch.labels.flatten()
+    _, labels = batch.targets
+    return labels
 
 
 def router_options(model: Any) -> dict[str, bool]:
@@ -213,21 +223,10 @@ def _transformers_auxiliary(
     micro-batches or pipeline stages. The two definitions agree when routing is balanced.
     """
     inner = unwrap_peft(getattr(model, "module", model))
-    balance = sys.modules[original_class(inner).__module__].load_balancing_loss_func
     fragmented = getattr(inner, "fragmented", None)
     # Not len(router_logits): a pipeline stage has only some layers, and hash-routed layers have no logits.
     layers = len(expert_layers(inner)) if fragmented is None else len(fragmented.placement.layers)
-    has_loss_T = (batch.labels != IGNORED).flatten().cpu()
-    terms = []
-    # Sequences without a loss stay in the graph with weight 0: under ZeRO-3 all ranks run the same backward.
-    for row, span in enumerate(batch.spans()):
-        tokens = int(has_loss_T[span].sum())
-        mask = batch.attention_mask[row : row + 1] if batch.attention_mask is not None and tokens else None
-        weight = tokens if sequence_weight is None else sequence_weight
-        for layer_TE in router_logits:
-            sequence_TE = layer_TE[span]
-            terms.append(weight * balance((sequence_TE,), inner.num_experts, inner.num_experts_per_tok, mask))
-    return torch.stack(terms).sum() / layers
+    return summed_balance_loss(router_logits, inner.num_experts_per_tok, batch, sequence_weight) / layers
 
 
 def transformers_auxiliary_weight(model: Any) -> float:

@@ -7,7 +7,7 @@ therefore sees the same module calls on every rank, and each parameter gets one 
 torch's `linear_cross_entropy` splits the tokens instead. It cannot soft-cap logits, and sums the weight gradient over
 chunks, which costs either precision or fp32 copies of the head. `benchmarks.train.kernels` compares the two.
 
-Shape suffixes: T tokens, D model width, V vocabulary, C vocabulary entries in one chunk, N trained token rows.
+Shape suffixes: T tokens, D model width, V vocabulary, P chunks, C entries of one chunk, N trained token rows.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_WHOLE_LOGITS
 
 _ALIGNMENT = 64
 """Chunk sizes are multiples of this, for tensor cores."""
+_CHECK_EVERY = 256
+"""Forward passes between two comparisons of a model's logits with `LogitTransform`. Each waits for the device."""
 
 
 @dataclass(frozen=True)
@@ -74,7 +76,8 @@ class LogitTransform:
 class _HeadCall:
     """The labels of one forward pass, and the LM head's results if it ran in chunks."""
 
-    labels_BS: torch.Tensor
+    model: Any
+    labels: torch.Tensor
     transform: LogitTransform
     tensor_parallel: TensorParallel | None
     results: tuple[torch.Tensor, torch.Tensor] | None = None
@@ -83,41 +86,63 @@ class _HeadCall:
         if self.results is None:
             return logits
         label_T1, logsumexp_T1 = self.results
+        if self._is_check_due():
+            self._check(logits, label_T1)
+        self.model.lm_head.unchecked_passes -= 1
+        return logits - logsumexp_T1.view_as(logits)
+
+    def _is_check_due(self) -> bool:
+        head = self.model.lm_head
+        return getattr(head, "checked_hooks", None) != self._hooks() or head.unchecked_passes <= 0
+
+    def _hooks(self) -> list[int]:
+        """Return the ids of the hooks that could change the logits."""
+        return [*self.model._forward_hooks, *self.model.lm_head._forward_hooks]
+
+    def _check(self, logits: torch.Tensor, label_T1: torch.Tensor) -> None:
         expected = self.transform.apply_(label_T1.detach().clone()).view_as(logits)
         if ((logits.detach() - expected).abs() > 1e-4 * (1 + expected.abs())).any():
             raise ConfigError(
                 "model: the logits change after the LM head in a way that the chunked cross-entropy does not "
                 "reproduce. Remove any hook on the head, or compute the loss in your own training loop"
             )
-        return logits - logsumexp_T1.view_as(logits)
+        self.model.lm_head.checked_hooks = self._hooks()
+        self.model.lm_head.unchecked_passes = _CHECK_EVERY
 
 
 # Not an attribute of the head, because interleaved forward passes are in progress at the same time.
 _call: ContextVar[_HeadCall | None] = ContextVar("head_call", default=None)
 
 
+def find_head(model: Any) -> Any:
+    """Return the LM head of a causal LM, or None for a custom model class, which may use its head in any way."""
+    model = unwrap_peft(getattr(model, "module", model))
+    family = original_class(model)
+    is_known = family.__module__.startswith(("transformers.models.", "moe_fragment."))
+    return getattr(model, "lm_head", None) if is_known and family.__name__.endswith("ForCausalLM") else None
+
+
 @contextmanager
-def chunked_head(model: Any, labels_BS: torch.Tensor) -> Iterator[Callable[[torch.Tensor], torch.Tensor]]:
+def chunked_head(model: Any, labels: torch.Tensor) -> Iterator[Callable[[torch.Tensor], torch.Tensor]]:
     """Keep one forward pass of `model` from holding all its logits at once.
 
     Yields a function to apply to the `logits` that the model returns. If the LM head ran in chunks, the function
     returns the log-probability of each label, with a last dimension of size 1. Otherwise it returns the logits
     unchanged. That happens for small batches, custom model classes, and custom heads.
+
+    `labels` holds one label for each position that reaches the head.
     """
     model = unwrap_peft(getattr(model, "module", model))
-    head: Any = getattr(model, "lm_head", None)
-    family = original_class(model)
+    head = find_head(model)
     if (
         type(head) not in (nn.Linear, TokenRowLinear)
-        or labels_BS.numel() * head.out_features <= MAX_WHOLE_LOGITS
-        or not family.__module__.startswith(("transformers.models.", "moe_fragment."))
-        or not family.__name__.endswith("ForCausalLM")
+        or labels.numel() * head.out_features <= MAX_WHOLE_LOGITS
     ):
         yield lambda logits: logits
         return
     vars(head).setdefault("forward", partial(_head_forward, head))
     group = model.fragmented.tensor_parallel if hasattr(model, "fragmented") else None
-    call = _HeadCall(labels_BS, LogitTransform.of(model.config.get_text_config(decoder=True)), group)
+    call = _HeadCall(model, labels, LogitTransform.of(model.config.get_text_config(decoder=True)), group)
     token = _call.set(call)
     try:
         yield call.normalize
@@ -132,7 +157,7 @@ def _head_forward(head: nn.Linear, hidden: torch.Tensor) -> torch.Tensor:
         return type(head).forward(head, hidden)
     if torch.is_autocast_enabled(hidden.device.type):
         hidden = hidden.to(torch.get_autocast_dtype(hidden.device.type))
-    labels_T = labels_for(hidden, call.labels_BS)
+    labels_T = call.labels.flatten()
     hidden_TD, labels_T = hidden.flatten(0, -2), labels_T.where(labels_T != IGNORED, 0)
     if (group := call.tensor_parallel) is not None:
         hidden_TD, labels_T = group.scatter(hidden_TD, labels_T)
@@ -142,14 +167,6 @@ def _head_forward(head: nn.Linear, hidden: torch.Tensor) -> torch.Tensor:
         results = tuple(group.gather(result, positions.numel()) for result in results)
     label_T1, _ = call.results = results
     return label_T1.view(*positions, 1)
-
-
-def labels_for(outputs: torch.Tensor, labels_BS: torch.Tensor) -> torch.Tensor:
-    """Return a flat tensor with the label of each position in a model's `outputs`.
-
-    Three-dimensional outputs cover all positions. Two-dimensional outputs cover only the positions with a loss.
-    """
-    return labels_BS[labels_BS != IGNORED] if outputs.dim() == 2 else labels_BS.flatten()
 
 
 class ChunkedLogits(torch.autograd.Function):
@@ -175,15 +192,17 @@ class ChunkedLogits(torch.autograd.Function):
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Reduce the logits one chunk of the vocabulary at a time."""
         dtype = torch.promote_types(hidden_TD.dtype, torch.float32)
-        label_T1, partials = hidden_TD.new_full((len(hidden_TD), 1), math.nan, dtype=dtype), []
         weight = _HeadWeight(weight_VD, rows_ND, index_N, ids)
-        for chunk, column_T1, inside_T1 in _chunks(len(weight_VD[: transform.vocabulary]), labels_T):
+        chunks, column_PT1, inside_PT1 = _chunks(len(weight_VD[: transform.vocabulary]), labels_T)
+        label_PT1, max_PT1, sum_PT1 = hidden_TD.new_empty((3, *column_PT1.shape), dtype=dtype)
+        for index, chunk in enumerate(chunks):
             logits_TC = _linear(hidden_TD, weight.read(chunk), bias_V, chunk).to(dtype)
-            label_T1 = torch.where(inside_T1, logits_TC.gather(1, column_T1), label_T1)
-            max_T1 = transform.apply_(logits_TC).amax(1, keepdim=True)
-            partials.append(logits_TC.sub_(max_T1).exp_().sum(1, keepdim=True).log() + max_T1)
+            torch.gather(logits_TC, 1, column_PT1[index], out=label_PT1[index])
+            torch.amax(transform.apply_(logits_TC), 1, keepdim=True, out=max_PT1[index])
+            torch.sum(logits_TC.sub_(max_PT1[index]).exp_(), 1, keepdim=True, out=sum_PT1[index])
             del logits_TC  # or two chunks would be alive at once
-        logsumexp_T1 = torch.stack(partials).logsumexp(0)
+        label_T1 = label_PT1.masked_fill_(~inside_PT1, 0).sum(0).masked_fill_(~inside_PT1.any(0), math.nan)
+        logsumexp_T1 = sum_PT1.log_().add_(max_PT1).logsumexp(0)
         # A view of the weight would keep ZeRO-3 from freeing it until backward.
         ctx.save_for_backward(hidden_TD, weight_VD, bias_V, labels_T, logsumexp_T1, rows_ND, index_N)
         ctx.ids = ids
@@ -200,15 +219,18 @@ class ChunkedLogits(torch.autograd.Function):
         grad_VD = torch.zeros_like(weight_VD) if ctx.needs_input_grad[1] else None
         grad_V = torch.zeros_like(bias_V) if ctx.needs_input_grad[2] else None
         grad_ND = None if rows_ND is None else torch.zeros_like(rows_ND)
-        for chunk, column_T1, inside_T1 in _chunks(len(weight_VD[: transform.vocabulary]), labels_T):
+        chunks, column_PT1, inside_PT1 = _chunks(len(weight_VD[: transform.vocabulary]), labels_T)
+        grad_label_PT1 = grad_label_T1 * inside_PT1
+        scaled_grad_T1 = grad_logsumexp_T1 * transform.scale
+        for index, chunk in enumerate(chunks):
             weight_CD = weight.read(chunk)
             grad_TC = transform.apply_(_linear(hidden_TD, weight_CD, bias_V, chunk).to(dtype))
-            factor = grad_logsumexp_T1 * transform.scale
+            factor = scaled_grad_T1
             if transform.cap is not None:  # tanh' = 1 - tanh^2
                 factor = (grad_TC / transform.cap).square_().sub_(1).mul_(-factor)
             grad_TC.sub_(logsumexp_T1).exp_().mul_(factor)
             # Round last: the label's two terms nearly cancel, and fp16 underflows without the loss scale.
-            grad_TC = grad_TC.scatter_add_(1, column_T1, grad_label_T1 * inside_T1).to(hidden_TD.dtype)
+            grad_TC = grad_TC.scatter_add_(1, column_PT1[index], grad_label_PT1[index]).to(hidden_TD.dtype)
             if grad_TD is not None:
                 grad_TD += grad_TC @ weight_CD.to(hidden_TD.dtype)
             if grad_VD is not None:
@@ -244,14 +266,14 @@ class _HeadWeight:
         return self.weight_VD[chunk].index_copy(0, self.index_N[rows] - chunk.start, self.rows_ND[rows])
 
 
-def _chunks(vocabulary: int, labels_T: torch.Tensor) -> Iterator[tuple[slice, torch.Tensor, torch.Tensor]]:
-    """Yield each chunk of the vocabulary, the labels' columns in it, and a mask of the labels that it contains."""
+def _chunks(vocabulary: int, labels_T: torch.Tensor) -> tuple[list[slice], torch.Tensor, torch.Tensor]:
+    """Return the chunks of the vocabulary, the labels' columns in each, and a mask of the labels that each contains."""
     size = _ALIGNMENT * math.ceil(vocabulary / (LOGIT_CHUNKS * _ALIGNMENT))
-    for start in range(0, vocabulary, size):
-        end = min(start + size, vocabulary)
-        offset_T1 = labels_T.unsqueeze(1) - start
-        column_T1 = offset_T1.clamp(0, end - start - 1)
-        yield slice(start, end), column_T1, column_T1 == offset_T1
+    chunks = [slice(start, min(start + size, vocabulary)) for start in range(0, vocabulary, size)]
+    start_P11 = torch.arange(0, vocabulary, size, device=labels_T.device).view(-1, 1, 1)
+    labels_T1 = labels_T.unsqueeze(1)
+    column_PT1 = (labels_T1.clamp(max=vocabulary - 1) - start_P11).clamp_(0, size - 1)
+    return chunks, column_PT1, column_PT1 + start_P11 == labels_T1
 
 
 def _linear(

@@ -21,6 +21,7 @@ from transformers import AutoModelForCausalLM
 from transformers.utils import cached_file
 
 import moe_fragment.models.register  # noqa: F401 (registers the model type)
+from moe_fragment.models.attention.decoder import attention_implementation
 from moe_fragment.models.materialize import materialize
 from moe_fragment.models.pretrained.config import Json, apply_overrides, parse_config, text_section
 from moe_fragment.models.pretrained.multimodal import text_config, text_key
@@ -131,7 +132,7 @@ class Pretrained:
                 weights = StoredWeights(
                     tensors,
                     deepcopy(self.config),
-                    attention=attention,
+                    attention=attention_implementation(self.config, attention),
                     multimodal=self.is_multimodal,
                     tie_copies=not self.legacy_layout,
                 )

@@ -26,7 +26,7 @@ from moe_fragment.models.loss import (
     router_options,
     token_losses,
 )
-from moe_fragment.models.loss.chunked import chunked_head
+from moe_fragment.models.loss.head import loss_head
 
 
 class _AttachLoss(torch.autograd.Function):
@@ -136,7 +136,7 @@ class StageForward:
         model, work = self._model, self.work
         assert work is not None
         options = router_options(model) if model.training else {}
-        with chunked_head(model, batch.labels) as normalize:
+        with loss_head(model, batch) as normalize:
             outputs, decoder = run(
                 model,
                 self.stage,
