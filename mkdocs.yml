@@ -48,6 +48,7 @@ nav:
       - tutorials/own-loop.md
   - How-to guides:
       - how-to/models.md
+      - how-to/qlora.md
       - how-to/init.md
       - how-to/data.md
       - how-to/dpo.md
