@@ -185,10 +185,11 @@ class ShardedState(ABC):
     def weight_tensors(self) -> dict[str, torch.Tensor]:
         """Return all of this rank's weight tensors by name.
 
-        The fp32 master weights come first, followed by the model's parameters.
+        The fp32 master weights come first, followed by the model's parameters and the bytes of its quantized experts.
         """
         masters = {f"{MASTER_WEIGHTS} {flat}": master for flat, master in enumerate(self.masters())}
-        return masters | dict(self.engine.module.named_parameters())
+        payloads = {name: weight.payloads for name, _, weight in self.engine.fragmented.quantized()}
+        return masters | dict(self.engine.module.named_parameters()) | payloads
 
     def _register(self, part: Shard, numel: int) -> list[Shard]:
         """Record the size of a parameter, and return this rank's shards of it.
