@@ -92,6 +92,14 @@ class Batch:
         mask_BS = torch.arange(self.input_ids.shape[1]) < torch.tensor(self.lengths).unsqueeze(1)
         return to_device(mask_BS, self.input_ids.device)
 
+    @cached_property
+    def token_positions(self) -> torch.Tensor | None:
+        """The positions in `input_ids.flatten()` that are not right padding, or None if there is no such padding."""
+        mask_BS = self.on_host().token_mask()
+        if mask_BS is None:
+            return None
+        return to_device(mask_BS.flatten().nonzero().flatten(), self.input_ids.device)
+
     def spans(self) -> list[slice]:
         """Return one slice per sequence that selects its tokens from `input_ids.flatten()`."""
         rows, width = self.input_ids.shape

@@ -56,7 +56,7 @@ def fragment(
     """Shard a model's experts over the fleet in place, keeping only this cluster's experts.
 
     Tokens are then dispatched to the clusters that hold their experts. Build the optimizer afterwards: one that
-    holds the unsharded experts raises an error in its next step.
+    holds the unsharded experts raises an error in its next step. `sdpa` attention runs per document from then on.
 
     Args:
         model: A transformers MoE model with all its experts. peft may wrap it before or after this call, as long as

@@ -32,7 +32,9 @@ def attention_bytes(shape: ModelShape, itemsize: int) -> float:
         norms = _norm(shape.kv_lora_rank, itemsize) + (
             _norm(shape.q_lora_rank, itemsize) if shape.q_lora_rank else 0.0
         )
-        return itemsize * (2 * queries + 2 * values) + 4 * shape.num_heads + norms
+        # The kernel pads V and its output to the head size of Q. The output projection then saves an unpadded copy.
+        unpadded = values if values < queries else 0
+        return itemsize * (4 * max(queries, values) + unpadded) + 4 * shape.num_heads + norms
     queries, keys = shape.num_heads * shape.head_width, shape.num_kv_heads * shape.head_width
     norms = (4 + itemsize) * (queries + keys) if shape.qk_norm != "none" else 0.0
     return itemsize * (2 * queries + 2 * keys) + 4 * shape.num_heads + norms

@@ -148,8 +148,9 @@ class ClusterBoundary:
     def _send(self, peer: int | None, layout: VectorLayout, index: int, vectors_BSD: torch.Tensor) -> None:
         batch, vectors_BSD = self._batches[index], vectors_BSD.detach()
         if not batch.filler:
-            mask_BS = batch.token_mask()
-            vectors_ND = vectors_BSD.flatten(0, 1) if mask_BS is None else vectors_BSD[mask_BS]
+            vectors_ND = vectors_BSD.flatten(0, 1)
+            if batch.token_positions is not None:
+                vectors_ND = vectors_ND.index_select(0, batch.token_positions)
             self._outflows[peer].send(index, layout.start(vectors_ND))
 
     def _receive(self, peer: int | None, layout: VectorLayout, index: int) -> torch.Tensor:
@@ -158,8 +159,8 @@ class ClusterBoundary:
         if batch.filler:
             return torch.zeros(shape, dtype=self._dtype, device=self._device)
         (vectors_ND,) = layout.unpack(self._inflows[peer].receive(index), self._device)
-        if (mask_BS := batch.token_mask()) is None:
+        if batch.token_positions is None:
             return vectors_ND.reshape(shape)
         vectors_BSD = vectors_ND.new_zeros(shape)
-        vectors_BSD[mask_BS] = vectors_ND
+        vectors_BSD.flatten(0, 1).index_copy_(0, batch.token_positions, vectors_ND)
         return vectors_BSD
