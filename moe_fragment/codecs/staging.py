@@ -9,8 +9,13 @@ from collections.abc import Sequence
 
 import torch
 
-_ASYNC_DEVICES = ("cuda", "xpu")
-"""Device types that support non-blocking copies. Copies for other devices are synchronous."""
+
+def is_accelerator(device: torch.device) -> bool:
+    """Return whether `device` has the type of `torch.accelerator`, and thus streams, events and pinned memory."""
+    if device.type == "cpu":
+        return False
+    accelerator = torch.accelerator.current_accelerator()
+    return accelerator is not None and accelerator.type == device.type
 
 
 class HostCopy:
@@ -24,7 +29,7 @@ class HostCopy:
         """Start copying `data` to host memory. A CPU tensor is not copied."""
         if data.device.type == "cpu":
             return HostCopy(data, data.device)
-        if data.device.type not in _ASYNC_DEVICES:
+        if not is_accelerator(data.device):
             return HostCopy(data.cpu(), data.device)
         copy = host_empty(data.shape, data.dtype, data.device).copy_(data, non_blocking=True)
         ready = torch.Event(data.device)
@@ -42,14 +47,14 @@ class HostCopy:
 
         Return `data` in pinned memory if that device supports non-blocking copies. Otherwise return `data` unchanged.
         """
-        if self._device.type not in _ASYNC_DEVICES or data.is_pinned():
+        if not is_accelerator(self._device) or data.is_pinned():
             return data
         return host_empty(data.shape, data.dtype, self._device).copy_(data)
 
 
 def to_device(data: torch.Tensor, device: torch.device) -> torch.Tensor:
     """Move `data` to `device`, with a non-blocking copy through pinned memory where supported."""
-    if data.device.type != "cpu" or device.type not in _ASYNC_DEVICES:
+    if data.device.type != "cpu" or not is_accelerator(device):
         return data.to(device)
     if not data.is_pinned():
         data = host_empty(data.shape, data.dtype, device).copy_(data)
@@ -58,4 +63,4 @@ def to_device(data: torch.Tensor, device: torch.device) -> torch.Tensor:
 
 def host_empty(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Allocate an uninitialized host tensor, pinned if `device` supports non-blocking copies."""
-    return torch.empty(shape, dtype=dtype, pin_memory=device.type in _ASYNC_DEVICES)
+    return torch.empty(shape, dtype=dtype, pin_memory=is_accelerator(device))

@@ -13,6 +13,8 @@ from typing import Any
 import torch
 from torch.optim.adamw import adamw
 
+from moe_fragment.codecs.staging import is_accelerator
+
 CPU_CHUNK = 2**17
 """Elements per chunk and thread, chosen so that weights, gradients, moments and temporaries fit in the CPU cache."""
 ACCELERATOR_CHUNK = 2**26
@@ -31,7 +33,7 @@ class AdamW(torch.optim.AdamW):
 
         Do not call this if another rank updates a copy of the parameter that must stay bit-identical.
         """
-        if parameter.is_cuda or parameter.is_xpu or (parameter.is_cpu and parameter.numel() >= MIN_FUSED_CPU):
+        if is_accelerator(parameter.device) or (parameter.is_cpu and parameter.numel() >= MIN_FUSED_CPU):
             self._fused |= {id(parameter)}
 
     @torch.no_grad()

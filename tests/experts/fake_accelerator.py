@@ -215,7 +215,6 @@ def main() -> None:
     faulthandler.dump_traceback_later(scale_timeout(30.0), exit=True)
     fabric, model = clusters[own], models[own]
     patches = [
-        mock.patch.object(staging, "_ASYNC_DEVICES", (KIND,)),
         mock.patch.object(staging, "host_empty", host_empty),
         mock.patch.object(redistribution, "host_empty", host_empty),
         mock.patch.object(torch, "Event", mock.MagicMock()),

@@ -6,6 +6,7 @@ import ast
 import functools
 import re
 from collections.abc import Iterator, Mapping
+from importlib.metadata import entry_points
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -18,7 +19,7 @@ from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.units import format_size
 
 _PLUGINS = ("habana_frameworks", "torch_npu", "torch_xla", "torch_mlu", "intel_extension_for_pytorch")
-"""Packages that add accelerator support to a CPU-only build of torch."""
+"""Packages that add accelerator support to a CPU-only build of torch, possibly without torch's entry point for that."""
 _DRIVERS = {11: 450, 12: 525, 13: 580}
 """Oldest driver for each CUDA release (docs.nvidia.com/deploy/cuda-compatibility, minor version compatibility)."""
 _OCCUPIED_FRACTION = 0.05
@@ -30,7 +31,9 @@ _ON_CPU = "set accelerator: cpu in the topology to train on the CPU"
 def torch_build(context: CheckContext) -> Iterator[Finding]:
     """Check that torch is built with accelerator support if a cluster needs it."""
     build = _torch_build()
-    if not build or any(build.get(kind) for kind in ("cuda", "hip", "xpu")) or any(map(find_spec, _PLUGINS)):
+    if not build or any(build.get(kind) for kind in ("cuda", "hip", "xpu")):
+        return
+    if not context.on_accelerators or any(map(find_spec, _PLUGINS)) or entry_points(group="torch.backends"):
         return
     for cluster in context.on_accelerators:
         yield error(

@@ -69,7 +69,7 @@ def speed(trainer: RecipeTrainer) -> Iterator[dict[str, Any]]:
     recipe, fleet, device = trainer.recipe, trainer.fleet, trainer.fleet.device
     model = build_model(recipe.model, trainer.data.tokenizer).to(device).train()
     parameters = sum(parameter.numel() for parameter in model.parameters())
-    optimizer = _plain_adamw(model, recipe, fused=device.type in ("cpu", "cuda", "xpu"))
+    optimizer = _plain_adamw(model, recipe, fused=True)
     engine = build_plain_engine(
         model, optimizer, recipe.deepspeed_config(fleet.rank.cluster), recipe.train.clip_norm
     )
