@@ -31,6 +31,7 @@ PREFIXES = {
     "sync": ("tests/fleet/sync/",),
     "recovery": ("tests/fleet/recovery/",),
     "launch": ("tests/fleet/launch/",),
+    "accelerator": ("tests/fleet/accelerator/",),
     "fleet": ("tests/fleet/",),
     "notebooks": ("tests/notebooks/", "tests/viz/"),
     "unit": ("",),

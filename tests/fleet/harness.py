@@ -33,6 +33,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from tests import simulated_accelerator
 from tests.patience import limits, scale_timeout
 
 if TYPE_CHECKING:
@@ -60,6 +61,13 @@ class Place:
     sizes: tuple[int, ...]
     cluster: int
     rank: int
+    simulated: bool = False
+    """Whether the process has the simulated accelerator."""
+
+    @property
+    def device(self) -> str:
+        """The device on which this process trains."""
+        return f"{simulated_accelerator.DEVICE}:{self.rank}" if self.simulated else "cpu"
 
     @property
     def size(self) -> int:
@@ -115,12 +123,12 @@ def topology_of(
 class Fleet:
     """A running fleet with `sizes` ranks per cluster and `stages` pipeline stages. Use the `fleets` fixture."""
 
-    def __init__(self, sizes: tuple[int, ...], stages: int = 1) -> None:
+    def __init__(self, sizes: tuple[int, ...], stages: int = 1, simulated: bool = False) -> None:
         from moe_fragment.fabric import Coordinator
         from moe_fragment.runtime.process_group import free_port
 
         self.sizes = sizes
-        self.places = [Place(sizes, c, r) for c, size in enumerate(sizes) for r in range(size)]
+        self.places = [Place(sizes, c, r, simulated) for c, size in enumerate(sizes) for r in range(size)]
         self.alive = True
         self._logs = Path(tempfile.mkdtemp(prefix="fleet-"))
         self._coordinator = Coordinator(len(sizes), heartbeat_timeout_s=_SUSPENDED_S)
@@ -258,16 +266,21 @@ class Fleets:
     """A cache of running fleets. Above `MAX_RANKS`, it kills the least recently used to free CPU and memory."""
 
     def __init__(self) -> None:
-        self._running: dict[tuple[tuple[int, ...], int], Fleet] = {}  # least recently used first
+        self._running: dict[tuple[tuple[int, ...], int, bool], Fleet] = {}  # least recently used first
 
-    def __call__(self, *sizes: int, stages: int = 1) -> Fleet:
-        """Return a fleet with these cluster sizes and pipeline stages, starting it if necessary."""
-        fleet = self._running.pop((sizes, stages), None)
+    def __call__(self, *sizes: int, stages: int = 1, simulated: bool = False) -> Fleet:
+        """Return a fleet with these cluster sizes and pipeline stages, starting it if necessary.
+
+        With `simulated`, its ranks have the simulated accelerator, and the test is skipped if that cannot be built.
+        """
+        if simulated:
+            simulated_accelerator.require()
+        fleet = self._running.pop((sizes, stages, simulated), None)
         if fleet is None or not fleet.alive:
-            while self._running and sum(sum(up) for up, _ in self._running) + sum(sizes) > MAX_RANKS:
+            while self._running and sum(sum(up) for up, *_ in self._running) + sum(sizes) > MAX_RANKS:
                 self._running.pop(next(iter(self._running))).kill()
-            fleet = Fleet(sizes, stages)
-        self._running[sizes, stages] = fleet
+            fleet = Fleet(sizes, stages, simulated)
+        self._running[sizes, stages, simulated] = fleet
         return fleet
 
     def close(self) -> None:
@@ -367,7 +380,10 @@ def _join(place: Place, coordinator: str, master_port: int, stages: int) -> Rank
     from moe_fragment.runtime.process_group import init_cluster
 
     torch.set_num_threads(1)
-    init_cluster("gloo")
+    if place.simulated:
+        simulated_accelerator.install()
+        deepspeed.get_accelerator().set_device(place.rank)
+    init_cluster(deepspeed.get_accelerator().communication_backend_name())
     topology = topology_of(place.sizes)
     config = FabricConfig(**limits(join=80, quorum=60, exchange=20, heartbeat=10))
     fabric = connect(

@@ -149,6 +149,7 @@ def shared_world(rank: Rank) -> Iterator[Any]:
 
     cluster = NAMES[rank.place.cluster]
     world = World(cluster, rank.place.rank, rank.place.size, coordinator="")
+    world.device = torch.device(rank.place.device)
     world.watchdog = SimpleNamespace(
         this=Peer.this(cluster, rank.place.rank), peers=[], exit_if_evicted=lambda *_: None
     )

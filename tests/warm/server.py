@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.import_speedup import heavy_imports
+from tests import simulated_accelerator
 
 PRELOAD = ("moe_fragment.viz", "tests.warm.preload")
 _NETWORK = 0x40000000
@@ -52,7 +53,10 @@ def main(address: str, *modules: str) -> None:
 
 
 def _settled(environment: Mapping[str, str]) -> dict[str, str]:
-    return {name: value for name, value in environment.items() if name.startswith(SETTLED)}
+    settled = {name: value for name, value in environment.items() if name.startswith(SETTLED)}
+    if settled.get("DS_ACCELERATOR") == simulated_accelerator.DEVICE:  # which a fork can still install
+        settled["DS_ACCELERATOR"] = "cpu"
+    return settled
 
 
 def _supervise(client: socket.socket, settled: Mapping[str, str]) -> None:
@@ -107,6 +111,8 @@ def _run_command(words: Sequence[str], environment: Mapping[str, str]) -> None:
     sys.path[0] = os.getcwd() if module else os.path.dirname(words[0])
     code: Any = 0
     try:
+        if environment.get("DS_ACCELERATOR") == simulated_accelerator.DEVICE:
+            simulated_accelerator.install()
         if module:
             runpy.run_module(words[1], run_name="__main__", alter_sys=True)
         else:
