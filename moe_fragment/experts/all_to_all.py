@@ -100,17 +100,24 @@ class Exchange:
         self.pending = self.fabric.reverse(self.route, self.combined_rows.start(rows_MD), "combine")
 
     def token_dispatch(
-        self, rows_ND: torch.Tensor, ids_NK: torch.Tensor, weights_NK: torch.Tensor, sent_C: list[int]
+        self,
+        rows: torch.Tensor,
+        ids_NK: torch.Tensor | None,
+        weights: torch.Tensor,
+        sent_C: list[int],
+        token_N: torch.Tensor | None = None,
     ) -> torch.Tensor:
         """Start sending tokens to experts on other clusters, and return a handle to pass to `dispatched_rows`.
 
         Args:
-            rows_ND: The tokens' hidden vectors, grouped by destination cluster.
-            ids_NK: The expert ids of each token.
-            weights_NK: The routing weights of each token.
+            rows: The tokens' hidden vectors.
+            ids_NK: The expert ids of each token that is sent. A recomputation that sends nothing may pass None.
+            weights: The tokens' routing weights.
             sent_C: The number of tokens to send to each cluster.
+            token_N: The indices into `rows` and `weights` of the tokens to send, grouped by destination cluster.
+                None sends all tokens in order.
         """
-        return _DispatchStart.apply(rows_ND, weights_NK, ids_NK, sent_C, self)
+        return _DispatchStart.apply(rows, weights, ids_NK, sent_C, token_N, self)
 
     def dispatched_rows(self, ticket: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Wait for the M tokens that other clusters dispatched to this rank.
@@ -143,15 +150,23 @@ class _DispatchStart(torch.autograd.Function):
     @staticmethod
     def forward(
         ctx: Any,
-        rows_ND: torch.Tensor,
-        weights_NK: torch.Tensor,
-        ids_NK: torch.Tensor,
+        rows: torch.Tensor,
+        weights: torch.Tensor,
+        ids_NK: torch.Tensor | None,
         sent_C: list[int],
+        token_N: torch.Tensor | None,
         exchange: Exchange,
     ) -> torch.Tensor:
-        ctx.exchange, ctx.device = exchange, rows_ND.device
+        ctx.exchange = exchange
+        ctx.device = rows.device
+        ctx.tokens = len(rows)
+        ctx.token_N = token_N
+        ctx.sent_C = sent_C
         if exchange.received is not None:
-            return rows_ND.new_empty(0)
+            return rows.new_empty(0)
+        assert ids_NK is not None
+        rows_ND = rows if token_N is None else rows.index_select(0, token_N)
+        weights_NK = weights if token_N is None else weights.index_select(0, token_N)
         packed = exchange.dispatched.start(rows_ND, ids_NK, weights_NK)
         if exchange.route is None:
             exchange.pending = exchange.fabric.open_route(packed, sent_C, where=exchange.where)
@@ -165,11 +180,14 @@ class _DispatchStart(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *_ticket_gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         exchange: Exchange = ctx.exchange
-        grad_rows_ND, grad_weights_NK = exchange.dispatched_gradients.unpack(
-            exchange.wait_in_backward(), ctx.device
-        )
+        gradients = exchange.dispatched_gradients.unpack(exchange.wait_in_backward(), ctx.device)
         exchange.is_consumed = True
-        return grad_rows_ND, grad_weights_NK, None, None, None
+        if ctx.token_N is None:
+            return *gradients, None, None, None, None
+        totals = [gradient.new_zeros(ctx.tokens, gradient.shape[1]) for gradient in gradients]
+        for total, gradient in zip(totals, gradients, strict=True):
+            add_rows(total, ctx.token_N, gradient, ctx.sent_C)
+        return *totals, None, None, None, None
 
 
 class _DispatchWait(torch.autograd.Function):

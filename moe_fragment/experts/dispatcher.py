@@ -14,16 +14,16 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 
 import torch
 
 from moe_fragment.codecs import to_device
 from moe_fragment.experts.all_to_all import Exchange
-from moe_fragment.experts.counts import cache_exchange, cached_exchange, counts_to_host
+from moe_fragment.experts.counts import counts_to_host, has_routing_cache, replay
 from moe_fragment.experts.delayed_wgrad import WgradQueue
 from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
-from moe_fragment.experts.permutation import group_rows, wanted_rows
+from moe_fragment.experts.permutation import true_at, wanted_rows
 from moe_fragment.experts.replicas import LayerReplicas
 from moe_fragment.experts.statistics import ExpertStatistics, in_recompute
 from moe_fragment.experts.tensor_parallel import TensorParallel
@@ -96,6 +96,11 @@ class LayerPlacement:
             len(local),
         )
 
+    @cached_property
+    def is_complete(self) -> bool:
+        """Whether this cluster computes every expert, from its own weights or from a frozen copy."""
+        return bool((self.slot_E != self.local).all())
+
     def split_slots(self, slots_TK: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """Split expert indices into those of owned experts and those of frozen copies.
 
@@ -106,8 +111,12 @@ class LayerPlacement:
             1. Indices into the owned experts, shaped like `slots_TK`. All other entries are n.
             2. Indices into the copies, shaped like `slots_TK`. All other entries are m.
         """
-        replica_TK = torch.where(slots_TK > self.local, slots_TK - self.local - 1, self.replicas)
-        return slots_TK.clamp_max(self.local), replica_TK
+        return slots_TK.clamp_max(self.local), self._replica_of_slot[slots_TK]
+
+    @cached_property
+    def _replica_of_slot(self) -> torch.Tensor:
+        replica = torch.arange(-self.local - 1, self.replicas, device=self.slot_E.device)
+        return replica.masked_fill_(replica < 0, self.replicas)
 
     def to(self, device: torch.device) -> LayerPlacement:
         """Return the same tables on `device`."""
@@ -126,12 +135,12 @@ class Dispatch:
     Attributes:
         token_N: The token index of each copy.
         ids_NK: The K selected experts of each copy. Experts that the destination does not compute are replaced by -1.
+            None in a recomputation that reuses the received tokens.
         sent_C: The number of copies sent to each cluster.
     """
 
     token_N: torch.Tensor
-    ids_NK: torch.Tensor
-    served_NK: torch.Tensor
+    ids_NK: torch.Tensor | None
     sent_C: list[int]
     slots_TK: torch.Tensor
     """Index of each selected expert among this cluster's experts. Remote experts get one past the last index."""
@@ -209,7 +218,7 @@ class ExpertPath:
 
     def keep_local(
         self, ids_TK: torch.Tensor, weights_TK: torch.Tensor, *, training: bool
-    ) -> tuple[torch.Tensor, torch.Tensor, list[int]]:
+    ) -> tuple[torch.Tensor, torch.Tensor, list[int] | None]:
         """Restrict each token to those of its selected experts that are on this cluster.
 
         A Hugging Face router is unaware of clusters, so it may select only remote experts for a token. Such a token
@@ -219,16 +228,22 @@ class ExpertPath:
             1. The index of each selected expert among this cluster's experts, [T, K].
             2. The routing weights, rescaled so that each token keeps its original sum.
             3. The list of counts from `self.work`, which says how many token-expert pairs this cluster computes.
+               It is None if the host would have to wait for counts that no all-to-all needs.
         """
         slots_TK = self._tables(ids_TK.device).slot_E[ids_TK]
-        local_TK = slots_TK != self.placement.local
-        parts = {"work": self.work(slots_TK)}
-        if counts := training and self.statistics.counts:
-            parts |= self.statistics.parts(ids_TK, local_TK, only_here=not self.replicates_all)
-        host_counts = counts_to_host(**parts)
-        if counts:
-            self.statistics.add(self.layer, host_counts, cluster=self.fabric.cluster)
-        return slots_TK, _renormalize(weights_TK, local_TK), host_counts["work"]
+        local_TK = None if self.placement.is_complete else slots_TK != self.placement.local
+        if training and self.statistics.counts:
+            only_here = self.local_only and not self.replicates_all
+            parts = self.statistics.parts(ids_TK, local_TK, only_here=only_here)
+            self.statistics.add_later(self.layer, parts, cluster=self.fabric.cluster)
+        kept_TK = weights_TK if local_TK is None else _renormalize(weights_TK, local_TK)
+        return slots_TK, kept_TK, self._local_work(slots_TK)
+
+    def _local_work(self, slots_TK: torch.Tensor) -> list[int] | None:
+        replicas = self.replicas if self.placement.replicas else None
+        if self.local_path is not None or (replicas is not None and replicas.local_path is not None):
+            return replay(lambda: counts_to_host([{"work": self.work(slots_TK)}])[0]["work"])
+        return [slots_TK.numel()] if self.placement.is_complete and replicas is None else None
 
     def keep_present(self, ids_TK: torch.Tensor, weights_TK: torch.Tensor) -> torch.Tensor:
         """Zero the routing weights [T, K] of experts on absent clusters, and rescale the rest to the same sum."""
@@ -292,8 +307,13 @@ class ExpertPath:
         """
         if self.replicas is None or not self.placement.replicas:
             return self._owned_work(slots_TK)
-        owned_TK, replica_TK = self.placement.split_slots(slots_TK)
+        owned_TK, replica_TK = self.split_slots(slots_TK)
         return torch.cat([self._owned_work(owned_TK), self.replicas.work(replica_TK)])
+
+    def split_slots(self, slots_TK: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Apply `LayerPlacement.split_slots` to slots on the host or on the device."""
+        tables = self.placement if slots_TK.is_cpu else self._tables(slots_TK.device)
+        return tables.split_slots(slots_TK)
 
     def _owned_work(self, slots_TK: torch.Tensor) -> torch.Tensor:
         if self.local_path is not None:
@@ -315,14 +335,12 @@ class ExpertPath:
         """
         tables = self._tables(ids_TK.device)
         slots_TK = tables.slot_E[ids_TK]
-        parts = {"work": self.work(slots_TK), "fetched": fetched}
-        if counts := self.statistics.counts:
+        if self.statistics.counts:
             absent_TK = None if tables.absent_E is None else tables.absent_E[ids_TK]
-            parts |= self.statistics.parts(ids_TK, torch.ones_like(ids_TK, dtype=torch.bool), absent_TK)
-        host_counts = counts_to_host(**parts)
-        if counts:
-            self.statistics.add(self.layer, host_counts, cluster=self.fabric.cluster)
-        return slots_TK, host_counts["work"], host_counts["fetched"][0]
+            parts = self.statistics.parts(ids_TK, None if absent_TK is None else ~absent_TK, absent_TK)
+            self.statistics.add_later(self.layer, parts, cluster=self.fabric.cluster)
+        (counts,) = replay(lambda: counts_to_host([{"work": self.work(slots_TK), "fetched": fetched}]))
+        return slots_TK, counts["work"], counts["fetched"][0]
 
     def dispatch_preprocess(
         self, ids_TK: torch.Tensor, *, training: bool, out_TK: torch.Tensor | None = None
@@ -331,27 +349,35 @@ class ExpertPath:
 
         `ids_TK` holds each token's selected experts, and `out_TK` is True for those that were dropped.
         """
-        tables = self._tables(ids_TK.device)
-        owner_TK, slots_TK = tables.owner_E[ids_TK], tables.slot_E[ids_TK]
-        if out_TK is not None:  # Dropped pairs are assigned to this cluster, where they have no slot.
-            owner_TK = torch.where(out_TK, self.fabric.cluster, owner_TK)
-        wanted_CT = wanted_rows(owner_TK, self.fabric.clusters, skip=self.fabric.cluster)
-        parts = {"sent": wanted_CT.sum(1), "work": self.work(slots_TK)}
-        if counts := training and self.statistics.counts:
-            local_TK = owner_TK == self.fabric.cluster
-            absent_TK = out_TK
-            if tables.absent_E is not None:
-                absent_TK = tables.absent_E[ids_TK] if out_TK is None else tables.absent_E[ids_TK] | out_TK
-            parts |= self.statistics.parts(ids_TK, local_TK, absent_TK)
-        host_counts = counts_to_host(**parts)
-        if counts:
-            self.statistics.add(self.layer, host_counts, cluster=self.fabric.cluster)
-        token_N, served_NK = group_rows(wanted_CT, owner_TK, sum(host_counts["sent"]))
-        ids_NK = torch.where(served_NK, ids_TK[token_N], -1)
+        slots_TK = self._tables(ids_TK.device).slot_E[ids_TK]
+        ids_NK = None
+
+        def select_tokens() -> tuple[torch.Tensor, list[int], list[int]]:
+            nonlocal ids_NK  # A recomputation does not need the ids, so they are not recorded.
+            owner_TK = self._tables(ids_TK.device).owner_E[ids_TK]
+            if out_TK is not None:  # Dropped pairs are assigned to this cluster, where they have no slot.
+                owner_TK.masked_fill_(out_TK, self.fabric.cluster)
+            wanted_CT = wanted_rows(owner_TK, self.fabric.clusters, skip=self.fabric.cluster)
+            sent_C = wanted_CT.sum(1)
+            (counts,) = counts_to_host([{"sent": sent_C, "work": self.work(slots_TK)}])
+            if training and self.statistics.counts:
+                self._count_dispatch(ids_TK, owner_TK, out_TK, sent_C)
+            cluster_N, token_N = true_at(wanted_CT, sum(counts["sent"])).unbind(1)
+            ids_NK = ids_TK[token_N].masked_fill_(owner_TK[token_N] != cluster_N[:, None], -1)
+            return token_N, counts["sent"], counts["work"]
+
+        token_N, sent, work = replay(select_tokens)
         formats = self.formats if training else ROW_LEVELS["exact"]
-        return Dispatch(
-            token_N, ids_NK, served_NK, host_counts["sent"], slots_TK, host_counts["work"], formats
-        )
+        return Dispatch(token_N, ids_NK, sent, slots_TK, work, formats)
+
+    def _count_dispatch(
+        self, ids_TK: torch.Tensor, owner_TK: torch.Tensor, out_TK: torch.Tensor | None, sent_C: torch.Tensor
+    ) -> None:
+        absent_TK = out_TK
+        if (absent_E := self._tables(ids_TK.device).absent_E) is not None:
+            absent_TK = absent_E[ids_TK] if out_TK is None else absent_E[ids_TK] | out_TK
+        parts = self.statistics.parts(ids_TK, owner_TK == self.fabric.cluster, absent_TK)
+        self.statistics.add_later(self.layer, parts | {"sent": sent_C}, cluster=self.fabric.cluster)
 
     def token_dispatch(
         self, dispatch: Dispatch, hidden_TD: torch.Tensor, weights_TK: torch.Tensor
@@ -361,9 +387,10 @@ class ExpertPath:
         Returns the state of the transfer and a handle. Pass both to `dispatch_postprocess` to wait for incoming tokens.
         """
         exchange = self.exchange(hidden_TD, weights_TK, dispatch.formats)
-        rows_ND = hidden_TD.index_select(0, dispatch.token_N)
-        weights_NK = weights_TK.index_select(0, dispatch.token_N) * dispatch.served_NK
-        return exchange, exchange.token_dispatch(rows_ND, dispatch.ids_NK, weights_NK, dispatch.sent_C)
+        ticket = exchange.token_dispatch(
+            hidden_TD, dispatch.ids_NK, weights_TK, dispatch.sent_C, dispatch.token_N
+        )
+        return exchange, ticket
 
     def exchange(
         self, hidden_TD: torch.Tensor, weights_TK: torch.Tensor, formats: RowFormats = ROW_LEVELS["exact"]
@@ -384,22 +411,22 @@ class ExpertPath:
             where=f"layer {self.index}, micro-batch {self.statistics.micro_batch}",
             after_last_rows=self.after_last_rows,
         )
+        if has_routing_cache():
+            original = replay(new)
+            original.keep_received = True
+            return new(repeats=original) if original.received is not None else original
         if in_recompute():
-            exchange = new(repeats=cached_exchange() or self._original_exchange())
-        else:
-            exchange = new()
-            exchange.keep_received = cache_exchange(exchange)
-            if torch.is_grad_enabled() and not exchange.keep_received:
-                self._exchanges = [
-                    reference for reference in self._exchanges if _awaits_backward(reference())
-                ]
-                self._exchanges.append(weakref.ref(exchange))
+            return new(repeats=self._original_exchange())
+        exchange = new()
+        if torch.is_grad_enabled():
+            self._exchanges = [reference for reference in self._exchanges if _awaits_backward(reference())]
+            self._exchanges.append(weakref.ref(exchange))
         return exchange
 
     def _original_exchange(self) -> Exchange | None:
         """Find the token transfer to reuse when activation checkpointing recomputes this layer.
 
-        This is the fallback for when `cached_exchange` returns None. Micro-batches run backward in the same order as
+        This is the fallback for layers without a `RoutingCache`. Micro-batches run backward in the same order as
         forward. The transfer to reuse is therefore the oldest one whose backward has not run.
 
         Returns None under reentrant checkpointing. There the original forward builds no autograd graph, so no transfer

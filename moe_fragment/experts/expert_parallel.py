@@ -125,7 +125,7 @@ class ParallelPath:
         splits = _Splits(self._parallel, counts, token_N, self._clock)
         rows_MD, weights_MK, slots_MK = _DispatchRows.apply(
             hidden_TD.index_select(0, token_N),
-            weights_TK.index_select(0, token_N) * served_NK,
+            weights_TK.index_select(0, token_N),
             slots_NK,
             splits,
         )

@@ -1,29 +1,23 @@
-"""Forward pass of frozen routed experts, with or without LoRA adapters.
+"""The weights of frozen routed experts, which may be quantized or stored in a narrower dtype than the tokens.
 
-peft's `target_parameters` computes `W + B @ A` for every expert in each forward, and a full weight gradient in each
-backward. Here an adapter is applied to the tokens instead, `x @ W.T + (x @ A.T) @ B.T`, so no tensor of the size of `W`
-is allocated. Frozen weights may be stored in a narrower dtype than the tokens. Trainable experts also take this path if
-their kernel is not one of transformers.
-
-Shape symbols in this module: P token-expert pairs, E experts, D model width, I input features, O output features, R
-adapter rank.
+Shape symbols in this module: P token-expert pairs, E experts, I input features, O output features.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from itertools import pairwise
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
-import torch.nn.functional as F
 
-from moe_fragment.experts.kernels import GroupedMatmul, kernel_of
+from moe_fragment.experts.kernels import GroupedMatmul
 from moe_fragment.experts.quantized_weight import QuantizedWeight
+
+Stack = TypeVar("Stack", torch.Tensor, QuantizedWeight)
 
 PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")
 """Attribute names of the fused weights of a transformers experts module."""
-_RANK_ALIGNMENT = 8
-"""The LoRA rank is padded to a multiple of this, because grouped matmul needs 16-byte-aligned strides."""
 
 
 def factor_names(projection: str) -> tuple[str, str]:
@@ -37,35 +31,16 @@ def has_frozen_weights(module: Any) -> bool:
     return hasattr(module, "lora_scaling") or not (up.requires_grad and module.down_proj.requires_grad)
 
 
-def frozen_experts_forward(module: Any, hidden_PD: torch.Tensor, slots_P: torch.Tensor) -> torch.Tensor:
-    """Apply one expert to each token in `hidden_PD`, without multiplying by the router weights.
-
-    `slots_P` gives the index of each token's expert in `module` and must be sorted. The output has the same shape as
-    `hidden_PD`: [tokens, hidden size].
-    """
-    slots_E = torch.arange(module.num_experts, device=slots_P.device)
-    ends_E = torch.searchsorted(slots_P, slots_E, right=True, out_int32=True)
-    kernel = kernel_of(module).matmul
-
-    def project(x_PI: torch.Tensor, name: str) -> torch.Tensor:
-        weight = getattr(module, name)
-        if weight.requires_grad:
-            y_PO = kernel(x_PI, weight if module.is_transposed else weight.mT, ends_E)
-        else:
-            y_PO = _FrozenLinear.apply(x_PI, weight, ends_E, module.is_transposed, kernel)
-        if (scaling := getattr(module, "lora_scaling", {}).get(name)) is not None:
-            a_ERI, b_EOR = (getattr(module, factor) for factor in factor_names(name))
-            if padding := -a_ERI.shape[1] % _RANK_ALIGNMENT:
-                a_ERI, b_EOR = F.pad(a_ERI, (0, 0, 0, padding)), F.pad(b_EOR, (0, padding))
-            y_PO = y_PO + kernel(kernel(x_PI, a_ERI.mT, ends_E) * scaling, b_EOR.mT, ends_E)
-        return y_PO + getattr(module, f"{name}_bias")[slots_P] if module.has_bias else y_PO
-
-    if module.has_gate:
-        return project(module._apply_gate(project(hidden_PD, "gate_up_proj")), "down_proj")
-    return project(module.act_fn(project(hidden_PD, "up_proj")), "down_proj")
+def select_experts(stack: Stack, experts: slice | None) -> Stack:
+    """Return a view of some experts' weights. None selects all experts."""
+    if experts is None:
+        return stack
+    if isinstance(stack, QuantizedWeight):
+        return replace(stack, payloads=stack.payloads[experts])
+    return stack[experts]
 
 
-def _frozen_mm(
+def frozen_mm(
     x_PI: torch.Tensor,
     weight: torch.Tensor | QuantizedWeight,
     ends_E: torch.Tensor,
@@ -90,32 +65,3 @@ def _frozen_mm(
         if start < end:
             torch.mm(x_PI[start:end], scratch_IO.copy_(weight_IO), out=y_PO[start:end])
     return y_PO
-
-
-class _FrozenLinear(torch.autograd.Function):
-    """Grouped matmul with a frozen weight.
-
-    The parameter itself is saved for backward, because a copy or view would keep ZeRO-3 from freeing the full weight.
-    """
-
-    @staticmethod
-    def forward(
-        ctx: Any,
-        x_PI: torch.Tensor,
-        weight: torch.Tensor | QuantizedWeight,
-        ends_E: torch.Tensor,
-        is_transposed: bool,
-        kernel: GroupedMatmul,
-    ) -> torch.Tensor:
-        ctx.weight, ctx.ends_E, ctx.is_transposed, ctx.kernel = weight, ends_E, is_transposed, kernel
-        return _frozen_mm(x_PI, weight, ends_E, kernel, transpose=not is_transposed)
-
-    @staticmethod
-    def backward(ctx: Any, grad_PO: torch.Tensor) -> Any:
-        return (
-            _frozen_mm(grad_PO.contiguous(), ctx.weight, ctx.ends_E, ctx.kernel, transpose=ctx.is_transposed),
-            None,
-            None,
-            None,
-            None,
-        )

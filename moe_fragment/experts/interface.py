@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import functools
-from contextlib import nullcontext
 from typing import Any
 
 import torch
 import torch.nn.functional as F
 
+from moe_fragment.experts.counts import replay, replay_choice
+from moe_fragment.experts.delayed_wgrad import WgradQueue
 from moe_fragment.experts.dispatcher import ExpertPath
 from moe_fragment.experts.expert_parallel import ParallelPath
-from moe_fragment.experts.frozen import frozen_experts_forward, has_frozen_weights
+from moe_fragment.experts.frozen import has_frozen_weights
+from moe_fragment.experts.grouped_mlp import PostponedOutputs, grouped_mlp
 from moe_fragment.experts.interleave import yield_control
 from moe_fragment.experts.kernels import kernel_of
-from moe_fragment.experts.permutation import sum_by_token, true_at
+from moe_fragment.experts.pairs import sort_pairs, sum_by_token
 from moe_fragment.experts.shared_overlap import run_overlapped_work
 
 IMPLEMENTATION = "cross_cluster"
@@ -47,6 +49,7 @@ def cross_cluster_experts_forward(
     If a transfer between clusters fails, remote experts contribute zeros and the fleet discards the training step.
     """
     path: ExpertPath = getattr(module, ATTRIBUTE)
+    ids_TK = replay_choice(ids_TK)  # Not every router selects its experts with `topk`.
     compute = functools.partial(_group_experts, module, path, hidden_TD, ids_TK, weights_TK)
     return compute() if path.supervisor is None else path.supervisor(compute, hidden_TD)
 
@@ -66,9 +69,8 @@ def _routed_experts(
 ) -> torch.Tensor:
     if path.force_backward and torch.is_grad_enabled() and not hidden_TD.requires_grad:
         hidden_TD = hidden_TD.detach().requires_grad_()
-    if path.local_only:
-        slots_TK, kept_TK, work = path.keep_local(ids_TK, weights_TK, training=module.training)
-        return cluster_experts(module, hidden_TD, slots_TK, kept_TK, work)
+    if path.local_only or path.fabric.clusters == 1:
+        return _without_dispatch(module, path, hidden_TD, ids_TK, weights_TK)
     weights_TK = path.keep_present(ids_TK, weights_TK)
     # Replicas take no weight gradients, so a layer that needs any dispatches tokens instead of gathering weights.
     if path.weight_gather is not None and module.training and not path.replica_servers:
@@ -76,22 +78,38 @@ def _routed_experts(
     weights_TK, dropped_TK = path.drop_low_value(ids_TK, weights_TK, training=module.training)
     dispatch = path.dispatch_preprocess(ids_TK, training=module.training, out_TK=dropped_TK)
     exchange, ticket = path.token_dispatch(dispatch, hidden_TD, weights_TK)
+    postponed = PostponedOutputs()
     compute_local = functools.partial(
-        cluster_experts, module, hidden_TD, dispatch.slots_TK, weights_TK, dispatch.work
+        cluster_experts, module, hidden_TD, dispatch.slots_TK, weights_TK, dispatch.work, postponed
     )
     local_TD = None if path.local_last else compute_local()
     yield_control()
     rows_MD, slots_MK, weights_MK, work = path.dispatch_postprocess(exchange, ticket)
-    if path.fabric.clusters == 1 and path.delayed_wgrad is None:
-        # No token can arrive, but the kernel would still compute a full-size weight gradient of zeros.
-        sums_MD = _zero_outputs(rows_MD, weights_MK)
-    else:
-        sums_MD = cluster_experts(module, rows_MD, slots_MK, weights_MK, work)
+    sums_MD = cluster_experts(module, rows_MD, slots_MK, weights_MK, work, postponed)
+    if not exchange.is_recompute:  # Reentrant checkpointing starts a new exchange, which sends at once.
+        postponed.compute()
     ticket = path.token_combine(exchange, sums_MD)
     local_TD = compute_local() if local_TD is None else local_TD
     run_overlapped_work()
     yield_control()
+    postponed.compute()
     return path.combine_postprocess(dispatch, exchange, ticket, local_TD)
+
+
+def _without_dispatch(
+    module: Any, path: ExpertPath, hidden_TD: torch.Tensor, ids_TK: torch.Tensor, weights_TK: torch.Tensor
+) -> torch.Tensor:
+    """Run the routed experts of a layer whose tokens all stay in this cluster."""
+    slots_TK, kept_TK, work = path.keep_local(ids_TK, weights_TK, training=module.training)
+    postponed = PostponedOutputs()
+    output_TD = cluster_experts(module, hidden_TD, slots_TK, kept_TK, work, postponed)
+    run_overlapped_work()  # A recomputation can end after the shared experts.
+    if not path.local_only:
+        # The overlap of micro-batches counts on these pauses, even in a fleet of one cluster.
+        for _ in range(YIELDS_PER_LAYER):
+            yield_control()
+    postponed.compute()
+    return output_TD
 
 
 def _zero_outputs(hidden_TD: torch.Tensor, weights_TK: torch.Tensor) -> torch.Tensor:
@@ -113,39 +131,51 @@ def with_fetched_experts(
     exchange, ticket = path.weight_gather.send(plan, module, hidden_TD, path.exchange)
     fetched_slots_TK, fetched = plan.slots(ids_TK)
     slots_TK, work, pairs = path.fetch_preprocess(ids_TK, fetched)
-    local_TD = cluster_experts(module, hidden_TD, slots_TK, weights_TK, work)
+    postponed = PostponedOutputs()
+    local_TD = cluster_experts(module, hidden_TD, slots_TK, weights_TK, work, postponed)
     run_overlapped_work()
     fetched_module, zero = path.weight_gather.receive(plan, module, exchange, ticket)
-    return local_TD + experts(fetched_module, hidden_TD, fetched_slots_TK, weights_TK, pairs) + zero
+    fetched_TD = experts(fetched_module, hidden_TD, fetched_slots_TK, weights_TK, pairs)
+    postponed.compute()
+    return local_TD + fetched_TD + zero
 
 
 def cluster_experts(
-    module: Any, hidden_TD: torch.Tensor, slots_TK: torch.Tensor, weights_TK: torch.Tensor, work: list[int]
+    module: Any,
+    hidden_TD: torch.Tensor,
+    slots_TK: torch.Tensor,
+    weights_TK: torch.Tensor,
+    work: list[int] | None,
+    postponed: PostponedOutputs,
 ) -> torch.Tensor:
     """Run this cluster's experts, and return each token's weighted sum of their outputs.
 
     `slots_TK` holds each token's top-k choices, as indices into this cluster's experts. `work` says how many (token,
-    expert) pairs there are to compute. Pass the result of `ExpertPath.work(slots_TK)` as a list.
+    expert) pairs there are to compute. Pass the result of `ExpertPath.work(slots_TK)` as a list. Only expert
+    parallelism requires it. Call `postponed.compute()` before reading the result.
 
     With expert parallelism, all ranks of the cluster must call this function together.
     """
     path: ExpertPath = getattr(module, ATTRIBUTE)
 
     def run(
-        source: Any, parallel: ParallelPath | None, slots_TK: torch.Tensor, work: list[int]
+        source: Any, parallel: ParallelPath | None, slots_TK: torch.Tensor, work: list[int] | None
     ) -> torch.Tensor:
+        compute = functools.partial(experts, source, queue=path.delayed_wgrad)
         if parallel is None:
-            return experts(source, hidden_TD, slots_TK, weights_TK, *work)
-        return parallel(hidden_TD, slots_TK, weights_TK, functools.partial(experts, source), work)
+            return compute(hidden_TD, slots_TK, weights_TK, work[0] if work else None, postponed=postponed)
+        assert work is not None
+        return parallel(hidden_TD, slots_TK, weights_TK, compute, work)
 
     replicas = path.replicas if path.placement.replicas else None
-    with nullcontext() if path.delayed_wgrad is None else path.delayed_wgrad.intercept():
-        if replicas is None:
-            return run(module, path.local_path, slots_TK, work)
-        owned_TK, replica_TK = path.placement.split_slots(slots_TK)
-        split = 1 if path.local_path is None else 2 * path.local_path.ranks
-        owned_TD = run(module, path.local_path, owned_TK, work[:split])
-    return owned_TD + run(replicas.module, replicas.local_path, replica_TK, work[split:])
+    if replicas is None:
+        return run(module, path.local_path, slots_TK, work)
+    owned_TK, replica_TK = path.split_slots(slots_TK)
+    split = 1 if path.local_path is None else 2 * path.local_path.ranks
+    owned_TD = run(module, path.local_path, owned_TK, work and work[:split])
+    replica_TD = run(replicas.module, replicas.local_path, replica_TK, work and work[split:])
+    postponed.compute()
+    return owned_TD + replica_TD
 
 
 def experts(
@@ -154,35 +184,43 @@ def experts(
     slots_TK: torch.Tensor,
     weights_TK: torch.Tensor,
     pairs: int | None = None,
+    *,
+    queue: WgradQueue | None = None,
+    postponed: PostponedOutputs | None = None,
 ) -> torch.Tensor:
     """Run this rank's experts with the module's kernel. Return each token's weighted sum of their outputs.
 
     `slots_TK` holds each token's top-k choices, as indices into this rank's experts. The value `module.num_experts`
-    marks an expert on another rank. Such choices are filtered out first, because transformers would spend work on them
-    only to output zeros.
+    marks an expert on another rank. Such choices are skipped. The summation order is deterministic.
 
-    `pairs` is the number of choices that are not skipped. Passing it avoids a device synchronization. The outputs are
-    summed without atomic additions, so the summation order is deterministic.
+    `pairs` is the number of choices that are not skipped. Without it, an accelerator uses buffers that could hold all
+    choices, so that the host need not wait for the count. See `grouped_mlp` for `queue` and `postponed`.
     """
     # A cluster or rank without experts still takes part in every exchange, backward included.
     if not module.num_experts:
         return _zero_outputs(hidden_TD, weights_TK)
-    held_TK = slots_TK < module.num_experts
-    token_P, choice_P = true_at(held_TK, int(held_TK.sum()) if pairs is None else pairs).unbind(1)
-    slots_P = slots_TK[token_P, choice_P]
-    name = FP64_IMPLEMENTATION if hidden_TD.dtype == torch.float64 else kernel_of(module).implementation
-    by_token_P = torch.arange(len(slots_P), device=slots_P.device)
-    if name is None or has_frozen_weights(module):
-        slots_P, order_P = slots_P.sort(stable=True)
-        token_P, choice_P = token_P[order_P], choice_P[order_P]
-        by_token_P = by_token_P.scatter(0, order_P, by_token_P)
-        outputs_PD = frozen_experts_forward(module, hidden_TD[token_P], slots_P)
-        outputs_PD = (outputs_PD * weights_TK[token_P, choice_P].unsqueeze(1)).to(hidden_TD.dtype)
-    else:
-        outputs_PD = _run_implementation(
-            name, module, hidden_TD[token_P], slots_P.unsqueeze(1), weights_TK[token_P, choice_P].unsqueeze(1)
-        )
-    return sum_by_token(outputs_PD, token_P, held_TK.sum(dim=1), by_token_P)
+    name = _implementation(module, hidden_TD.dtype)
+    if pairs is None and (hidden_TD.is_cpu or name is not None):
+        pairs = replay(lambda: int((slots_TK < module.num_experts).sum()))
+    sorted_pairs = sort_pairs(slots_TK, module.num_experts, pairs)
+    if name is None:
+        return grouped_mlp(module, hidden_TD, weights_TK, sorted_pairs, queue=queue, postponed=postponed)
+    hidden_PD = hidden_TD[sorted_pairs.token_P]
+    weights_P1 = weights_TK.reshape(-1, 1)[sorted_pairs.position_P]
+    outputs_PD = _run_implementation(name, module, hidden_PD, sorted_pairs.slot_P.unsqueeze(1), weights_P1)
+    return sum_by_token(outputs_PD, sorted_pairs, *slots_TK.shape)
+
+
+def _implementation(module: Any, dtype: torch.dtype) -> str | None:
+    """Return the transformers experts implementation that computes `module`, or None for `grouped_mlp`."""
+    if has_frozen_weights(module):
+        return None
+    if dtype == torch.float64:
+        return FP64_IMPLEMENTATION
+    name = kernel_of(module).implementation
+    if name is None and getattr(module, "has_post_expert_norm", False):
+        return "grouped_mm"  # `grouped_mlp` needs outputs that are linear in the down projection's input.
+    return name
 
 
 def _run_implementation(

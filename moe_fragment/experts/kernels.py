@@ -29,10 +29,10 @@ def grouped_mm(x_PI: torch.Tensor, weight_EIO: torch.Tensor, ends_E: torch.Tenso
 class ExpertKernel:
     """The functions that compute a rank's experts. Assign an instance to an experts module's `expert_kernel`."""
 
-    implementation: str | None = "grouped_mm"
-    """The transformers experts implementation for trainable experts. With None, they use `matmul` too."""
+    implementation: str | None = None
+    """The transformers experts implementation for trainable experts. With None, they use `matmul`."""
     matmul: GroupedMatmul = grouped_mm
-    """The grouped matmul for frozen experts and their LoRA adapters."""
+    """The grouped matmul for the experts and their LoRA adapters."""
 
 
 def kernel_of(module: Any) -> ExpertKernel:

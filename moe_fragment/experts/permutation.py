@@ -9,10 +9,8 @@ Shape suffixes: T tokens, K experts per token, D model width, P destinations, N 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import torch
-import torch.nn.functional as F
 
 
 def wanted_rows(destination_TK: torch.Tensor, destinations: int, skip: int) -> torch.Tensor:
@@ -25,7 +23,7 @@ def wanted_rows(destination_TK: torch.Tensor, destinations: int, skip: int) -> t
         destination_TK.shape[0], destinations, dtype=torch.bool, device=destination_TK.device
     )
     wanted_TP.scatter_(1, destination_TK, True)
-    wanted_TP[:, skip] = False
+    wanted_TP[:, skip].zero_()
     return wanted_TP.t()
 
 
@@ -68,43 +66,5 @@ def add_rows(
     occur in several groups, so the groups are added one at a time to keep the sum deterministic.
     """
     for tokens, rows in zip(token_N.split(sent), rows_ND.split(sent), strict=True):
-        total_TD.index_add_(0, tokens, rows)
-
-
-def sum_by_token(
-    rows_ND: torch.Tensor, token_N: torch.Tensor, counts_T: torch.Tensor, order_N: torch.Tensor
-) -> torch.Tensor:
-    """Sum the rows that belong to each token, and return a [tokens, width] tensor.
-
-    Sums are deterministic and accumulate in at least fp32.
-
-    Args:
-        token_N: the token index of each row.
-        counts_T: the number of rows of each token, which may be 0.
-        order_N: all row indices, sorted by token. A token's rows are added in this order.
-    """
-    return _SumByToken.apply(rows_ND, token_N, counts_T, order_N)
-
-
-class _SumByToken(torch.autograd.Function):
-    """`embedding_bag` for rows that are each used once, so that backward is a gather and needs no sort."""
-
-    @staticmethod
-    def forward(
-        ctx: Any, rows_ND: torch.Tensor, token_N: torch.Tensor, counts_T: torch.Tensor, order_N: torch.Tensor
-    ) -> torch.Tensor:
-        ctx.save_for_backward(token_N)
-        if not len(rows_ND):
-            return rows_ND.new_zeros(len(counts_T), rows_ND.shape[1])
-        starts_T = counts_T.cumsum(0) - counts_T
-
-        def add(rows: torch.Tensor) -> torch.Tensor:
-            return F.embedding_bag(order_N, rows.detach(), starts_T, mode="sum").to(rows_ND.dtype)
-
-        if rows_ND.is_cpu and rows_ND.dtype == torch.bfloat16:  # this kernel rounds differently from `sum`
-            return torch.cat([add(columns.float()) for columns in rows_ND.split(128, dim=1)], dim=1)
-        return add(rows_ND)
-
-    @staticmethod
-    def backward(ctx: Any, grad_TD: torch.Tensor) -> Any:
-        return grad_TD.index_select(0, *ctx.saved_tensors), None, None, None
+        if len(tokens):
+            total_TD.index_add_(0, tokens, rows)

@@ -92,9 +92,6 @@ class LayerReplicas:
         """An experts module whose weights are this rank's replicas."""
         vars(self.module).update(vars(module))
         self.module.num_experts = len(self.held)
-        if isinstance(activation := getattr(module, "act_fn", None), torch.nn.Module):
-            # ZeRO-3 requires all ranks to call the same modules, but a rank may have no replica.
-            self.module.__dict__["act_fn"] = activation.forward
         self._stacks: dict[str, torch.Tensor] = {}
         self._initial: dict[str, torch.Tensor] = {}
         for attribute, spec in specs.items():

@@ -7,14 +7,19 @@ placement optimizer uses these samples.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
 
 import torch
 
+from moe_fragment.experts.counts import counts_to_host
 from moe_fragment.experts.permutation import occurrences
 from moe_fragment.observe.layout import SAMPLED
 
 _GOLDEN = 0.6180339887
 """Golden ratio conjugate. Its multiples modulo 1 are evenly distributed, which varies the sampled positions."""
+_MAX_PENDING = 4096
+"""The number of forward passes of layers whose counts may stay on the device."""
 
 
 def in_recompute() -> bool:
@@ -22,11 +27,33 @@ def in_recompute() -> bool:
     return torch._C._current_graph_task_id() != -1
 
 
+@dataclass
+class _Totals:
+    """The counters of `ExpertStatistics`, in host memory."""
+
+    traffic_LC: torch.Tensor
+    load_LE: torch.Tensor
+    chosen_LSK: torch.Tensor
+    local_pairs: int = 0
+    remote_pairs: int = 0
+    remote_rows: int = 0
+    dropped_pairs: int = 0
+
+
+def _counter(name: str) -> Any:
+    """Return a property for a field of `_Totals` that includes the counts still on the device."""
+    return property(
+        lambda self: getattr(self._read(), name), lambda self, value: setattr(self._read(), name, value)
+    )
+
+
 class ExpertStatistics:
     """Routing counters of one rank for all MoE layers of a model.
 
     Besides the counters, this class keeps a sample: the experts that the router chose for a few tokens. These tokens
     come from the first micro-batch of each step. Every rank fills a different part of the sample.
+
+    Counts stay on the device until a counter is read, so the host waits for them once per step.
 
     Args:
         top_k: Experts per token. 0 disables the sample.
@@ -42,18 +69,28 @@ class ExpertStatistics:
         remote_rows: Tokens sent, each counted once per destination cluster.
     """
 
+    traffic_LC = _counter("traffic_LC")
+    load_LE = _counter("load_LE")
+    chosen_LSK = _counter("chosen_LSK")
+    local_pairs = _counter("local_pairs")
+    remote_pairs = _counter("remote_pairs")
+    remote_rows = _counter("remote_rows")
+    dropped_pairs = _counter("dropped_pairs")
+
     def __init__(
         self, layers: int, clusters: int, experts: int, *, top_k: int = 0, slots: range = range(0)
     ) -> None:
-        self.traffic_LC = torch.zeros(layers, clusters, dtype=torch.int64)
-        self.load_LE = torch.zeros(layers, experts, dtype=torch.int64)
-        self.chosen_LSK = torch.zeros(layers, SAMPLED if top_k else 0, top_k, dtype=torch.int64)
+        self._totals = _Totals(
+            traffic_LC=torch.zeros(layers, clusters, dtype=torch.int64),
+            load_LE=torch.zeros(layers, experts, dtype=torch.int64),
+            chosen_LSK=torch.zeros(layers, SAMPLED if top_k else 0, top_k, dtype=torch.int64),
+        )
+        self._experts = experts
+        self._top_k = top_k
+        self._pending: list[tuple[int, int, Mapping[str, torch.Tensor]]] = []
+        """The layer, the cluster and the counts of each forward pass that the totals lack."""
         self._slots = slots if top_k else range(0)
         self._drained = 0
-        self.local_pairs = 0
-        self.remote_pairs = 0
-        self.remote_rows = 0
-        self.dropped_pairs = 0
         self.paused = False
         """Whether counting is suspended, for example during a dummy micro-batch on a rank that has no samples."""
         self.micro_batch = 0
@@ -70,34 +107,36 @@ class ExpertStatistics:
     def parts(
         self,
         ids_TK: torch.Tensor,
-        here_TK: torch.Tensor,
+        here_TK: torch.Tensor | None,
         absent_TK: torch.Tensor | None = None,
         *,
         only_here: bool = False,
     ) -> dict[str, torch.Tensor]:
         """Compute routing counts, such as tokens per expert, for one forward pass.
 
-        The counts stay on the device. The caller copies them to the host and passes them to `add`.
+        The counts stay on the device. Pass them to `add_later`.
 
         Args:
             ids_TK: The experts that the router selected, with shape [tokens, top_k].
-            here_TK: True for each entry of `ids_TK` whose expert runs on this cluster.
+            here_TK: True for each entry of `ids_TK` whose expert runs on this cluster. None if all do.
             absent_TK: True for each entry of `ids_TK` that is dropped, so the expert does not process the token.
             only_here: Whether to count every entry whose expert is on another cluster as dropped.
         """
-        experts = self.load_LE.shape[1]
-        if only_here:
+        counted_TK = ids_TK
+        if only_here and here_TK is not None:
             absent_TK = ~here_TK
-            load_E = occurrences(torch.where(here_TK, ids_TK, experts), experts + 1)[:experts]
+            counted_TK = ids_TK.masked_fill(absent_TK, self._experts)
+        parts = {"load": occurrences(counted_TK, self._experts + 1)[: self._experts]}
+        if here_TK is None:
+            parts["tokens"] = ids_TK.new_full((1,), len(ids_TK))
         else:
-            load_E = occurrences(ids_TK, experts)
-        if absent_TK is not None:
-            here_TK = here_TK & ~absent_TK
-        dropped = torch.zeros_like(load_E[0]) if absent_TK is None else absent_TK.sum()
-        pairs = torch.stack([here_TK.sum(), dropped, here_TK.any(dim=-1).sum()])
-        parts = {"load": load_E, "pairs": pairs}
+            if absent_TK is not None:
+                here_TK = here_TK & ~absent_TK
+                parts["dropped"] = absent_TK.sum().view(1)
+            parts["local"] = here_TK.sum().view(1)
+            parts["tokens"] = here_TK.any(dim=-1).sum().view(1)
         count = min(len(self._slots), len(ids_TK))
-        has_all_choices = not only_here and ids_TK.shape[1] == self.chosen_LSK.shape[-1]
+        has_all_choices = not only_here and ids_TK.shape[1] == self._top_k
         if count and has_all_choices and self.micro_batch == 0:
             parts["chosen"] = self._sample(ids_TK, count).flatten()
         return parts
@@ -111,6 +150,21 @@ class ExpertStatistics:
         offsets = len(ids_TK) - stride * (count - 1)
         return ids_TK[int(self._drained * _GOLDEN % 1 * offsets) :: stride][:count]
 
+    def add_later(self, layer: int, parts: Mapping[str, torch.Tensor], *, cluster: int) -> None:
+        """Like `add`, but for counts on the device. The host does not wait for them."""
+        self._pending.append((layer, cluster, parts))
+        if len(self._pending) >= _MAX_PENDING:
+            self._read()
+
+    def _read(self) -> _Totals:
+        """Add the pending counts to the totals, and return the totals."""
+        if pending := self._pending:
+            self._pending = []
+            on_host = counts_to_host([parts for _, _, parts in pending])
+            for (layer, cluster, _), found in zip(pending, on_host, strict=True):
+                self.add(layer, found, cluster=cluster)
+        return self._totals
+
     def add(self, layer: int, found: Mapping[str, list[int]], *, cluster: int) -> None:
         """Add the routing counts of one forward pass to the totals.
 
@@ -120,32 +174,30 @@ class ExpertStatistics:
                 number of tokens sent to each cluster.
             cluster: Index of this rank's cluster.
         """
-        local, dropped, tokens = found["pairs"]
-        self.local_pairs += local
-        self.dropped_pairs += dropped
-        self.load_LE[layer] += torch.tensor(found["load"])
-        self.traffic_LC[layer, cluster] += tokens
+        totals = self._totals
+        pairs = sum(found["load"])
+        (local,) = found.get("local", [pairs])
+        (dropped,) = found.get("dropped", [0])
+        totals.local_pairs += local
+        totals.dropped_pairs += dropped
+        # The device is idle now, and NumPy updates small arrays several times faster than torch.
+        totals.load_LE.numpy()[layer] += found["load"]
+        traffic_C = totals.traffic_LC.numpy()[layer]
+        traffic_C[cluster] += found["tokens"][0]
         if (chosen := found.get("chosen")) is not None:
-            chosen_SK = torch.tensor(chosen).view(-1, self.chosen_LSK.shape[-1]) + 1
-            self.chosen_LSK[layer, self._slots.start : self._slots.start + len(chosen_SK)] = chosen_SK
+            chosen_SK = torch.tensor(chosen).view(-1, self._top_k) + 1
+            totals.chosen_LSK[layer, self._slots.start : self._slots.start + len(chosen_SK)] = chosen_SK
         if (sent_C := found.get("sent")) is not None:
-            self.remote_pairs += sum(found["load"]) - local - dropped
-            self.remote_rows += sum(sent_C)
-            self.traffic_LC[layer] += torch.tensor(sent_C)
+            totals.remote_pairs += pairs - local - dropped
+            totals.remote_rows += sum(sent_C)
+            traffic_C += sent_C
 
     def drain(self) -> ExpertStatistics:
         """Return a copy of the counters and reset them to zero."""
-        snapshot = ExpertStatistics(
-            len(self.traffic_LC),
-            self.traffic_LC.shape[1],
-            self.load_LE.shape[1],
-            top_k=self.chosen_LSK.shape[-1],
-        )
+        totals = self._read()
+        layers, clusters = totals.traffic_LC.shape
+        snapshot = ExpertStatistics(layers, clusters, self._experts, top_k=self._top_k)
+        self._totals = snapshot._totals
+        snapshot._totals = totals
         self._drained += 1
-        for name in ("traffic_LC", "load_LE", "chosen_LSK"):
-            getattr(snapshot, name).copy_(getattr(self, name))
-            getattr(self, name).zero_()
-        for name in ("local_pairs", "remote_pairs", "remote_rows", "dropped_pairs"):
-            setattr(snapshot, name, getattr(self, name))
-            setattr(self, name, 0)
         return snapshot

@@ -101,6 +101,6 @@ def _keep_routing_in_recomputation(model: Any) -> None:
     def enable(
         activation_checkpointing_kwargs: dict[str, Any] | None = None, *args: Any, **kwargs: Any
     ) -> None:
-        original({**(activation_checkpointing_kwargs or {}), **checkpoint_options()}, *args, **kwargs)
+        original({**(activation_checkpointing_kwargs or {}), **checkpoint_options(model)}, *args, **kwargs)
 
     model.activation_checkpointing_enable = enable

@@ -1,98 +1,93 @@
 """Activation checkpointing of decoder layers with deterministic routing.
 
 Rounding can differ in a recomputation (another kernel, another order of atomics), so any router could send a token
-to other experts than in the first forward. The indices of every `topk` in a layer are therefore recorded and
-replayed. Its values, which have a gradient, are recomputed.
+to other experts than in the first forward. The indices of a router's `topk` calls are therefore recorded and
+replayed. Their values, which have a gradient, are recomputed.
+
+Intercepting torch functions in Python is slow, so it is limited to the few calls between the start of an MoE block
+and its experts.
 """
 
 from __future__ import annotations
 
-from functools import cache
+from contextlib import ExitStack
+from contextvars import ContextVar
 from typing import Any
 
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch import nn
+from torch.overrides import TorchFunctionMode
 
-from moe_fragment.experts.counts import RoutingCache
+from moe_fragment.experts.counts import RoutingCache, replay
+from moe_fragment.models.moe_layers import is_experts_module
 
-_TOPK = torch.ops.aten.topk.default
+_router_scope: ContextVar[ExitStack | None] = ContextVar("router_scope", default=None)
+"""Holds `_TopKReplay` while a router runs. It is None outside of checkpointed layers."""
 
 
-class _Record(TorchDispatchMode):
-    """Records a layer's routing decisions during the forward pass.
+class _TopKReplay(TorchFunctionMode):
+    """Makes every `topk` in a recomputation return the indices of the first forward."""
 
-    Activation checkpointing reuses them when it recomputes the layer. The record holds the indices from every `topk`
-    call and the number of tokens routed to the experts.
-    """
-
-    def __init__(self, recorded: list[torch.Tensor], routing: RoutingCache) -> None:
-        super().__init__()
-        self._recorded, self._routing = recorded, routing
-
-    def __enter__(self) -> Any:
-        self._routing.enter(replays=False)
-        return super().__enter__()
-
-    def __exit__(self, *error: Any) -> None:
-        super().__exit__(*error)
-        self._routing.leave()
-
-    def __torch_dispatch__(
+    def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
-        result = func(*args, **(kwargs or {}))
-        if func is _TOPK:
-            self._recorded.append(result[1])
-        return result
+        if func is torch.topk or func is torch.Tensor.topk:
+            func = _topk
+        return func(*args, **(kwargs or {}))
 
 
-class _Replay(TorchDispatchMode):
-    """Makes every `topk` in a recomputation return the indices that the first forward recorded."""
-
-    def __init__(self, recorded: list[torch.Tensor], routing: RoutingCache) -> None:
-        super().__init__()
-        self._recorded, self._routing = recorded, routing
-        self._next = 0
-
-    def __enter__(self) -> Any:
-        self._next = 0
-        self._routing.enter(replays=True)
-        return super().__enter__()
-
-    def __exit__(self, *error: Any) -> None:
-        super().__exit__(*error)
-        self._routing.leave()
-
-    def __torch_dispatch__(
-        self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
-    ) -> Any:
-        if func is not _TOPK:
-            return func(*args, **(kwargs or {}))
-        indices = self._recorded[self._next]
-        self._next += 1
-        values, dimension = args[0], args[2] if len(args) > 2 else -1
-        return values.gather(dimension, indices), indices
+def _topk(input: torch.Tensor, k: int, dim: int = -1, *args: Any, **kwargs: Any) -> Any:  # noqa: A002
+    """Compute or replay `torch.topk`, whose argument names this function shares."""
+    indices = replay(lambda: input.detach().topk(k, dim, *args, **kwargs).indices)
+    # The first forward gathers too, because both passes must save the same tensors for backward.
+    return torch.return_types.topk((input.gather(dim, indices), indices))
 
 
-def _contexts() -> tuple[_Record, _Replay]:
-    recorded: list[torch.Tensor] = []
+class _LayerPass:
+    """The context of a layer's first forward or of its recomputations. It can be entered repeatedly."""
+
+    def __init__(self, routing: RoutingCache, *, replays: bool) -> None:
+        self._routing = routing
+        self._replays = replays
+        self._cleanup = ExitStack()
+
+    def __enter__(self) -> None:
+        self._routing.enter(replays=self._replays)
+        self._cleanup.callback(self._routing.leave)
+        scope = self._cleanup.enter_context(ExitStack())
+        self._cleanup.callback(_router_scope.reset, _router_scope.set(scope))
+
+    def __exit__(self, *_error: Any) -> None:
+        self._cleanup.close()
+
+
+def _contexts() -> tuple[_LayerPass, _LayerPass]:
     routing = RoutingCache()
-    return _Record(recorded, routing), _Replay(recorded, routing)
+    return _LayerPass(routing, replays=False), _LayerPass(routing, replays=True)
 
 
-@cache
-def _resolve_operators() -> None:
-    """Create torch's Python objects for all ATen operators up front, from a single thread.
+def _begin_routing(_module: nn.Module, _inputs: Any) -> None:
+    if (scope := _router_scope.get()) is not None:
+        scope.close()  # An earlier block may have skipped its experts.
+        scope.enter_context(_TopKReplay())
 
-    Under a `TorchDispatchMode`, torch otherwise creates each object on first use, which is not thread-safe. A race
-    leaves a dangling pointer and causes a crash later. This can happen when several clusters run as threads of one
-    process.
-    """
-    for name in torch._C._dispatch_get_all_op_names():
-        space, _, operator = name.partition("::")
-        if space == "aten":
-            packet, _, overload = operator.partition(".")
-            getattr(getattr(torch.ops.aten, packet), overload or "default")
+
+def _end_routing(_module: nn.Module, _inputs: Any) -> None:
+    if (scope := _router_scope.get()) is not None:
+        scope.close()
+
+
+def _hook_routers(model: nn.Module) -> None:
+    for name, module in model.named_modules():
+        if not is_experts_module(module) or _end_routing in module._forward_pre_hooks.values():
+            continue
+        block_name = name.replace(".base_layer", "").rpartition(".")[0]  # peft may have wrapped the experts.
+        block = model.get_submodule(block_name)
+        # Some families have no MoE block, and their decoder layer calls the router and the experts itself.
+        is_decoder_layer = block_name.rpartition(".")[2].isdigit()
+        first = getattr(block, "router", block) if is_decoder_layer else block
+        first.register_forward_pre_hook(_begin_routing)
+        module.register_forward_pre_hook(_end_routing)
 
 
 def recompute_layers(model: Any) -> None:
@@ -100,11 +95,11 @@ def recompute_layers(model: Any) -> None:
 
     The recomputation sends each token to the same experts as the original forward pass.
     """
-    model.activation_checkpointing_enable(checkpoint_options())
+    model.activation_checkpointing_enable(checkpoint_options(model))
 
 
-def checkpoint_options() -> dict[str, Any]:
-    """Return the arguments with which `torch.utils.checkpoint` replays a layer's routing."""
-    _resolve_operators()
+def checkpoint_options(model: nn.Module) -> dict[str, Any]:
+    """Prepare the routers of `model`, and return the arguments with which `torch.utils.checkpoint` replays them."""
+    _hook_routers(model)
     # Reentrant checkpointing would run a nested backward.
     return {"use_reentrant": False, "context_fn": _contexts}

@@ -59,6 +59,11 @@ class ExpertLayer:
         ]
 
 
+def is_experts_module(module: nn.Module) -> bool:
+    """Return whether a module holds routed experts and uses the experts interface of transformers."""
+    return hasattr(module, "_is_expert_parallel") and hasattr(module, "num_experts")
+
+
 def expert_layers(model: nn.Module, *, may_have_none: bool = False) -> tuple[ExpertLayer, ...]:
     """Return the MoE layers of a transformers model in order.
 
@@ -67,7 +72,7 @@ def expert_layers(model: nn.Module, *, may_have_none: bool = False) -> tuple[Exp
     """
     layers = []
     for name, module in model.named_modules():
-        if not hasattr(module, "_is_expert_parallel") or not hasattr(module, "num_experts"):
+        if not is_experts_module(module):
             continue
         layer = ExpertLayer(layer_index(name), name, module)
         wrong = [

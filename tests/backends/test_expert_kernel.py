@@ -65,7 +65,7 @@ def test_batched_mm():
 @pytest.mark.parametrize("family", ["qwen3_moe", "gpt_oss"])
 def test_triton_wrapper(triton_on_cpu, family, trainable):
     assert_parity(experts_module(family).requires_grad_(trainable), "triton", 1e-5)
-    assert triton_on_cpu.call_count == 1 + 2 * 4  # the trial, then both projections in both directions
+    assert triton_on_cpu.call_count == 1 + 4  # the trial, then both projections in both directions
 
 
 def test_triton_leaves_oversized_tensors_to_torch(triton_on_cpu, monkeypatch):

@@ -22,6 +22,7 @@ from tests.fabric.pair import NAMES, ends_of, fabrics, together
 from tests.fleet.models import LAYERS, VOCABULARY, build
 
 LAYOUTS: dict[str, list[list[int]]] = {
+    "alone": [[0, 1, 2, 3, 4, 5, 6, 7]],
     "even": [[0, 1, 2, 3], [4, 5, 6, 7]],
     "scattered": [[6, 1, 3], [7, 5, 4, 2, 0]],
     "none": [[0, 1, 2, 3, 4, 5, 6, 7], []],
@@ -57,7 +58,7 @@ def loss_of(model: Any, tokens: torch.Tensor) -> tuple[torch.Tensor, torch.Tenso
 
 
 @pytest.mark.parametrize("kind", ["qwen3", "mixtral", "fragment"])
-@pytest.mark.parametrize("layout", ["even", "scattered", "none", "thirds"])
+@pytest.mark.parametrize("layout", ["alone", "even", "scattered", "none", "thirds"])
 def test_outputs_and_gradients_are_the_whole_models(kind: str, layout: str) -> None:
     """DeepSpeed#5259, #6546: an expert's gradient is the sum over all clusters' tokens, once."""
     clusters, models = fragments(kind, layout)

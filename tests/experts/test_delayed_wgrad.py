@@ -23,11 +23,14 @@ def experts_of(family: str) -> Any:
     return expert_layers(model)[0].module
 
 
-def loss_of(module: Any, seed: int, *, of_inputs: bool = True) -> torch.Tensor:
+def loss_of(
+    module: Any, seed: int, *, of_inputs: bool = True, queue: WgradQueue | None = None
+) -> torch.Tensor:
     generator = torch.Generator().manual_seed(seed)
     hidden_TD = torch.randn(20, module.config.hidden_size, generator=generator, requires_grad=of_inputs)
     slots_TK = torch.randint(module.num_experts + 1, (20, 2), generator=generator)
-    return experts(module, hidden_TD, slots_TK, torch.rand(20, 2, generator=generator)).square().sum()
+    weights_TK = torch.rand(20, 2, generator=generator)
+    return experts(module, hidden_TD, slots_TK, weights_TK, queue=queue).square().sum()
 
 
 def gradients(module: Any, capacity: int, *, of_inputs: bool = True) -> tuple[list[torch.Tensor], list[int]]:
@@ -36,9 +39,7 @@ def gradients(module: Any, capacity: int, *, of_inputs: bool = True) -> tuple[li
     late = {parameter: torch.zeros_like(parameter) for parameter in module.parameters()}
     deferred, queued = WgradQueue(capacity, late.__getitem__), []
     for seed in range(3):
-        with deferred.intercept():
-            loss = loss_of(module, seed, of_inputs=of_inputs)
-        loss.backward()
+        loss_of(module, seed, of_inputs=of_inputs, queue=deferred).backward()
         queued.append(len(deferred))
     deferred.run_all()
     return [total if stack.grad is None else total + stack.grad for stack, total in late.items()], queued

@@ -20,6 +20,6 @@ def test_one_sync_per_layer_and_none_in_backward() -> None:
     assert done.returncode == 0, done.stderr
     for cluster in json.loads(done.stdout):
         assert cluster.keys() == {*MODES, "trunk"}
-        for result in cluster.values():
-            assert result["waits"] == {"forward: wait for a copy": 1}
+        for mode, result in cluster.items():
+            assert result["waits"] == ({} if mode == "local" else {"forward: wait for a copy": 1})
             assert result["error"] == pytest.approx(0, abs=1e-6)

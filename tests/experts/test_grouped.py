@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -55,8 +54,8 @@ def test_experts_without_tokens(device: str, busy: str, dtype: torch.dtype, defe
         inputs = [tensor.to(dtype, copy=True).requires_grad_() for tensor in (hidden_TD, weights_TK)]
         late = {stack: torch.zeros_like(stack).float() for stack in (replica.gate_up_proj, replica.down_proj)}
         deferred = WgradQueue(2, late.__getitem__)
-        with deferred.intercept() if defers else nullcontext():
-            output = compute(replica, inputs[0], slots_TK, inputs[1])
+        options = {"queue": deferred} if defers else {}
+        output = compute(replica, inputs[0], slots_TK, inputs[1], **options)
         output.backward(gradient_TD.to(dtype))
         deferred.run_all()
         stacks = [total if stack.grad is None else stack.grad for stack, total in late.items()]

@@ -5,7 +5,7 @@ import torch
 
 from benchmarks.train.kernels import peak_tensor_bytes
 from moe_fragment.experts.interface import experts
-from moe_fragment.experts.permutation import sum_by_token
+from moe_fragment.experts.pairs import sort_pairs, sum_by_token
 from moe_fragment.models.moe_layers import expert_layers
 from tests.fleet.models import EXPERTS, build
 
@@ -17,9 +17,9 @@ def test_sum_is_bit_identical_to_the_padded_sum(dtype, top_k, share):
     torch.manual_seed(0)
     held_TK = torch.rand(50, top_k) < share
     all_TKD = torch.randn(50, top_k, 256, dtype=dtype, requires_grad=True)
-    shuffle_P = torch.randperm(int(held_TK.sum()))
-    token_P, choice_P = held_TK.nonzero()[shuffle_P].unbind(1)
-    actual = sum_by_token(all_TKD[token_P, choice_P], token_P, held_TK.sum(1), shuffle_P.argsort())
+    slots_TK = torch.randint(EXPERTS, held_TK.shape).masked_fill(~held_TK, EXPERTS)
+    pairs = sort_pairs(slots_TK, EXPERTS, int(held_TK.sum()))
+    actual = sum_by_token(all_TKD.flatten(0, 1)[pairs.position_P], pairs, *held_TK.shape)
     expected = (all_TKD * held_TK.unsqueeze(2)).sum(1)
     assert torch.equal(actual, expected)
     grad_TD = torch.randn_like(actual)

@@ -11,7 +11,7 @@ from moe_fragment.models.activation_checkpointing import recompute_layers
 from tests.fleet.models import VOCABULARY, build
 
 
-@pytest.mark.parametrize("kind", ["qwen3", "mixtral", "fragment"])
+@pytest.mark.parametrize("kind", ["qwen3", "mixtral", "glm4", "fragment"])
 def test_gradients_match_without_recomputation(kind: str) -> None:
     gradients = []
     tokens = torch.randint(0, VOCABULARY, (2, 9), generator=torch.Generator().manual_seed(0))
@@ -25,7 +25,7 @@ def test_gradients_match_without_recomputation(kind: str) -> None:
         torch.testing.assert_close(gradients[1][name], gradient, rtol=1e-5, atol=1e-6, msg=name)
 
 
-@pytest.mark.parametrize("kind", ["qwen3", "mixtral", "fragment"])
+@pytest.mark.parametrize("kind", ["qwen3", "mixtral", "glm4", "fragment"])
 def test_routing_is_replayed(kind: str) -> None:
     """The recomputation keeps its routing even if the router weights have changed."""
     model = build(kind)
@@ -50,7 +50,28 @@ def test_routing_is_replayed(kind: str) -> None:
         assert torch.equal(one, other)
 
 
-def test_operators_are_resolved_eagerly() -> None:
-    """Torch crashes if two threads first use an operator concurrently under a dispatch mode."""
-    recompute_layers(build("qwen3"))
-    assert "grad_input" in vars(torch.ops.aten.adaptive_max_pool3d_backward), "even unused operators"
+def test_only_routers_are_intercepted() -> None:
+    model = build("qwen3")
+    recompute_layers(model)
+    recompute_layers(model)
+    layer = model.model.layers[0]
+    modes = []
+
+    def count_modes(*_: Any) -> None:
+        modes.append((torch._C._len_torch_function_stack(), torch._C._len_torch_dispatch_stack()))
+
+    for module in (layer.self_attn, layer.mlp.gate, layer.mlp.experts):
+        module.register_forward_pre_hook(count_modes)
+    loss = model(input_ids=torch.arange(9)[None], use_cache=False).logits.sum()
+    loss.backward(retain_graph=True)
+    loss.backward()
+    assert modes == [(0, 0), (1, 0), (0, 0)] * 3
+
+
+def test_an_error_in_a_router_ends_the_interception() -> None:
+    model = build("qwen3")
+    recompute_layers(model)
+    model.model.layers[0].mlp.gate.top_k = 100
+    with pytest.raises(RuntimeError, match="out of range"):
+        model(input_ids=torch.arange(9)[None], use_cache=False)
+    assert torch._C._len_torch_function_stack() == 0

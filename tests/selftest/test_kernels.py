@@ -12,7 +12,7 @@ from moe_fragment.selftest.worker.kernels import check_kernel
 pytestmark = pytest.mark.slow
 
 FAULTS = {
-    "grouped_mm": ("experts.interface.sum_by_token", lambda out, *_: (out + out.detach()) / 2),
+    "grouped_mm": ("experts.interface.grouped_mlp", lambda out, *_: (out + out.detach()) / 2),
     "batched_mm": ("experts.interface.sum_by_token", lambda out, *_: out * math.nan),
     "chunked loss": ("models.loss.chunked._linear", lambda out, *_: out * 1.001),
     "AdamW": ("optim.adamw.adamw", lambda _, weights, *__: weights[0][-1:].zero_()),

@@ -81,10 +81,19 @@ def _router_bytes(shape: ModelShape) -> int:
 def row_bytes(shape: ModelShape, itemsize: int) -> float:
     """Return the activation bytes that one expert saves for one token.
 
-    The input and the output have the model's hidden size. Four more vectors have the expert's intermediate size: the
-    gate projection, the up projection, the activation and the gated product.
+    These are the outputs of the gate and up projections, and three int64 indices. Backward recomputes the rest.
     """
-    return itemsize * (2 * shape.hidden_size + 4 * (shape.moe_intermediate_size or 0))
+    return itemsize * 2 * (shape.moe_intermediate_size or 0) + 3 * 8
+
+
+def row_workspace_bytes(shape: ModelShape, itemsize: int) -> float:
+    """Return the peak temporary bytes of one expert's backward pass for one token, with or without LoRA.
+
+    The down projection holds its output gradient and five vectors of the intermediate size. The gate and up projections
+    hold their output gradients and two vectors of the hidden size.
+    """
+    inner = shape.moe_intermediate_size or 0
+    return itemsize * max(shape.hidden_size + 5 * inner, 2 * shape.hidden_size + 2 * inner)
 
 
 def delayed_wgrad_bytes(shape: ModelShape, itemsize: int) -> float:

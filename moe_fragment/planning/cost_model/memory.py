@@ -6,7 +6,6 @@ assumes the longest sequences. `benchmarks/planning/memory.py` compares it with 
 The estimate has not been checked on a GPU, and has these known errors:
 
 * It is too high for the activations of frozen layers.
-* It omits a second copy of the experts' outputs, which the `grouped_mm` kernel of transformers 5.27 saves.
 * It is too low for ZeRO-3 without activation checkpointing, where all experts stay gathered until backward.
 """
 
@@ -315,7 +314,10 @@ class _Rank:
         dense = dense + others * activations.unsplit_bytes(shape, item, sparse=False) if stage.dense else 0.0
         sparse = self.tokens * activations.sparse_layer_bytes(shape, item) + self.scores
         sparse += others * activations.unsplit_bytes(shape, item, sparse=True)
-        sparse = sparse + self.rows * activations.row_bytes(shape, item) if stage.sparse else 0.0
+        # On a single accelerator, owned experts and replicas both have buffers with room for all rows.
+        is_padded = self.replicas and self.width == 1 and not self.on_cpu
+        rows = 2 * self.rows if is_padded else self.rows
+        sparse = sparse + rows * activations.row_bytes(shape, item) if stage.sparse else 0.0
         outputs = 0.0 if stage.is_last else stage.in_flight * self.tokens * item * shape.hidden_size
         if not self.candidate.recomputes(self.job):
             return stage.in_flight * (stage.dense * dense + stage.sparse * sparse) + outputs
@@ -358,9 +360,8 @@ class _Rank:
     def workspace(self, stage: StageLayers, trained: TrainableParameters) -> float:
         """Return the temporary bytes of a micro-batch: gradients, reduction buckets and gathered parameters."""
         shape, item, zero = self.job.model, self.item, self.candidate.zero
-        inner = shape.moe_intermediate_size or 0
         gradient = max(
-            self.rows * item * (4 * inner + shape.hidden_size) if stage.sparse else 0.0,
+            self.rows * activations.row_workspace_bytes(shape, item) if stage.sparse else 0.0,
             self.tokens * item * 4 * (shape.intermediate_size or 0) if stage.dense else 0.0,
             self.tokens * item * 4 * shape.num_heads * shape.head_width + 2 * self.scores,
         )

@@ -228,7 +228,10 @@ def test_activations_are_what_autograd_keeps(dtype: Any, hidden: int, experts: i
     """Measure saved bytes per layer as the difference between a three-layer and a one-layer Qwen3-MoE."""
     import torch
     from transformers import Qwen3MoeConfig, Qwen3MoeForCausalLM
-    from transformers.integrations import moe
+
+    from moe_fragment.models.fragment import fragment
+    from moe_fragment.placement import Placement
+    from tests.fabric.pair import NAMES, fabrics
 
     def kept(layers: int) -> tuple[int, dict[str, Any]]:
         config = Qwen3MoeConfig(
@@ -242,9 +245,10 @@ def test_activations_are_what_autograd_keeps(dtype: Any, hidden: int, experts: i
             head_dim=32,
             num_experts=experts,
             num_experts_per_tok=top_k,
-            experts_implementation="grouped_mm",
         )
         model = Qwen3MoeForCausalLM(config).to(torch.float32 if dtype == "fp32" else torch.bfloat16)
+        layout = {layer: [list(range(experts))] for layer in range(layers)}
+        fragment(model, Placement(clusters=NAMES[:1], num_experts=experts, layers=layout), fabrics(1)[0])
         own = {parameter.untyped_storage().data_ptr() for parameter in model.parameters()}
         held: dict[int, Any] = {}
 
@@ -262,8 +266,6 @@ def test_activations_are_what_autograd_keeps(dtype: Any, hidden: int, experts: i
     (one, config), (three, _) = kept(1), kept(3)
     shape, item = from_transformers(config), activations.ITEM_BYTES[dtype]
     predicted = activations.sparse_layer_bytes(shape, item) + top_k * activations.row_bytes(shape, item)
-    if hasattr(moe, "_unsort"):  # a known error of the estimate, listed in `cost_model.memory`
-        predicted += top_k * hidden * item
     assert predicted == pytest.approx((three - one) / 2 / 128, rel=0.02)
 
 

@@ -1,0 +1,136 @@
+"""Sorts the token-expert pairs of a rank by expert, and sums their results by token.
+
+The host needs the number of pairs to size the buffers, and reading that number would make it wait for the device. If
+the number is unknown, the buffers have a row for each choice of each token. The rows of experts that are computed
+elsewhere are then padding at the end. Grouped matmuls skip these rows and leave their outputs uninitialized.
+
+Shape suffixes: T tokens, K experts per token, D model width, E experts of this rank, P rows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+
+
+class Pairs(NamedTuple):
+    """Token-expert pairs, sorted by expert."""
+
+    position_P: torch.Tensor
+    """The index of each pair in the flattened [T, K] choices of the router."""
+    token_P: torch.Tensor
+    slot_P: torch.Tensor
+    """The index of each pair's expert. It is E for padding."""
+    ends_E: torch.Tensor
+    """The cumulative numbers of pairs of the experts, in int32."""
+    is_padding_P1: torch.Tensor | None
+
+
+@dataclass(frozen=True)
+class Chunk:
+    """The pairs of consecutive experts. Slots and cumulative counts start at the first of these experts."""
+
+    pairs: Pairs
+    experts: slice | None = None
+    """None stands for all experts."""
+
+
+def sort_pairs(slots_TK: torch.Tensor, experts: int, count: int | None) -> Pairs:
+    """Return the pairs whose slot is below `experts`. `count` is their number, or None to pad them to T * K rows."""
+    slot_P, position_P = slots_TK.flatten().sort(stable=True)
+    slot_P = slot_P[:count]
+    position_P = position_P[:count]
+    slots_E = torch.arange(experts, device=slots_TK.device)
+    ends_E = torch.searchsorted(slot_P, slots_E, right=True, out_int32=True)
+    is_padding_P1 = (slot_P == experts).unsqueeze(1) if count is None else None
+    return Pairs(position_P, position_P // slots_TK.shape[1], slot_P, ends_E, is_padding_P1)
+
+
+def split_pairs(pairs: Pairs, rows: int | None) -> list[Chunk]:
+    """Split `pairs` between experts into non-empty chunks of about `rows` rows. With None, do not split them."""
+    if not len(pairs.slot_P):
+        return []
+    if rows is None or len(pairs.slot_P) <= rows:
+        return [Chunk(pairs)]
+    ends = pairs.ends_E.tolist()
+    chunks = []
+    first_expert = 0
+    start = 0
+    for expert, end in enumerate(ends):
+        if end - start >= rows or start < end == ends[-1]:
+            experts = slice(first_expert, expert + 1)
+            part = Pairs(
+                pairs.position_P[start:end],
+                pairs.token_P[start:end],
+                pairs.slot_P[start:end] - first_expert,
+                pairs.ends_E[experts] - start,
+                None,
+            )
+            chunks.append(Chunk(part, experts))
+            first_expert = expert + 1
+            start = end
+    return chunks
+
+
+def zero_padding(rows: torch.Tensor, pairs: Pairs) -> torch.Tensor:
+    """Overwrite the padding of a matrix that has one row per pair with zeros, and return the matrix."""
+    return rows if pairs.is_padding_P1 is None else rows.masked_fill_(pairs.is_padding_P1, 0)
+
+
+def sum_chunks(
+    results: Iterable[tuple[Chunk, torch.Tensor]], like_TD: torch.Tensor, top_k: int
+) -> torch.Tensor:
+    """Sum the rows that were computed for each chunk by token. The result has the shape and dtype of `like_TD`."""
+    dtype = torch.promote_types(like_TD.dtype, torch.float32)
+    total_TD = None
+    for chunk, rows_PD in results:
+        if chunk.experts is None:
+            rows_PD = zero_padding(rows_PD.to(like_TD.dtype), chunk.pairs)
+            return _sum_rows(rows_PD, chunk.pairs.position_P, len(like_TD), top_k)
+        if total_TD is None:
+            total_TD = like_TD.new_zeros(like_TD.shape, dtype=dtype)
+        # Pairs are split only on the CPU, where `index_add_` is deterministic.
+        total_TD.index_add_(0, chunk.pairs.token_P, rows_PD.to(dtype))
+    return like_TD.new_zeros(like_TD.shape) if total_TD is None else total_TD.to(like_TD.dtype)
+
+
+def sum_by_token(rows_PD: torch.Tensor, pairs: Pairs, tokens: int, top_k: int) -> torch.Tensor:
+    """Return the differentiable sum of each token's rows, [T, D]. `pairs` must have no padding."""
+    return _SumByToken.apply(rows_PD, pairs, tokens, top_k)
+
+
+def _sum_rows(rows_PD: torch.Tensor, position_P: torch.Tensor, tokens: int, top_k: int) -> torch.Tensor:
+    """Add each token's rows in the order of the router's choices, in at least fp32 and without atomic additions."""
+    if not len(rows_PD):
+        return rows_PD.new_zeros(tokens, rows_PD.shape[1])
+    starts_T = torch.arange(0, tokens * top_k, top_k, device=rows_PD.device)
+    if len(rows_PD) == tokens * top_k:
+        row_P = torch.arange(len(rows_PD), device=rows_PD.device)
+        order_P = torch.empty_like(row_P).scatter_(0, position_P, row_P)
+    else:
+        sorted_P, order_P = position_P.sort()
+        starts_T = torch.searchsorted(sorted_P, starts_T)
+
+    def add(rows: torch.Tensor) -> torch.Tensor:
+        return F.embedding_bag(order_P, rows.detach(), starts_T, mode="sum").to(rows_PD.dtype)
+
+    if rows_PD.is_cpu and rows_PD.dtype == torch.bfloat16:  # this kernel rounds differently from `sum`
+        return torch.cat([add(columns.float()) for columns in rows_PD.split(128, dim=1)], dim=1)
+    return add(rows_PD)
+
+
+class _SumByToken(torch.autograd.Function):
+    """`embedding_bag` for rows that are each used once, so that backward is a gather and needs no sort."""
+
+    @staticmethod
+    def forward(ctx: Any, rows_PD: torch.Tensor, pairs: Pairs, tokens: int, top_k: int) -> torch.Tensor:
+        ctx.save_for_backward(pairs.token_P)
+        return _sum_rows(rows_PD, pairs.position_P, tokens, top_k)
+
+    @staticmethod
+    def backward(ctx: Any, grad_TD: torch.Tensor) -> Any:
+        return grad_TD.index_select(0, *ctx.saved_tensors), None, None, None
