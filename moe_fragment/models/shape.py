@@ -15,6 +15,7 @@ import torch
 from transformers import CONFIG_MAPPING, AutoModelForCausalLM
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
+from moe_fragment.experts.frozen import PROJECTIONS
 from moe_fragment.models.moe_layers import TOP_K, ExpertLayer, expert_layers, top_k_of
 from moe_fragment.models.pretrained.multimodal import text_config
 from moe_fragment.models.trainable import select_trainable
@@ -87,6 +88,7 @@ def shape_of(configuration: Any, settings: ModelConfig | None = None) -> ModelSh
             head=head.numel() if head.requires_grad and head is not embedding else 0,
             ends=ends,
             bf16_checkpoint=stored_dtype in (torch.bfloat16, "bfloat16"),
+            frozen_expert_weights=_frozen_expert_weights(experts),
         )
     if experts:
         fields["top_k"] = top_k_of(configuration)
@@ -144,6 +146,14 @@ def _count(
         elif parameter is not embedding and parameter is not head:
             ends += parameter.numel()
     return layers, routed, ends
+
+
+def _frozen_expert_weights(experts: Sequence[ExpertLayer]) -> int:
+    """Return the mean number of parameters in one routed expert's matrices, or 0 if any matrix is trained."""
+    matrices = [weight for layer in experts for name, weight in layer.stacked() if name in PROJECTIONS]
+    if not matrices or any(weight.requires_grad for weight in matrices):
+        return 0
+    return sum(weight.shape[1:].numel() for weight in matrices) // len(experts)
 
 
 def _head_dim(text: Any) -> int:

@@ -6,6 +6,7 @@ from functools import lru_cache
 from typing import Any
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
 from moe_fragment.settings import options
 from moe_fragment.settings.option_rules import Conflict, find_conflict
@@ -34,6 +35,12 @@ _UNCOMPRESSED = ("fp32", "float32", "32-bit")
 def allows(candidate: Candidate, *, object_store: bool = False, **changes: Any) -> bool:
     """Return whether the rules allow `candidate` with `changes` to its fields, optionally through an object store."""
     return _find_conflict(_read_fields(candidate, changes), object_store, "") is None
+
+
+def allows_exchange(job: Job, exchange: str) -> bool:
+    """Return whether the rules allow this value of `experts.exchange` with the format of the job's experts."""
+    values = {"experts.exchange": exchange, options.QUANTIZED_EXPERTS.key: job.expert_quantization or "none"}
+    return find_conflict(values) is None
 
 
 def check_options(candidate: Candidate, cluster: str = "", **changes: Any) -> None:

@@ -10,9 +10,11 @@ from pydantic import Field, field_validator, model_validator
 from moe_fragment.planning.catalogue.models import Shape
 from moe_fragment.schema import Count, FieldError, Positive, Section, Share
 from moe_fragment.settings.dispatch_quantization import RowLevel
-from moe_fragment.settings.replica_formats import ReplicaQuantization
+from moe_fragment.settings.model import ExpertQuantization
+from moe_fragment.settings.replica_formats import BLOCK_FORMATS, ReplicaQuantization
 from moe_fragment.settings.sections import OptimizerName
 from moe_fragment.settings.spelling import VALUES, internal_value
+from moe_fragment.wire_formats.blocks import ScaledFormat, WeightFormat
 
 
 class Job(Section):
@@ -68,6 +70,10 @@ class Job(Section):
     """Gradient elements that ZeRO reduces at a time, if not DeepSpeed's default. This only affects memory."""
     is_pretrained: bool = False
     """Whether training starts from pretrained weights, which masking harms far more than new ones."""
+    expert_quantization: ExpertQuantization | None = None
+    """Format of frozen experts (`model.expert_quantization`). With None, plans quantize only if nothing else fits."""
+    published_format: ScaledFormat | None = None
+    """Format of the experts in a quantized checkpoint, which `expert_quantization: native` keeps."""
     replica_quantization: ReplicaQuantization = "int8"
     """Format of frozen replicas (`experts.replica_quantization`)."""
     replica_refresh_every: Count | None = None
@@ -80,6 +86,13 @@ class Job(Section):
     """Minimum number of clusters that training needs to continue after a failure (`fabric.min_clusters`)."""
     dpo: Literal["lora", "full"] | None = None
     """Train on `batch` preference pairs with a reference model. With `full`, that needs a copy of the weights."""
+
+    @property
+    def expert_format(self) -> WeightFormat | None:
+        """The format of the frozen experts in memory, or None if they are not quantized."""
+        if self.expert_quantization == "native":
+            return self.published_format
+        return BLOCK_FORMATS.get(self.expert_quantization or "none")
 
     @property
     def attention_length(self) -> int:
@@ -134,4 +147,10 @@ class Job(Section):
             )
         if self.fp8 and self.dtype == "fp32":
             raise FieldError("fp8", "cannot be combined with dtype fp32; use bf16 or fp16")
+        if self.expert_quantization == "native" and self.published_format is None:
+            raise FieldError("expert_quantization", "`native` needs a quantized checkpoint; use int8 or int4")
+        if self.expert_format is not None and not self.model.frozen_expert_weights:
+            raise FieldError(
+                "expert_quantization", "quantized experts cannot be trained; use LoRA, or freeze all experts"
+            )
         return self

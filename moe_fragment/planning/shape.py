@@ -48,6 +48,8 @@ class Trainable(Section):
     """All other trainable parameters, such as the final norm."""
     bf16_checkpoint: bool = False
     """Whether the frozen weights come from a bf16 checkpoint."""
+    frozen_expert_weights: Whole = 0
+    """Parameters in the weight matrices of one routed expert, if those of all experts are frozen; otherwise 0."""
 
 
 class ModelShape(Section):
@@ -147,6 +149,11 @@ class ModelShape(Section):
     def dense_layers(self) -> int:
         """The number of layers without experts."""
         return self.first_k_dense if self.num_experts else self.num_layers
+
+    @property
+    def frozen_expert_weights(self) -> int:
+        """The parameters of one routed expert that can be quantized; 0 if any expert's matrices are trained."""
+        return self.trainable.frozen_expert_weights if self.trainable else 0
 
     @property
     def head_width(self) -> int:

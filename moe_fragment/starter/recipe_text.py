@@ -39,6 +39,8 @@ _REASONS = {
     "model.lora.lora_alpha": "scales the adapters by lora_alpha / r",
     "model.activation_checkpointing=True": "saves memory for one more forward pass",
     "model.activation_checkpointing=False": "the activations fit, so they are not recomputed",
+    "model.expert_quantization=native": "frozen experts stay as published; dequantized, they do not fit",
+    "model.expert_quantization": "rounds the frozen experts (QLoRA), because no larger format fits",
     "model.attention": "this model does not support PyTorch's fused attention",
     "data.domains.train.source": "the format of the rows is detected",
     "data.domains.train.files": "the last 5% is held out, unless you add eval_files",

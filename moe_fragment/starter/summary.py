@@ -9,6 +9,7 @@ from typing import Any
 
 from moe_fragment.data.report import FALSE_LABEL, KTO_ADVICE
 from moe_fragment.launch.platforms.deployment import platform_field
+from moe_fragment.planning.search.quantization import describe_quantization
 from moe_fragment.planning.search.recommend import is_exact
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.starter.finetune import Proposal, count_steps
@@ -32,6 +33,7 @@ def estimates(proposal: Proposal) -> dict[str, Any]:
     return {
         "steps": steps,
         "is_exact": is_exact(row.candidate),
+        "expert_quantization": proposal.recipe.model.expert_quantization,
         "time_s": time_s,
         "cost_usd": cost_usd,
         "memory_bytes": dict(zip(row.clusters, memory, strict=True)),
@@ -54,6 +56,8 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
     yield f"data    {rows}{kind} of {fmean(sample.lengths):,.0f} tokens on average"
     yield f"mode    {row.method}, {row.placement} ({'exact' if figures['is_exact'] else 'not exact'})"
     yield f"layout  {row.inside}"
+    if quantization := describe_quantization(row.job):
+        yield f"weights {quantization}"
     for cluster, site in zip(proposal.recipe.fleet().clusters, row.fleet.sites, strict=True):
         used = format_size(figures["memory_bytes"][site.name])
         if cluster.accelerator != "cpu" and math.isfinite(site.memory_bytes):

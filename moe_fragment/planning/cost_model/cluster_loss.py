@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.frozen_replicas import stored_bytes
+from moe_fragment.planning.cost_model.frozen_replicas import replica_format, stored_bytes
 from moe_fragment.planning.cost_model.layout import stage_ranks, stages
 from moe_fragment.planning.cost_model.memory import Memory
 from moe_fragment.planning.cost_model.parameters import count_trainable
@@ -131,13 +131,12 @@ def _failover(
         i: widths[i] * int(min(experts, max(0.0, FAILOVER_MEMORY_FRACTION * free[i] / size))) for i in sources
     }
     if sum(room.values()) < experts:
-        smaller = "" if job.replica_quantization == "int4" else "set experts.replica_quantization: int4, or "
         return ClusterLoss(
             "wait",
             f"{_WAIT}, because frozen replicas of its experts "
             f"({format_size(math.ceil(experts / sum(widths.values())) * size)} per rank) do not fit on "
             f"{' and '.join(sites[i].name for i in sources)}",
-            fix=f"{smaller}free device memory with more train.gradient_accumulation_steps",
+            fix=f"{_smaller_replicas(job)}free device memory with more train.gradient_accumulation_steps",
         )
     served = Counter[int]()
     for _ in range(experts):
@@ -156,6 +155,15 @@ def _failover(
         used,
         added,
     )
+
+
+def _smaller_replicas(job: Job) -> str:
+    """Return the first part of a fix that shrinks the replicas, or an empty string if they have 4 bits already."""
+    layout = replica_format(job)
+    if layout is not None and layout.bits == 4:
+        return ""
+    setting = "experts.replica_quantization" if job.expert_format is None else "model.expert_quantization"
+    return f"set {setting}: int4, or "
 
 
 def describe_losses(losses: Mapping[str, ClusterLoss]) -> list[str]:

@@ -22,6 +22,7 @@ from moe_fragment.planning.cost_model.activations import (
 )
 from moe_fragment.planning.cost_model.model_state import GRADIENT_BYTES
 from moe_fragment.planning.cost_model.parameters import attention_flops_per_token, count, count_trainable
+from moe_fragment.planning.cost_model.quantized_experts import dequantization_s
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.shape import ModelShape
@@ -180,6 +181,8 @@ def layer_times(
     if site.step_s_per_token is None:
         fp8_s = site.slowdown / site.fp8_flops if job.fp8 and site.fp8_flops else None
         estimate = times(tokens, site.slowdown / site.flops, site.slowdown / site.vector_bytes_per_s, fp8_s)
+        if candidate is not None and job.expert_format is not None:
+            estimate = _with_dequantization(estimate, dequantization_s(job, site, candidate))
         if candidate is not None and job.mean_length is not None and site.slowdown > 1:
             return _with_launch_time(estimate, rows=tokens * shape.top_k)
         return estimate
@@ -190,6 +193,14 @@ def layer_times(
     recomputed = job.activation_checkpointing if site.step_recomputed is None else site.step_recomputed
     flop_s = site.step_s_per_token / _token_s(shape, replace(times(1, 1), recomputes=recomputed))
     return times(tokens, flop_s)
+
+
+def _with_dequantization(times: LayerTimes, seconds: float) -> LayerTimes:
+    """Add `seconds` to each pass through an MoE layer. They count as the trunk's, being independent of routing."""
+    trunk = times.trunk._replace(
+        forward_s=times.trunk.forward_s + seconds, activations_s=times.trunk.activations_s + seconds
+    )
+    return replace(times, trunk=trunk)
 
 
 def _with_launch_time(times: LayerTimes, rows: float) -> LayerTimes:

@@ -18,15 +18,15 @@ from moe_fragment.planning.cost_model.activations import ITEM_BYTES
 from moe_fragment.planning.cost_model.compute import PartTimes
 from moe_fragment.planning.cost_model.layout import stage_ranks
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
+from moe_fragment.planning.cost_model.quantized_experts import DEQUANTIZE_BYTES
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
-from moe_fragment.settings.replica_formats import replica_bytes_per_parameter
+from moe_fragment.settings.replica_formats import BLOCK_FORMATS, replica_bytes_per_parameter
 from moe_fragment.settings.strategies import STRATEGIES
+from moe_fragment.wire_formats.blocks import WeightFormat
 
 ALL_REDUCE_REFRESH_STEPS = 10
 """The default refresh interval if gradients are reduced in every step."""
-DEQUANTIZE_BYTES = 20.0
-"""Memory traffic per weight to dequantize a replica through an fp32 temporary. Assumed, not fitted."""
 
 
 def replica_count(job: Job, candidate: Candidate, cluster: int) -> int:
@@ -38,13 +38,20 @@ def replica_count(job: Job, candidate: Candidate, cluster: int) -> int:
     return job.model.num_experts - held if candidate.exchange == "replicas" else 0
 
 
+def replica_format(job: Job) -> WeightFormat | None:
+    """Return the format of a replica's matrices, or None if they are not quantized. Quantized experts keep theirs."""
+    return job.expert_format or BLOCK_FORMATS.get(job.replica_quantization)
+
+
 def stored_bytes(job: Job) -> float:
     """Return the bytes of memory taken by a read-only copy of one expert in one layer.
 
     The weight matrices may be quantized. LoRA factors and biases never are.
     """
-    item, (matrices, rest) = ITEM_BYTES[job.dtype], _expert_parameters(job)
-    return matrices * replica_bytes_per_parameter(job.replica_quantization, item) + rest * item
+    item = ITEM_BYTES[job.dtype]
+    layout = replica_format(job)
+    matrices, rest = _expert_parameters(job)
+    return matrices * (item if layout is None else layout.bytes_per_weight) + rest * item
 
 
 def snapshot_bytes(job: Job) -> float:
@@ -64,7 +71,8 @@ def snapshot_bytes(job: Job) -> float:
 def _expert_parameters(job: Job) -> tuple[int, int]:
     """Return two parameter counts for one expert: its projection matrices, and the rest (biases and LoRA factors)."""
     total = count(job.model).one_expert
-    matrices = min(total, 3 * job.model.hidden_size * (job.model.moe_intermediate_size or 0))
+    gated = 3 * job.model.hidden_size * (job.model.moe_intermediate_size or 0)
+    matrices = job.model.frozen_expert_weights or min(total, gated)
     return matrices, total - matrices
 
 
@@ -80,7 +88,7 @@ def compute_change(job: Job, site: Site, candidate: Candidate, cluster: int, *, 
     if not replicas:
         return PartTimes(0.0, 0.0, 0.0)
     weights = math.ceil(replicas / stage_ranks(site, candidate)) * _expert_parameters(job)[0]
-    decode_s = (job.replica_quantization != "none") * weights * DEQUANTIZE_BYTES / site.memory_bytes_per_s
+    decode_s = (replica_format(job) is not None) * weights * DEQUANTIZE_BYTES / site.memory_bytes_per_s
     return PartTimes(decode_s, decode_s, -wgrad_s * replicas / job.model.num_experts)
 
 

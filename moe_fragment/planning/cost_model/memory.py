@@ -12,12 +12,18 @@ The estimate has not been checked on a GPU, and has these known errors:
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import partial
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import check_zero_stage
 from moe_fragment.planning.cost_model import activations
-from moe_fragment.planning.cost_model.frozen_replicas import replica_count, snapshot_bytes, stored_bytes
+from moe_fragment.planning.cost_model.frozen_replicas import (
+    replica_count,
+    replica_format,
+    snapshot_bytes,
+    stored_bytes,
+)
 from moe_fragment.planning.cost_model.layout import (
     StageLayers,
     check_experts,
@@ -44,6 +50,11 @@ from moe_fragment.planning.cost_model.parameters import (
     count,
     count_overlappable,
     count_synced,
+)
+from moe_fragment.planning.cost_model.quantized_experts import (
+    matmul_workspace_bytes,
+    quantized_bytes,
+    quantized_parameters,
 )
 from moe_fragment.planning.cost_model.tensor_parallel import with_split_state, without_split
 from moe_fragment.planning.cost_model.wire_bytes import wire_bytes
@@ -98,6 +109,8 @@ def memory(
         raise FieldError("offload", "not supported with ZeRO-0; use ZeRO stage 1 or higher")
     job = job.at_max_length()
     counts = without_split(count(job.model), job.model, candidate.tensor_parallel)
+    if quantized := quantized_parameters(job):
+        counts = replace(counts, one_expert=counts.one_expert - quantized)
     tokens = micro_batch_tokens(job, site, candidate, cluster)
     rank = _Rank(
         job,
@@ -134,6 +147,7 @@ class _Rank:
     site: Site
     candidate: Candidate
     counts: Parameters
+    """The per-layer counts exclude quantized matrices and those that tensor parallelism splits."""
     width: int
     tokens: float
     rows: float
@@ -205,6 +219,15 @@ class _Rank:
         """
         return 0 if self.candidate.local_parallel else self.experts
 
+    @property
+    def dequantization(self) -> float:
+        """Temporary bytes of a matmul with quantized weights. Owned experts and replicas run one after the other."""
+        workspace = partial(matmul_workspace_bytes, self.job, rows=self.rows, on_cpu=self.on_cpu)
+        return max(
+            workspace(self.job.expert_format, experts=self.shard_experts or self.experts),
+            workspace(replica_format(self.job), experts=self.replicas),
+        )
+
     def largest_layer(self, counts: Parameters | TrainableParameters) -> float:
         """Return the largest number of parameters that ZeRO manages in any one layer.
 
@@ -249,6 +272,7 @@ class _Rank:
             activations=self.saved_activations(stage) + self.wgrad_buffers(stage),
             logits=self.logits if stage.is_last else 0.0,
             exchange_buffers=self.exchange_buffers(stage),
+            dequantization=self.dequantization if stage.sparse else 0.0,
             workspace=self.workspace(stage, trained),
             step_workspace=max(
                 self.reduction_workspace(stage, trained), self.step_workspace(state, experts, muon_share)
@@ -286,7 +310,9 @@ class _Rank:
         routed_item = frozen_expert_bytes(self.job, self.candidate.zero)
         shards = self.width if self.candidate.zero == 3 else 1
         managed = (self.item * (frozen - routed) + routed_item * routed) / shards
-        return managed, routed_item * self.shard_experts * per_expert
+        quantized = stage.sparse * quantized_bytes(self.job)
+        managed += self.partitioned_experts * quantized
+        return managed, self.shard_experts * (routed_item * per_expert + quantized)
 
     def start(self, stage: StageLayers, weights: float, frozen: float) -> float:
         """Return the peak host memory during model loading, in bytes.
@@ -339,7 +365,7 @@ class _Rank:
     def exchange_buffers(self, stage: StageLayers) -> float:
         """Return the bytes of the buffers that one MoE layer needs to send tokens to experts and receive the outputs.
 
-        The result also includes temporary copies of expert weights that are fetched from other clusters or dequantized.
+        The result also includes temporary copies of expert weights that are fetched from other clusters.
         """
         if not stage.sparse:
             return 0.0
@@ -349,9 +375,6 @@ class _Rank:
             # One gathered and one reordered copy, plus the stacked weights that are saved for backward.
             stacks = 1 if self.candidate.recomputes(self.job) else stage.in_flight * stage.sparse
             total += (2 + stacks) * item * (shape.num_experts - self.experts) * self.counts.one_expert
-        if self.replicas and self.job.replica_quantization != "none":
-            at_once = 1 if self.on_cpu else self.replicas
-            total += (4 + item) * at_once * STACKED_SHARE * self.counts.one_expert
         for sharded in filter(None, (self.shard_experts, self.replicas if self.width > 1 else 0)):
             ranks = self.width * hit_probability(shape, sharded)
             total += 2 * 2 * (self.tokens + self.sent[1]) * ranks * shape.hidden_size * item

@@ -39,6 +39,8 @@ class Memory:
     """Working memory of the cross-entropy loss; last stage only."""
     exchange_buffers: float
     """Dispatch and combine buffers of one layer, across and within clusters, or fetched expert weights."""
+    dequantization: float = 0.0
+    """Temporary memory of one matmul with quantized experts or replicas."""
     workspace: float
     """Gathered parameters, reduction buckets, and the activation and parameter gradients of one layer."""
     step_workspace: float
@@ -110,7 +112,7 @@ class Memory:
 
     @property
     def _working(self) -> float:
-        return self.activations + self.logits + self.exchange_buffers + self.workspace
+        return self.activations + self.logits + self.exchange_buffers + self.dequantization + self.workspace
 
     @property
     def _host_buffers(self) -> float:

@@ -15,6 +15,7 @@ from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.advice import advice
 from moe_fragment.planning.search.layouts import Layouts, fullness
+from moe_fragment.planning.search.quantization import describe_quantization, jobs_to_try, quantization_hint
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.search import Search
 from moe_fragment.planning.search.variants import unsupported_dtypes
@@ -94,6 +95,9 @@ def plan(
     reduced if it needs more tokens than synchronous training to reach the same loss. Plans within the job's budget and
     deadline come first.
 
+    If `job.expert_quantization` is None and nothing fits without masking pretrained experts, frozen experts are
+    quantized with the least rounding that fits. `Plan.job` holds the choice.
+
     Args:
         notes: messages that say where the hardware figures came from. They are copied to the result.
         left_out: clusters already excluded from `fleet`, each with a reason to show to the user.
@@ -129,24 +133,56 @@ def plan(
             or (together and len(candidate.batches) < len(fleet.sites))
         )
 
-    for offloaded in (None, True) if offload is None else (offload,):
-        layouts = Layouts(job, recompute=recompute, offload=offloaded)
-        search = Search(job, fleet, objective, allowed, progress, layouts)
-        if rows := search.rows():
-            break
-    else:
-        raise FieldError("model", no_plan_message(job, fleet, search))
+    def run_search(variant: Job) -> list[PlanRow]:
+        for offloaded in (None, True) if offload is None else (offload,):
+            layouts = Layouts(variant, recompute=recompute, offload=offloaded)
+            search = Search(variant, fleet, objective, allowed, progress, layouts)
+            if rows := search.rows():
+                return rows
+        raise FieldError("model", no_plan_message(variant, fleet, search))
+
+    chosen, rows = _choose_quantization(job, run_search)
     return Plan(
-        job=job,
+        job=chosen,
         fleet=fleet,
         objective=objective,
         rows=tuple(rows),
         advice=(
-            *advice(job, fleet, rows, objective),
+            *advice(chosen, fleet, rows, objective),
+            *_quantization_advice(job, chosen),
             *(f"Leave out {name}: {reason}" for name, reason in left_out.items()),
         ),
         notes=(*notes, *_subset_bandwidth_notes(fleet, rows[0])),
     )
+
+
+def _choose_quantization(job: Job, run_search: Callable[[Job], list[PlanRow]]) -> tuple[Job, list[PlanRow]]:
+    """Return the variant of `job` with the least rounding that has a usable plan, and its plans.
+
+    Masking harms a pretrained model more than rounding, so plans that mask are the last resort.
+    """
+    last_resort = None
+    errors = []
+    for variant in jobs_to_try(job):
+        try:
+            rows = run_search(variant)
+        except FieldError as error:
+            errors.append(error)
+            continue
+        if not rows[0].masks_pretrained and not rows[0].too_full:
+            return variant, rows
+        last_resort = last_resort or (variant, rows)
+    if last_resort is None:
+        raise errors[-1]
+    return last_resort
+
+
+def _quantization_advice(job: Job, chosen: Job) -> Iterator[str]:
+    if chosen.expert_quantization != job.expert_quantization:
+        yield (
+            f"Set model.expert_quantization: {chosen.expert_quantization}; no larger format fits, so in these "
+            f"plans {describe_quantization(chosen)}"
+        )
 
 
 def _launchable_fleet(fleet: Fleet, *, together: bool) -> tuple[Fleet, dict[str, str]]:
@@ -225,16 +261,22 @@ def no_plan_message(job: Job, fleet: Fleet, search: Search) -> str:
     """Build the error message for a search that found no feasible plan."""
     starts = list(search.placements(fleet))
     if not starts:
+        if job.expert_format is not None:
+            return "the requested strategies and exchange modes do not fit or cannot use quantized experts; allow others"
         return "the requested strategies and exchange modes are incompatible; allow others"
     nearest = min((search.layouts.smallest(fleet, start) for start in starts), key=fullness)
     used, fullest = max(nearest, key=lambda usage: fullness([usage]))
     problem = f"{count(job.model).total / 1e9:.4g} billion parameters do not fit"
+    if job.expert_format is not None:
+        problem += f", even with model.expert_quantization={job.expert_quantization}"
     fits_device = used.total <= USABLE_SHARE * fullest.memory_bytes
     for memory, site in nearest:
         if fits_device and memory.host > (site.host_memory_bytes or math.inf):
             needs = f"a rank of {site.name} needs {memory.host / 1e9:.4g} GB of host memory"
             return f"{problem}: {needs}; raise host_memory or add ranks"
-    return (
+    message = (
         f"{problem}: at best a rank of {fullest.name} needs {used.total / 1e9:.4g} GB of its "
         f"{fullest.memory_bytes / 1e9:.4g} GB (10% is reserved); add ranks or memory, or shrink the model or sequences"
     )
+    hint = quantization_hint(job)
+    return f"{message}. {hint}" if hint else message

@@ -96,7 +96,7 @@ def _updated_recipe(row: PlanRow, topology: Topology, recipe: Recipe) -> dict[st
     for field in ("checkpoint_every", "checkpoint_interval"):
         data["train"].pop(field, None)
     data |= decided | {"train": data["train"] | decided["train"]}
-    data.setdefault("model", {})["activation_checkpointing"] = row.candidate.recomputes(row.job)
+    data.setdefault("model", {}).update(model_fields(row))
     if recipe.experts.home_bias and data["experts"].get("exchange") == "tokens":
         data["experts"]["home_bias"] = recipe.experts.home_bias
     for field in ("min_clusters", "min_clusters_to_start"):
@@ -163,7 +163,7 @@ def _new_recipe(row: PlanRow, topology: Topology, name: str, pretrained: str | N
     steps = _STEPS if job.tokens is None else max(1, round(job.tokens / job.tokens_per_step))
     return {
         "name": re.sub(r"[^A-Za-z0-9_.-]", "", name).lstrip("_.-") or "planned",
-        "model": {**model, "activation_checkpointing": row.candidate.recomputes(job)},
+        "model": {**model, **model_fields(row)},
         "data": {"sequence_length": job.sequence_length},
         **decided,
         **({"fabric": {"min_clusters": row.min_clusters}} if row.min_clusters > 1 else {}),
@@ -183,6 +183,14 @@ def _check_placement(recipe: Recipe, row: PlanRow) -> None:
 def _heading(row: PlanRow) -> str:
     """Return the YAML comment that summarizes the plan at the top of the recipe."""
     return f"# Written by `moe-fragment plan`: {row.name}, {row.placement}.\n# {summarize(row)}.\n"
+
+
+def model_fields(row: PlanRow) -> dict[str, Any]:
+    """Return the fields of a recipe's `model` section that a plan determines."""
+    fields: dict[str, Any] = {"activation_checkpointing": row.candidate.recomputes(row.job)}
+    if row.job.expert_quantization is not None:
+        fields["expert_quantization"] = row.job.expert_quantization
+    return fields
 
 
 def recipe_sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, Any]) -> dict[str, Any]:

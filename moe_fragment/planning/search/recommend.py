@@ -6,6 +6,7 @@ gives up exact gradients only for a clear gain in speed.
 
 from __future__ import annotations
 
+import itertools
 import math
 from dataclasses import dataclass, replace
 
@@ -16,6 +17,7 @@ from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.layouts import Layouts, padded_batches
 from moe_fragment.planning.search.planner import no_plan_message
+from moe_fragment.planning.search.quantization import jobs_to_try, smaller_variants
 from moe_fragment.planning.search.result import PlanRow, make_row
 from moe_fragment.planning.search.search import Search
 from moe_fragment.planning.search.strategies import EVERY
@@ -51,33 +53,57 @@ class Recommendation:
 def recommend(job: Job, fleet: Fleet, *, object_store: bool = False) -> Recommendation:
     """Return the preferred plans. Their batch sizes may exceed the job's, so that every rank has data.
 
+    If `job.expert_quantization` is None and nothing else fits, the plans' own jobs have quantized experts.
+
     Args:
         object_store: whether the clusters communicate only through a bucket, which requires local steps.
 
     Raises:
         NoPlanError: nothing fits in memory.
     """
-    for offload in (False, True):
-        search = _search(job, fleet, object_store=object_store, offload=offload)
-        rows = [_adjust(row, job) for row in search.rows()]
+    for variant, offload in itertools.product(jobs_to_try(job), (False, True)):
+        search = _search(variant, fleet, object_store=object_store, offload=offload)
+        rows = [_adjust(row, variant) for row in search.rows()]
         rows = sorted((row for row in rows if not row.too_full and not row.obstacles), key=_seconds_per_token)
         together = [row for row in rows if len(row.clusters) == len(fleet.sites)]
         if together:
             alone = next((row for row in rows if len(row.clusters) < len(fleet.sites)), None)
             return Recommendation(tuple(sorted(together, key=lambda row: _tier(row, together[0]))), alone)
-    raise NoPlanError(no_plan_message(job, fleet, search))
+    raise NoPlanError(no_plan_message(variant, fleet, search))
 
 
 def describe_missing_hardware(job: Job, fleet: Fleet, *, object_store: bool = False) -> str:
-    """Say how many ranks each cluster needs, for a job that does not fit `fleet`."""
-    for doublings in range(1, _MAX_DOUBLINGS + 1):
+    """Say how many ranks each cluster needs for a job that does not fit `fleet`, and whether quantization saves any."""
+    needed = _smallest_fleet(job, fleet, object_store=object_store, least_doublings=1)
+    choices = [needed] if needed else []
+    if variants := smaller_variants(job):
+        was_tried = job.expert_quantization is None
+        fewer = _smallest_fleet(
+            variants[-1], fleet, object_store=object_store, least_doublings=int(was_tried)
+        )
+        if fewer and fewer != needed:
+            choices.append(f"{fewer} with model.expert_quantization={variants[-1].expert_quantization}")
+    if not choices:
+        return "More ranks do not help: it needs accelerators with more memory"
+    return f"It fits on {', or on '.join(choices)}"
+
+
+def _smallest_fleet(job: Job, fleet: Fleet, *, object_store: bool, least_doublings: int) -> str:
+    """Double the ranks of every cluster until `job` fits. Describe that fleet, or return an empty string."""
+    for doublings in range(least_doublings, _MAX_DOUBLINGS + 1):
         sites = tuple(replace(site, ranks=site.ranks * 2**doublings) for site in fleet.sites)
         larger = replace(fleet, sites=sites)
-        search = _search(job, larger, object_store=object_store, offload=False)
-        if any(search.layouts.best(larger, start) for start in search.placements(larger)):
-            needed = " and ".join(f"{site.ranks} x {site.accelerator} in {site.name}" for site in sites)
-            return f"It fits on {needed}"
-    return "More ranks do not help: it needs accelerators with more memory"
+        if fits_fleet(job, larger, object_store=object_store):
+            return " and ".join(f"{site.ranks} x {site.accelerator} in {site.name}" for site in sites)
+    return ""
+
+
+def fits_fleet(job: Job, fleet: Fleet, *, object_store: bool = False) -> bool:
+    """Return whether any configuration that `recommend` considers fits `job` as it is, without offloading."""
+    search = _search(job, fleet, object_store=object_store, offload=False)
+    if any(search.layouts.best(fleet, start) for start in search.placements(fleet)):
+        return True
+    return len(fleet.sites) > 1 and any(search.pipelines(fleet))
 
 
 def is_exact(candidate: Candidate) -> bool:

@@ -89,6 +89,7 @@ def row_json(row: PlanRow) -> dict[str, Any]:
             "local_parallel": c.local_parallel,
             "recompute": c.recomputes(row.job),
             "offload": c.offload,
+            "expert_quantization": row.job.expert_quantization or "none",
             "batches": dict(zip(row.clusters, c.batches, strict=True)),
         },
         "full_batch": row.full_batch,

@@ -174,6 +174,8 @@ class PlanRow:
             words.append(f"{c.interleave}-way interleaving")
         if c.local_parallel:
             words.append("expert parallel")
+        if self.job.expert_format is not None:
+            words.append(f"{self.job.expert_format.name} experts")
         if c.recomputes(self.job):
             words.append("activation checkpointing")
         if c.offload:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.candidate_rules import allows
+from moe_fragment.planning.candidate_rules import allows, allows_exchange
 from moe_fragment.planning.cost_model.availability import availability
 from moe_fragment.planning.cost_model.compute import token_s
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behind
@@ -250,7 +250,7 @@ class Search:
                             with_rails, self._with_overlapped_reduce(with_rails, candidate), screen
                         )
         if len(fleet.sites) > 1:
-            yield from self._pipelines(fleet)
+            yield from self.pipelines(fleet)
 
     def placements(self, fleet: Fleet) -> Iterator[Candidate]:
         """Yield training configurations that differ in how the experts are spread over the clusters.
@@ -338,9 +338,11 @@ class Search:
 
         So far, `candidate` specifies where the experts are placed and how clusters use each other's experts.
         """
+        if not allows_exchange(self._job, candidate.exchange):
+            return False
         return any(map(self._allowed, self._strategies(candidate)))
 
-    def _pipelines(self, fleet: Fleet) -> Iterator[Screened]:
+    def pipelines(self, fleet: Fleet) -> Iterator[Screened]:
         """Yield the best cross-cluster pipeline, with the clusters in topology order."""
         start = Candidate(
             strategy="pipeline",

@@ -15,6 +15,7 @@ from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behin
 from moe_fragment.planning.cost_model.memory import Memory
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.search.quantization import describe_quantization
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.overlap import describe_overlap
 from moe_fragment.settings.recipe import Recipe
@@ -50,6 +51,8 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     data = preview(recipe)
     job = with_lengths(job_from_recipe(recipe), recipe, find_sample(recipe))
     notes = recipe.deepspeed_notes(topology.names, job.model.hidden_size)
+    if quantization := describe_quantization(job):
+        notes.append(quantization)
     if recipe.train.overlap == "auto":
         notes.append(
             f"with train.overlap: auto, the run uses {describe_overlap(recipe.experts, recipe.sync)}"

@@ -8,7 +8,7 @@ from typing import Any
 
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.search.recipe_writer import recipe_sections
+from moe_fragment.planning.search.recipe_writer import model_fields, recipe_sections
 from moe_fragment.planning.search.recommend import NoPlanError, recommend
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.strategies import EVERY
@@ -81,7 +81,7 @@ def _apply(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
 
     fields = {name: value for name, value in written_fields(recipe).items() if name not in PLANNED_SECTIONS}
     fields |= {name: sections[name] for name in PLANNED_SECTIONS if sections.get(name)}
-    fields.setdefault("model", {})["activation_checkpointing"] = candidate.recomputes(row.job)
+    fields.setdefault("model", {}).update(model_fields(row))
     train = fields["train"]
     train["global_batch_size"] = candidate.sequences
     train["gradient_accumulation_steps"] = candidate.micro_batches

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 from pydantic import ValidationError
 
@@ -14,13 +16,17 @@ from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.planning.search.pipelines import Partitioner
+from moe_fragment.planning.shape import ModelShape
 from moe_fragment.schema import ConfigError, FieldError, explain, parse_yaml
 from moe_fragment.settings.deepspeed import is_bf16, offloads
 from moe_fragment.settings.deepspeed_auto import resolve_config
+from moe_fragment.settings.model import ExpertQuantization
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster, Topology
 from moe_fragment.topology.measurements import MeasuredCompute
+from moe_fragment.wire_formats.blocks import ScaledFormat
 from moe_fragment.wire_formats.codecs import read_codec
+from moe_fragment.wire_formats.quantization_config import published_format
 
 _PLACEHOLDER_CPU_TFLOPS = 0.05
 _PLACEHOLDER_GPU_TFLOPS = 50.0
@@ -49,11 +55,13 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
     Raises:
         ConfigError: the model configuration is invalid, or the planner has no cost model for its layers.
     """
+    from moe_fragment.building.base_model import open_base
     from moe_fragment.models.shape import shape_of
     from moe_fragment.train.model_builder import configuration_of
     from moe_fragment.train.preflight.data_preview import preview
 
-    configuration = configuration_of(recipe)
+    base = open_base(recipe, recipe.model)
+    configuration = configuration_of(recipe) if base is None else base.config
     hidden_size = configuration.get_text_config(decoder=True).hidden_size
     deepspeed = resolve_config(
         recipe.deepspeed, recipe.fleet().names[0], lambda: topology or recipe.fleet(), hidden_size
@@ -64,12 +72,13 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
     has_backups = recipe.fabric.through is None if fraction is None else fraction > 0
     requires_all = recipe.fabric.min_clusters == len(recipe.fleet().names)
     try:
+        shape = shape_of(configuration, recipe.model)
         return Job(
             checkpoint_every=train.checkpoint_every or None,
             checkpoint_interval_s=train.checkpoint_interval_s,
             saves_periodically=train.checkpoints_by_time or bool(train.checkpoint_every),
             reduce_bucket_size=int(deepspeed["zero_optimization"].get("reduce_bucket_size") or 0) or None,
-            model=shape_of(configuration, recipe.model),
+            model=shape,
             sequence_length=length,
             batch=train.batch,
             tokens=float(steps * train.batch * recipe.data.sequences_per_sample * length) if steps else None,
@@ -89,6 +98,8 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
             early=recipe.sync.early,
             dpo=("lora" if recipe.model.lora else "full") if recipe.data.has_pairs else None,
             is_pretrained=recipe.model.pretrained is not None,
+            expert_quantization=given_quantization(recipe),
+            published_format=_published_format(base.quantization, shape) if base else None,
             replica_quantization=recipe.experts.replica_quantization,
             replica_refresh_every=recipe.experts.replica_refresh_every,
             on_cluster_loss=recipe.experts.on_cluster_loss,
@@ -97,6 +108,19 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None) -> Job:
         )
     except ValidationError as error:
         raise ConfigError(explain(error, recipe.name)) from None
+
+
+def given_quantization(recipe: Recipe) -> ExpertQuantization | None:
+    """Return `model.expert_quantization`, or None if the recipe leaves it for a plan to choose."""
+    return (
+        recipe.model.expert_quantization if "expert_quantization" in recipe.model.model_fields_set else None
+    )
+
+
+def _published_format(quantization: Mapping[str, Any], shape: ModelShape) -> ScaledFormat | None:
+    if not quantization or not shape.moe_intermediate_size:
+        return None
+    return published_format(quantization, (shape.moe_intermediate_size, shape.hidden_size))
 
 
 def candidate_of(recipe: Recipe, job: Job) -> Candidate:

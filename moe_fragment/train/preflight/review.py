@@ -19,6 +19,7 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.layout import stage_ranks
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.search.quantization import describe_quantization
 from moe_fragment.planning.search.recommend import (
     NEARLY_AS_FAST,
     NEGLIGIBLE_S,
@@ -31,7 +32,7 @@ from moe_fragment.schema import ConfigError, dump_yaml
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.data_lengths import find_sample, sampled_job
 from moe_fragment.train.preflight.planned_recipe import plan_recipe, written_fields
-from moe_fragment.train.preflight.planner_inputs import candidate_of, fleet_from_recipe
+from moe_fragment.train.preflight.planner_inputs import candidate_of, fleet_from_recipe, given_quantization
 from moe_fragment.units import format_duration, format_size
 
 _SAMPLED_ROWS = 256
@@ -111,6 +112,8 @@ def review_recipe(recipe: Recipe, job: Job) -> Review:
         advice += f"; {speedup:,.1f} times as fast"
     if not is_exact(planned.row.candidate):
         advice += "; not exact"
+    if planned.row.job.expert_format != current.job.expert_format:
+        advice += f"; {describe_quantization(planned.row.job)}"
     return Review(problems, is_fatal, f"{advice}), add:", tuple(_overrides(fields, planned.fields)))
 
 
@@ -119,6 +122,7 @@ def predict_recipe(recipe: Recipe, job: Job, fleet: Fleet) -> PlanRow:
     settings = {
         "batch": recipe.train.batch,
         "activation_checkpointing": recipe.model.activation_checkpointing,
+        "expert_quantization": given_quantization(recipe),
     }
     job = job.model_copy(update=settings)
     candidate = candidate_of(recipe, job)
