@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Literal, get_args
 
 from moe_fragment.planning.candidate import Candidate, PlannedStrategy
+from moe_fragment.planning.candidate_rules import allows_exchange
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Fleet
@@ -141,7 +142,15 @@ def plan(
                 return rows
         raise FieldError("model", no_plan_message(variant, fleet, search))
 
-    chosen, rows = _choose_quantization(job, run_search)
+    modes = exchange or get_args(ExchangeMode)
+    variants = [
+        variant for variant in jobs_to_try(job) if any(allows_exchange(variant, mode) for mode in modes)
+    ]
+    if not variants:
+        raise FieldError(
+            "exchange", f"`{modes[0]}` cannot be used with model.expert_quantization; allow another mode"
+        )
+    chosen, rows = _choose_quantization(variants, run_search)
     return Plan(
         job=chosen,
         fleet=fleet,
@@ -156,14 +165,16 @@ def plan(
     )
 
 
-def _choose_quantization(job: Job, run_search: Callable[[Job], list[PlanRow]]) -> tuple[Job, list[PlanRow]]:
-    """Return the variant of `job` with the least rounding that has a usable plan, and its plans.
+def _choose_quantization(
+    variants: Sequence[Job], run_search: Callable[[Job], list[PlanRow]]
+) -> tuple[Job, list[PlanRow]]:
+    """Return the first of a job's `variants` that has a usable plan, and its plans.
 
     Masking harms a pretrained model more than rounding, so plans that mask are the last resort.
     """
     last_resort = None
     errors = []
-    for variant in jobs_to_try(job):
+    for variant in variants:
         try:
             rows = run_search(variant)
         except FieldError as error:
@@ -261,8 +272,6 @@ def no_plan_message(job: Job, fleet: Fleet, search: Search) -> str:
     """Build the error message for a search that found no feasible plan."""
     starts = list(search.placements(fleet))
     if not starts:
-        if job.expert_format is not None:
-            return "the requested strategies and exchange modes do not fit or cannot use quantized experts; allow others"
         return "the requested strategies and exchange modes are incompatible; allow others"
     nearest = min((search.layouts.smallest(fleet, start) for start in starts), key=fullness)
     used, fullest = max(nearest, key=lambda usage: fullness([usage]))
