@@ -27,9 +27,9 @@ HEAD = f"""# Models and smallest fleets (predicted)
 **These fleets are predicted by the estimate of `launch --dry-run`. None has been run on GPUs.** The estimate is
 [checked on a simulated accelerator](../../benchmarks/planner.md#device-memory).
 
-Each cell gives sites × GPUs per site: one GPU, or else two directly connected sites with a power of two each. A dash
-means more than 2 × {FLEETS[-1][1]}. The run trains LoRA of rank {LORA_RANK} on attention and experts in bf16, with {SEQUENCE_LENGTH:,} tokens per micro-batch
-and the optimizer on the GPUs. It may fill 90 % of their memory.
+Each cell gives sites x GPUs per site: one GPU, or else two directly connected sites with a power of two each. A dash
+means more than 2 x {FLEETS[-1][1]}. The run trains LoRA of rank {LORA_RANK} on attention and experts in bf16, with
+{SEQUENCE_LENGTH:,} tokens per micro-batch and the optimizer on the GPUs. It may fill 90 % of their memory.
 
 The smallest fleet often needs a cross-cluster pipeline, and has no room for failover.
 [`init`](../../how-to/init.md) plans for your own data and machines; its default rank of 16 needs more memory.
@@ -58,8 +58,8 @@ def smallest_fleet(job: Job, memory: str) -> str:
         links = [{"between": "all", "bandwidth": "1 Gbit/s", "rtt": "20 ms"}] if sites > 1 else []
         fleet, _ = fleet_of(Topology.from_dict({"clusters": clusters, "links": links}))
         if fits_fleet(job, fleet):
-            return f"{sites} × {gpus}"
-    return "–"
+            return f"{sites} x {gpus}"
+    return "-"
 
 
 def page() -> str:

@@ -11,6 +11,7 @@ from moe_fragment.data.tokenizer import load_tokenizer
 GRANITE = "shapes/granite-1b"
 QWEN = "shapes/qwen3-30b"
 GPT_OSS = "shapes/gpt-oss-120b"
+GPT_OSS_MXFP4 = "shapes/gpt-oss-120b-mxfp4"
 TINY = "shapes/tiny"
 SHAPES = {
     GRANITE: {
@@ -53,6 +54,7 @@ SHAPES = {
         "max_position_embeddings": 2048,
     },
 }
+SHAPES[GPT_OSS_MXFP4] = {**SHAPES[GPT_OSS], "quantization_config": {"quant_method": "mxfp4"}}
 BUCKET = "--bucket=s3://mine"
 FLEETS = {
     "one-node": ("--cluster=aws:us-west-2:8xH100", BUCKET),
