@@ -56,7 +56,7 @@ def smallest_fleet(job: Job, memory: str) -> str:
         cluster = {"processes": gpus, "accelerator": "h100", "memory": memory}
         clusters = [{"name": f"site{index}", **cluster} for index in range(sites)]
         links = [{"between": "all", "bandwidth": "1 Gbit/s", "rtt": "20 ms"}] if sites > 1 else []
-        fleet, _ = fleet_of(Topology.from_dict({"clusters": clusters, "links": links}))
+        fleet, _ = fleet_of(Topology.from_dict({"clusters": clusters, "links": links}), dtype="bf16")
         if fits_fleet(job, fleet):
             return f"{sites} x {gpus}"
     return "-"

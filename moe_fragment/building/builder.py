@@ -169,6 +169,7 @@ class ModelBuilder:
             gathers_weights=config.mode.gathers_weights,
             micro_batch_shape=(max(1, sequences), sequence_length),
             micro_batches=config.train.accumulation,
+            is_partly_frozen=self.spec.model.is_partly_frozen,
         )
 
     def check_unchanged(self) -> None:

@@ -67,7 +67,7 @@ class Job(Section):
     saves_periodically: bool = True
     """Whether the run saves checkpoints before its end. This only affects the estimate of host memory."""
     reduce_bucket_size: Count | None = None
-    """Gradient elements that ZeRO reduces at a time, if not DeepSpeed's default. This only affects memory."""
+    """Gradient elements that ZeRO reduces at a time, if not the default. This only affects memory."""
     is_pretrained: bool = False
     """Whether training starts from pretrained weights, which masking harms far more than new ones."""
     expert_quantization: ExpertQuantization | None = None

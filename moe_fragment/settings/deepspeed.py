@@ -30,6 +30,9 @@ METHODS = ("parameters", "uniform", MEASURED)
 """Named methods for partitioning a model into pipeline stages; the first is the default."""
 BY_TYPE = "type:"
 """Prefix of the partition method `type:REGEX`, which balances the layers whose class name matches."""
+PARTLY_FROZEN_BUCKET = 2**25
+"""The default `reduce_bucket_size` with LoRA or frozen parameters, in elements. DeepSpeed's own default takes 1 or 2 GB
+of device memory, however few parameters are trained."""
 
 
 class DeepSpeedConfig(Section):

@@ -35,7 +35,7 @@ def make_fleet(memory_gb: int, sites: int = 1, ranks: int = 1) -> Fleet:
     cluster = {"processes": ranks, "accelerator": "h100", "memory": f"{memory_gb} GB"}
     clusters = [{"name": name, **cluster} for name in "ab"[:sites]]
     links = [{"between": "all", "bandwidth": "10 Gbit/s", "rtt": "2 ms"}] if sites > 1 else []
-    return fleet_of(Topology.from_dict({"clusters": clusters, "links": links}))[0]
+    return fleet_of(Topology.from_dict({"clusters": clusters, "links": links}), dtype="bf16")[0]
 
 
 def rank_memory(job: Job, **changes) -> Memory:

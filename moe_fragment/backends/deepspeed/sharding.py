@@ -33,6 +33,7 @@ from moe_fragment.optim.muon_parameters import MatrixLayout, find_muon_matrices
 from moe_fragment.placement import Placement
 from moe_fragment.settings.deepspeed import (
     MEASURED,
+    PARTLY_FROZEN_BUCKET,
     is_bf16,
     partition_method,
     pipeline_stages,
@@ -60,6 +61,8 @@ class ClusterLayout:
     """The sequences and tokens per sequence with which a pipeline's layers are timed."""
     micro_batches: int = 1
     """The number of micro-batches per step for which a pipeline is partitioned."""
+    is_partly_frozen: bool = False
+    """Whether the model has LoRA adapters or frozen parameters."""
 
     @property
     def stages(self) -> int:
@@ -86,6 +89,11 @@ class ClusterLayout:
             "gradient_clipping": 0.0,
         }
         config.pop("tensor_parallel", None)
+        if self.is_partly_frozen:
+            config["zero_optimization"] = {
+                "reduce_bucket_size": PARTLY_FROZEN_BUCKET,
+                **config["zero_optimization"],
+            }
         if self.stages > 1 and self.dtype == torch.float32:
             # DeepSpeed's gradient norm runs one collective over all stages per parameter group, which deadlocks if a
             # stage lacks a group (DeepSpeed#1522).

@@ -61,6 +61,7 @@ from moe_fragment.planning.cost_model.wire_bytes import wire_bytes
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
+from moe_fragment.settings.deepspeed import PARTLY_FROZEN_BUCKET
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_WHOLE_LOGITS, gradient_chunk
 
@@ -404,7 +405,8 @@ class _Rank:
 
     def bucket_bytes(self, parameters: float) -> tuple[float, float]:
         """Return the allocated and the filled bytes of ZeRO's bucket for reducing the gradients of `parameters`."""
-        size = self.job.reduce_bucket_size or BUCKET
+        default = BUCKET if self.job.model.trainable is None else PARTLY_FROZEN_BUCKET
+        size = self.job.reduce_bucket_size or default
         item = self.item if self.candidate.zero == 2 else 4
         filled = item * min(size, parameters)
         # Host pages are allocated only when they are first written.
