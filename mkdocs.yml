@@ -93,6 +93,7 @@ nav:
       - reference/generated/recipe.md
       - reference/generated/compatibility.md
       - reference/generated/families.md
+      - reference/generated/fleets.md
       - reference/configuration.md
       - reference/topology.md
       - reference/run-directory.md

@@ -1,7 +1,7 @@
 """Write the reference pages in docs/reference/generated: `python -m docs.generate`.
 
-The pages are committed, so that they can be read in the repository. The table of model families is slow to
-compute, and is only rewritten with `--families`.
+The pages are committed, so that they can be read in the repository. The tables of model families and of smallest
+fleets are slow to compute, and are only rewritten with `--families` and `--fleets`.
 """
 
 from __future__ import annotations
@@ -38,10 +38,23 @@ def families_page() -> str:
     return FAMILIES_HEAD + subprocess.check_output(command, text=True)
 
 
+def fleets_page() -> str:
+    """Predict the smallest fleet for each of several models, and return the table as a page."""
+    from docs import fleets  # imports torch
+
+    return fleets.page()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--families", action="store_true", help="also recompute the table of model families")
-    pages = {**PAGES, "families.md": families_page} if parser.parse_args().families else PAGES
+    parser.add_argument("--fleets", action="store_true", help="also recompute the table of smallest fleets")
+    options = parser.parse_args()
+    pages = dict(PAGES)
+    if options.families:
+        pages["families.md"] = families_page
+    if options.fleets:
+        pages["fleets.md"] = fleets_page
     for name, page in pages.items():
         (DIRECTORY / name).write_text(page() + NOTICE, encoding="utf-8")
 

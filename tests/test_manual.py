@@ -44,6 +44,13 @@ def test_generated_page_is_current(name: str) -> None:
     assert committed == generate.PAGES[name]() + generate.NOTICE, "run `make docs`"
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_table_of_smallest_fleets_is_current() -> None:
+    committed = (generate.DIRECTORY / "fleets.md").read_text(encoding="utf-8")
+    assert committed == generate.fleets_page() + generate.NOTICE, "run `python -m docs.generate --fleets`"
+
+
 def test_navigation_lists_every_page() -> None:
     listed = re.findall(r"\S+\.md$", (ROOT / "mkdocs.yml").read_text(), flags=re.MULTILINE)
     assert sorted(listed) == sorted(str(path.relative_to(DOCS)) for path in DOCS.rglob("*.md"))

@@ -87,7 +87,7 @@ def measure(model: Path, layers: int, quantization: str, overrides: Sequence[str
         path = Path(folder, "recipe.yaml")
         path.write_text(json.dumps(build_recipe(model, layers, quantization, Path(folder))))
         command = [sys.executable, "-m", "moe_fragment.cli", "launch", str(path), *overrides]
-        variables = os.environ | environment(cold=True)
+        variables = os.environ | environment()
         report = json.loads(subprocess.check_output([*command, "--dry-run", "--json"], env=variables))
         subprocess.run([*command, "--quiet"], env=variables, stdout=sys.stderr, check=True)
         measured = float(RunLog(report["run_dir"]).steps.peak_memory_bytes.max())

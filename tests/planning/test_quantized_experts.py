@@ -67,6 +67,12 @@ def test_dequantization_takes_bounded_memory_and_some_time():
     assert predict(job, fleet, PINNED).step_s > predict(frozen_job(), fleet, PINNED).step_s
 
 
+def test_bf16_experts_are_upcast_one_projection_at_a_time():
+    fields = frozen_job(dtype="fp32").model_dump()
+    fields["model"]["trainable"]["bf16_checkpoint"] = True
+    assert rank_memory(Job(**fields)).dequantization == pytest.approx(4 * 64 * 2048 * 2 * 768)
+
+
 def test_failover_advice_names_the_setting_that_applies():
     job = frozen_job(expert_quantization="int8")
     loss = cluster_loss(job, make_fleet(24, sites=2), PINNED, 1, [rank_memory(job)] * 2)

@@ -222,10 +222,16 @@ class _Rank:
 
     @property
     def dequantization(self) -> float:
-        """Temporary bytes of a matmul with quantized weights. Owned experts and replicas run one after the other."""
+        """Temporary bytes of a matmul with converted weights. Owned experts and replicas run one after the other."""
+        owned = self.shard_experts or self.experts
+        upcast = 0.0
+        is_narrow = frozen_expert_bytes(self.job, self.candidate.zero) < self.item
+        if is_narrow and self.job.expert_format is None and not self.on_cpu:
+            upcast = self.item * owned * STACKED_SHARE * self.job.model.frozen_expert_weights
         workspace = partial(matmul_workspace_bytes, self.job, rows=self.rows, on_cpu=self.on_cpu)
         return max(
-            workspace(self.job.expert_format, experts=self.shard_experts or self.experts),
+            upcast,
+            workspace(self.job.expert_format, experts=owned),
             workspace(replica_format(self.job), experts=self.replicas),
         )
 

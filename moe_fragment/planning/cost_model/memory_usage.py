@@ -40,7 +40,7 @@ class Memory:
     exchange_buffers: float
     """Dispatch and combine buffers of one layer, across and within clusters, or fetched expert weights."""
     dequantization: float = 0.0
-    """Temporary memory of one matmul with quantized experts or replicas."""
+    """Temporary memory of one matmul with quantized experts or replicas, or with bf16 experts in an fp32 run."""
     workspace: float
     """Gathered parameters, reduction buckets, and the activation and parameter gradients of one layer."""
     step_workspace: float
