@@ -34,9 +34,7 @@ def test_large_model_fits_two_small_sites(run, model, gpus, memory, rank, expect
 
 
 def test_init_keeps_a_given_format(run):
-    message = run(
-        *INIT, QWEN, "--topology=rtx.yaml", "model.lora.r=64", "model.expert_quantization=none", code=2
-    ).err
+    message = run(*INIT, QWEN, "--cluster=4090", "model.expert_quantization=none", code=2).err
     assert "model.expert_quantization=int4" in message
 
 
