@@ -112,6 +112,7 @@ def _run_command(words: Sequence[str], environment: Mapping[str, str]) -> None:
     code: Any = 0
     try:
         if environment.get("DS_ACCELERATOR") == simulated_accelerator.DEVICE:
+            sys.path += environment["PYTHONPATH"].split(os.pathsep)  # has the entry point that doctor seeks
             simulated_accelerator.install()
         if module:
             runpy.run_module(words[1], run_name="__main__", alter_sys=True)
