@@ -18,13 +18,13 @@ from typing import Any
 
 import torch
 from safetensors.torch import save_file
-from tests.simulated_accelerator import environment
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from benchmarks import fleet
 from benchmarks.planning.memory import TOLERANCE
 from moe_fragment.data.tokenizer import load_tokenizer
 from moe_fragment.observe import RunLog
+from tests.simulated_accelerator import environment
 from tests.starter.workspace import QWEN, SHAPES
 
 LAYERS = (1, 2)
@@ -68,7 +68,7 @@ def build_recipe(model: Path, layers: int, quantization: str, out: Path) -> dict
             "expert_quantization": quantization,
             "activation_checkpointing": True,
         },
-        "data": {"sequence_length": 256, "eval_sequences": 1},
+        "data": {"sequence_length": 64, "eval_sequences": 1},
         "topology": {"clusters": [{"name": "site", "processes": 1, "accelerator": "h100"}]},
         "deepspeed": "zero1-bf16",
         "train": {

@@ -86,6 +86,15 @@ def row_bytes(shape: ModelShape, itemsize: int) -> float:
     return itemsize * 2 * (shape.moe_intermediate_size or 0) + 3 * 8
 
 
+def row_traffic_bytes(shape: ModelShape, itemsize: int) -> float:
+    """Return the activation bytes that one expert writes for one token, saved or not. They determine compute time.
+
+    The input and the output have the model's hidden size. Four more vectors have the expert's intermediate size: the
+    gate projection, the up projection, the activation and the gated product.
+    """
+    return itemsize * (2 * shape.hidden_size + 4 * (shape.moe_intermediate_size or 0))
+
+
 def row_workspace_bytes(shape: ModelShape, itemsize: int) -> float:
     """Return the peak temporary bytes of one expert's backward pass for one token, with or without LoRA.
 

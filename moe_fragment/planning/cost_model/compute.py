@@ -17,7 +17,7 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.activations import (
     ITEM_BYTES,
     dense_layer_bytes,
-    row_bytes,
+    row_traffic_bytes,
     sparse_layer_bytes,
 )
 from moe_fragment.planning.cost_model.model_state import GRADIENT_BYTES
@@ -172,7 +172,7 @@ def layer_times(
             trunk=part(counts.one_sparse_layer, trained.one_sparse_layer, tokens, sparse_bytes, attention),
             shared=part(shared, trained_shared, tokens, 0.0),
             dense=part(counts.one_dense_layer, trained.one_dense_layer, tokens, dense_bytes, attention),
-            expert_row=part(counts.one_expert, trained.one_expert, 1, row_bytes(shape, item)),
+            expert_row=part(counts.one_expert, trained.one_expert, 1, row_traffic_bytes(shape, item)),
             ends=part(head, trained_head, tokens, item * shape.vocab_size, cast=False),
             recomputes=recomputes,
             optimizer_s=updated_parameters * optimizer_s,

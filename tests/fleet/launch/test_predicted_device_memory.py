@@ -6,9 +6,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from tests.simulated_accelerator import require
 
 from benchmarks.planning.device_memory import FORMATS, LAYERS, TOLERANCE, measure, write_model
+from tests.simulated_accelerator import require
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
