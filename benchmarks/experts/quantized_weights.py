@@ -76,8 +76,8 @@ def main() -> None:
     parser = fleet.command_line(
         "quantized_weights", __doc__, "  each format   CPU time relative to bf16 storage"
     )
-    parser.add_argument("--tokens", type=int, nargs="+", default=[512, 1024, 4096], help="per micro-batch")
-    parser.add_argument("--repeats", type=int, default=3, help="measurements per format and size")
+    parser.add_argument("--tokens", type=int, nargs="+", default=[512, 2048], help="per micro-batch")
+    parser.add_argument("--repeats", type=int, default=5, help="measurements per format and size")
     options = parser.parse_args()
     torch.manual_seed(0)
     layers = {name: build_layer(FORMATS.get(name)) for name in ("bf16", *FORMATS)}
