@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import shutil
+from operator import attrgetter
 
 import pytest
+import torch
 from peft import PeftModel
 from torch.testing import assert_close
 
@@ -45,7 +47,11 @@ def test_experts_without_adapters_are_rounded_too(tmp_path):
     base = publish(tmp_path / "base", "granitemoe")
     model = finetune(tmp_path, base, freeze=["experts"], expert_quantization="int4")
     exported = load_plain(export(tmp_path / "run", tmp_path / "out").path)
-    assert_close(exported.state_dict(), round_experts(model, "int4").state_dict(), atol=0, rtol=0)
+    for name, value in exported.named_parameters():
+        trained = attrgetter(name)(model)
+        if ".experts." in name:
+            trained = dequantize(trained.payloads, trained.layout, trained.shape)
+        assert torch.equal(value, trained), name
 
 
 @pytest.mark.parametrize(("family", "rewrite"), [("gpt_oss", randomize_mxfp4), ("mixtral", randomize_int4)])
