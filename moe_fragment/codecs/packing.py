@@ -56,7 +56,11 @@ class RowLayout:
 
         `rows` has one row of bytes per token. It is moved to `device` in a single copy.
         """
+        is_copied = rows.device.type != device.type
         rows = to_device(rows, device)
+        if is_copied and len(self.columns) == 1:
+            ((width, dtype),) = self.columns
+            return (rows.reshape(-1).view(dtype).view(-1, width),)
         return tuple(self.column(rows, index) for index in range(len(self.columns)))
 
     def column(self, rows: torch.Tensor, index: int) -> torch.Tensor:

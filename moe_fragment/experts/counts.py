@@ -6,7 +6,7 @@ recomputation avoids it by reusing the counts, the routing decisions and the rec
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar, Token
 from itertools import islice
 from typing import Any, TypeVar
@@ -73,8 +73,12 @@ def replay_choice(choice: torch.Tensor) -> torch.Tensor:
     return replay(lambda: choice)
 
 
-def counts_to_host(groups: Sequence[Mapping[str, torch.Tensor]]) -> list[dict[str, list[int]]]:
-    """Convert the int64 vectors in each of `groups` to Python lists, using a single device-to-host copy."""
-    vectors = [vector for group in groups for vector in group.values()]
-    numbers = iter(HostCopy.of(torch.cat(vectors)).wait().tolist())
-    return [{name: list(islice(numbers, len(vector))) for name, vector in group.items()} for group in groups]
+def counts_to_host(**parts: torch.Tensor) -> dict[str, list[int]]:
+    """Return int64 count vectors as Python lists, using a single device-to-host copy."""
+    numbers = HostCopy.of(torch.cat([*parts.values()])).wait().tolist()
+    return take_counts(iter(numbers), parts)
+
+
+def take_counts(numbers: Iterator[int], parts: Mapping[str, torch.Tensor]) -> dict[str, list[int]]:
+    """Take as many of `numbers` for each vector in `parts` as that vector has elements."""
+    return {name: list(islice(numbers, len(vector))) for name, vector in parts.items()}

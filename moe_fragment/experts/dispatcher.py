@@ -242,7 +242,7 @@ class ExpertPath:
     def _local_work(self, slots_TK: torch.Tensor) -> list[int] | None:
         replicas = self.replicas if self.placement.replicas else None
         if self.local_path is not None or (replicas is not None and replicas.local_path is not None):
-            return replay(lambda: counts_to_host([{"work": self.work(slots_TK)}])[0]["work"])
+            return replay(lambda: counts_to_host(work=self.work(slots_TK))["work"])
         return [slots_TK.numel()] if self.placement.is_complete and replicas is None else None
 
     def keep_present(self, ids_TK: torch.Tensor, weights_TK: torch.Tensor) -> torch.Tensor:
@@ -339,7 +339,7 @@ class ExpertPath:
             absent_TK = None if tables.absent_E is None else tables.absent_E[ids_TK]
             parts = self.statistics.parts(ids_TK, None if absent_TK is None else ~absent_TK, absent_TK)
             self.statistics.add_later(self.layer, parts, cluster=self.fabric.cluster)
-        (counts,) = replay(lambda: counts_to_host([{"work": self.work(slots_TK), "fetched": fetched}]))
+        counts = replay(lambda: counts_to_host(work=self.work(slots_TK), fetched=fetched))
         return slots_TK, counts["work"], counts["fetched"][0]
 
     def dispatch_preprocess(
@@ -359,7 +359,7 @@ class ExpertPath:
                 owner_TK.masked_fill_(out_TK, self.fabric.cluster)
             wanted_CT = wanted_rows(owner_TK, self.fabric.clusters, skip=self.fabric.cluster)
             sent_C = wanted_CT.sum(1)
-            (counts,) = counts_to_host([{"sent": sent_C, "work": self.work(slots_TK)}])
+            counts = counts_to_host(sent=sent_C, work=self.work(slots_TK))
             if training and self.statistics.counts:
                 self._count_dispatch(ids_TK, owner_TK, out_TK, sent_C)
             cluster_N, token_N = true_at(wanted_CT, sum(counts["sent"])).unbind(1)

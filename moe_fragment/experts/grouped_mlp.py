@@ -25,7 +25,7 @@ from moe_fragment.experts.pairs import Chunk, Pairs, split_pairs, sum_chunks, ze
 from moe_fragment.experts.projection import Projection
 from moe_fragment.experts.statistics import in_recompute
 
-CPU_CHUNK_ELEMENTS = 2**18
+CPU_CHUNK_ELEMENTS = 2**20
 """On a CPU, frozen experts compute about this many input elements at a time, so that temporaries stay in the cache."""
 
 

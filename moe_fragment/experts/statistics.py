@@ -12,7 +12,8 @@ from typing import Any
 
 import torch
 
-from moe_fragment.experts.counts import counts_to_host
+from moe_fragment.codecs import HostCopy
+from moe_fragment.experts.counts import take_counts
 from moe_fragment.experts.permutation import occurrences
 from moe_fragment.observe.layout import SAMPLED
 
@@ -160,9 +161,10 @@ class ExpertStatistics:
         """Add the pending counts to the totals, and return the totals."""
         if pending := self._pending:
             self._pending = []
-            on_host = counts_to_host([parts for _, _, parts in pending])
-            for (layer, cluster, _), found in zip(pending, on_host, strict=True):
-                self.add(layer, found, cluster=cluster)
+            vectors = [vector for _, _, parts in pending for vector in parts.values()]
+            numbers = iter(HostCopy.of(torch.cat(vectors)).wait().tolist())
+            for layer, cluster, parts in pending:
+                self.add(layer, take_counts(numbers, parts), cluster=cluster)
         return self._totals
 
     def add(self, layer: int, found: Mapping[str, list[int]], *, cluster: int) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 
 import torch
 
+from moe_fragment.codecs import to_device
 from moe_fragment.fabric import OK, Fabric
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.loss import transformers_auxiliary_weight
@@ -121,20 +122,23 @@ class RouterBalance:
             if bias is not None
         ]
         sums_LE, ranks_LE = both = torch.zeros(2, *fragmented.statistics.load_LE.shape, dtype=torch.float64)
+        own_LE = torch.zeros_like(sums_LE)
+        if entries:
+            positions, _, values = zip(*entries, strict=True)
+            own_LE[list(positions)] = torch.stack(values).cpu().double()
         with fabric.commit_scope(step) as scope:
-            for position, index, bias_E in entries if fabric.cluster in fabric.contributing else ():
+            for position, index, _ in entries if fabric.cluster in fabric.contributing else ():
                 ranks_LE[position] = fragmented.replicates_all
                 ranks_LE[position, list(fragmented.placement.experts_of(index, fabric.cluster))] = 1
-                sums_LE[position] = ranks_LE[position] * bias_E.cpu()
+                sums_LE[position] = ranks_LE[position] * own_LE[position]
             fabric.cluster_sum(both)  # pipeline stages hold different layers
             both.div_(ranks_LE.clamp(min=1)).mul_(weight if fabric.local_rank == 0 else 0.0)
             sums_LE, weights_LE = fabric.fleet_sum(both)
             if scope.vote().outcome != OK:
                 return False
+        merged_LE = torch.where(weights_LE > 0, sums_LE / weights_LE, own_LE)
         for position, _, bias_E in entries:
-            bias_E.copy_(
-                torch.where(weights_LE[position] > 0, sums_LE[position] / weights_LE[position], bias_E.cpu())
-            )
+            bias_E.copy_(to_device(merged_LE[position].to(bias_E.dtype), bias_E.device))
         return True
 
 

@@ -16,6 +16,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from transformers.utils.generic import maybe_autocast
 
+from moe_fragment.codecs import to_device
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.placement import splits_groups
 
@@ -304,16 +305,17 @@ def update_router_bias(model: nn.Module, load_LE: Tensor, present_LE: Tensor | N
         raise ValueError(
             f"update_router_bias: load_LE has shape {tuple(load_LE.shape)}, expected {expected} (MoE layers, experts)"
         )
-    present = [None] * len(all_routers) if present_LE is None else present_LE
+    # The changes are computed on the host, where indexing with a mask does not wait for the device.
+    load_LE = load_LE.to("cpu", torch.float64)
+    present = [None] * len(all_routers) if present_LE is None else present_LE.cpu()
     for router, load_E, present_E in zip(all_routers, load_LE, present, strict=True):
         bias_E = router.e_score_correction_bias
         assert bias_E is not None
         assert bias_E.dtype == torch.float32, "the router bias was cast away from fp32"
-        load_E = load_E.to(bias_E.device, torch.float64)
+        mean_load = load_E.mean() if present_E is None else load_E[present_E].mean()
+        change_E = router.bias_update_rate * torch.sign(mean_load - load_E).float()
+        if present_E is not None:
+            change_E = torch.where(present_E, change_E - change_E[present_E].mean(), 0.0)
+        bias_E += to_device(change_E, bias_E.device)
         if present_E is None:
-            bias_E += router.bias_update_rate * torch.sign(load_E.mean() - load_E).float()
             bias_E -= bias_E.mean()
-            continue
-        present_E = present_E.to(bias_E.device)
-        moved_E = router.bias_update_rate * torch.sign(load_E[present_E].mean() - load_E[present_E]).float()
-        bias_E[present_E] += moved_E - moved_E.mean()

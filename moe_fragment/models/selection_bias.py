@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
+from moe_fragment.codecs import to_device
+
 if TYPE_CHECKING:
     from moe_fragment.models.moe_layers import ExpertLayer
 
@@ -50,7 +52,8 @@ class SelectionBias:
         mean = load_E.double()[present_E].mean()
         step_E = rate * torch.sign(mean - load_E.double()) * present_E
         step_E = (step_E - step_E[present_E].mean()) * present_E
-        self.values.add_(step_E.to(self.values).view_as(self.values))
+        values = self.values
+        values.add_(to_device(step_E.to(values.dtype), values.device).view_as(values))
 
 
 def selection_biases(
