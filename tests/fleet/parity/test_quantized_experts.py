@@ -142,3 +142,11 @@ def test_resume_with_moved_experts_and_another_layout(fleets, tmp_path, recipes)
     fleets(2, 1).run(train_to, before, 2)
     assert fleets(2, 1).run(train, after) == [[2, 2], [2]]
     assert losses_of(tmp_path, after) == pytest.approx(reference_losses(dequantized), abs=1e-5)
+
+
+@slow
+def test_quantizing_a_quantized_checkpoint_gives_a_warning(fleets, tmp_path, recipes):
+    recipe, _ = recipes("native", GPT_OSS, steps=1)
+    recipe["model"]["expert_quantization"] = "int8"
+    fleets(2, 1).run(train, recipe)
+    assert any("rounded twice" in message for message in RunLog(tmp_path / "run").events["message"])

@@ -37,9 +37,11 @@ SECTIONS: dict[str, dict[str, Any]] = {
     "replicas": {"sync": {"strategy": "diloco", "every": 4}, "experts": {"exchange": "replicas"}},
 }
 SECTIONS |= {"lora-frozen-experts": SECTIONS["diloco"], "lora-replicas": SECTIONS["replicas"]}
+SECTIONS["qlora-replicas"] = SECTIONS["replicas"]
 ADAPTERS: dict[str, dict[str, Any]] = {
     "lora-frozen-experts": {"lora": {**LORA["lora"], "target_modules": ["q_proj", "v_proj"]}},
     "lora-replicas": LORA,
+    "qlora-replicas": {**LORA, "expert_quantization": "int4"},
 }
 
 
