@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from moe_fragment.backends.base import Backend
-from moe_fragment.backends.deepspeed.gradient_copies import chunk_gradient_casts
+from moe_fragment.backends.deepspeed.gradient_copies import chunk_gradient_casts, skip_single_rank_reduction
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.backends.deepspeed.parameters import full_shape, local_partition
 from moe_fragment.backends.deepspeed.zero import ZeroShards
@@ -56,6 +56,7 @@ class ClusterEngine(Backend):
         accumulation = engine.gradient_accumulation_steps()
         super().__init__(engine, model, torch.device(engine.device), accumulation, engine.dp_world_size)
         chunk_gradient_casts(engine)
+        skip_single_rank_reduction(engine)
         disable_timer_waits(engine)
         self.deepspeed = engine
         self.local_experts = local_experts

@@ -64,6 +64,29 @@ def chunk_gradient_casts(engine: Any) -> None:
         zero.update_hp_grads = partial(_accumulate_in_batches, zero)
 
 
+def skip_single_rank_reduction(engine: Any) -> None:
+    """Keep fp32 ZeRO-1 from copying each gradient through its all-reduce bucket if there is only one rank."""
+    zero = engine.optimizer
+    if (
+        engine.world_size > 1
+        or engine.zero_optimization_stage() != 1
+        or not hasattr(zero, "reduce_gradients")
+    ):
+        return
+    dtypes = {zero.dtype, zero.gradient_accumulation_dtype, *zero.ipg_buckets}
+    if dtypes == {torch.float32} and not (
+        zero.cpu_offload or zero.overlap_comm or engine.pipeline_parallelism
+    ):
+        zero.reduce_gradients = partial(_flatten_gradients, zero)
+
+
+def _flatten_gradients(zero: Any, pipeline_parallel: bool = False) -> None:
+    zero.overlapping_partition_gradients_reduce_epilogue()  # moves each `.grad` to `averaged_gradients`
+    for index, parts in zero.averaged_gradients.items():
+        sizes = [part.numel() for part in parts]
+        zero.averaged_gradients[index] = list(join_gradients(parts, torch.float32).split(sizes))
+
+
 def _chunks_for_norm(zero: Any, size: int, for_clipping: bool = False) -> Any:
     # Pipeline stages must count a tied weight only once.
     if for_clipping or zero.mpu is not None:

@@ -13,6 +13,7 @@ from tests.fleet.training import Scenario, start
 pytestmark = pytest.mark.slow
 
 PLAIN = {
+    "backends.deepspeed.engine.skip_single_rank_reduction": lambda engine: None,
     "backends.deepspeed.engine.chunk_gradient_casts": lambda engine: None,
     "backends.deepspeed.zero.join_gradients": lambda parts, dtype: torch.cat(
         [part.flatten().to(dtype) for part in parts]
