@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from moe_fragment.optim.muon import directions
 from moe_fragment.optim.muon_parameters import MatrixLayout
+from moe_fragment.sync.batched_copies import scatter
 
 ROUND_ELEMENTS = 2**22
 """Number of elements that a rank orthogonalizes at once, unless a single matrix is larger."""
@@ -145,14 +146,12 @@ class DistributedMuon:
             for pieces in incoming
             for name, piece in pieces
         ]
-        for target, part in zip(targets, received.split([len(target) for target in targets]), strict=True):
-            target.copy_(part)
+        scatter(received, targets)
         self._orthogonalize_local(complete)
         if targets:
             torch.cat(targets, out=received)
         dist.all_to_all_single(sent, received, sent_sizes, received_sizes, group=self._group)
-        for view, part in zip(views, sent.split([len(view) for view in views]), strict=True):
-            view.copy_(part)
+        scatter(sent, views)
 
     def _orthogonalize_local(self, complete: Mapping[str, torch.Tensor]) -> None:
         """Orthogonalize complete matrices in place."""
@@ -167,5 +166,5 @@ class DistributedMuon:
                 updates_NRC = directions(
                     stack_NRC if reproducible else stack_NRC.to(self._dtype), reproducible=reproducible
                 )
-                for view, update in zip(batch_views, updates_NRC.split(len(batch_views[0])), strict=True):
-                    view.copy_(update)
+                updates = updates_NRC.contiguous().split(len(batch_views[0]))
+                torch._foreach_copy_(batch_views, updates)
