@@ -46,17 +46,12 @@ class Timestamp:
         """Whether the device has finished all work queued before this timestamp."""
         return self._event is None or self._event.query()
 
-    def wait(self) -> None:
-        """Block until the device has finished all work queued before this timestamp."""
-        if self._event is not None:
-            self._event.synchronize()
-
     def seconds_to(self, later: Timestamp) -> float:
         """Return the seconds from this timestamp to `later`, waiting for the device to reach it."""
         if self._event is None or later._event is None:
             return later._at_s - self._at_s
         if not later.is_reached:
-            later.wait()
+            later._event.synchronize()
         return self._event.elapsed_time(later._event) / 1e3
 
 

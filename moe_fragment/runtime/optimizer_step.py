@@ -35,7 +35,6 @@ import torch
 from moe_fragment.backends.base import Backend, StageTimes
 from moe_fragment.backends.totals import LossTotals
 from moe_fragment.fabric import FAILED, OK, OVERFLOW, Fabric, WaitClock
-from moe_fragment.fabric.transfer import Timestamp
 from moe_fragment.fault_tolerance.rejoin import build_catch_up
 from moe_fragment.models.load_balancing import RouterBalance
 from moe_fragment.models.loss import Batch
@@ -269,7 +268,8 @@ class StepExecutor:
         self.sync.finish_step(outcome == OK)
         if outcome == FAILED:
             self.statistics.drain()
-        Timestamp(self.engine.device).wait()  # The step's duration includes the optimizer's kernels.
+        if self.engine.device.type != "cpu":  # The step's duration includes the optimizer's kernels.
+            torch.accelerator.current_stream(self.engine.device).synchronize()
         elapsed = time.monotonic() - started
         clock, stage = self.fabric.clock.reset(), self.engine.times
         totals.report = StepReport(
