@@ -117,7 +117,7 @@ def run(func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         return DeviceTensor(func(own_args[0].float(), *own_args[1:], **own_kwargs).int())
     result = func(*own_args, **own_kwargs)
     if name.endswith("_") and not name.endswith("__"):  # in place; `__lshift__` is not
-        return args[0]
+        return None if name.startswith("_foreach_") else args[0]
     return tree_map_only(torch.Tensor, DeviceTensor, result) if to_device else result
 
 

@@ -93,6 +93,7 @@ def main() -> None:
             mock.patch.object(fake, "run", strict_run),
             mock.patch.object(fake.DeviceTensor, "tolist", lambda tensor: tensor.held.tolist()),
             mock.patch.object(torch, "Generator", side_effect=lambda *_: generator()),
+            mock.patch("moe_fragment.codecs.staging.is_accelerator", return_value=False),  # no pinned memory
             fake.Accelerator(),
         ):
             actual = sync(copy, spec, torch.device(fake.KIND, 0))
