@@ -23,7 +23,7 @@ from moe_fragment.backends.deepspeed.pipeline.stages import (
 )
 from moe_fragment.data.batch import Batch
 from moe_fragment.experts.interface import experts as run_experts
-from moe_fragment.models.loss import token_losses
+from moe_fragment.models.loss import batch_options, token_losses
 from moe_fragment.models.loss.chunked import chunked_head
 from moe_fragment.models.materialize import Weights, find_quantized, materialize
 from moe_fragment.models.moe_layers import expert_layers
@@ -184,7 +184,7 @@ def _profile(model: Any, stage: StageRange, sample: tuple[int, int]) -> tuple[fl
         get_accelerator().synchronize()
         started = time.monotonic()
         with saved_tensors_hooks(keep, lambda tensor: tensor), chunked_head(model, batch.labels) as normalize:
-            outputs, _ = run(model, stage, inputs)
+            outputs, _ = run(model, stage, inputs, **batch_options(model, batch))
             loss = token_losses(normalize(outputs), batch) if stage.is_last else outputs
         loss.backward(torch.ones_like(loss))
         get_accelerator().synchronize()
