@@ -3,10 +3,13 @@
 The table covers every pair of values in its nine columns. Its last rows add combinations of special interest.
 
 Gradient tolerance: at the first and last step, each tensor (each expert separately) has a relative L2 error
-of at most 1e-6. On processors with larger rounding error, each of the two runs may deviate as much as a
-single fp32 process does from fp64, up to 3e-6 in total. A zero gradient (an expert without tokens) must be
-exactly zero, even if fp64 breaks a routing tie differently. A gradient that is only rounding noise (its fp64
-norm is a millionth of its fp32 norm) may be at most a millionth of the whole gradient.
+of at most 1e-6. On processors with larger rounding error, it may be twice that of a single fp32 process,
+up to 3e-6. The reference is fp64, because the fleet's experts round differently from those of transformers in
+backward. Where that cap applies, the reference is the fp32 process.
+
+A zero gradient (an expert without tokens) must be exactly zero, even if fp64 breaks a routing tie differently.
+A gradient that is only rounding noise (its fp64 norm is a millionth of its fp32 norm) may be at most a
+millionth of the whole gradient.
 
 Reference gradients are computed at the fleet's weights, which excludes the drift between two Adam runs.
 Comparing the losses of all steps covers that drift.
@@ -151,6 +154,8 @@ def worst_gradient(actual: Pieces, baseline: Pieces, exact: Pieces, *, experts: 
             noise = NO_GRADIENT * whole if norm or SCORING.search(name) else 0.0
             assert distance <= noise, f"{name} has a gradient, alone it has none"
             continue
+        if rounding <= ROUNDING_CAP * norm:
+            distance = float((actual[name].double() - exact[name]).norm())
         errors.append(Error(distance / allowed, distance / norm, name))
     return max(errors)
 
