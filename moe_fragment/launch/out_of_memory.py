@@ -45,6 +45,8 @@ def explain_out_of_memory(
         remedies = memory_overrides(config, cluster, in_step=in_step)
         remedies += ["a lower data.sequence_length"] if in_step else []
         remedies += ["model.lora"] if config.model.pretrained and config.model.lora is None else []
+        if config.model.lora is not None and config.model.expert_quantization == "none":
+            remedies.append("model.expert_quantization in a new run")
     advice = ", ".join([*remedies, "or more devices"]) if remedies else "more devices"
     message = (
         f"cluster {cluster}, rank {rank}: {OUT_OF_MEMORY} {activity}; try {advice}\n{ERROR_PREFIX}{detail}"

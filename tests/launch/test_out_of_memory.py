@@ -53,6 +53,15 @@ def test_only_new_and_valid_settings_are_named(
     assert memory_overrides(recipe_with(*overrides), "ada", in_step=in_step) == expected
 
 
+@pytest.mark.parametrize("quantization", ["none", "int4"])
+def test_frozen_experts_can_be_quantized(quantization: str) -> None:
+    recipe = recipe_with(
+        "model={pretrained: lab/tiny, lora: {}}", f"model.expert_quantization={quantization}"
+    )
+    _, message = explain_out_of_memory(torch.OutOfMemoryError(CUDA), recipe, "ada", 0)
+    assert ("model.expert_quantization" in message) == (quantization == "none")
+
+
 def test_frozen_replicas_can_be_quantized() -> None:
     recipe = Recipe.load("demo", ["experts.exchange=replicas", "sync.strategy=diloco"])
     assert "experts.replica_quantization=int4" in memory_overrides(

@@ -110,7 +110,8 @@ def test_permanent_failover_needs_a_backup_of_all_experts(tmp_path, saved, is_re
 
 @pytest.mark.parametrize(("spare_bytes", "capacity"), [(-2, 1), (2, 2)])
 def test_replicas_fill_only_the_allowed_fraction_of_free_memory(monkeypatch, spare_bytes, capacity):
-    store = ReplicaStore(Mock(fragmented=Mock(placement=TWO, stacked=list)), fabric_of(TWO), "int8", 1)
+    fragmented = Mock(placement=TWO, stacked=list, quantized=list)
+    store = ReplicaStore(Mock(fragmented=fragmented), fabric_of(TWO), "int8", 1)
     store.specs[STACK] = Mock(stored_bytes=1000)
     monkeypatch.setattr(store, "_free_bytes", lambda: 2000 / FAILOVER_MEMORY_FRACTION + spare_bytes)
     assert store.capacity() == capacity
