@@ -1,6 +1,6 @@
 """Count the operators and host waits of a fine-tuning step on the simulated accelerator.
 
-The model is a narrow Qwen3-MoE in bf16, with LoRA, activation checkpointing, packed chats and two micro-batches per
+The model is a narrow Qwen3-MoE in bf16, with LoRA, activation checkpointing, chat data and two micro-batches per
 step. The baseline is stock transformers, peft and DeepSpeed in one process. Counts are exact, but they are not times.
 """
 
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import fleet
+from moe_fragment.selftest.recipes import write_chats
 from tests.fleet.harness import Fleets, Rank, topology_of
 from tests.simulated_accelerator import Event, Trace, trace
 from tests.simulated_accelerator.native import unavailable_reason
@@ -28,6 +29,7 @@ STOCK = "stock"
 VARIANTS: dict[str, tuple[tuple[int, ...], list[str]]] = {
     "one-cluster": ((1,), []),
     "dispatch": ((1, 1), []),
+    "dispatch-int4": ((1, 1), ["model.expert_quantization=int4"]),
     "replicas": ((1, 1), ["experts.exchange=replicas"]),
 }
 """The cluster sizes and recipe overrides of each variant."""
@@ -41,31 +43,20 @@ TRANSFER_MODULES = (
 
 
 def save_model(directory: Path, layers: int = 4, experts: int = 128) -> Path:
-    """Write a checkpoint with random weights and a tokenizer with a chat template. Return `directory`."""
-    import torch
-    from transformers import AutoModelForCausalLM, Qwen3MoeConfig
+    """Write the checkpoint to fine-tune, and return `directory`."""
+    from moe_fragment.selftest.worker.base_model import save_base_model
 
-    from moe_fragment.data.tokenizer import byte_tokenizer
-
-    tokenizer = byte_tokenizer()
-    tokenizer.chat_template = (
-        "{% for message in messages %}{{ message.role }}: {{ message.content }}{{ eos_token }}{% endfor %}"
-        "{% if add_generation_prompt %}assistant: {% endif %}"
-    )
-    config = Qwen3MoeConfig(
-        vocab_size=len(tokenizer),
-        hidden_size=64,
-        moe_intermediate_size=32,
-        num_hidden_layers=layers,
-        num_attention_heads=2,
-        num_key_value_heads=1,
-        num_experts=experts,
-        num_experts_per_tok=8,
-        norm_topk_prob=True,
-    )
-    torch.manual_seed(0)
-    AutoModelForCausalLM.from_config(config, dtype=torch.bfloat16).save_pretrained(directory)
-    tokenizer.save_pretrained(directory)
+    fields = {
+        "hidden_size": 64,
+        "moe_intermediate_size": 32,
+        "num_hidden_layers": layers,
+        "num_attention_heads": 2,
+        "num_key_value_heads": 1,
+        "num_experts": experts,
+        "num_experts_per_tok": 8,
+        "norm_topk_prob": True,
+    }
+    save_base_model(directory, fields)
     return directory
 
 
@@ -118,12 +109,6 @@ def _caller(event: Event) -> str:
 
 
 def _write_recipe(directory: Path, model: Path, sizes: tuple[int, ...]) -> Path:
-    chats = directory / "chats.jsonl"
-    with chats.open("w") as file:
-        for number in range(200):
-            question = {"role": "user", "content": f"What is {number} cubed?"}
-            answer = {"role": "assistant", "content": f"It is {number**3}."}
-            print(json.dumps({"messages": [question, answer]}), file=file)
     topology = topology_of(sizes).to_dict()
     for cluster in topology["clusters"]:
         cluster["accelerator"] = "h100"
@@ -134,7 +119,7 @@ def _write_recipe(directory: Path, model: Path, sizes: tuple[int, ...]) -> Path:
         "deepspeed": {"config": str(DEEPSPEED)},
         "model": {"pretrained": str(model), "lora": LORA, "activation_checkpointing": True},
         "data": {
-            "domains": {"train": {"source": "files", "files": str(chats)}},
+            "domains": {"train": {"source": "files", "files": str(write_chats(directory))}},
             "sequence_length": SEQUENCE_LENGTH,
             "cache_dir": str(directory / "cache"),
         },

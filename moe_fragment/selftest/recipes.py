@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 from collections.abc import Mapping, Sequence
 from itertools import combinations
@@ -12,12 +13,17 @@ import yaml
 
 from moe_fragment.launch.hosts import visible_gpus
 from moe_fragment.selftest.results import Devices
+from moe_fragment.settings.model import ExpertQuantization
 from moe_fragment.settings.recipe import Recipe
 
 RECIPE = "recipe.yaml"
 """The file in its `directory` to which each function below also writes its recipe."""
 Layout = Mapping[str, Sequence[int | str]]
 """The device of each rank, by cluster name."""
+ALL_EXPERTS_ACTIVE = {"experts": 4, "top_k": 4}
+"""Rounding to bf16 would change which experts some tokens select, unless they select all."""
+_PARITY_TRAINING = {"steps": 3, "learning_rate": 3e-3, "eps": 1e-3}
+"""A large epsilon keeps updates proportional to gradients. Adam would otherwise hide a wrong scale."""
 
 
 def device_ids(devices: Devices) -> list[int | str]:
@@ -50,18 +56,43 @@ def model_config(width: int = 64, layers: int = 2, experts: int = 8, top_k: int 
 
 def parity_recipe(directory: Path, devices: Devices, deepspeed: str) -> Recipe:
     """Return a run of two clusters that one process can reproduce. `deepspeed` names a shipped configuration."""
-    # Rounding to bf16 would change which experts some tokens select, unless they select all.
-    model = model_config(experts=4, top_k=4) if "bf16" in deepspeed else model_config()
-    # A large epsilon keeps updates proportional to gradients. Adam would otherwise hide a wrong scale.
-    train = {"steps": 3, "learning_rate": 3e-3, "eps": 1e-3}
-    return _recipe(directory, devices, two_clusters(devices), model, train, deepspeed=deepspeed)
+    model = model_config(**ALL_EXPERTS_ACTIVE) if "bf16" in deepspeed else model_config()
+    return _pretraining_recipe(
+        directory, devices, two_clusters(devices), model, _PARITY_TRAINING, deepspeed=deepspeed
+    )
+
+
+def finetune_recipe(
+    directory: Path, devices: Devices, base: Path, quantization: ExpertQuantization
+) -> Recipe:
+    """Return a run of two clusters that fine-tunes the checkpoint `base` on packed chats, with `init`'s settings."""
+    model = {
+        "pretrained": str(base),
+        "lora": {"r": 16, "lora_alpha": 32},
+        "activation_checkpointing": True,
+        "expert_quantization": quantization,
+    }
+    data = _data_section(write_chats(directory), sequence_length=128) | {"packing": True}
+    train = _PARITY_TRAINING | {"gradient_accumulation_steps": 2}
+    return _write_recipe(directory, devices, two_clusters(devices), train, model=model, data=data)
+
+
+def write_chats(directory: Path, count: int = 200) -> Path:
+    """Write short conversations of unequal length as JSON Lines, and return the file's path."""
+    path = directory / "chats.jsonl"
+    with path.open("w", encoding="utf-8") as file:
+        for number in range(count):
+            question = {"role": "user", "content": f"What is {number} cubed?"}
+            answer = {"role": "assistant", "content": f"It is {number**3}."}
+            file.write(json.dumps({"messages": [question, answer]}) + "\n")
+    return path
 
 
 def rejoin_recipe(directory: Path, devices: Devices) -> Recipe:
     """Return an open-ended run of two clusters with compressed DiLoCo and frequent checkpoints."""
     train = {"steps": 10**6, "checkpoint_every": 4}
     sync = {"strategy": "diloco", "every": 2, "codec": "fp4"}
-    return _recipe(directory, devices, two_clusters(devices), model_config(), train, sync=sync)
+    return _pretraining_recipe(directory, devices, two_clusters(devices), model_config(), train, sync=sync)
 
 
 def speed_recipe(directory: Path, devices: Devices) -> Recipe:
@@ -71,10 +102,10 @@ def speed_recipe(directory: Path, devices: Devices) -> Recipe:
         model = model_config(width=768, layers=3, experts=16, top_k=4) | {"vocab_size": 16384}
         sequences, length, steps = 4, 1024, 30
     train = {"steps": steps, "global_batch_size": sequences * len(devices.names)}
-    return _recipe(directory, devices, {"alpha": device_ids(devices)}, model, train, length)
+    return _pretraining_recipe(directory, devices, {"alpha": device_ids(devices)}, model, train, length)
 
 
-def _recipe(
+def _pretraining_recipe(
     directory: Path,
     devices: Devices,
     layout: Layout,
@@ -86,6 +117,23 @@ def _recipe(
     # The built-in corpus depends on the Python version. With fixed text, all hosts make the same routing decisions.
     text, rng = directory / "text.txt", random.Random(0)
     text.write_text("".join(chr(33 + int(90 * rng.random() ** 2)) for _ in range(200_000)), encoding="ascii")
+    sections["model"] = {"architecture": "qwen3_moe", "config": model}
+    sections["data"] = _data_section(text, sequence_length)
+    return _write_recipe(directory, devices, layout, train, **sections)
+
+
+def _data_section(path: Path, sequence_length: int) -> dict[str, Any]:
+    return {
+        "sequence_length": sequence_length,
+        "domains": {path.stem: {"source": "files", "files": str(path)}},
+        "eval_sequences": 4,
+        "cache_dir": str(path.parent / "cache"),
+    }
+
+
+def _write_recipe(
+    directory: Path, devices: Devices, layout: Layout, train: dict[str, Any], **sections: Any
+) -> Recipe:
     clusters = [
         {"name": name, "processes": len(ids), "accelerator": devices.kind} for name, ids in layout.items()
     ]
@@ -95,13 +143,6 @@ def _recipe(
     content = {
         "name": "run",
         "out": str(directory),
-        "model": {"architecture": "qwen3_moe", "config": model},
-        "data": {
-            "sequence_length": sequence_length,
-            "domains": {"text": {"source": "files", "files": str(text)}},
-            "eval_sequences": 4,
-            "cache_dir": str(directory / "cache"),
-        },
         "topology": {"clusters": clusters, "links": links},
         "placement": {"policy": "even"},
         # A busy host, or compiling a kernel, must not look like a lost cluster.

@@ -11,6 +11,8 @@ KERNELS = (
     "batched_mm",
     "triton",
     "sonicmoe",
+    "quantized experts",
+    "attention",
     "chunked loss",
     "AdamW",
     "codecs",

@@ -21,6 +21,8 @@ from moe_fragment.selftest.results import KERNELS, Devices, Report, Result
 TRAINING_CHECKS: dict[str, Callable[..., Result]] = {
     "parity ZeRO-3 fp32": partial(training_checks.parity, deepspeed="zero3-fp32"),
     "parity ZeRO-1 bf16": partial(training_checks.parity, deepspeed="zero1-bf16"),
+    "LoRA": partial(training_checks.finetune, quantization="none"),
+    "QLoRA": partial(training_checks.finetune, quantization="int4"),
     "kill and rejoin": training_checks.rejoin,
     "speed": training_checks.speed,
 }

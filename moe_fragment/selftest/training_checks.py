@@ -10,6 +10,9 @@ from moe_fragment.run_directory import saved_steps
 from moe_fragment.selftest import recipes
 from moe_fragment.selftest.processes import Workers
 from moe_fragment.selftest.results import Devices, Result, check_errors
+from moe_fragment.settings.deepspeed import is_bf16
+from moe_fragment.settings.model import ExpertQuantization
+from moe_fragment.settings.recipe import Recipe
 
 _FP32_TOLERANCES = {"loss": 1e-5, "gradient norm": 1e-4, "trunk update": 1e-3, "expert update": 1e-3}
 _BF16_TOLERANCES = {"loss": 2e-3, "gradient norm": 2e-2, "trunk update": 5e-2, "expert update": 5e-2}
@@ -21,14 +24,25 @@ def parity(workers: Workers, devices: Devices, deepspeed: str) -> Result:
     """Check that two clusters train like one fp32 process on the CPU. `deepspeed` names a shipped configuration."""
     if "bf16" in deepspeed and not devices.bf16:
         return Result("skipped", "the device has no bf16 arithmetic")
-    recipe, layout = (
-        recipes.parity_recipe(workers.directory, devices, deepspeed),
-        recipes.two_clusters(devices),
-    )
+    recipe = recipes.parity_recipe(workers.directory, devices, deepspeed)
+    return _compare_with_one_process(workers, devices, recipe)
+
+
+def finetune(workers: Workers, devices: Devices, quantization: ExpertQuantization) -> Result:
+    """Check that two clusters run the kind of recipe that `init` writes like one fp32 process on the CPU."""
+    base = workers.directory / "base"
+    workers.start("model", str(base))
+    workers.wait("the base model to be written")
+    recipe = recipes.finetune_recipe(workers.directory, devices, base, quantization)
+    return _compare_with_one_process(workers, devices, recipe)
+
+
+def _compare_with_one_process(workers: Workers, devices: Devices, recipe: Recipe) -> Result:
+    layout = recipes.two_clusters(devices)
     for cluster, ids in layout.items():
         workers.start_cluster("parity", recipe, cluster, ids)
     workers.wait("two clusters to train")
-    tolerances = _BF16_TOLERANCES if "bf16" in deepspeed else _FP32_TOLERANCES
+    tolerances = _BF16_TOLERANCES if is_bf16(recipe.deepspeed_config("alpha")) else _FP32_TOLERANCES
     return check_errors(
         {
             f"{name} on {cluster}": (workers.records(cluster)[0][name], tolerance)

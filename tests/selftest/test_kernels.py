@@ -14,6 +14,8 @@ pytestmark = pytest.mark.slow
 FAULTS = {
     "grouped_mm": ("experts.interface.grouped_mlp", lambda out, *_: (out + out.detach()) / 2),
     "batched_mm": ("experts.interface.sum_by_token", lambda out, *_: out * math.nan),
+    "quantized experts": ("experts.quantized_weight.dequantize", lambda out, *_: out * 1.001),
+    "attention": ("models.attention.functional._run_kernel", lambda out, *_: (out + out.detach()) / 2),
     "chunked loss": ("models.loss.chunked._linear", lambda out, *_: out * 1.001),
     "AdamW": ("optim.adamw.adamw", lambda _, weights, *__: weights[0][-1:].zero_()),
     "codecs": ("codecs.codec.Codec.decode", lambda out, *_: out + 1e-6 * out.clone().normal_()),

@@ -58,8 +58,8 @@ def doctor(tmp_path, monkeypatch):
 def test_success_on_a_cpu_says_that_no_gpu_was_tested(doctor, tmp_path):
     done = doctor("pass")
     assert done.exit_code == 0
-    assert all(text in done.stdout for text in ("torch 2.13", "11 passed", "No GPU was tested"))
-    assert "[11/11] last: passed" in done.stderr
+    assert all(text in done.stdout for text in ("torch 2.13", "13 passed", "No GPU was tested"))
+    assert "[13/13] last: passed" in done.stderr
     assert not [*tmp_path.glob("moe-fragment-*")]
 
 
@@ -71,7 +71,7 @@ def test_a_crash_fails_only_its_check(doctor, monkeypatch):
     checks = output["gpu_test"]["checks"]
     assert (done.exit_code, output["can_run"]) == (1, False)
     assert checks.pop("AdamW")["log"] == "kernels: using ***"
-    assert [check["status"] for check in checks.values()] == ["passed"] * 10
+    assert [check["status"] for check in checks.values()] == ["passed"] * 12
     assert Path(output["gpu_test"]["logs"]).expanduser().is_dir()
 
 
@@ -86,7 +86,7 @@ def test_a_hang_fails_only_its_check(doctor, monkeypatch):
     done = doctor("time.sleep(600 * (task == 'hang'))")
     assert done.exit_code == 1
     assert "still waiting for an answer" in done.stdout
-    assert "11 passed, 1 failed" in done.stdout
+    assert "13 passed, 1 failed" in done.stdout
 
 
 @pytest.mark.slow

@@ -78,8 +78,9 @@ class TestRealRuns:
         result = run(name, tmp_path, 3)
         assert result.status == "passed", result
 
-    def test_parity_detects_wrong_gradients_even_in_bf16(self, tmp_path, monkeypatch):
+    @pytest.mark.parametrize("name", ["parity ZeRO-1 bf16", "QLoRA"])
+    def test_parity_detects_wrong_gradients(self, name, tmp_path, monkeypatch):
         monkeypatch.setattr(processes, "WORKER", "tests.selftest.faulty_worker")
-        result = run("parity ZeRO-1 bf16", tmp_path, 1)
+        result = run(name, tmp_path, 1)
         assert result.status == "failed"
         assert "expert update on alpha" in result.message

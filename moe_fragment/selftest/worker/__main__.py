@@ -32,6 +32,11 @@ def _measure(task: str, arguments: list[str]) -> Iterator[dict[str, Any]]:
         with heavy_imports():
             from moe_fragment.selftest.worker.kernels import check_kernel
         yield from (asdict(check_kernel(name)) for name in arguments)
+    elif task == "model":
+        with heavy_imports():
+            from moe_fragment.selftest.recipes import ALL_EXPERTS_ACTIVE, model_config
+            from moe_fragment.selftest.worker.base_model import save_base_model
+        save_base_model(Path(arguments[0]), model_config(**ALL_EXPERTS_ACTIVE))
     else:
         path, cluster, coordinator = arguments
         with heavy_imports():

@@ -6,7 +6,7 @@ Shape suffixes: T tokens, D model width, K experts per token, V vocabulary.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -23,17 +23,21 @@ from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.optim.adamw import MIN_FUSED_CPU, AdamW
 from moe_fragment.selftest.recipes import model_config
 from moe_fragment.selftest.results import Result, check_errors
+from moe_fragment.selftest.worker.attention import attention_errors
+from moe_fragment.selftest.worker.comparison import (
+    CPU,
+    Errors,
+    gradient_error,
+    relative_error,
+    supported_precisions,
+)
 from moe_fragment.selftest.worker.devices import find_devices
+from moe_fragment.selftest.worker.quantized_experts import quantized_expert_errors
 from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.experts import ExpertsConfig
 from moe_fragment.sync.outer_optimizer import OuterSGD
 from moe_fragment.sync.state import checksum
 
-Errors = Iterator[tuple[str, float, float]]
-"""The name, relative error and tolerance of each compared quantity."""
-_CPU = torch.device("cpu")
-_PRECISIONS = {"fp32": (torch.float32, 1e-4), "bf16": (torch.bfloat16, 3e-2)}
-"""The dtype and tolerance of each precision."""
 _CODECS = ("bf16", "fp16", "fp8", "fp4", "int8", "int4", "int2", "sign", "sigma", "pursuit", "topk")
 
 
@@ -51,26 +55,6 @@ def check_kernel(name: str) -> Result:
         return Result("skipped", str(reason))
 
 
-def _error(actual: torch.Tensor, expected: torch.Tensor) -> float:
-    """Return the relative L2 distance from `expected`, or the absolute distance if `expected` is zero."""
-    actual, expected = actual.detach().cpu().double(), expected.detach().cpu().double()
-    return float((actual - expected).norm()) / (float(expected.norm()) or 1.0)
-
-
-def _gradient_error(actual: Sequence[torch.Tensor], expected: Sequence[torch.Tensor]) -> float:
-    """Return the largest error of an output and its gradients. Each argument is an output, followed by its inputs."""
-    grad = torch.randn_like(expected[0])
-    results = [
-        [output, *torch.autograd.grad(output, inputs, grad.to(output))]
-        for output, *inputs in (actual, expected)
-    ]
-    return float(torch.tensor([_error(*pair) for pair in zip(*results, strict=True)]).max())  # keeps a NaN
-
-
-def _precisions() -> dict[str, tuple[torch.dtype, float]]:
-    return {name: value for name, value in _PRECISIONS.items() if name == "fp32" or find_devices().bf16}
-
-
 def _plain_experts(
     module: Any, hidden_TD: torch.Tensor, slots_TK: torch.Tensor, weights_TK: torch.Tensor
 ) -> torch.Tensor:
@@ -83,7 +67,7 @@ def _plain_experts(
 
 
 def _experts(kernel: Any, device: torch.device) -> Errors:
-    precisions, width, tokens, count = _precisions(), 64, 100, 8
+    precisions, width, tokens, count = supported_precisions(), 64, 100, 8
     if kernel in ("triton", "sonicmoe"):
         if device.type == "cpu" or "bf16" not in precisions:
             raise _UnavailableError("needs a GPU with bf16 arithmetic")
@@ -109,19 +93,17 @@ def _experts(kernel: Any, device: torch.device) -> Errors:
             if trains:
                 actual += module.parameters()
                 expected += plain.parameters()
-            yield f"{case} experts in {precision}", _gradient_error(actual, expected), tolerance
+            yield f"{case} experts in {precision}", gradient_error(actual, expected), tolerance
 
 
 def _chunked_loss(device: torch.device) -> Errors:
     hidden_TD, weight_VD = torch.randn(100, 64).requires_grad_(), (torch.randn(3001, 64) / 8).requires_grad_()
     labels_T = torch.randint(3001, (100,))
-    for precision, (dtype, tolerance) in _precisions().items():
+    for precision, (dtype, tolerance) in supported_precisions().items():
         moved = [tensor.detach().to(device, dtype).requires_grad_() for tensor in (hidden_TD, weight_VD)]
         label_T1, logsumexp_T1 = ChunkedLogits.apply(*moved, None, labels_T.to(device), LogitTransform())
         plain_T = F.cross_entropy(F.linear(hidden_TD, weight_VD), labels_T, reduction="none")
-        error = _gradient_error(
-            [(logsumexp_T1 - label_T1).flatten(), *moved], [plain_T, hidden_TD, weight_VD]
-        )
+        error = gradient_error([(logsumexp_T1 - label_T1).flatten(), *moved], [plain_T, hidden_TD, weight_VD])
         yield f"loss and gradients in {precision}", error, tolerance
 
 
@@ -137,7 +119,7 @@ def _adamw(device: torch.device) -> Errors:
             actual.grad = expected.grad.to(device, copy=True)
             plain.step()
             optimizer.step()
-        yield f"{name} update", _error(actual, expected), 1e-4
+        yield f"{name} update", relative_error(actual, expected), 1e-4
 
 
 def _codecs(device: torch.device) -> Errors:
@@ -147,10 +129,10 @@ def _codecs(device: torch.device) -> Errors:
         payload = codec.encode(vector.to(device)).clone()
         decoded = codec.decode(payload, size).clone()
         # Replicas on different hardware stay equal only if they decode to the same bits.
-        yield f"{name} decoding", _error(decoded, codec.decode(payload.cpu(), size)), 0.0
+        yield f"{name} decoding", relative_error(decoded, codec.decode(payload.cpu(), size)), 0.0
         # Encoders may round a tie differently, so compare how much they lose.
-        lost = _error(codec.decode(codec.encode(vector), size), vector)
-        yield f"{name} encoding", abs(_error(decoded, vector) / lost - 1), 0.05
+        lost = relative_error(codec.decode(codec.encode(vector), size), vector)
+        yield f"{name} encoding", abs(relative_error(decoded, vector) / lost - 1), 0.05
 
 
 def _token_packing(device: torch.device) -> Errors:
@@ -159,16 +141,16 @@ def _token_packing(device: torch.device) -> Errors:
         layout = VectorLayout(form, 256, torch.float32, (2, torch.int32))
         actual, expected = (
             layout.unpack(layout.start(hidden_TD.to(place), ids_TK.to(place)).wait().clone(), place)
-            for place in (device, _CPU)
+            for place in (device, CPU)
         )
         name = f"{form.bits or 32}-bit{' rotated' if form.rotated else ''} tokens"
-        yield name, _error(actual[0], expected[0]), 1e-2 if form.block else 0.0
-        yield f"expert IDs of {name}", _error(actual[1], ids_TK), 0.0
+        yield name, relative_error(actual[0], expected[0]), 1e-2 if form.block else 0.0
+        yield f"expert IDs of {name}", relative_error(actual[1], ids_TK), 0.0
 
 
 def _outer_step(device: torch.device) -> Errors:
     outer, gradients = OuterSGD(), torch.randn(3, 300_001)
-    expected, on_cpu, actual = (torch.zeros(300_001, device=place) for place in (_CPU, _CPU, device))
+    expected, on_cpu, actual = (torch.zeros(300_001, device=place) for place in (CPU, CPU, device))
     plain = torch.optim.SGD([expected], lr=outer.learning_rate, momentum=outer.momentum, nesterov=True)
     velocity = cpu_velocity = None
     for gradient in gradients:
@@ -176,13 +158,15 @@ def _outer_step(device: torch.device) -> Errors:
         cpu_velocity = outer.step_in_place(on_cpu, cpu_velocity, gradient.clone())
         expected.grad = gradient
         plain.step()
-    yield "weights against torch's SGD", _error(actual, expected), 1e-5
-    yield "weights against the CPU", _error(actual, on_cpu), 0.0
+    yield "weights against torch's SGD", relative_error(actual, expected), 1e-5
+    yield "weights against the CPU", relative_error(actual, on_cpu), 0.0
     yield "checksum", float(checksum(actual, 0) != checksum(actual.cpu(), 0)), 0.0
 
 
 _CHECKS: dict[str, Callable[[torch.device], Errors]] = {
     **{name: partial(_experts, name) for name in ("grouped_mm", "batched_mm", "triton", "sonicmoe")},
+    "quantized experts": quantized_expert_errors,
+    "attention": attention_errors,
     "chunked loss": _chunked_loss,
     "AdamW": _adamw,
     "codecs": _codecs,

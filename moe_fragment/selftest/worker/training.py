@@ -13,7 +13,7 @@ from moe_fragment import FleetManager, Step
 from moe_fragment.backends.deepspeed.baseline import build_plain_engine
 from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.fabric import OVERFLOW
-from moe_fragment.settings.recipe import Recipe
+from moe_fragment.selftest.worker.reference import plain_adamw, plain_loss, train_single_process
 from moe_fragment.sync.sharded_state import Shard, is_expert
 from moe_fragment.sync.state import checksum
 from moe_fragment.train.model_builder import build_model
@@ -28,7 +28,7 @@ def parity(trainer: RecipeTrainer) -> Iterator[dict[str, Any]]:
     fleet = trainer.fleet
     initial = _master_weights(fleet)
     actual = torch.tensor([[step.loss, step.report.grad_norm] for step in _train(fleet.steps())])
-    expected, updates = _train_single_process(trainer)
+    expected, updates = train_single_process(trainer)
     squares = torch.zeros(2, 2, dtype=torch.float64)  # (trunk, experts) x (error, update)
     for shard, weights in _master_weights(fleet).items():
         name, _, expert = shard.name.partition("#")
@@ -69,7 +69,7 @@ def speed(trainer: RecipeTrainer) -> Iterator[dict[str, Any]]:
     recipe, fleet, device = trainer.recipe, trainer.fleet, trainer.fleet.device
     model = build_model(recipe.model, trainer.data.tokenizer).to(device).train()
     parameters = sum(parameter.numel() for parameter in model.parameters())
-    optimizer = _plain_adamw(model, recipe, fused=True)
+    optimizer = plain_adamw(model.parameters(), recipe, fused=True)
     engine = build_plain_engine(
         model, optimizer, recipe.deepspeed_config(fleet.rank.cluster), recipe.train.clip_norm
     )
@@ -86,7 +86,7 @@ def speed(trainer: RecipeTrainer) -> Iterator[dict[str, Any]]:
         (step,) = _train(fleet.single_step())
         between_s = now_s()
         sequences = trainer.data.sequences(index * recipe.train.batch + first, end - first)
-        loss = _plain_loss(engine, sequences.to(device))
+        loss = plain_loss(engine, sequences.to(device))
         engine.backward(loss)
         engine.step()
         times_s.append((between_s - began_s, now_s() - between_s))
@@ -120,40 +120,3 @@ def _master_weights(fleet: FleetManager) -> dict[Shard, torch.Tensor]:
     state = fleet._loop.executor.shards
     flats = [flat.detach().to("cpu", copy=True) for flat in state.masters()]
     return {shard: flats[shard.flat][shard.position : shard.position + shard.size] for shard in state.shards}
-
-
-def _train_single_process(trainer: RecipeTrainer) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-    """Train on all clusters' batches with only torch and transformers, in fp32 on the CPU.
-
-    Returns each step's loss and gradient norm as a [steps, 2] tensor, and the total change of each parameter.
-    """
-    recipe, topology = trainer.recipe, trainer.fleet.topology
-    model = build_model(recipe.model, trainer.data.tokenizer).train()
-    model.set_experts_implementation("eager")
-    initial = {name: parameter.detach().clone() for name, parameter in model.named_parameters()}
-    sources = list(zip(map(trainer.data.of, topology.names), recipe.batches(topology), strict=True))
-    optimizer, history = _plain_adamw(model, recipe, fused=False), []
-    for index in range(recipe.train.steps):
-        loss = _plain_loss(
-            model, torch.cat([data.sequences(index * count, count) for data, count in sources])
-        )
-        loss.backward()
-        norm = torch.nn.utils.clip_grad_norm_(model.parameters(), recipe.train.clip_norm)
-        optimizer.step()
-        optimizer.zero_grad()
-        history.append([loss.item(), norm.item()])
-    return torch.tensor(history), {
-        name: weight.detach() - initial[name] for name, weight in model.named_parameters()
-    }
-
-
-def _plain_loss(model: Any, sequences: torch.Tensor) -> torch.Tensor:
-    logits = model(input_ids=sequences[:, :-1], use_cache=False).logits
-    return torch.nn.functional.cross_entropy(logits.flatten(0, 1).float(), sequences[:, 1:].flatten())
-
-
-def _plain_adamw(model: Any, recipe: Recipe, *, fused: bool) -> torch.optim.AdamW:
-    train = recipe.train
-    return torch.optim.AdamW(
-        model.parameters(), train.learning_rate, train.betas, train.eps, train.weight_decay, fused=fused
-    )
