@@ -35,11 +35,10 @@ VARIANTS: dict[str, tuple[tuple[int, ...], list[str]]] = {
 """The cluster sizes and recipe overrides of each variant."""
 TRANSFER_MODULES = (
     "moe_fragment/experts/counts.py",
-    "moe_fragment/fabric/transfer.py",
     "moe_fragment/fabric/transfer_queue.py",
     "moe_fragment/sync/sharded/redistribution.py",
 )
-"""The modules that wait for tokens, their counts or gradients before sending them, or that time these transfers."""
+"""The modules that wait for tokens, their counts or gradients before sending them."""
 
 
 def save_model(directory: Path, layers: int = 4, experts: int = 128) -> Path:
@@ -72,7 +71,8 @@ def measure(fleets: Fleets, model: Path, variant: str, overrides: Sequence[str] 
 
 def is_transfer(wait: Event) -> bool:
     """Return whether a wait is for data that is sent to another cluster."""
-    return _caller(wait).startswith(TRANSFER_MODULES)
+    is_for_statistics = any(line.startswith("moe_fragment/experts/statistics.py") for line in wait.stack)
+    return _caller(wait).startswith(TRANSFER_MODULES) and not is_for_statistics
 
 
 def summarize(events: Trace) -> dict[str, int]:

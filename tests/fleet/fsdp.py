@@ -26,6 +26,7 @@ class Sharding:
     expert_units: bool = False
     """Whether the routed experts of each layer are a unit of their own."""
     bf16: bool = False
+    device_type: str = "cpu"
 
     def __call__(self, model: Any) -> None:
         ranks = dist.get_world_size()
@@ -33,9 +34,9 @@ class Sharding:
             shape = (self.replicas, ranks // self.replicas)
             # DTensor caches equal meshes, but the harness destroys their process groups after each case.
             names = (f"replicate{next(_MESHES)}", "shard")
-            mesh = dist.init_device_mesh("cpu", shape, mesh_dim_names=names)
+            mesh = dist.init_device_mesh(self.device_type, shape, mesh_dim_names=names)
         else:
-            mesh = dist.init_device_mesh("cpu", (ranks,))
+            mesh = dist.init_device_mesh(self.device_type, (ranks,))
         policy = MixedPrecisionPolicy(torch.bfloat16 if self.bf16 else None, torch.float32)
         experts = [layer.module for layer in model.fragmented.layers if self.expert_units]
         for module in [*experts, *unwrap_peft(model).model.layers, model]:

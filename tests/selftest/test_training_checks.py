@@ -29,12 +29,15 @@ def run(name, directory, count):
         return TRAINING_CHECKS[name](workers, devices(count))
 
 
-@pytest.mark.parametrize(("visible", "alpha", "beta"), [("5", "5", "5"), ("467", "46", "7")])
+@pytest.mark.parametrize(
+    ("visible", "alpha", "beta"), [("5", "5", "5"), ("467", "46", "7"), ("01234567", "0123", "4567")]
+)
 def test_clusters_use_the_visible_gpus(visible, alpha, beta, monkeypatch, tmp_path):
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", ",".join(visible))
     gpus = devices(len(visible), "cuda")
     assert recipes.two_clusters(gpus) == {"alpha": [*alpha], "beta": [*beta]}
     assert recipes.rejoin_recipe(tmp_path, gpus).fleet().sizes == (len(alpha), len(beta))
+    assert recipes.finetune_recipe(tmp_path, gpus, tmp_path, "int4").fleet().sizes == (len(alpha), len(beta))
     assert recipes.speed_recipe(tmp_path, gpus).fleet().sizes == (len(visible),)
 
 
