@@ -1,8 +1,8 @@
-"""Tokens per CPU second of `recipes/finetune.yaml`, against TRL's SFTTrainer or DPOTrainer with peft in one process.
+"""Tokens per CPU second of a fine-tuning recipe, against TRL's SFTTrainer or DPOTrainer with peft in one process.
 
-Both sides train the same adapters in fp32 on the same examples in each step, with one thread per process and without
-activation checkpointing. The two clusters have an unlimited link, and their CPU times are added. The first step is a
-warm-up. The sides run one after the other, because they do not fit into memory together.
+Both sides train the same adapters in fp32 on the same examples in each step, with one thread per process, one
+micro-batch, and the recipe's activation checkpointing. The two clusters have an unlimited link, and their CPU times are
+added. The first step is a warm-up. The sides run one after the other, because they do not fit into memory together.
 """
 
 from __future__ import annotations
@@ -98,7 +98,7 @@ def trainer_arguments(recipe: Recipe) -> dict[str, Any]:
         "adam_epsilon": train.eps,
         "weight_decay": train.weight_decay,
         "max_grad_norm": train.clip_norm,
-        "activation_checkpointing": False,
+        "activation_checkpointing": bool(recipe.model.activation_checkpointing),
         "bf16": False,
         "use_cpu": True,
         "logging_steps": 1,
@@ -216,7 +216,9 @@ def train_trl(recipe: Recipe) -> dict[str, Any]:
 
 def main() -> None:
     parser = command_line("finetune", __doc__)
-    parser.add_argument("overrides", nargs="*", help="changes to recipes/finetune.yaml")
+    parser.add_argument("overrides", nargs="*", help="changes to the recipe")
+    parser.add_argument("--recipe", default="finetune", help="a recipe that reads one JSON Lines file")
+    parser.add_argument("--quantization", help="add a row with this model.expert_quantization")
     parser.add_argument("--steps", type=int, default=3, help="timed steps")
     parser.add_argument("--dpo", action="store_true", help="train on preference pairs, against DPOTrainer")
     options = parser.parse_args()
@@ -225,14 +227,25 @@ def main() -> None:
     wiring = Wiring(sizes=(1, 1))
     with tempfile.TemporaryDirectory() as out:
         fixed = [f"out={out}", f"topology={json.dumps(wiring.topology().to_dict())}"]
+        fixed.append("train.gradient_accumulation_steps=1")
         if options.dpo:
             fixed += preference_overrides(Path(out))
-        recipe = Recipe.load("finetune", [*options.overrides, *fixed]).with_steps(options.steps + 1)
-        say("moe_fragment")
-        with start(wiring) as (group,):
-            clusters = group.run(train_cluster, recipe)
+        variants = {"moe_fragment, two clusters": []}
+        if options.quantization:
+            override = f"model.expert_quantization={options.quantization}"
+            variants[f"the same with {options.quantization} experts"] = [override]
+        recipes = [
+            Recipe.load(options.recipe, [*options.overrides, *fixed, *more]).with_steps(options.steps + 1)
+            for more in variants.values()
+        ]
+        sides = {}
+        for name, recipe in zip(variants, recipes, strict=True):
+            say(name)
+            with start(wiring) as (group,):
+                clusters = group.run(train_cluster, recipe)
+            sides[name] = clusters
         say("TRL")
-        sides = {"moe_fragment, two clusters": clusters, "TRL + peft": [train_trl(recipe)]}
+        sides["TRL + peft"] = [train_trl(recipes[0])]
     tokens = sum(sum(cluster["tokens"][1:]) for cluster in clusters)
     rows = [
         {
@@ -243,8 +256,8 @@ def main() -> None:
         }
         for trainer, processes in sides.items()
     ]
-    ratio = rows[0]["rate"] / rows[1]["rate"]
-    text = f"{table(COLUMNS, rows)}\n\nRatio: {ratio:.2f}"
+    ratio = rows[0]["rate"] / rows[-1]["rate"]
+    text = f"{table(COLUMNS, rows)}\n\nRatio: {ratio:.2f}, at {tokens / options.steps:,.0f} tokens per step"
     answer("finetune", {"rows": rows, "ratio": ratio}, text, as_json=options.json)
 
 
