@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol, runtime_checkable
@@ -24,7 +24,7 @@ from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.fsdp_support import is_fully_sharded
 from moe_fragment.models.lora import Adapters, base_name
 from moe_fragment.models.meta_init import DeferredWeights
-from moe_fragment.models.quantized_experts import QuantizedExperts
+from moe_fragment.wire_formats.blocks import WeightFormat
 
 _MIN_SHARED_BYTES = 2**14
 """Each rank reads smaller tensors itself, which is cheaper than a collective."""
@@ -72,10 +72,22 @@ class AdaptedWeights:
         return None if self.base is None else self.base.read(base_name(name), rows)
 
 
-def find_quantized(weights: Weights | None) -> QuantizedExperts | None:
+@runtime_checkable
+class QuantizedSource(Protocol):
+    """Weights whose routed experts stay quantized."""
+
+    @property
+    def formats(self) -> Mapping[str, WeightFormat]:
+        """The format of each quantized projection, by parameter name."""
+
+    def load(self, model: Any, device: torch.device) -> None:
+        """Replace the projections of the experts that `model` holds by quantized weights."""
+
+
+def find_quantized(weights: Weights | None) -> QuantizedSource | None:
     """Return the source of quantized experts within `weights`, or None if the experts are not quantized."""
     base = weights.base if isinstance(weights, AdaptedWeights) else weights
-    return base if isinstance(base, QuantizedExperts) else None
+    return base if isinstance(base, QuantizedSource) else None
 
 
 class InitialWeights:
