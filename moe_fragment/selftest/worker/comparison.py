@@ -29,9 +29,8 @@ def gradient_error(actual: Sequence[torch.Tensor], expected: Sequence[torch.Tens
         [output, *torch.autograd.grad(output, inputs, grad.to(output))]
         for output, *inputs in (actual, expected)
     ]
-    return float(
-        torch.tensor([relative_error(*pair) for pair in zip(*results, strict=True)]).max()
-    )  # keeps a NaN
+    errors = torch.tensor([relative_error(*pair) for pair in zip(*results, strict=True)])
+    return float(errors.max())  # unlike Python's max, this keeps a NaN
 
 
 def supported_precisions() -> dict[str, tuple[torch.dtype, float]]:
