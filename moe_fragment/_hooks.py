@@ -30,6 +30,8 @@ def install() -> None:
         _MODELING: _register_models,
         "transformers.integrations.moe": _register_experts,
     }
+    # After a reload of the package, two of these finders would delegate to each other forever.
+    sys.meta_path[:] = [finder for finder in sys.meta_path if type(finder).__module__ != __name__]
     sys.meta_path.insert(0, _PostImportFinder(hooks))
     for name, hook in hooks.items():
         if module := sys.modules.get(name):
