@@ -33,6 +33,7 @@ means more than 2 x {FLEETS[-1][1]}. The run trains LoRA of rank {LORA_RANK} on 
 
 The smallest fleet often needs a cross-cluster pipeline, and has no room for failover.
 [`init`](../../how-to/init.md) plans for your own data and machines; its default rank of 16 needs more memory.
+It also tries optimizer offloading, which can fit a smaller fleet.
 
 """
 

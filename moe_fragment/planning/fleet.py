@@ -61,6 +61,8 @@ class Site:
     """Whether saving and loading checkpoints take time, at the rates in `cost_model.checkpoints`."""
     chunks_logits: bool = True
     """Whether the loss is computed in vocabulary chunks. The tuned frameworks were fitted with whole logits."""
+    fuses_experts: bool = True
+    """Whether experts save only their up projection for backward. The tuned frameworks save every activation."""
     slowdown: float = 1.0
     """Factor on the estimated forward and backward times. It does not apply to a measured step time."""
     step_s_per_token: float | None = None

@@ -189,6 +189,7 @@ def _site(
         host_speed=HOST_SPEED if tuned and name != "cpu" else 1.0,
         slowdown=slowdown,
         chunks_logits=not tuned,
+        fuses_experts=not tuned,
         blocks_on_checkpoints=not tuned,
         ranks_per_node=per_node,
         node_bytes_per_s=_node_rate(cluster, row, local),

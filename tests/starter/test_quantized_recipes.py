@@ -14,7 +14,7 @@ INIT = ("init", "tune", "--data=chats.jsonl", "--model")
 
 @pytest.mark.parametrize(
     ("model", "gpus", "memory", "rank", "expected"),
-    [(QWEN, 1, "16 GiB", 8, "int4"), (GPT_OSS_MXFP4, 2, "24 GB", 4, "native")],
+    [(QWEN, 1, "16 GB", 8, "int4"), (GPT_OSS_MXFP4, 2, "24 GB", 4, "native")],
 )
 def test_large_model_fits_two_small_sites(run, model, gpus, memory, rank, expected):
     topology = json.loads(Path("rtx.yaml").read_text())

@@ -1,7 +1,8 @@
 """Estimates the peak memory of a rank.
 
 The estimate covers model states, activations, logits, buffers and the state for cross-cluster synchronization. It
-assumes the longest sequences. `benchmarks/planning/memory.py` compares it with real runs on CPUs.
+assumes the longest sequences. `benchmarks/planning/memory.py` compares it with real runs on CPUs, and
+`benchmarks/planning/device_memory.py` with runs on a simulated accelerator.
 
 The estimate has not been checked on a GPU, and has these known errors:
 
@@ -186,6 +187,21 @@ class _Rank:
         return chunk + (4.0 + self.item) * self.tokens * self.job.model.hidden_size
 
     @property
+    def row_bytes(self) -> float:
+        """Bytes that one expert saves for one token."""
+        if self.site.fuses_experts:
+            return activations.row_bytes(self.job.model, self.item)
+        return activations.row_traffic_bytes(self.job.model, self.item)
+
+    @property
+    def row_workspace_bytes(self) -> float:
+        """Temporary bytes of one expert's backward pass for one token."""
+        shape = self.job.model
+        if self.site.fuses_experts:
+            return activations.row_workspace_bytes(shape, self.item)
+        return self.item * (4 * (shape.moe_intermediate_size or 0) + shape.hidden_size)
+
+    @property
     def scores(self) -> float:
         """Bytes of the attention scores of one layer and micro-batch."""
         if not self.job.eager_attention:
@@ -350,7 +366,7 @@ class _Rank:
         # On a single accelerator, owned experts and replicas both have buffers with room for all rows.
         is_padded = self.replicas and self.width == 1 and not self.on_cpu
         rows = 2 * self.rows if is_padded else self.rows
-        sparse = sparse + rows * activations.row_bytes(shape, item) if stage.sparse else 0.0
+        sparse = sparse + rows * self.row_bytes if stage.sparse else 0.0
         outputs = 0.0 if stage.is_last else stage.in_flight * self.tokens * item * shape.hidden_size
         if not self.candidate.recomputes(self.job):
             return stage.in_flight * (stage.dense * dense + stage.sparse * sparse) + outputs
@@ -391,7 +407,7 @@ class _Rank:
         """Return the temporary bytes of a micro-batch: gradients, reduction buckets and gathered parameters."""
         shape, item, zero = self.job.model, self.item, self.candidate.zero
         gradient = max(
-            self.rows * activations.row_workspace_bytes(shape, item) if stage.sparse else 0.0,
+            self.rows * self.row_workspace_bytes if stage.sparse else 0.0,
             self.tokens * item * 4 * (shape.intermediate_size or 0) if stage.dense else 0.0,
             self.tokens * item * 4 * shape.num_heads * shape.head_width + 2 * self.scores,
         )
@@ -411,6 +427,9 @@ class _Rank:
 
     def bucket_bytes(self, parameters: float) -> tuple[float, float]:
         """Return the allocated and the filled bytes of ZeRO's bucket for reducing the gradients of `parameters`."""
+        is_plain_zero1 = self.candidate.zero == 1 and self.job.dtype == "fp32" and not self.candidate.offload
+        if is_plain_zero1 and self.site.ranks == 1:  # The trainer skips the reduction.
+            return 0.0, 0.0
         default = BUCKET if self.job.model.trainable is None else PARTLY_FROZEN_BUCKET
         size = self.job.reduce_bucket_size or default
         item = self.item if self.candidate.zero == 2 else 4
