@@ -55,7 +55,8 @@ def _check_group(group: Any) -> None:
             "CPUOffloadPolicy is not supported, because the FSDP2 back end updates the shards on the rank's device. "
             "Remove offload_policy, or use DeepSpeed's offload_optimizer."
         )
-    if torch.float16 in (group.mp_policy.param_dtype, group.mp_policy.reduce_dtype):
+    policies = (parameter.mp_policy for parameter in group.fsdp_params)
+    if any(torch.float16 in (policy.param_dtype, policy.reduce_dtype) for policy in policies):
         raise ValueError(
             "float16 is not supported in MixedPrecisionPolicy, because clusters share no loss scale. Use bfloat16."
         )
