@@ -28,7 +28,7 @@ RATES = np.logspace(5, 12, 43)
 def test_methods_that_do_not_fit_are_left_out() -> None:
     """Methods that replicate all experts are dropped if a cluster cannot hold them."""
     assert list(choose_layouts(JOB, FLEET)) == list(METHODS)
-    small = replace(FLEET, sites=tuple(replace(one, memory_bytes=2.1e9) for one in FLEET.sites))
+    small = replace(FLEET, sites=tuple(replace(one, memory_bytes=1.8e9) for one in FLEET.sites))
     assert list(choose_layouts(JOB, small)) == [name for name, method in METHODS.items() if method.pinned]
 
 
