@@ -10,6 +10,7 @@ import contextlib
 import errno
 import math
 import select
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -58,6 +59,8 @@ class _Stream:
         self.connection = connection
         self.outgoing: deque[memoryview] = deque()
         self.unfilled = memoryview(b"")
+        self._draining = threading.Lock()
+        """Held while bytes leave `outgoing`, because one thread may close the link while another sends."""
 
     @property
     def sender(self) -> Connection:
@@ -78,15 +81,21 @@ class _Stream:
     def write(self) -> bool:
         """Send without blocking, and return whether the queue is empty. Raise OSError if the connection broke."""
         try:
-            while self.outgoing:
-                sent = self._send()
-                while self.outgoing and sent >= len(self.outgoing[0]):
-                    sent -= len(self.outgoing.popleft())
-                if sent:
-                    self.outgoing[0] = self.outgoing[0][sent:]
+            with self._draining:
+                while self.outgoing:
+                    sent = self._send()
+                    while self.outgoing and sent >= len(self.outgoing[0]):
+                        sent -= len(self.outgoing.popleft())
+                    if sent:
+                        self.outgoing[0] = self.outgoing[0][sent:]
         except BlockingIOError:
             return False
         return True
+
+    def discard(self) -> None:
+        """Empty the send queue."""
+        with self._draining:
+            self.outgoing.clear()
 
     def read(self) -> bool:
         """Receive without blocking, and return whether the buffer is full. Raise OSError if the connection ended."""
@@ -251,7 +260,7 @@ class Link:
             return all([stream.write() for stream in self._streams])  # noqa: C419 - must not short-circuit
         except OSError as error:
             for stream in self._streams:
-                stream.outgoing.clear()
+                stream.discard()
             if may_read:
                 self.read(accept_any_frame)  # raises with the peer's close reason, if it sent one
             raise self._broken(error) from None
