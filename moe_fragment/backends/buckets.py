@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch
 
+from moe_fragment.sync.batched_copies import batched_by_size
+
 BUCKET_BYTES = 25 * 2**20
 """Small tensors are concatenated up to this size for one collective. The value is DDP's default."""
 
@@ -24,14 +26,5 @@ def run_in_buckets(collective: Callable[[torch.Tensor], object], tensors: Sequen
 
 
 def _buckets(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
-    bucket: list[torch.Tensor] = []
-    size_bytes = 0
-    for tensor in sorted(tensors, key=lambda tensor: str(tensor.dtype)):
-        if bucket and (tensor.dtype != bucket[0].dtype or size_bytes + tensor.nbytes > BUCKET_BYTES):
-            yield bucket
-            bucket = []
-            size_bytes = 0
-        bucket.append(tensor)
-        size_bytes += tensor.nbytes
-    if bucket:
-        yield bucket
+    for dtype in sorted({tensor.dtype for tensor in tensors}, key=str):
+        yield from batched_by_size((tensor for tensor in tensors if tensor.dtype == dtype), BUCKET_BYTES)

@@ -21,11 +21,6 @@ _ROUND_UP = 1 + 2**-8
 """A positive number times this factor is not rounded below the number in bf16."""
 
 
-def payload_bytes(elements: int, layout: WeightFormat) -> int:
-    """Return the size of the payload of a tensor with this many elements."""
-    return layout.payload_bytes(elements)
-
-
 def quantize(weight: torch.Tensor, layout: BlockFormat) -> torch.Tensor:
     """Quantize a tensor into a 1-D uint8 payload on the same device."""
     flat = weight.detach().flatten().float()

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from moe_fragment.codecs.staging import to_device
-from moe_fragment.codecs.weight_quantization import dequantize, payload_bytes, quantize
+from moe_fragment.codecs.weight_quantization import dequantize, quantize
 from moe_fragment.experts.expert_parallel import ExpertParallel, ParallelPath
 from moe_fragment.experts.frozen import PROJECTIONS
 from moe_fragment.experts.quantized_weight import QuantizedWeight
@@ -51,7 +51,7 @@ class ReplicaSpec:
         """The memory that one replica of the parameter takes."""
         elements = self.shape.numel()
         return (
-            elements * self.dtype.itemsize if self.storage is None else payload_bytes(elements, self.storage)
+            elements * self.dtype.itemsize if self.storage is None else self.storage.payload_bytes(elements)
         )
 
     def encode(self, values: torch.Tensor) -> torch.Tensor:

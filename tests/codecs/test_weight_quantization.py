@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from moe_fragment.codecs.weight_quantization import dequantize, payload_bytes, quantize
+from moe_fragment.codecs.weight_quantization import dequantize, quantize
 from moe_fragment.settings.replica_formats import BLOCK_FORMATS, replica_bytes_per_parameter
 
 pytestmark = pytest.mark.parametrize("name", BLOCK_FORMATS)
@@ -23,7 +23,7 @@ def test_error_is_about_half_a_step_of_each_block(name, scale):
 def test_stacked_payloads_decode_like_single_ones(name, shape):
     layout, shape = BLOCK_FORMATS[name], torch.Size(shape)
     payloads = torch.stack([quantize(weight, layout) for weight in (torch.randn(shape), torch.zeros(shape))])
-    assert payloads.shape[1] == payload_bytes(shape.numel(), layout)
+    assert payloads.shape[1] == layout.payload_bytes(shape.numel())
     first, zero = dequantize(payloads, layout, shape)
     assert torch.equal(first, dequantize(payloads[0], layout, shape))
     assert not zero.any()

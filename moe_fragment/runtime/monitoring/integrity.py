@@ -69,15 +69,6 @@ class BigramModel:
         return math.log(self._total) - float(np.log(self._counts[pairs] + 0.1).mean())
 
 
-def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
-    """Return one checksum per tensor. This is the plain reference for `Checksums`, which waits only once.
-
-    The bits of each element are reinterpreted as an integer, which avoids a copy. The checksum is the sum of these
-    integers, wrapping around on overflow.
-    """
-    return [int(words.sum(dtype=words.dtype)) for words in map(as_integers, tensors)]
-
-
 def flipped_bit(before: int, after: int, bits: int) -> int | None:
     """Return the index of the single flipped bit (0 is the lowest) that explains two checksums, or None.
 

@@ -6,7 +6,6 @@ import pytest
 import torch
 
 from moe_fragment.runtime.monitoring import weight_checksums
-from moe_fragment.runtime.monitoring.integrity import checksums
 from moe_fragment.sync import batched_copies
 from tests.fleet.finetuning import finetune_recipe, save_base
 from tests.fleet.train.test_weight_corruption import QUANTIZED, check_flips_are_logged
@@ -45,7 +44,8 @@ def check_checksums(rank):
     # Every result may occupy an allocator block, but no tensor of the largest kind is copied.
     assert torch.accelerator.max_memory_allocated() - torch.accelerator.memory_allocated() < 2**17
     assert len(events.waits) == 1
-    assert actual == dict(zip(tensors, checksums([*tensors.values()]), strict=True))
+    integers = {name: weight_checksums.as_integers(tensor) for name, tensor in tensors.items()}
+    assert actual == {name: int(words.sum(dtype=words.dtype)) for name, words in integers.items()}
 
 
 @pytest.mark.parametrize("check", [check_copies, check_checksums])

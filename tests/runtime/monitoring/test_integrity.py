@@ -9,7 +9,13 @@ import torch
 
 from moe_fragment.data.corpus import prose_documents
 from moe_fragment.models.loss import Batch
-from moe_fragment.runtime.monitoring.integrity import BigramModel, IntegrityMonitor, checksums, flipped_bit
+from moe_fragment.runtime.monitoring.integrity import BigramModel, IntegrityMonitor, flipped_bit
+from moe_fragment.runtime.monitoring.weight_checksums import Checksums, read_checksums
+
+
+def checksums(tensors):
+    (by_name,) = read_checksums(Checksums({str(index): tensor for index, tensor in enumerate(tensors)}))
+    return list(by_name.values())
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
