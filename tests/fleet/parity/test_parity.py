@@ -7,6 +7,10 @@ of at most 1e-6. On processors with larger rounding error, it may be twice that 
 up to 3e-6. The reference is fp64, because the fleet's experts round differently from those of transformers in
 backward. Where that cap applies, the reference is the fp32 process.
 
+With a single token, a router's gradient is proportional to the difference of two numbers, so its rounding error does
+not average out, and one sample says little about another. Its tolerance is always 3e-6. Over 60 such gradients, the
+median error was 2.4e-7 for both the fleet and one process, and the largest errors were 1.1e-6 and 1.0e-6.
+
 A zero gradient (an expert without tokens) must be exactly zero, even if fp64 breaks a routing tie differently.
 A gradient that is only rounding noise (its fp64 norm is a millionth of its fp32 norm) may be at most a
 millionth of the whole gradient.
@@ -41,6 +45,7 @@ GRADIENT_TOLERANCE = 1e-6
 ROUNDING_CAP = 3e-6
 ROUNDING_FACTOR = 2.0
 NO_GRADIENT = 1e-6
+ROUTER = re.compile(r"\.gate\.weight$")
 SCORING = re.compile(r"\.self_attn\.[qk]_")
 """Query and key parameters. If a token attends only to itself, their gradients are noise and may be zero."""
 
@@ -134,7 +139,9 @@ class Error:
     name: str
 
 
-def worst_gradient(actual: Pieces, baseline: Pieces, exact: Pieces, *, experts: bool) -> Error:
+def worst_gradient(
+    actual: Pieces, baseline: Pieces, exact: Pieces, *, experts: bool, single_token: bool = False
+) -> Error:
     """Return the largest gradient error relative to the tolerance in the module docstring.
 
     Args:
@@ -142,6 +149,7 @@ def worst_gradient(actual: Pieces, baseline: Pieces, exact: Pieces, *, experts: 
         baseline: the single-process gradients.
         exact: the single-process gradients in fp64.
         experts: look at experts only, or else at the trunk only.
+        single_token: whether the batch has only one token.
     """
     errors = [Error(0.0, 0.0, "")]
     whole = math.sqrt(sum(float(tensor.double().norm()) ** 2 for tensor in exact.values()))
@@ -150,6 +158,8 @@ def worst_gradient(actual: Pieces, baseline: Pieces, exact: Pieces, *, experts: 
         norm, distance = float(expected.norm()), float((actual[name].double() - expected).norm())
         rounding = ROUNDING_FACTOR * float((exact[name] - expected).norm())
         allowed = max(GRADIENT_TOLERANCE * norm, min(rounding, ROUNDING_CAP * norm))
+        if single_token and ROUTER.search(name):
+            allowed = ROUNDING_CAP * norm
         if not norm or float(exact[name].norm()) <= NO_GRADIENT * norm:
             noise = NO_GRADIENT * whole if norm or SCORING.search(name) else 0.0
             assert distance <= noise, f"{name} has a gradient, alone it has none"
@@ -212,7 +222,7 @@ def assert_matches_single_process(
             by_expert(gradients_at(scenario, weights, fleet.biases[step], step, dtype), actual)
             for dtype in (torch.float32, torch.float64)
         )
-        trunk.append(worst_gradient(actual, one, exact, experts=False))
+        trunk.append(worst_gradient(actual, one, exact, experts=False, single_token=scenario.share == "one"))
         experts.append(worst_gradient(actual, one, exact, experts=True))
     print(f"PARITY {name} loss {loss_error:.1e} norm {norm_error:.1e} {max(trunk)} {max(experts)}")
     assert loss_error <= LOSS_TOLERANCE
