@@ -140,7 +140,9 @@ class Group:
         """Wait until every rank has joined."""
         self._collect_results()
 
-    def run(self, case: Callable[..., Any], *arguments: Any) -> list[Any]:
+    def run(
+        self, case: Callable[..., Any], *arguments: Any, timeout_s: float = ANSWER_TIMEOUT_S
+    ) -> list[Any]:
         """Run `case(rank, *arguments)` on every rank and return the results in global rank order.
 
         Raises:
@@ -148,13 +150,13 @@ class Group:
         """
         for pipe in self._pipes:
             pipe.send_bytes(pickle.dumps((case, arguments)))
-        return self._collect_results()
+        return self._collect_results(timeout_s)
 
-    def _collect_results(self) -> list[Any]:
+    def _collect_results(self, timeout_s: float = ANSWER_TIMEOUT_S) -> list[Any]:
         answers = []
         for index, pipe in enumerate(self._pipes):
-            if not pipe.poll(ANSWER_TIMEOUT_S):
-                raise RuntimeError(f"rank {index} did not answer within {ANSWER_TIMEOUT_S:g} s")
+            if not pipe.poll(timeout_s):
+                raise RuntimeError(f"rank {index} did not answer within {timeout_s:g} s")
             try:
                 ok, answer = pickle.loads(pipe.recv_bytes())
             except EOFError:

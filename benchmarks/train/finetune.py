@@ -18,7 +18,17 @@ from typing import Any
 import torch
 from huggingface_hub import constants as hub_constants
 
-from benchmarks.fleet import Rank, Wiring, answer, command_line, peak_bytes, say, start, table
+from benchmarks.fleet import (
+    ANSWER_TIMEOUT_S,
+    Rank,
+    Wiring,
+    answer,
+    command_line,
+    peak_bytes,
+    say,
+    start,
+    table,
+)
 from moe_fragment import Recipe
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.shipped import home
@@ -242,7 +252,7 @@ def main() -> None:
         for name, recipe in zip(variants, recipes, strict=True):
             say(name)
             with start(wiring) as (group,):
-                clusters = group.run(train_cluster, recipe)
+                clusters = group.run(train_cluster, recipe, timeout_s=recipe.train.steps * ANSWER_TIMEOUT_S)
             sides[name] = clusters
         say("TRL")
         sides["TRL + peft"] = [train_trl(recipes[0])]
