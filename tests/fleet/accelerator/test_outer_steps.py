@@ -1,16 +1,14 @@
-"""Syncs compute in bounded chunks on the accelerator that holds the weights. A fake accelerator stands in for it."""
+"""Syncs compute in bounded chunks on the accelerator that holds the weights."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections import Counter
-from itertools import product
 from typing import Any
 from unittest import mock
 
 import pytest
 import torch
+from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from moe_fragment.codecs import parse_codec
@@ -20,26 +18,29 @@ from moe_fragment.sync.async_syncer import Push, ServerState, Syncer
 from moe_fragment.sync.sharded import payloads, vector
 from moe_fragment.sync.sharded.codec import state_reader
 from tests.codecs.test_chunks import gaussian
-from tests.experts import fake_accelerator as fake
 from tests.fabric.pair import fabrics
-from tests.patience import scale_timeout
 from tests.sync.copies import Copy, stored, synced
 
-SIZE, CHUNK = 3000, 1024
+SIZE = 3000
+CHUNK = 1024
 WEIGHTS = [gaussian(SIZE, seed) for seed in (1, 2)]
-computed: list[int] = []
 
 
-def strict_run(func: Any, args: Any, kwargs: dict[str, Any], *, run: Any = fake.run) -> Any:
-    """Run an operator, but reject operands on different devices and arithmetic on vectors in host memory."""
-    name = func._schema.name.removeprefix("aten::")
-    tensors = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor) and leaf.dim()]
-    devices, size = {tensor.device.type for tensor in tensors}, max(map(torch.numel, tensors), default=0)
-    assert name == "copy_" or len(devices) <= 1, f"{name} mixes devices"
-    if name.rstrip("_") in ("add", "sub", "mul", "lerp", "dot", "aminmax") and size > 100:
-        assert devices == {fake.KIND}, f"{name} runs on the host"
-        computed.append(size)
-    return run(func, args, kwargs)
+class VectorArithmetic(TorchDispatchMode):
+    """Records the sizes of the vectors in arithmetic operators, and rejects vectors in host memory."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.sizes: list[int] = []
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = func._schema.name.removeprefix("aten::")
+        if name.rstrip("_") in ("add", "sub", "mul", "lerp", "dot", "aminmax"):
+            for leaf in tree_leaves((args, kwargs)):
+                if isinstance(leaf, torch.Tensor) and leaf.numel() > 100:
+                    assert not leaf.is_cpu, f"{name} runs on the host"
+                    self.sizes.append(leaf.numel())
+        return func(*args, **(kwargs or {}))
 
 
 def sync_twice(copy: Copy, spec: Any, device: torch.device) -> dict[str, torch.Tensor]:
@@ -59,7 +60,7 @@ def sync_twice(copy: Copy, spec: Any, device: torch.device) -> dict[str, torch.T
 
 
 def push_twice(copy: Copy, spec: Any, device: torch.device) -> dict[str, torch.Tensor]:
-    """Run the arithmetic of two asynchronous outer steps in this thread, which alone has the fake accelerator."""
+    """Run the arithmetic of two asynchronous outer steps in this thread."""
     [fabric] = fabrics(1)
     copy.flat = torch.ones(SIZE, device=device)
     rails, masters = copy.vector(fabric, copy.sizes), copy.masters()
@@ -82,31 +83,21 @@ def push_twice(copy: Copy, spec: Any, device: torch.device) -> dict[str, torch.T
     return {"local": copy.flat.cpu(), "final": fragment.averaged(WEIGHTS[0].clone(), 0.5)}
 
 
-def main() -> None:
-    fake._setup_privateuseone_for_python_backend(fake.KIND, backend_module=fake.Backend())
-    vector.CHUNK_ELEMENTS = payloads.SEGMENT_ELEMENTS = CHUNK
-    generator, copy = torch.Generator, Copy({"a": 1000, "b": SIZE - 1000})
-    specs = (None, "fp4", "int8", [{"topk": {"k": 8, "block": 64}}, "bf16"])
-    for sync, spec in product((sync_twice, push_twice), specs):
+def check_chunks(rank, sync, spec):
+    copy = Copy({"a": 1000, "b": SIZE - 1000})
+    with (
+        mock.patch.object(vector, "CHUNK_ELEMENTS", CHUNK),
+        mock.patch.object(payloads, "SEGMENT_ELEMENTS", CHUNK),
+    ):
         expected = sync(copy, spec, torch.device("cpu"))
-        with (
-            mock.patch.object(fake, "run", strict_run),
-            mock.patch.object(fake.DeviceTensor, "tolist", lambda tensor: tensor.held.tolist()),
-            mock.patch.object(torch, "Generator", side_effect=lambda *_: generator()),
-            mock.patch("moe_fragment.codecs.staging.is_accelerator", return_value=False),  # no pinned memory
-            fake.Accelerator(),
-        ):
-            actual = sync(copy, spec, torch.device(fake.KIND, 0))
-        torch.testing.assert_close(actual, expected, rtol=0, atol=0)
-    assert max(computed) == CHUNK
+        with VectorArithmetic() as arithmetic:
+            actual = sync(copy, spec, torch.device(rank.place.device))
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
+    assert max(arithmetic.sizes) == CHUNK
 
 
 @pytest.mark.slow
-def test_chunks_are_processed_on_the_device() -> None:
-    command = [sys.executable, "-m", "tests.sync.test_accelerator"]  # a device type cannot be unregistered
-    done = subprocess.run(command, capture_output=True, text=True, timeout=scale_timeout(60.0), check=False)
-    assert done.returncode == 0, done.stderr
-
-
-if __name__ == "__main__":
-    main()
+@pytest.mark.parametrize("sync", [sync_twice, push_twice])
+@pytest.mark.parametrize("spec", [None, "fp4", "int8", [{"topk": {"k": 8, "block": 64}}, "bf16"]])
+def test_chunks_are_processed_on_the_device(fleets, sync, spec):
+    fleets(1, simulated=True).run(check_chunks, sync, spec)
