@@ -21,6 +21,12 @@ from moe_fragment.schema import ConfigError, FieldError, load_yaml
 from moe_fragment.settings.spelling import to_standard
 
 _INHERITED = ("license", "license_name", "license_link", "language", "pipeline_tag")
+_DEQUANTIZING_CONFIGS = {
+    "compressed-tensors": "CompressedTensorsConfig",
+    "fp8": "FineGrainedFP8Config",
+    "mxfp4": "Mxfp4Config",
+}
+"""The transformers classes that take `dequantize=True`, by `quant_method`. There is none for `fbgemm_fp8`."""
 _RECIPE_FIELDS = {
     "train": (
         "global_batch_size",
@@ -100,10 +106,18 @@ def _metadata(exported: Exported, manifest: Manifest, base: Pretrained | None) -
 
 def _usage(exported: Exported, base: Pretrained | None) -> str:
     loader = "AutoModelForImageTextToText" if base and base.is_multimodal else "AutoModelForCausalLM"
+    imports = [loader, "AutoTokenizer"]
+    base_arguments = "config.base_model_name_or_path, revision=config.revision"
+    method = base.quantization.get("quant_method", "") if base and exported.adapter else ""
+    if config_class := _DEQUANTIZING_CONFIGS.get(method):
+        imports.append(config_class)
+        base_arguments = (
+            f"\n    {base_arguments},\n    quantization_config={config_class}(dequantize=True),\n"
+        )
     lines = ["import moe_fragment"] if exported.needs_moe_fragment else []
     lines += ["from peft import PeftConfig, PeftModel"] if exported.adapter else []
     lines += [
-        f"from transformers import {loader}, AutoTokenizer",
+        f"from transformers import {', '.join(imports)}",
         "",
         'path = "."  # this directory, or its name on the hub',
     ]
@@ -113,7 +127,7 @@ def _usage(exported: Exported, base: Pretrained | None) -> str:
     if exported.adapter:
         lines += [
             "config = PeftConfig.from_pretrained(path)",
-            f"base = {loader}.from_pretrained(config.base_model_name_or_path, revision=config.revision)",
+            f"base = {loader}.from_pretrained({base_arguments})",
         ]
         if base and base.new_token_ids:
             lines.append(f"base.resize_token_embeddings({base.vocab_size})")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import textwrap
+from functools import partial
 from operator import attrgetter
 
 import pytest
@@ -14,8 +16,22 @@ from moe_fragment.codecs.weight_quantization import dequantize, quantize
 from moe_fragment.export import export
 from moe_fragment.settings.replica_formats import BLOCK_FORMATS
 from tests.live_tensors import LiveTensors
-from tests.models.pretrained.quantized_checkpoints import randomize_int4, randomize_mxfp4
-from tests.train.published import config_of, edit_tensors, finetune, load_plain, logits, publish, tensors_of
+from tests.models.pretrained.quantized_checkpoints import (
+    BLOCK_FP8,
+    quantize_fp8,
+    randomize_int4,
+    randomize_mxfp4,
+)
+from tests.train.published import (
+    config_of,
+    edit_config,
+    edit_tensors,
+    finetune,
+    load_plain,
+    logits,
+    publish,
+    tensors_of,
+)
 
 LORA = {"r": 2}
 
@@ -81,3 +97,38 @@ def test_less_than_one_layer_is_dequantized(tmp_path, family, quantization, laye
         export(tmp_path / "run", tmp_path / "adapter", adapter=True)
     layer_bytes = 16 * 3 * 256 * 32 * 4
     assert memory.peak_bytes < layer_fraction * layer_bytes
+
+
+def compress_with_attention(base):
+    pytest.importorskip("compressed_tensors", reason="install the `dev` extra")
+    randomize_int4(base, only="_proj.weight")
+    stored = {"quantization_status": "compressed", "ignore": ["lm_head"]}
+    edit_config(base, quantization_config=config_of(base)["quantization_config"] | stored)
+
+
+@pytest.mark.parametrize(
+    ("family", "rewrite"),
+    [
+        ("gpt_oss", randomize_mxfp4),
+        ("qwen3_moe", partial(quantize_fp8, config=BLOCK_FP8 | {"weight_block_size": [8, 8]}, block=(8, 8))),
+        ("qwen3_moe", compress_with_attention),
+    ],
+    ids=["mxfp4", "fp8", "int4"],
+)
+@pytest.mark.filterwarnings("ignore:You passed `quantization_config`")
+def test_adapter_card_loads_the_base_dequantized(tmp_path, monkeypatch, family, rewrite):
+    base = publish(tmp_path / "base", family, intermediate_size=64)
+    rewrite(base)
+    finetune(tmp_path, base, lora=LORA, expert_quantization="native")
+    merged = export(tmp_path / "run", tmp_path / "merged").path
+    adapter = export(tmp_path / "run", tmp_path / "adapter", adapter=True).path
+    usage = (adapter / "README.md").read_text().split("## Usage")[1].split("\n## ")[0]
+    variables = {}
+    monkeypatch.chdir(adapter)
+    exec(textwrap.dedent(usage), variables)
+
+    # transformers dequantizes the 4-bit formats in bf16.
+    weights = variables["model"].float().merge_and_unload().state_dict()
+    assert_close(weights, load_plain(merged).state_dict(), atol=2e-3, rtol=0)
+    # Without a GPU, transformers dequantizes MXFP4 and FP8 even if it is not asked to.
+    assert "dequantize=True" in usage
