@@ -17,6 +17,7 @@ from moe_fragment.checkpoint.format import BaseRecord, Manifest
 from moe_fragment.data.tokenizer import vocabulary_size
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.run_directory import (
+    UPLOADED_MANIFEST,
     CheckpointError,
     latest_manifest,
 )
@@ -88,8 +89,11 @@ def check_same_base(config: FleetConfig, model: ModelConfig, base: Pretrained | 
     """
     for path, manifest in _latest_manifests(config):
         if difference := _difference(manifest.base, model, base):
+            location = str(path)
+            if path.match(UPLOADED_MANIFEST) and config.train.remote_storage:
+                location = f"step {manifest.step} of run {config.name} in {config.train.remote_storage}"
             raise CheckpointError(
-                f"{path}: this checkpoint was trained with {difference}; restore the original model settings "
+                f"{location}: this checkpoint was trained with {difference}; restore the original model settings "
                 "and weights, or set another `name` to start a new run"
             )
 

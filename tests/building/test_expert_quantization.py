@@ -1,6 +1,7 @@
 """Loading with `model.expert_quantization`: its memory and bytes, and the settings that are refused."""
 
 import hashlib
+import shutil
 
 import pytest
 import torch
@@ -8,6 +9,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from moe_fragment.backends.deepspeed.pipeline.layer_costs import measure_costs
+from moe_fragment.building.base_model import check_same_base, open_base
 from moe_fragment.building.checks import check_buildable
 from moe_fragment.building.models import build_deferred_model
 from moe_fragment.building.spec import ModelSpec
@@ -16,6 +18,7 @@ from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.placement import experts_of
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.placement import place_experts
+from moe_fragment.run_directory import UPLOADED_MANIFEST
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.model import ModelConfig
@@ -142,6 +145,17 @@ def test_resume_requires_the_same_quantization(base, tmp_path, before, after):
     check(tmp_path, base, lora={}, expert_quantization=before)
     with pytest.raises(ConfigError, match=f"model.expert_quantization {before}, but the recipe has {after}"):
         check(tmp_path, base, lora={}, expert_quantization=after)
+
+
+def test_refusal_on_an_empty_disk_names_the_bucket(base, tmp_path):
+    finetune(tmp_path, base, **QLORA)
+    (checkpoint,) = tmp_path.glob("run/*/checkpoints/step-*")
+    shutil.move(checkpoint, checkpoint.parents[1] / UPLOADED_MANIFEST)
+    fields = finetune_recipe(tmp_path, base, lora={})
+    fields["train"]["remote_storage"] = str(tmp_path / "bucket")
+    recipe = load(fields)
+    with pytest.raises(ConfigError, match=r"^step \d+ of run run in \S+/bucket: this checkpoint was trained"):
+        check_same_base(recipe, recipe.model, open_base(recipe, recipe.model))
 
 
 def test_fingerprint_changes_only_if_experts_are_quantized():
