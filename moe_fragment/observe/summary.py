@@ -8,6 +8,7 @@ from dataclasses import asdict
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 import pandas as pd
 
 from moe_fragment.observe.layout import (
@@ -145,10 +146,9 @@ def _absences(log: MergedLog) -> list[dict[str, Any]]:
         for outage in np.split(places, np.flatnonzero(np.diff(places) > 1) + 1):
             last = int(steps[outage[-1]])
             first = int(steps[outage[0]])
-            before = recorded[recorded < first]
-            if len(before) and first not in retried:
+            if first not in retried and (present := _last_presence(log, recorded, first)):
                 # With local steps, peers only notice an outage at their next outer step.
-                first = int(steps[np.searchsorted(steps, before[-1]) + 1])
+                first = int(steps[np.searchsorted(steps, present) + 1])
             # The outage's last steps are in no log if the cluster that trained them lost its disk.
             next_step = int(steps[outage[-1] + 1]) if last < steps[-1] else last + 1
             rejoins = healed[(healed["cluster"] == name) & healed["step"].between(last, next_step - 1)]
@@ -167,6 +167,20 @@ def _absences(log: MergedLog) -> list[dict[str, Any]]:
                 }
             )
     return sorted(absences, key=lambda absence: absence["first_step"])
+
+
+def _last_presence(log: MergedLog, recorded: npt.NDArray[np.int64], noticed: int) -> int:
+    """Return the last step before `noticed` that a cluster is known to have trained, or 0.
+
+    `recorded` holds the steps in its own log, which ends early if the cluster lost its disk. A synchronous outer step
+    that its peers completed also proves its presence.
+    """
+    logged = int(recorded[recorded < noticed].max(initial=0))
+    rows = log.steps.reindex(columns=["step", "trunk_cosine"]).dropna()
+    rows = rows[rows["trunk_cosine"] != 0]  # asynchronous syncs compare no updates, and log 0
+    synced = rows.loc[rows["step"].between(logged + 1, noticed - 1), "step"]
+    # One overlapped outer step can still complete after a failure.
+    return int(synced.max()) if synced.nunique() > 1 else logged
 
 
 def _pipeline(part: pd.DataFrame) -> dict[str, Any]:

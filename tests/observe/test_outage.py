@@ -178,6 +178,28 @@ def test_outage_noticed_at_an_outer_step_is_backdated(tmp_path: Path) -> None:
     assert tables.absences(summary).rows == ((LOST, "5", "8", "up to date"),)
 
 
+@pytest.mark.parametrize(
+    ("outer", "metrics", "first_step"),
+    [
+        ((6, 9), {"trunk_cosine": 0.5}, 10),
+        ((6,), {"trunk_cosine": 0.5}, 5),
+        ((6, 9), {"trunk_cosine": 0.0}, 5),
+    ],
+    ids=["lost disk", "overlapped", "asynchronous"],
+)
+def test_outage_is_not_backdated_past_shared_outer_steps(
+    tmp_path: Path, outer: tuple[int, ...], metrics: dict[str, float], first_step: int
+) -> None:
+    """Oslo's log ends at step 4, and its peers first train without it in step 13."""
+    write_until_loss(tmp_path)
+    for cluster in ("berlin", "pune"):
+        with open_writer(tmp_path, cluster, resume_step=3) as writer:
+            for step in range(4, 13):
+                write_step(writer, step, **({"trunk_distance": 0.5} | metrics if step in outer else {}))
+    write_without(tmp_path, 13)
+    assert [absence["first_step"] for absence in report(tmp_path)["absences"]] == [first_step]
+
+
 def test_report_lists_outages(run: Path) -> None:
     write_without(run, 9, absent=("pune",))
     console = Console(file=io.StringIO(), width=100)
