@@ -78,7 +78,8 @@ def train_without_integrity_checks(rank: Rank, recipe: dict[str, Any]) -> None:
     from moe_fragment.runtime.monitoring import integrity as witness
 
     with (
-        mock.patch.object(witness, "checksums", lambda tensors: [0] * len(tensors)),
+        mock.patch.object(witness.WeightChecksums, "before_update"),
+        mock.patch.object(witness.WeightChecksums, "finish_step", return_value=None),
         mock.patch.object(witness.BigramModel, "surprise", return_value=(0.0, 0.0)),
         mock.patch.object(witness.IntegrityMonitor, "recompute"),
     ):
