@@ -18,6 +18,8 @@ Stack = TypeVar("Stack", torch.Tensor, QuantizedWeight)
 
 PROJECTIONS = ("gate_up_proj", "up_proj", "down_proj")
 """Attribute names of the fused weights of a transformers experts module."""
+_ROW_PADDING = 16
+"""Unused elements after each row of an upcast weight. Rows that are a power of two apart compete for a CPU's cache."""
 
 
 def factor_names(projection: str) -> tuple[str, str]:
@@ -60,7 +62,9 @@ def frozen_mm(
         return kernel(x_PI, weight_EIO.to(x_PI.dtype), ends_E)
     # One expert at a time, so that the upcast weight is still in the cache when it is multiplied.
     y_PO = x_PI.new_empty(len(x_PI), weight_EIO.shape[2])
-    scratch_IO = torch.empty_like(weight_EIO[0], dtype=x_PI.dtype)
+    _, rows, columns = weight.shape
+    scratch = x_PI.new_empty(rows, columns + _ROW_PADDING)[:, :columns]
+    scratch_IO = scratch.mT if transpose else scratch
     for weight_IO, (start, end) in zip(weight_EIO, pairwise([0, *ends_E.tolist()]), strict=True):
         if start < end:
             torch.mm(x_PI[start:end], scratch_IO.copy_(weight_IO), out=y_PO[start:end])
