@@ -31,7 +31,7 @@ from moe_fragment.planning.search.result import PlanRow, make_row
 from moe_fragment.schema import ConfigError, dump_yaml
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.data_lengths import find_sample, sampled_job
-from moe_fragment.train.preflight.planned_recipe import plan_recipe, written_fields
+from moe_fragment.train.preflight.planned_recipe import PlannedRecipe, plan_recipe, written_fields
 from moe_fragment.train.preflight.planner_inputs import candidate_of, fleet_from_recipe, given_quantization
 from moe_fragment.units import format_duration, format_size
 
@@ -97,7 +97,7 @@ def review_recipe(recipe: Recipe, job: Job) -> Review:
 
     job = job.model_copy(update={"batch": max(job.batch, sum(recipe.fleet().sizes))})
     try:
-        planned = plan_recipe(recipe, job, fleet)
+        planned = _plan_for_longest(recipe, job, fleet)
     except NoPlanError:
         needed = describe_missing_hardware(job, fleet, object_store=recipe.object_store_path is not None)
         return Review(problems, is_fatal, f"No other settings fit this hardware. {needed}")
@@ -115,6 +115,14 @@ def review_recipe(recipe: Recipe, job: Job) -> Review:
     if planned.row.job.expert_format != current.job.expert_format:
         advice += f"; {describe_quantization(planned.row.job)}"
     return Review(problems, is_fatal, f"{advice}), add:", tuple(_overrides(fields, planned.fields)))
+
+
+def _plan_for_longest(recipe: Recipe, job: Job, fleet: Fleet) -> PlannedRecipe:
+    """Plan for the whole sequence length, as `init` does, or for the longest sampled example if nothing fits that."""
+    if job.max_length is not None:
+        with contextlib.suppress(NoPlanError):
+            return plan_recipe(recipe, job.model_copy(update={"max_length": None}), fleet)
+    return plan_recipe(recipe, job, fleet)
 
 
 def predict_recipe(recipe: Recipe, job: Job, fleet: Fleet) -> PlanRow:
