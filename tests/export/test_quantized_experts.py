@@ -99,6 +99,23 @@ def test_less_than_one_layer_is_dequantized(tmp_path, family, quantization, laye
     assert memory.peak_bytes < layer_fraction * layer_bytes
 
 
+@pytest.mark.slow
+def test_interleaved_stack_is_converted_one_expert_at_a_time(tmp_path):
+    sizes = {"moe_intermediate_size": 256, "n_routed_experts": 32, "unpadded_vocab_size": 260}
+    base = publish(tmp_path / "base", "inkling2_text", **sizes)
+    stack = next(value for key, value in tensors_of(base).items() if key.endswith(".experts.w13_weight"))
+    model = finetune(tmp_path, base, freeze=["mlp.experts"], expert_quantization="int4")
+    with LiveTensors() as memory:
+        merged = export(tmp_path / "run", tmp_path / "merged").path
+    assert memory.peak_bytes < 1.5 * stack.nbytes, "the stack is two thirds of a layer"
+    expected = dict(round_experts(load_plain(base), "int4").named_parameters())
+    exported = dict(load_plain(merged).named_parameters())
+    name = next(name for name in exported if name.endswith(".experts.gate_up_proj"))
+    trained = attrgetter(name)(model)
+    assert torch.equal(dequantize(trained.payloads, trained.layout, trained.shape), expected[name])
+    assert torch.equal(exported[name], expected[name])
+
+
 def compress_with_attention(base):
     pytest.importorskip("compressed_tensors", reason="install the `dev` extra")
     randomize_int4(base, only="_proj.weight")

@@ -22,6 +22,7 @@ import torch
 from transformers import AutoModelForCausalLM
 from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import (
+    Interleave,
     Transpose,
     WeightConverter,
     WeightRenaming,
@@ -69,11 +70,14 @@ class TensorGroup:
     names: list[str]
     is_verbatim: bool
     """Whether the group is a single checkpoint tensor that loads unchanged into a single parameter."""
+    is_interleaved: bool = False
+    """Whether the group is a single stack of matrices whose rows are only reordered, such as Inkling's gate and up."""
 
     @property
     def is_separable(self) -> bool:
         """For a group of expert weights, whether each expert can be converted without the others."""
-        return self.is_verbatim or (len(self.names) == 1 and all(map(_EXPERT.search, self.keys)))
+        has_key_per_expert = len(self.names) == 1 and all(map(_EXPERT.search, self.keys))
+        return self.is_verbatim or self.is_interleaved or has_key_per_expert
 
 
 class StoredWeights:
@@ -173,6 +177,12 @@ class StoredWeights:
             for position, expert in enumerate(rows):
                 stack[position] = self._tensor(keys[0], meta.dtype, expert)
             return stack
+        if group.is_interleaved:
+
+            def read_rows(key: str, dtype: torch.dtype) -> torch.Tensor:
+                return torch.stack([self._tensor(key, dtype, expert) for expert in rows])
+
+            return self._convert(group.target, keys, read_rows)[name]
         held: Sequence[int] = range(len(meta))
         experts = {key: int(match[1]) for key in keys if (match := _EXPERT.search(key))}
         if len(experts) == len(keys):  # one tensor per expert
@@ -270,7 +280,13 @@ class StoredWeights:
         for target, keys in by_target.items():
             if target in self._state:
                 names = list(self._convert(target, keys, self._meta_tensor))
-                yield TensorGroup(target, keys, names, self._target(keys[0])[1] is None)
+                _, pattern = self._target(keys[0])
+                is_interleaved = len(keys) == 1 and pattern is not None and self._only_interleaves(pattern)
+                yield TensorGroup(target, keys, names, pattern is None, is_interleaved)
+
+    def _only_interleaves(self, pattern: str) -> bool:
+        operations = self._converter(pattern).operations
+        return all(isinstance(operation, Interleave) and operation.dim == 1 for operation in operations)
 
     def _orient(self, key: str, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.mT if key in self._transposed else tensor
