@@ -71,6 +71,8 @@ class Span:
     label: str
     """The name of the range, for use in the caption."""
     colour: str
+    text: str = ""
+    """Plain text drawn at the top of the range; empty for none."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -17,10 +17,12 @@ import numpy as np
 import pandas as pd
 
 from moe_fragment.observe import RunLog
+from moe_fragment.observe.absences import Absence, find_absences
 from moe_fragment.observe.layout import METRICS_FILE, SCHEMA_FILE
 from moe_fragment.remote_storage.address import remote_address
 from moe_fragment.remote_storage.run_log import has_remote_log
 from moe_fragment.viz.charts import Floats
+from moe_fragment.viz.data.outages import update_absences
 from moe_fragment.viz.data.traffic import MAX_POINTS, Steps, bins
 from moe_fragment.viz.run import Run
 
@@ -220,6 +222,8 @@ class RunTracker:
         """The last step that all participating clusters have recorded."""
         self.width = 1
         """Number of steps per bin in `self.all`."""
+        self.absences: list[Absence] = []
+        """The cluster outages of the whole run."""
         self._state: object = None
         """The run's attempts (process starts) and clusters when the log was last read in full. None forces a reload."""
 
@@ -247,9 +251,11 @@ class RunTracker:
     def _load_all(self, log: RunLog) -> None:
         self.recent, self.width, self.complete = read_progress(log), 1, 0
         self.all = self.recent
+        self.absences = find_absences(log)
         self._compact(log)
 
     def _append_new(self, log: RunLog) -> None:
+        self.absences = update_absences(self.absences, log)
         since = self.complete + 1
         self.recent = self.recent.until(since) + read_progress(log, since)
         bin_start = (since - 1) // self.width * self.width + 1

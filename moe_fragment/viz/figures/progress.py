@@ -11,7 +11,7 @@ from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED, SYNC_FAILED, SYNC
 from moe_fragment.observe.layout import COORDINATOR_OUTAGE, GONE, MASKED, PEER_RESTORED, REPLICAS, WAITING
 from moe_fragment.observe.tables import emulated_suffix
 from moe_fragment.units import format_duration, format_size
-from moe_fragment.viz.charts import Axis, Bars, Floats, Line, Lines, Mark, Span, TableChart, floats
+from moe_fragment.viz.charts import Axis, Bars, Floats, Line, Lines, Mark, TableChart, floats
 from moe_fragment.viz.data.progress import Progress, evaluation_curve, ratio
 from moe_fragment.viz.render import palette
 
@@ -50,9 +50,8 @@ def loss(
     selected: Sequence[int],
     evaluations: pd.DataFrame,
     marks: Sequence[Mark],
-    spans: Sequence[Span] = (),
 ) -> Lines:
-    """Plot the training loss of the `selected` clusters and the fleet's evaluation loss, with events and outages."""
+    """Plot the training loss of the `selected` clusters and the fleet's evaluation loss, with events."""
     loss_nC = ratio(progress.metric("losses"), progress.metric("learned"))
     loss_nC[progress.presence == 0] = np.nan  # show outages as gaps despite smoothing
     x = progress.steps.astype(np.float64)
@@ -67,36 +66,13 @@ def loss(
     shown = tuple(mark for mark in marks if mark.x >= first)
     return Lines(
         title="Loss",
-        caption=_loss_caption(progress, selected, held_out)
-        + (" Dotted: events." if shown else "")
-        + _outage_caption(spans),
+        caption=_loss_caption(progress, selected, held_out) + (" Dotted: events." if shown else ""),
         x=Axis(label="step"),
         y=Axis(label=LOSS),
         lines=tuple(lines),
         marks=shown,
-        spans=tuple(spans),
         empty="no step yet",
     )
-
-
-def absences(progress: Progress, clusters: Sequence[str]) -> tuple[Span, ...]:
-    """Return the step ranges to shade in a chart, one per cluster outage.
-
-    Each range starts at the last step before the outage. `progress` must not be smoothed, because smoothing would make
-    outages look longer.
-    """
-    spans = []
-    for index, name in enumerate(clusters):
-        missed = np.flatnonzero(progress.metric("absent")[:, index])
-        for outage in np.split(missed, np.flatnonzero(np.diff(missed) > 1) + 1) if len(missed) else ():
-            start = progress.steps[outage[0]] - progress.count[outage[0]]
-            end = progress.steps[outage[-1]]
-            spans.append(Span(start=float(start), end=float(end), label=name, colour=palette.cluster(index)))
-    return tuple(spans)
-
-
-def _outage_caption(spans: Sequence[Span]) -> str:
-    return f" Shaded: without {' or '.join(dict.fromkeys(span.label for span in spans))}." if spans else ""
 
 
 def _loss_caption(progress: Progress, selected: Sequence[int], held_out: Floats) -> str:
@@ -160,22 +136,19 @@ def bar_limits(parts: Iterable[Floats], factor: float) -> tuple[float, float] | 
     return (0.0, factor * longest) if longest else None
 
 
-def throughput(progress: Progress, spans: Sequence[Span] = (), *, emulated: bool) -> Lines:
-    """Plot the fleet's throughput in tokens per second, shading the outages in `spans`."""
+def throughput(progress: Progress, *, emulated: bool) -> Lines:
+    """Plot the fleet's throughput in tokens per second."""
     tokens = progress.metric("input_tokens").sum(axis=1)
     seconds = progress.elapsed_s
     tokens_per_s = ratio(tokens, seconds)
     return Lines(
         title="Throughput" + emulated_suffix(emulated),
-        caption=f"{tokens.sum() / seconds.sum():,.0f} tokens per second on average.{_outage_caption(spans)}"
-        if seconds.any()
-        else "",
+        caption=f"{tokens.sum() / seconds.sum():,.0f} tokens per second on average." if seconds.any() else "",
         x=Axis(label="step"),
         y=Axis(label="tokens per second"),
         lines=(
             Line(label="tokens per second", x=floats(progress.steps), y=tokens_per_s, colour=palette.INK),
         ),
-        spans=tuple(spans),
         empty="no step yet",
     )
 

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
+from moe_fragment.observe.absences import Absence
 from moe_fragment.observe.summary import has_replica_exchange
 from moe_fragment.viz.charts import Chart
 from moe_fragment.viz.data import traffic as traffic_data
 from moe_fragment.viz.figures import traffic as figures
+from moe_fragment.viz.figures.outages import mark_outages, outage_spans
 from moe_fragment.viz.run import Run
 
 
@@ -17,6 +21,7 @@ def traffic_charts(
     layer: int | None,
     history: traffic_data.History,
     marked_step: int | None = None,
+    absences: Sequence[Absence] = (),
 ) -> dict[str, Chart]:
     """Build all routing traffic charts of a run, keyed by chart name.
 
@@ -24,6 +29,7 @@ def traffic_charts(
         steps: the steps to average over. The charts that plot traffic over time use `history` instead.
         layer: the MoE layer of the `matrix`, `experts` and `flow` charts; None for all layers.
         marked_step: the step to mark with a vertical line in the charts over time.
+        absences: the outages to mark in the charts over time.
     """
     log, clusters, names = run.log, run.clusters, run.layer_names
     sent = traffic_data.sent(log, steps)
@@ -38,6 +44,7 @@ def traffic_charts(
     else:
         owners = run.owners[layer] if run.owners else ()
         experts = figures.layer_loads(flows, owners, clusters, names[layer])
+    outages = outage_spans(absences, clusters)
     return {
         "map": figures.fleet_map(clusters, sent, use, run.capacity, traffic_data.tokens(log, steps)),
         "matrix": figures.token_matrix(clusters, traffic, name),
@@ -46,6 +53,6 @@ def traffic_charts(
         "flow": figures.token_flow(
             flows.reshape(len(clusters), -1), owners, clusters, name, replicas=has_replica_exchange(log)
         ),
-        "remote": figures.remote_fraction(history, marked_step),
-        "links": figures.link_bytes(history, clusters, marked_step),
+        "remote": mark_outages(figures.remote_fraction(history, marked_step), outages),
+        "links": mark_outages(figures.link_bytes(history, clusters, marked_step), outages),
     }

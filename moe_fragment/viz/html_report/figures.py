@@ -7,12 +7,14 @@ from dataclasses import dataclass, replace
 
 from markupsafe import Markup
 
+from moe_fragment.observe.absences import find_absences
 from moe_fragment.viz.charts import Chart
 from moe_fragment.viz.data import traffic as traffic_data
 from moe_fragment.viz.data.progress import read_progress
 from moe_fragment.viz.data.sweep import from_run
 from moe_fragment.viz.figures import compression
 from moe_fragment.viz.figures import progress as figures
+from moe_fragment.viz.figures.outages import mark_outages, outage_spans
 from moe_fragment.viz.figures.run_traffic import traffic_charts
 from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.static import svg
@@ -70,12 +72,15 @@ def progress(run: Run) -> dict[str, Figure]:
     shown = shown.rebin(max(1, len(shown) // _POINTS))
     indices = range(len(clusters))
     marks = figures.marks(figures.notable(log.events))
-    spans = figures.absences(shown, clusters)
+    outages = outage_spans(find_absences(log), clusters)
+    loss = figures.loss(shown, clusters, indices, log.evaluations, marks)
+    speed = figures.throughput(shown, emulated=log.emulated)
+    sent = figures.sent(shown, log.channels, run.channel_labels)
     return {
-        "loss": Figure("loss", figures.loss(shown, clusters, indices, log.evaluations, marks, spans), _WIDE),
+        "loss": Figure("loss", mark_outages(loss, outages), _WIDE),
         "time": Figure("time", figures.step_times(shown, clusters, indices, emulated=log.emulated)),
-        "speed": Figure("speed", figures.throughput(shown, spans, emulated=log.emulated)),
-        "sent": Figure("sent", figures.sent(shown, log.channels, run.channel_labels)),
+        "speed": Figure("speed", mark_outages(speed, outages)),
+        "sent": Figure("sent", mark_outages(sent, outages)),
     }
 
 
@@ -83,7 +88,7 @@ def routing(run: Run) -> list[Figure]:
     """Build the token routing figures for the last `RECENT` steps."""
     log = run.log
     steps = traffic_data.window(log, int(log.step_numbers[-1]), RECENT)
-    charts = traffic_charts(run, steps, None, traffic_data.history(log, _POINTS))
+    charts = traffic_charts(run, steps, None, traffic_data.history(log, _POINTS), absences=find_absences(log))
     clusters = _LARGE if len(run.clusters) >= _MANY_CLUSTERS else _HALF
     sizes = {
         "map": clusters,
@@ -107,4 +112,5 @@ def outer_steps(run: Run) -> list[Figure]:
         metric: compression.outer_step_metric(trained, {run.log.name: palette.INK}, metric)
         for metric in ("trunk_distance", "codec_error", "error_feedback_norm")
     }
-    return [Figure(metric, chart) for metric, chart in charts.items() if chart.lines]
+    outages = outage_spans(find_absences(run.log), run.clusters)
+    return [Figure(metric, mark_outages(chart, outages)) for metric, chart in charts.items() if chart.lines]

@@ -4,6 +4,7 @@ const REMOVED_BUTTONS = ["select2d", "lasso2d", "zoomIn2d", "zoomOut2d", "autoSc
 const CONFIG = {
   displaylogo: false,
   responsive: false,
+  typesetMath: false, // dollar signs in names are text
   modeBarButtonsToRemove: REMOVED_BUTTONS,
   showSendToCloud: false, // run data must not leave this machine
   plotlyServerURL: "",

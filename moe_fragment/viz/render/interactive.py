@@ -27,11 +27,15 @@ from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.labels import MAX_LABELLED_CELLS, cells, corners, table_lines
 from moe_fragment.viz.render.network import draw_flow, draw_map
 from moe_fragment.viz.render.plotly_specs import SCALE, Spec, escape, show_placeholder, to_lists, with_alpha
+from moe_fragment.viz.render.span_labels import span_labels
 from moe_fragment.viz.render.tiles import draw_tiles
 
 HEIGHT = 340
 """Default figure height in pixels."""
 _TABLE_WIDTH_CHARS = 150
+_PLOT_WIDTH_CHARS = 60
+"""Characters of a small label that fit across the plot of the narrowest figure."""
+_LABEL_ROW_PIXELS = 18
 _LAYOUT: Spec = {
     "font": {"size": 12, "color": palette.INK},
     "margin": {"l": 60, "r": 20, "t": 12, "b": 46},
@@ -82,7 +86,7 @@ def _axis(axis: Axis) -> Spec:
         every = max(1, math.ceil(len(axis.ticks) / 16))
         options |= {
             "tickvals": list(range(0, len(axis.ticks), every)),
-            "ticktext": list(axis.ticks[::every]),
+            "ticktext": [escape(tick) for tick in axis.ticks[::every]],
             "range": [-0.5, len(axis.ticks) - 0.5],
         }
     if axis.span is not None and axis.log:
@@ -115,7 +119,7 @@ def _lines(chart: Lines, data: list[Spec], layout: Spec) -> None:
                 "type": "scatter",
                 "x": line.x,
                 "y": line.y,
-                "name": line.label,
+                "name": escape(line.label),
                 "legendgroup": line.label,
                 "mode": "markers" if line.points else "lines",
                 "line": {"color": line.colour, "width": 2, "dash": "dash" if line.predicted else "solid"},
@@ -128,6 +132,26 @@ def _lines(chart: Lines, data: list[Spec], layout: Spec) -> None:
             }
         )
     _marks(chart, data, layout)
+    layout["annotations"] += _span_annotations(chart)
+
+
+def _span_annotations(chart: Lines) -> list[Spec]:
+    return [
+        {
+            "text": escape(label.span.text),
+            "x": label.x,
+            "xanchor": label.side,
+            "y": 1,
+            "yref": "paper",
+            "yanchor": "top",
+            "yshift": -_LABEL_ROW_PIXELS * label.row,
+            "showarrow": False,
+            "font": {"size": 10},
+            "bgcolor": with_alpha(palette.PAPER, palette.BEHIND_TEXT),
+            "bordercolor": label.span.colour,
+        }
+        for label in span_labels(chart, _PLOT_WIDTH_CHARS)
+    ]
 
 
 def _band(line: Line, low: Floats, high: Floats) -> Spec:
@@ -157,11 +181,12 @@ def _marks(chart: Lines, data: list[Spec], layout: Spec) -> None:
         {
             **upright,
             "type": "rect",
-            "layer": "below",
+            "layer": "above" if chart.stacked else "below",
             "x0": span.start,
             "x1": span.end,
             "fillcolor": with_alpha(span.colour, palette.SHADED),
-            "line": {"width": 0},
+            # The outline keeps a range visible that is narrower than a pixel.
+            "line": {"width": 0.5, "color": with_alpha(span.colour, palette.OUTLINED)},
         }
         for span in chart.spans
     ]
@@ -183,7 +208,7 @@ def _marks(chart: Lines, data: list[Spec], layout: Spec) -> None:
             "y": [_y_min(chart)] * len(labelled),
             "mode": "markers",
             "marker": {"symbol": "triangle-up", "size": 9, "color": [mark.colour for mark in labelled]},
-            "text": [mark.label for mark in labelled],
+            "text": [escape(mark.label) for mark in labelled],
             "hovertemplate": "%{text}<extra></extra>",
             "showlegend": False,
             "name": "marks",
@@ -241,7 +266,7 @@ def _heatmap(chart: Heatmap, data: list[Spec], layout: Spec) -> None:
                 "x": x,
                 "y": y,
                 "mode": "markers",
-                "name": name,
+                "name": escape(name),
                 "hoverinfo": "skip",
                 "marker": {
                     "symbol": "square",
@@ -255,6 +280,7 @@ def _heatmap(chart: Heatmap, data: list[Spec], layout: Spec) -> None:
 
 def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
     along, across = ("y", "x") if chart.upright else ("x", "y")
+    categories = [escape(name) for name in chart.names]
     ends = [-0.5, len(chart.names) - 0.5]
     names: Spec = {
         **_GRID,
@@ -262,7 +288,7 @@ def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
         "title": {"text": chart.name, "standoff": 6},
         "automargin": True,
         "categoryorder": "array",
-        "categoryarray": list(chart.names),
+        "categoryarray": categories,
         "range": ends if chart.upright else ends[::-1],
     }
     layout |= {"barmode": "stack", f"{along}axis": _axis(chart.x), f"{across}axis": names, "showlegend": True}
@@ -274,9 +300,9 @@ def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
             {
                 "type": "bar",
                 along: lengths[lengths != 0],  # a zero-length segment would show as a line
-                across: nonzero,
+                across: [escape(name) for name in nonzero],
                 "customdata": nonzero,
-                "name": label,
+                "name": escape(label),
                 "orientation": "v" if chart.upright else "h",
                 "marker": _fill(colour, predicted=chart.predicted),
             }
@@ -286,7 +312,7 @@ def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
             {
                 "type": "scatter",
                 along: np.sum([lengths for _, lengths, _ in chart.parts], axis=0),
-                across: list(chart.names),
+                across: categories,
                 "mode": "text",
                 "name": "texts",
                 "text": [f" {text}" for text in chart.texts],

@@ -9,7 +9,7 @@ import numpy as np
 from moe_fragment.viz.charts import Flow, Map
 from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.geometry import NODE, Band, Curve, bands, curve, label_place, middles, width
-from moe_fragment.viz.render.plotly_specs import Spec, show_placeholder, with_alpha
+from moe_fragment.viz.render.plotly_specs import Spec, escape, show_placeholder, with_alpha
 
 _HOVER_POSITIONS = np.array([0.05, 0.2, 0.35, 0.5, 0.65, 0.8, 0.95])
 """Relative positions of the invisible hover targets along each flow band."""
@@ -42,7 +42,7 @@ def draw_map(chart: Map, data: list[Spec], layout: Spec) -> None:
             "y": [y for _, y in halfway],
             "mode": "markers",
             "name": "links",
-            "text": [edge.text for edge in chart.edges],
+            "text": [escape(edge.text) for edge in chart.edges],
             "hovertemplate": "%{text}<extra></extra>",
             "marker": {
                 "symbol": "arrow",
@@ -64,10 +64,10 @@ def draw_map(chart: Map, data: list[Spec], layout: Spec) -> None:
             "y": chart.y,
             "mode": "markers+text",
             "name": "clusters",
-            "text": list(chart.names),
+            "text": [escape(name) for name in chart.names],
             "textposition": [_text_position(x, y) for x, y in zip(chart.x, chart.y, strict=True)],
             "cliponaxis": False,
-            "hovertext": list(chart.texts),
+            "hovertext": [escape(text) for text in chart.texts],
             "hovertemplate": "%{hovertext}<extra></extra>",
             "marker": {
                 "size": 18 + 14 * chart.sizes,
@@ -144,7 +144,7 @@ def draw_flow(chart: Flow, data: list[Spec], layout: Spec) -> None:
             "width": 2 * NODE,
             "marker": {"color": list(chart.colours)},
             "hovertext": [
-                f"{name}: {amount:,.0f} {chart.unit}"
+                f"{escape(name)}: {amount:,.0f} {chart.unit}"
                 for name, amount in zip(chart.names, chart.node_totals, strict=True)
             ],
             "hovertemplate": "%{hovertext}<extra></extra>",
@@ -155,7 +155,7 @@ def draw_flow(chart: Flow, data: list[Spec], layout: Spec) -> None:
             "x": [side + (-0.03 if side else 0.03) for side in chart.sides],
             "y": [(top + bottom) / 2 for top, bottom in nodes],
             "mode": "text",
-            "text": list(chart.names),
+            "text": [escape(name) for name in chart.names],
             "textposition": ["middle left" if side else "middle right" for side in chart.sides],
             "textfont": {"shadow": "auto"},
             "hoverinfo": "skip",
@@ -167,7 +167,7 @@ def draw_flow(chart: Flow, data: list[Spec], layout: Spec) -> None:
             "y": y,
             "mode": "none",
             "text": [
-                f"{chart.names[source]}, {chart.names[target]}: {amount:,.0f} {chart.unit}"
+                escape(f"{chart.names[source]}, {chart.names[target]}: {amount:,.0f} {chart.unit}")
                 for source, target, amount in zip(chart.source, chart.target, chart.amounts, strict=True)
                 for _ in _HOVER_POSITIONS
             ],

@@ -21,6 +21,10 @@ CELL_TEXT = ("#fafafa", "#000000")
 """Text colours for dark and bright heatmap cells, in both themes."""
 SHADED = 0.13
 """Opacity of shaded ranges behind curves."""
+OUTLINED = 0.6
+"""Opacity of the outline of a shaded range."""
+BEHIND_TEXT = 0.75
+"""Opacity of the background of a label that may cover a curve."""
 SCALE = "cividis"
 """Colour map for continuous values. matplotlib and plotly use the same name."""
 _NEUTRALS = {

@@ -23,6 +23,7 @@ from moe_fragment.viz.charts import Axis, Bars, Chart, Flow, Heatmap, Lines, Map
 from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.geometry import NODE, bands, curve, label_place, width
 from moe_fragment.viz.render.labels import MAX_LABELLED_CELLS, MAX_LABELLED_TILES, cells, corners, table_lines
+from moe_fragment.viz.render.span_labels import span_labels
 
 SIZE = (6.4, 3.6)
 """Default width and height of one chart, in inches."""
@@ -50,6 +51,7 @@ _STYLE: dict[str, Any] = {
 _CHARS_PER_INCH = 13
 _LINE_HEIGHT, _PADDING = 0.14, 0.4
 """Height of one line of table text, and the padding around a table, in inches."""
+_LABEL_ROW_POINTS = 11
 _MAX_LEGEND = 9
 """Maximum number of curves for which a legend is drawn."""
 
@@ -70,6 +72,8 @@ def picture(charts: Sequence[Chart], columns: int = 2, size: tuple[float, float]
             axes = figure.add_subplot(grid[place])
             _draw_title(chart, axes)
             _DRAW[type(chart)](chart, axes)
+            for text in axes.texts:
+                text.set_parse_math(False)
     return figure
 
 
@@ -133,7 +137,7 @@ def _axis(axis: Axis, side: Any, limits: Callable[..., Any], scale: Callable[[st
         scale("log")
     if axis.ticks:
         every = max(1, math.ceil(len(axis.ticks) / 24))
-        side.set_ticks(range(0, len(axis.ticks), every), axis.ticks[::every])
+        side.set_ticks(range(0, len(axis.ticks), every), axis.ticks[::every], parse_math=False)
     if axis.span is not None:
         limits(*axis.span)
 
@@ -174,13 +178,37 @@ def _lines(chart: Lines, axes: Axes) -> None:
             axes.vlines(line.x, *line.band, color=line.colour, lw=1.2)
         elif line.band is not None:
             axes.fill_between(line.x, *line.band, color=line.colour, alpha=0.18, lw=0)
-    for span in chart.spans:
-        axes.axvspan(span.start, span.end, color=span.colour, alpha=palette.SHADED, lw=0, zorder=0)
+    _spans(chart, axes)
     for mark in chart.marks:
         axes.axvline(mark.x, color=mark.colour, ls=":", lw=1.2)
     _both_axes(chart.x, chart.y, axes)
     if chart.legend and 1 < len(series) <= _MAX_LEGEND:
         _legend(axes)
+
+
+def _spans(chart: Lines, axes: Axes) -> None:
+    for span in chart.spans:
+        axes.axvspan(
+            span.start,
+            span.end,
+            fc=(span.colour, palette.SHADED),
+            ec=(span.colour, palette.OUTLINED),  # keeps a range visible that is narrower than a pixel
+            lw=0.5,
+            zorder=1.5 if chart.stacked else 0,
+        )
+    for label in span_labels(chart, _width_chars(axes)):
+        axes.annotate(
+            label.span.text,
+            (label.x, 1),
+            (1 if label.side == "left" else -1, -2 - _LABEL_ROW_POINTS * label.row),
+            xycoords=("data", "axes fraction"),
+            textcoords="offset points",
+            ha=label.side,
+            va="top",
+            fontsize=7,
+            bbox={"fc": (palette.PAPER, palette.BEHIND_TEXT), "ec": label.span.colour, "lw": 0.6, "pad": 1},
+            in_layout=False,
+        )
 
 
 def _legend(axes: Axes, below: float = 32, **options: Any) -> None:
@@ -191,7 +219,9 @@ def _legend(axes: Axes, below: float = 32, **options: Any) -> None:
     # The default offset clears the tick labels and the axis title.
     where = offset_copy(axes.transAxes, axes.get_figure(root=True), y=-below, units="points")
     place: dict[str, Any] = {"loc": "upper left", "bbox_to_anchor": (-0.02, 0), "bbox_transform": where}
-    axes.legend(**place, ncols=columns, handlelength=1.2, **options)
+    legend = axes.legend(**place, ncols=columns, handlelength=1.2, **options)
+    for text in legend.get_texts():
+        text.set_parse_math(False)
 
 
 def _width_chars(axes: Axes) -> float:

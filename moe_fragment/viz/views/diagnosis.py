@@ -8,9 +8,11 @@ from pathlib import Path
 from moe_fragment.diagnosis import diagnose
 from moe_fragment.diagnosis.evidence import Evidence
 from moe_fragment.diagnosis.render import headline
+from moe_fragment.observe.absences import find_absences
 from moe_fragment.viz.charts import Chart
 from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import diagnosis as figures
+from moe_fragment.viz.figures.outages import mark_outages, outage_spans
 from moe_fragment.viz.run import Run
 from moe_fragment.viz.views.base import View
 from moe_fragment.viz.views.controls import dropdown
@@ -35,6 +37,7 @@ class DiagnosisView(View):
             log = (run if isinstance(run, Run) else Run(run)).log
             self._evidence = Evidence(log)
             self.diagnosis = diagnose(log)
+            self._outages = outage_spans(find_absences(log), log.clusters)
         findings = self.diagnosis.findings
         if finding not in range(len(findings) + 1):
             raise ViewError(
@@ -52,14 +55,16 @@ class DiagnosisView(View):
         """
         evidence, findings = self._evidence, self.diagnosis.findings
         if self._finding.value == ALL:
-            return {
-                "seen": figures.scalar(evidence, "loss", [item for item in findings if not item.lost_s]),
-                "evidence": figures.scalar(evidence, "step_s", [item for item in findings if item.lost_s]),
-                "words": figures.overview(findings, self.diagnosis.unseen),
-            }
-        finding = findings[self._finding.value - 1]
+            seen = figures.scalar(evidence, "loss", [item for item in findings if not item.lost_s])
+            cause = figures.scalar(evidence, "step_s", [item for item in findings if item.lost_s])
+            table = figures.overview(findings, self.diagnosis.unseen)
+        else:
+            finding = findings[self._finding.value - 1]
+            seen = figures.anomaly_chart(evidence, finding)
+            cause = figures.evidence_chart(evidence, finding)
+            table = figures.details_table(finding, self._finding.value)
         return {
-            "seen": figures.anomaly_chart(evidence, finding),
-            "evidence": figures.evidence_chart(evidence, finding),
-            "words": figures.details_table(finding, self._finding.value),
+            "seen": mark_outages(seen, self._outages),
+            "evidence": mark_outages(cause, self._outages),
+            "words": table,
         }

@@ -18,6 +18,7 @@ from moe_fragment.viz.data.progress import Progress, RunTracker, has_log
 from moe_fragment.viz.data.throughput import current_status, total_steps
 from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import progress as figures
+from moe_fragment.viz.figures.outages import mark_outages, outage_spans
 from moe_fragment.viz.views.base import View
 from moe_fragment.viz.views.controls import SMOOTHING, dropdown, follow_button
 
@@ -80,12 +81,15 @@ class LiveView(View):
         evaluations = _NO_EVALUATIONS if log is None else log.evaluations
         labels = None if self.run.run is None else self.run.run.channel_labels
         exact = self._shown(1)
-        spans = figures.absences(exact, names)
+        since = int(exact.steps[0]) if self._window.value and len(exact) else 0
+        outages = outage_spans(self.run.absences, names, since)
         return {
-            "loss": figures.loss(shown, names, chosen, evaluations, figures.marks(events), spans),
+            "loss": mark_outages(
+                figures.loss(shown, names, chosen, evaluations, figures.marks(events)), outages
+            ),
             "time": figures.step_times(exact, names, chosen, emulated=emulated),
-            "speed": figures.throughput(shown, spans, emulated=emulated),
-            "sent": figures.sent(shown, () if log is None else log.channels, labels),
+            "speed": mark_outages(figures.throughput(shown, emulated=emulated), outages),
+            "sent": mark_outages(figures.sent(shown, () if log is None else log.channels, labels), outages),
             "events": figures.event_table(events),
         }
 

@@ -8,8 +8,10 @@ from typing import Any
 
 import ipywidgets as widgets
 
+from moe_fragment.observe.absences import Absence, find_absences
 from moe_fragment.viz.charts import Chart
 from moe_fragment.viz.data import traffic as traffic_data
+from moe_fragment.viz.data.outages import update_absences
 from moe_fragment.viz.errors import user_errors
 from moe_fragment.viz.figures.run_traffic import traffic_charts
 from moe_fragment.viz.run import Run
@@ -72,6 +74,7 @@ class TrafficView(View):
             None if self._layer.value == ALL_LAYERS else self._layer.value,
             self._history,
             marked_step=step,
+            absences=self._absences,
         )
 
     def poll(self) -> bool:
@@ -83,6 +86,7 @@ class TrafficView(View):
             self._open(Run(log.paths))
         else:
             self._traffic.read(log)
+            self._absences = update_absences(self._absences, log)
             self._history = self._traffic.history
             if len(log.step_numbers) > 2 * _HISTORY_STEPS:
                 log.forget(min(int(log.step_numbers[-_HISTORY_STEPS]), self._traffic.since + 1))
@@ -102,6 +106,7 @@ class TrafficView(View):
     def _open(self, run: Run) -> None:
         self.run, self._traffic = run, traffic_data.TrafficAccumulator(run.log)
         self._history = self._traffic.history
+        self._absences: list[Absence] = find_absences(run.log)
         self._attempts: int = run.log.attempts
 
     def _span(self) -> tuple[int, int]:
