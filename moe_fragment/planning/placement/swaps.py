@@ -96,11 +96,13 @@ def _improving_swaps(
     swaps: list[tuple[int, int]] = []
     taken: set[int] = set()
     ones, others = np.nonzero(np.triu(saved_EE > least))
-    for index in np.argsort(-saved_EE[ones, others], kind="stable"):
-        one, other = int(ones[index]), int(others[index])
+    order = np.argsort(-saved_EE[ones, others], kind="stable")
+    for one, other in zip(ones[order].tolist(), others[order].tolist(), strict=True):
+        if one in taken or other in taken:
+            continue
         source, target, delta = owner_E[one], owner_E[other], load_E[other] - load_E[one]
         fits = work_C[source] + delta <= limit_C[source] and work_C[target] - delta <= limit_C[target]
-        if fits and not taken & {one, other}:
+        if fits:
             work_C[source] += delta
             work_C[target] -= delta
             taken |= {one, other}
