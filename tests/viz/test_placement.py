@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from moe_fragment.placement import place_experts
 from moe_fragment.viz import PlaceView, ViewError
 from tests.viz.recorded import Recorded
 
@@ -27,3 +29,13 @@ def test_view_matches_the_proposal(tmp_path: Path) -> None:
     view.close()
     with pytest.raises(ViewError, match="the log of bob, cyd is missing"):
         PlaceView(tmp_path / "run" / "ada")
+
+
+def test_replicated_experts_are_referred_to_the_command(tmp_path: Path) -> None:
+    run = Recorded(tmp_path / "run", clusters=2, layers=1)
+    run.write(1).close()
+    replicated = place_experts(run.fleet, num_experts=run.experts, layers=1, policy="replicated")
+    for path in run.home.glob("*/placement.json"):
+        path.write_text(json.dumps(replicated.to_dict()))
+    with pytest.raises(ViewError, match="use `moe-fragment place` with --copies"):
+        PlaceView(run.home)

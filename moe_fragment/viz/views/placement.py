@@ -8,7 +8,7 @@ from pathlib import Path
 from moe_fragment.planning.placement import Proposal
 from moe_fragment.viz.charts import Chart, ceiling
 from moe_fragment.viz.data.placement import proposal_for
-from moe_fragment.viz.errors import user_errors
+from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.figures import placement as figures
 from moe_fragment.viz.run import Run
 from moe_fragment.viz.views.base import View
@@ -21,12 +21,17 @@ class PlaceView(View):
     Control: `layer` (-1 for all). The `proposal` attribute holds the proposed placement and its traffic.
 
     Raises:
-        ViewError: if the run cannot be read or has no cross-cluster dispatch.
+        ViewError: if the run cannot be read, has expert replicas, or has no cross-cluster dispatch.
     """
 
     def __init__(self, run: Run | str | Path | Sequence[str | Path]) -> None:
         with user_errors():
             self.run = run if isinstance(run, Run) else Run(run)
+            if self.run.placement is not None and not self.run.placement.is_pinned:
+                raise ViewError(
+                    f"{self.run.log.paths[0]}: this run has expert replicas, which this view cannot place; "
+                    "use `moe-fragment place` with --copies"
+                )
             self.proposal: Proposal = proposal_for(self.run)
         self._layer = layer_dropdown(self.run.layer_names)
         super().__init__({"layer": self._layer})
