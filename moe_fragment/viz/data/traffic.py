@@ -20,6 +20,8 @@ MAX_POINTS = 2000
 """Maximum number of points per curve."""
 _BLOCK = 4096
 """Steps of WAN traffic read at a time. This bounds memory, since each step has an entry per link and channel."""
+_LOAD_BLOCK = 64
+"""Steps of expert load read at a time. One step of 61 layers, 256 experts and 8 clusters takes 0.5 MB."""
 Steps = npt.NDArray[np.int64]
 
 
@@ -55,7 +57,7 @@ def loads(log: RunLog, steps: Steps) -> Floats:
     """
     if not len(steps):
         return np.full((log.layers, log.experts), np.nan)
-    tokens = log.load(steps=steps).sum(axis=(0, 1)).astype(np.float64)
+    tokens = flows(log, steps, None).sum(axis=0)
     mean = tokens.mean(axis=1, keepdims=True)
     return np.divide(tokens, mean, out=np.full_like(tokens, np.nan), where=mean > 0)
 
@@ -65,10 +67,11 @@ def flows(log: RunLog, steps: Steps, layer: int | None) -> Floats:
 
     The shape is [clusters, experts] for one MoE layer, or [clusters, layers, experts] if `layer` is None.
     """
-    if not len(steps):
-        layers = (log.layers,) if layer is None else ()
-        return np.zeros((len(log.clusters), *layers, log.experts))
-    return log.load(layer, steps).sum(axis=0) / len(steps)
+    layers = (log.layers,) if layer is None else ()
+    total = np.zeros((len(log.clusters), *layers, log.experts))
+    for start in range(0, len(steps), _LOAD_BLOCK):
+        total += log.load(layer, steps[start : start + _LOAD_BLOCK]).sum(axis=0)
+    return total / max(len(steps), 1)
 
 
 def elapsed(log: RunLog, steps: Steps | None = None) -> pd.Series:
