@@ -112,6 +112,8 @@ class Heatmap:
     """Upper limit of the colour scale, or None to derive it from `values`."""
     owners: tuple[tuple[int, ...], ...] = ()
     """[rows][columns] index into `owner_names`, drawn as a marker in that cluster's colour; -1 for no marker."""
+    column_owners: tuple[int, ...] = ()
+    """[columns] index into `owner_names`, drawn as a strip above the cells; -1 for a gap."""
     owner_names: tuple[str, ...] = ()
     empty: str = "nothing was recorded yet"
 
@@ -273,6 +275,16 @@ class Tiles:
 
 
 Chart = Lines | Heatmap | Bars | Map | Flow | Timeline | TableChart | Tiles
+_MAX_HALF_WIDTH_COLUMNS = 48
+
+
+def is_wide(chart: Chart) -> bool:
+    """Return whether a chart needs a full row of a view."""
+    if isinstance(chart, Heatmap):
+        return chart.values.shape[1] > _MAX_HALF_WIDTH_COLUMNS
+    if isinstance(chart, Bars):
+        return chart.upright and len(chart.names) > _MAX_HALF_WIDTH_COLUMNS
+    return isinstance(chart, TableChart | Tiles)
 
 
 def ceiling(values: Floats) -> float:

@@ -34,6 +34,8 @@ _MAX_MARKS = 40
 """Maximum number of event markers; more would hide the curves."""
 _MAX_ROWS = 8
 """Maximum number of rows in the event table."""
+_SHORT_NAMES_CHARS = 26
+"""The event table widens its column of cluster names if an entry is longer than this."""
 _CHANNEL_LABELS = {
     "dispatch": "token dispatch",
     "combine": "token combine",
@@ -227,10 +229,11 @@ def event_table(events: pd.DataFrame) -> TableChart:
     """
     last = f"; the last {_MAX_ROWS} of {len(events)}" if len(events) > _MAX_ROWS else ""
     newest = events.iloc[::-1].head(_MAX_ROWS)
+    many_names = any(len(names) > _SHORT_NAMES_CHARS for names in newest["clusters"])
     return TableChart(
         title=f"Events (dotted lines above{last})",
         headings=("step", "clusters", "event"),
         rows=tuple((f"{row.step:,}", row.clusters, row.message) for row in newest.itertuples()),
-        widths=(2, 3, 12),
+        widths=(1, 6, 10) if many_names else (2, 3, 12),
         empty="no events except checkpoints and evaluations",
     )

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import lru_cache
 
 import numpy as np
@@ -18,6 +19,7 @@ from moe_fragment.viz.charts import Axis, Bars, Edge, Floats, Flow, Heatmap, Lin
 from moe_fragment.viz.data.traffic import History
 from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.geometry import circle
+from moe_fragment.viz.render.labels import has_cell_labels
 
 Owners = Sequence[Sequence[int]]
 _MAX_CURVES = 6
@@ -27,7 +29,9 @@ _SYMMETRY_RTOL = 0.01
 _MAX_EDGES = 30
 """Maximum number of directed links on a map, enough for six clusters. More would be illegible."""
 _MAX_OWNER_MARKS = 1024
-"""The expert load heatmap marks each expert's cluster only if the model has at most this many experts in total."""
+"""The expert load heatmap shows owners only if a layer has at most this many experts."""
+_MAX_LOAD_SHOWN = 4.0
+"""Upper limit of the expert load colour scale. Without it, one hot expert would leave all others equally dark."""
 
 
 def fleet_map(
@@ -117,23 +121,32 @@ def expert_loads(
 ) -> Heatmap:
     """Plot a heatmap of the load on each expert, where 1 is a perfectly balanced load.
 
-    If the heatmap has few enough cells, a square in each cell shows which cluster holds the expert.
+    The owners of the experts are shown if that hides no cell.
     """
-    marked = bool(owners) and loads_LE.size <= _MAX_OWNER_MARKS
-    sole_owner = (
-        [[holders[0] if len(holders) == 1 else -1 for holders in row] for row in owners] if marked else []
-    )
-    return Heatmap(
-        title="Expert load" + (" (squares show the owner)" if marked else ""),
+    chart = Heatmap(
+        title="Expert load",
         x=Axis(label="expert", ticks=tuple(map(str, range(loads_LE.shape[1])))),
         y=Axis(label="MoE layer", ticks=tuple(layer_names)),
         values=loads_LE,
-        top=max(2.0, ceiling(loads_LE)),  # a balanced load is the middle of the scale
+        top=min(max(2.0, ceiling(loads_LE)), _MAX_LOAD_SHOWN),  # at 2, a balanced load is the middle
         unit="load (1 = balanced)",
-        owners=tuple(map(tuple, sole_owner)),
-        owner_names=tuple(clusters) if marked else (),
         caption=_load_caption(loads_LE, layer_names),
     )
+    return _mark_owners(chart, owners, tuple(clusters))
+
+
+def _mark_owners(chart: Heatmap, owners: Sequence[Owners], clusters: tuple[str, ...]) -> Heatmap:
+    """Mark the experts that have one owner: in their cells if these are large, or else above their columns."""
+    sole_owners = tuple(tuple(holders[0] if len(holders) == 1 else -1 for holders in row) for row in owners)
+    if all(max(row) < 0 for row in sole_owners) or chart.values.shape[1] > _MAX_OWNER_MARKS:
+        return chart
+    if has_cell_labels(chart.values):
+        title = f"{chart.title} (squares show the owner)"
+        return replace(chart, title=title, owners=sole_owners, owner_names=clusters)
+    if len(set(sole_owners)) > 1:
+        return replace(chart, title=f"{chart.title} (owners differ by layer)")
+    title = f"{chart.title} (the strip shows the owner)"
+    return replace(chart, title=title, column_owners=sole_owners[0], owner_names=clusters)
 
 
 def _load_caption(loads_LE: Floats, layer_names: Sequence[str]) -> str:
@@ -141,7 +154,11 @@ def _load_caption(loads_LE: Floats, layer_names: Sequence[str]) -> str:
         return ""
     layer, expert = divmod(int(np.nanargmax(loads_LE)), loads_LE.shape[1])
     times = float(loads_LE[layer, expert])
-    return f"Expert {expert} of layer {layer_names[layer]} is the busiest, at {times:.2g}x a balanced load."
+    factor = f"{times:.2g}" if times < 10 else f"{times:.0f}"
+    caption = f"Expert {expert} of layer {layer_names[layer]} is the busiest, at {factor}x a balanced load."
+    if float(factor) > _MAX_LOAD_SHOWN:
+        caption += f" The colour scale ends at {_MAX_LOAD_SHOWN:g}x."
+    return caption
 
 
 def layer_loads(flows_CE: Floats, owners: Owners, clusters: Sequence[str], layer: str) -> Bars:

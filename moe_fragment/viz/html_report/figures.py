@@ -97,7 +97,7 @@ def routing(run: Run) -> list[Figure]:
         "flow": clusters,
         "experts": clusters,
         "remote": _HALF,
-        "links": _WIDE,
+        "links": _LARGE if len(run.clusters) >= _MANY_CLUSTERS else _WIDE,
     }
     return [Figure(name, charts[name], size) for name, size in sizes.items()]
 

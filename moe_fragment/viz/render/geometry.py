@@ -15,6 +15,8 @@ _BEND = 0.16
 """Curvature of a link's arrow, as Bezier control point offset over length. It keeps opposite arrows apart."""
 _END_MARGIN = 0.25
 """Gap between the end of a link's arrow and the centre of the cluster's circle on the fleet map."""
+_MAX_THICK_ARROWS = 12
+"""A fleet map with more arrows draws them thinner, so that they do not merge."""
 _GAP = 0.03
 """Gap between two nodes of a flow diagram, as a fraction of the diagram's height."""
 NODE = 0.02
@@ -64,9 +66,14 @@ def curve(x: Floats, y: Floats, source: int, target: int) -> Curve:
     return Curve(towards(start), (float(bend[0]), float(bend[1])), towards(end))
 
 
-def width(use: float) -> float:
-    """Return the line width of a link's arrow. `use` is the link's utilisation from 0 to 1, or NaN if it is unknown."""
-    return 1.0 if math.isnan(use) else 1.0 + 4.0 * min(use, 1.0)
+def width(use: float, arrows: int = 1) -> float:
+    """Return the line width of a link's arrow, on a map with `arrows` of them.
+
+    `use` is the link's utilisation from 0 to 1, or NaN if it is unknown.
+    """
+    if math.isnan(use):
+        return 1.0
+    return 1.0 + (4.0 if arrows <= _MAX_THICK_ARROWS else 1.0) * min(use, 1.0)
 
 
 def label_place(x: float, y: float) -> tuple[float, float, str]:

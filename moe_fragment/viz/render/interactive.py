@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -24,7 +23,16 @@ from moe_fragment.viz.charts import (
     Timeline,
 )
 from moe_fragment.viz.render import palette
-from moe_fragment.viz.render.labels import MAX_LABELLED_CELLS, cells, corners, table_lines
+from moe_fragment.viz.render.labels import (
+    MAX_SPACED_BARS,
+    cells,
+    corners,
+    has_cell_labels,
+    owner_strip,
+    table_lines,
+    tick_stride,
+    top_edge,
+)
 from moe_fragment.viz.render.network import draw_flow, draw_map
 from moe_fragment.viz.render.plotly_specs import SCALE, Spec, escape, show_placeholder, to_lists, with_alpha
 from moe_fragment.viz.render.span_labels import span_labels
@@ -36,6 +44,9 @@ _TABLE_WIDTH_CHARS = 150
 _PLOT_WIDTH_CHARS = 60
 """Characters of a small label that fit across the plot of the narrowest figure."""
 _LABEL_ROW_PIXELS = 18
+_MAX_TICKS = 16
+"""An axis with more categories labels at most `_MAX_THINNED_TICKS` of them."""
+_MAX_THINNED_TICKS = 12
 _LAYOUT: Spec = {
     "font": {"size": 12, "color": palette.INK},
     "margin": {"l": 60, "r": 20, "t": 12, "b": 46},
@@ -83,17 +94,22 @@ def _axis(axis: Axis) -> Spec:
         "automargin": True,
     }
     if axis.ticks:
-        every = max(1, math.ceil(len(axis.ticks) / 16))
-        options |= {
-            "tickvals": list(range(0, len(axis.ticks), every)),
-            "ticktext": [escape(tick) for tick in axis.ticks[::every]],
-            "range": [-0.5, len(axis.ticks) - 0.5],
-        }
+        every = _stride(len(axis.ticks))
+        names = [escape(tick) for tick in axis.ticks]
+        options |= {"tickvals": list(range(0, len(names), every)), "range": [-0.5, len(names) - 0.5]}
+        if every == 1:
+            options["ticktext"] = names
+        else:  # with `ticktext`, hovering between two ticks would show the position instead of the name
+            options["labelalias"] = {str(position): name for position, name in enumerate(names)}
     if axis.span is not None and axis.log:
         options["range"] = [float(np.log10(end)) for end in axis.span]
     elif axis.span is not None:  # changing `range` would reset the user's zoom
         options["autorangeoptions"] = {"minallowed": axis.span[0], "maxallowed": axis.span[1]}
     return options
+
+
+def _stride(categories: int) -> int:
+    return 1 if categories <= _MAX_TICKS else tick_stride(categories, _MAX_THINNED_TICKS)
 
 
 def _lines(chart: Lines, data: list[Spec], layout: Spec) -> None:
@@ -228,12 +244,12 @@ def _heatmap(chart: Heatmap, data: list[Spec], layout: Spec) -> None:
     bare = {"showgrid": False, "zeroline": False}
     layout |= {
         "xaxis": {**_axis(chart.x), **bare},
-        "yaxis": {**_axis(chart.y), **bare, "range": [rows - 0.5, -0.5]},
+        "yaxis": {**_axis(chart.y), **bare, "range": [rows - 0.5, top_edge(chart)]},
         "showlegend": bool(chart.owner_names),
     }
     if not np.isfinite(chart.values).any():
         show_placeholder(layout, chart.empty)
-    numbered = chart.values.size <= MAX_LABELLED_CELLS
+    numbered = has_cell_labels(chart.values)
     value = f"%{{{'customdata' if chart.log else 'z'}:,.4g}}"
     data.append(
         {
@@ -259,23 +275,19 @@ def _heatmap(chart: Heatmap, data: list[Spec], layout: Spec) -> None:
         }
     )
     for owner, name in enumerate(chart.owner_names):
-        x, y = corners(chart, owner)
         data.append(
-            {
-                "type": "scatter",
-                "x": x,
-                "y": y,
-                "mode": "markers",
-                "name": escape(name),
-                "hoverinfo": "skip",
-                "marker": {
-                    "symbol": "square",
-                    "size": 7 if columns <= 64 else 4,
-                    "color": palette.cluster(owner),
-                    "line": {"width": 1, "color": palette.PAPER},
-                },
-            }
+            {"type": "scatter", "name": escape(name), "hoverinfo": "skip", **_owner_marks(chart, owner)}
         )
+
+
+def _owner_marks(chart: Heatmap, owner: int) -> Spec:
+    colour = palette.cluster(owner)
+    if chart.column_owners:
+        x, y = owner_strip(chart, owner)
+        return {"x": x, "y": y, "mode": "lines", "line": {"color": colour, "width": 9}}
+    x, y = corners(chart, owner)
+    marker = {"symbol": "square", "size": 7, "color": colour, "line": {"width": 1, "color": palette.PAPER}}
+    return {"x": x, "y": y, "mode": "markers", "marker": marker}
 
 
 def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
@@ -292,6 +304,11 @@ def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
         "range": ends if chart.upright else ends[::-1],
     }
     layout |= {"barmode": "stack", f"{along}axis": _axis(chart.x), f"{across}axis": names, "showlegend": True}
+    if chart.upright and len(categories) > _MAX_TICKS:
+        names["dtick"] = _stride(len(categories))
+    spaced = len(categories) <= MAX_SPACED_BARS
+    if not spaced:
+        layout["bargap"] = 0
     if not chart.names:
         show_placeholder(layout, chart.empty)
     for label, lengths, colour in chart.parts:
@@ -304,7 +321,7 @@ def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
                 "customdata": nonzero,
                 "name": escape(label),
                 "orientation": "v" if chart.upright else "h",
-                "marker": _fill(colour, predicted=chart.predicted),
+                "marker": _fill(colour, predicted=chart.predicted, outlined=spaced),
             }
         )
     if chart.texts:
@@ -324,14 +341,14 @@ def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
         )
 
 
-def _fill(colour: str, *, predicted: bool) -> Spec:
+def _fill(colour: str, *, predicted: bool, outlined: bool = True) -> Spec:
     """Return the fill style of a bar: solid if measured, hatched if predicted."""
     return {
         "color": colour,
         "pattern": {"shape": "/", "fgcolor": colour, "bgcolor": palette.PAPER}
         if predicted
         else {"shape": ""},
-        "line": {"width": 0.5, "color": colour if predicted else palette.PAPER},
+        "line": {"width": 0.5 if outlined else 0, "color": colour if predicted else palette.PAPER},
     }
 
 

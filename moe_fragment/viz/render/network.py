@@ -29,7 +29,7 @@ def draw_map(chart: Map, data: list[Spec], layout: Spec) -> None:
             "path": " ".join(
                 _path(arc) for arc, other in zip(curves, uses, strict=True) if str(other) == use
             ),
-            "line": {"color": _colour(float(use)), "width": width(float(use))},
+            "line": {"color": _colour(float(use)), "width": width(float(use), len(curves))},
             "layer": "below",
         }
         for use in dict.fromkeys(map(str, uses))  # one shape per decile, since shapes render slowly

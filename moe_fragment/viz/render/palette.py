@@ -23,7 +23,7 @@ SHADED = 0.13
 """Opacity of shaded ranges behind curves."""
 OUTLINED = 0.6
 """Opacity of the outline of a shaded range."""
-BEHIND_TEXT = 0.75
+BEHIND_TEXT = 0.85
 """Opacity of the background of a label that may cover a curve."""
 SCALE = "cividis"
 """Colour map for continuous values. matplotlib and plotly use the same name."""

@@ -12,6 +12,7 @@ from typing import Any
 import matplotlib as mpl
 import numpy as np
 from matplotlib.axes import Axes
+from matplotlib.collections import PolyCollection
 from matplotlib.colors import ListedColormap, Normalize
 from matplotlib.figure import Figure
 from matplotlib.patches import FancyArrowPatch, Patch, PathPatch
@@ -19,10 +20,34 @@ from matplotlib.path import Path
 from matplotlib.transforms import Bbox, offset_copy
 from PIL import Image
 
-from moe_fragment.viz.charts import Axis, Bars, Chart, Flow, Heatmap, Lines, Map, TableChart, Tiles, Timeline
+from moe_fragment.viz.charts import (
+    Axis,
+    Bars,
+    Chart,
+    Floats,
+    Flow,
+    Heatmap,
+    Lines,
+    Map,
+    TableChart,
+    Tiles,
+    Timeline,
+    is_wide,
+)
 from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.geometry import NODE, bands, curve, label_place, width
-from moe_fragment.viz.render.labels import MAX_LABELLED_CELLS, MAX_LABELLED_TILES, cells, corners, table_lines
+from moe_fragment.viz.render.labels import (
+    MAX_LABELLED_TILES,
+    MAX_SPACED_BARS,
+    cells,
+    corners,
+    has_cell_labels,
+    owner_strip,
+    short_count,
+    table_lines,
+    tick_stride,
+    top_edge,
+)
 from moe_fragment.viz.render.span_labels import span_labels
 
 SIZE = (6.4, 3.6)
@@ -52,6 +77,15 @@ _CHARS_PER_INCH = 13
 _LINE_HEIGHT, _PADDING = 0.14, 0.4
 """Height of one line of table text, and the padding around a table, in inches."""
 _LABEL_ROW_POINTS = 11
+_PLOT_FRACTION = 0.7
+"""The approximate part of a chart's width that remains beside its y axis and colour bar."""
+_MAX_NAMES = 24
+_MAX_NUMBERS = 16
+"""Maximum number of labels on an axis of numbered categories, such as layers."""
+_LARGE_TICK = 1e5
+"""An axis that reaches this value abbreviates its labels."""
+_MAX_TWO_LINE_NODES = 10
+"""A flow diagram with more nodes has room for only one line of text per node."""
 _MAX_LEGEND = 9
 """Maximum number of curves for which a legend is drawn."""
 
@@ -83,25 +117,21 @@ def _draw_title(chart: Chart, axes: Axes) -> None:
         axes.set_title(chart.title)
         return
     lines = textwrap.wrap(chart.caption, max(20, int(0.95 * _width_chars(axes))))
-    axes.set_title("\n".join(lines), fontsize=8, color=palette.QUIET, parse_math=False)
-    above = 8 + 10 * len(lines)
-    axes.annotate(
-        chart.title, (0, 1), (0, above), xycoords="axes fraction", textcoords="offset points", fontsize=10
-    )
+    caption = axes.set_title("\n".join(lines), fontsize=8, color=palette.QUIET, parse_math=False)
+    # Anchor the title to the caption, which moves up if the y axis shows a multiplier.
+    axes.annotate(chart.title, (0, 1), (0, 5), xycoords=caption, textcoords="offset points", fontsize=10)
 
 
 def _grid_cells(charts: Sequence[Chart], columns: int) -> list[tuple[int, slice]]:
     """Lay out charts in a grid, and return (row index, column slice) for each chart.
 
-    A table takes a whole row. The last chart in a row stretches over any remaining columns.
+    A wide chart takes a whole row. The last chart in a row stretches over any remaining columns.
     """
     positions: list[tuple[int, slice]] = []
     row, column = 0, 0
     for index, chart in enumerate(charts):
         following = charts[index + 1] if index + 1 < len(charts) else None
-        ends = (
-            column == columns - 1 or isinstance(chart, TableChart) or isinstance(following, TableChart | None)
-        )
+        ends = column == columns - 1 or is_wide(chart) or following is None or is_wide(following)
         positions.append((row, slice(column, None if ends else column + 1)))
         row, column = (row + 1, 0) if ends else (row, column + 1)
     return positions
@@ -136,10 +166,32 @@ def _axis(axis: Axis, side: Any, limits: Callable[..., Any], scale: Callable[[st
     if axis.log:
         scale("log")
     if axis.ticks:
-        every = max(1, math.ceil(len(axis.ticks) / 24))
-        side.set_ticks(range(0, len(axis.ticks), every), axis.ticks[::every], parse_math=False)
+        _category_ticks(axis.ticks, side)
     if axis.span is not None:
         limits(*axis.span)
+    if not axis.ticks and not axis.log:
+        _shorten_large_ticks(side)
+
+
+def _category_ticks(ticks: Sequence[str], side: Any) -> None:
+    """Label a category axis. Where labels would collide, numbers are thinned out and names are slanted."""
+    limit = float(_MAX_NAMES)
+    style: dict[str, Any] = {}
+    fitting = math.inf
+    if side.axis_name == "x":
+        fitting = _PLOT_FRACTION * _width_chars(side.axes) / (max(map(len, ticks)) + 1)
+    if all(tick.isdigit() for tick in ticks):
+        limit = min(_MAX_NUMBERS, fitting)
+    elif len(ticks) > fitting:
+        style = {"rotation": 30, "ha": "right", "rotation_mode": "anchor"}
+    every = tick_stride(len(ticks), limit)
+    side.set_ticks(range(0, len(ticks), every), ticks[::every], parse_math=False, **style)
+
+
+def _shorten_large_ticks(side: Any) -> None:
+    low, high = side.get_data_interval()
+    if high >= _LARGE_TICK and high - low >= high / 1000:  # a narrower range needs more digits
+        side.set_major_formatter(lambda value, _: short_count(value, digits=6))
 
 
 def _both_axes(x: Axis, y: Axis, axes: Axes) -> None:
@@ -241,13 +293,19 @@ def _heatmap(chart: Heatmap, axes: Axes) -> None:
     image = axes.imshow(chart.scaled, cmap=palette.SCALE, norm=norm, aspect="auto", interpolation="nearest")
     if not chart.texts:  # cell labels make the colour bar redundant
         axes.figure.colorbar(image, ax=axes, label=chart.unit, format="10^%g" if chart.log else None)
-    if chart.values.size <= MAX_LABELLED_CELLS:
+    if has_cell_labels(chart.values):
         _numbers(chart, axes, norm)
     for owner, name in enumerate(chart.owner_names):
-        x, y = corners(chart, owner)
-        axes.scatter(x, y, s=14, marker="s", c=palette.cluster(owner), ec=palette.PAPER, lw=0.5, label=name)
+        colour = palette.cluster(owner)
+        if chart.column_owners:
+            axes.plot(*owner_strip(chart, owner), color=colour, lw=6, solid_capstyle="butt", label=name)
+        else:
+            x, y = corners(chart, owner)
+            axes.scatter(x, y, s=14, marker="s", c=colour, ec=palette.PAPER, lw=0.5, label=name)
+    rows, columns = chart.values.shape
+    axes.set(xlim=(-0.5, columns - 0.5), ylim=(rows - 0.5, top_edge(chart)))
     if chart.owner_names:
-        _legend(axes, handletextpad=0.1)
+        _legend(axes, handletextpad=0.4)
 
 
 def _numbers(chart: Heatmap, axes: Axes, norm: Normalize) -> None:
@@ -264,13 +322,9 @@ def _bars(chart: Bars, axes: Axes) -> None:
     if not len(places):
         _placeholder(axes, chart.empty)
     for _, lengths, colour in chart.parts:
-        style = _fill(colour, predicted=chart.predicted)
-        nonzero = lengths != 0  # most segments occur in only a few bars
-        if chart.upright:
-            axes.bar(places[nonzero], lengths[nonzero], bottom=base[nonzero], **style)
-        else:
-            axes.barh(places[nonzero], lengths[nonzero], left=base[nonzero], **style)
+        axes.add_collection(_bar_segments(chart, base, lengths, colour))
         base = base + lengths
+    axes.autoscale_view()
     for place, end, text in zip(places, base, chart.texts, strict=False):
         axes.text(float(end), float(place), f" {text}", va="center", fontsize=8)
     names = Axis(label=chart.name, ticks=chart.names)
@@ -282,6 +336,20 @@ def _bars(chart: Bars, axes: Axes) -> None:
             Patch(label=label, **_fill(colour, predicted=chart.predicted)) for label, _, colour in chart.parts
         ]
         _legend(axes, handles=handles)
+
+
+def _bar_segments(chart: Bars, base: Floats, lengths: Floats, colour: str) -> PolyCollection:
+    """Return one segment of every bar as a single artist, which draws much faster than a patch per bar."""
+    places = np.flatnonzero(np.nan_to_num(lengths))  # most segments occur in only a few bars
+    half_width = 0.4 if len(lengths) <= MAX_SPACED_BARS else 0.5
+    across = places[:, None] + half_width * np.array([-1, -1, 1, 1])
+    along = base[places, None] + lengths[places, None] * np.array([0, 1, 1, 0])
+    outlines = np.stack((across, along) if chart.upright else (along, across), axis=-1)
+    style = _fill(colour, predicted=chart.predicted)
+    segments = PolyCollection(list(outlines), linewidths=1.0 if chart.predicted else 0.0, **style)
+    edges = segments.sticky_edges.y if chart.upright else segments.sticky_edges.x
+    edges.append(0.0)  # no margin at the foot of the bars
+    return segments
 
 
 def _fill(colour: str, *, predicted: bool) -> dict[str, Any]:
@@ -300,7 +368,7 @@ def _map(chart: Map, axes: Axes) -> None:
             path=Path([item.start, item.bend, item.end], [Path.MOVETO, Path.CURVE3, Path.CURVE3]),
             arrowstyle="-|>",
             mutation_scale=9,
-            lw=width(edge.use),
+            lw=width(edge.use, len(chart.edges)),
             color=palette.GREY if math.isnan(edge.use) else scale(norm(100 * edge.use)),
         )
         axes.add_patch(arrow)
@@ -318,15 +386,18 @@ def _flow(chart: Flow, axes: Axes) -> None:
     if not chart.amounts.any():
         _placeholder(axes, chart.empty)
         return
-    axes.set(xlim=(-0.6, 1.6), ylim=(1.05, -0.05))
+    crowded = len(chart.names) > _MAX_TWO_LINE_NODES
+    separator = ": " if crowded else "\n"
+    margin = 1.0 if crowded else 0.6
+    axes.set(xlim=(-margin, 1 + margin), ylim=(1.05, -0.05))
     nodes, flow_bands = bands(chart)
     parts = chart.node_totals / chart.amounts.sum()
     for node, ((top, bottom), side) in enumerate(zip(nodes, chart.sides, strict=True)):
         left, right = side - NODE, side + NODE
         axes.fill([left, right, right, left], [top, top, bottom, bottom], color=chart.colours[node])
         beside, where = (1.04, "left") if side else (-0.04, "right")
-        text = f"{chart.names[node]}\n{parts[node]:.0%}"
-        axes.text(beside, (top + bottom) / 2, text, ha=where, va="center")
+        text = f"{chart.names[node]}{separator}{parts[node]:.0%}"
+        axes.text(beside, (top + bottom) / 2, text, ha=where, va="center", fontsize=8 if crowded else 9)
     codes = [Path.MOVETO, *[Path.CURVE4] * 3, Path.LINETO, *[Path.CURVE4] * 3]
     for band, source in zip(flow_bands, chart.source, strict=True):
         axes.add_patch(PathPatch(Path(band.outline, codes), fc=chart.colours[source], alpha=0.4, lw=0))

@@ -15,7 +15,7 @@ from typing import Any, Self
 import ipywidgets as widgets
 from IPython.display import Image
 
-from moe_fragment.viz.charts import Chart, TableChart, Tiles
+from moe_fragment.viz.charts import Chart, is_wide
 from moe_fragment.viz.errors import ViewError, user_errors
 from moe_fragment.viz.render import palette
 from moe_fragment.viz.render.interactive import spec
@@ -60,7 +60,7 @@ class View(widgets.VBox):
             self.panels = self.charts()
         self._drawing = Drawing(
             {name: spec(chart, height) for name, chart in self.panels.items()},
-            {name: isinstance(chart, TableChart | Tiles) for name, chart in self.panels.items()},
+            {name: is_wide(chart) for name, chart in self.panels.items()},
             self.clicked,
         )
         for name, control in self._controls.items():
