@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -24,14 +23,30 @@ from moe_fragment.viz.charts import (
     Timeline,
 )
 from moe_fragment.viz.render import palette
-from moe_fragment.viz.render.labels import MAX_LABELLED_CELLS, cells, corners, table_lines
+from moe_fragment.viz.render.labels import (
+    MAX_SPACED_BARS,
+    cells,
+    corners,
+    has_cell_labels,
+    owner_strip,
+    table_lines,
+    tick_stride,
+    top_edge,
+)
 from moe_fragment.viz.render.network import draw_flow, draw_map
 from moe_fragment.viz.render.plotly_specs import SCALE, Spec, escape, show_placeholder, to_lists, with_alpha
+from moe_fragment.viz.render.span_labels import span_labels
 from moe_fragment.viz.render.tiles import draw_tiles
 
 HEIGHT = 340
 """Default figure height in pixels."""
 _TABLE_WIDTH_CHARS = 150
+_PLOT_WIDTH_CHARS = 60
+"""Characters of a small label that fit across the plot of the narrowest figure."""
+_LABEL_ROW_PIXELS = 18
+_MAX_TICKS = 16
+"""An axis with more categories labels at most `_MAX_THINNED_TICKS` of them."""
+_MAX_THINNED_TICKS = 12
 _LAYOUT: Spec = {
     "font": {"size": 12, "color": palette.INK},
     "margin": {"l": 60, "r": 20, "t": 12, "b": 46},
@@ -79,17 +94,22 @@ def _axis(axis: Axis) -> Spec:
         "automargin": True,
     }
     if axis.ticks:
-        every = max(1, math.ceil(len(axis.ticks) / 16))
-        options |= {
-            "tickvals": list(range(0, len(axis.ticks), every)),
-            "ticktext": list(axis.ticks[::every]),
-            "range": [-0.5, len(axis.ticks) - 0.5],
-        }
+        every = _stride(len(axis.ticks))
+        names = [escape(tick) for tick in axis.ticks]
+        options |= {"tickvals": list(range(0, len(names), every)), "range": [-0.5, len(names) - 0.5]}
+        if every == 1:
+            options["ticktext"] = names
+        else:  # with `ticktext`, hovering between two ticks would show the position instead of the name
+            options["labelalias"] = {str(position): name for position, name in enumerate(names)}
     if axis.span is not None and axis.log:
         options["range"] = [float(np.log10(end)) for end in axis.span]
     elif axis.span is not None:  # changing `range` would reset the user's zoom
         options["autorangeoptions"] = {"minallowed": axis.span[0], "maxallowed": axis.span[1]}
     return options
+
+
+def _stride(categories: int) -> int:
+    return 1 if categories <= _MAX_TICKS else tick_stride(categories, _MAX_THINNED_TICKS)
 
 
 def _lines(chart: Lines, data: list[Spec], layout: Spec) -> None:
@@ -115,7 +135,7 @@ def _lines(chart: Lines, data: list[Spec], layout: Spec) -> None:
                 "type": "scatter",
                 "x": line.x,
                 "y": line.y,
-                "name": line.label,
+                "name": escape(line.label),
                 "legendgroup": line.label,
                 "mode": "markers" if line.points else "lines",
                 "line": {"color": line.colour, "width": 2, "dash": "dash" if line.predicted else "solid"},
@@ -128,6 +148,26 @@ def _lines(chart: Lines, data: list[Spec], layout: Spec) -> None:
             }
         )
     _marks(chart, data, layout)
+    layout["annotations"] += _span_annotations(chart)
+
+
+def _span_annotations(chart: Lines) -> list[Spec]:
+    return [
+        {
+            "text": escape(label.span.text),
+            "x": label.x,
+            "xanchor": label.side,
+            "y": 1,
+            "yref": "paper",
+            "yanchor": "top",
+            "yshift": -_LABEL_ROW_PIXELS * label.row,
+            "showarrow": False,
+            "font": {"size": 10},
+            "bgcolor": with_alpha(palette.PAPER, palette.BEHIND_TEXT),
+            "bordercolor": label.span.colour,
+        }
+        for label in span_labels(chart, _PLOT_WIDTH_CHARS)
+    ]
 
 
 def _band(line: Line, low: Floats, high: Floats) -> Spec:
@@ -157,11 +197,12 @@ def _marks(chart: Lines, data: list[Spec], layout: Spec) -> None:
         {
             **upright,
             "type": "rect",
-            "layer": "below",
+            "layer": "above" if chart.stacked else "below",
             "x0": span.start,
             "x1": span.end,
             "fillcolor": with_alpha(span.colour, palette.SHADED),
-            "line": {"width": 0},
+            # The outline keeps a range visible that is narrower than a pixel.
+            "line": {"width": 0.5, "color": with_alpha(span.colour, palette.OUTLINED)},
         }
         for span in chart.spans
     ]
@@ -183,7 +224,7 @@ def _marks(chart: Lines, data: list[Spec], layout: Spec) -> None:
             "y": [_y_min(chart)] * len(labelled),
             "mode": "markers",
             "marker": {"symbol": "triangle-up", "size": 9, "color": [mark.colour for mark in labelled]},
-            "text": [mark.label for mark in labelled],
+            "text": [escape(mark.label) for mark in labelled],
             "hovertemplate": "%{text}<extra></extra>",
             "showlegend": False,
             "name": "marks",
@@ -203,12 +244,12 @@ def _heatmap(chart: Heatmap, data: list[Spec], layout: Spec) -> None:
     bare = {"showgrid": False, "zeroline": False}
     layout |= {
         "xaxis": {**_axis(chart.x), **bare},
-        "yaxis": {**_axis(chart.y), **bare, "range": [rows - 0.5, -0.5]},
+        "yaxis": {**_axis(chart.y), **bare, "range": [rows - 0.5, top_edge(chart)]},
         "showlegend": bool(chart.owner_names),
     }
     if not np.isfinite(chart.values).any():
         show_placeholder(layout, chart.empty)
-    numbered = chart.values.size <= MAX_LABELLED_CELLS
+    numbered = has_cell_labels(chart.values)
     value = f"%{{{'customdata' if chart.log else 'z'}:,.4g}}"
     data.append(
         {
@@ -234,27 +275,24 @@ def _heatmap(chart: Heatmap, data: list[Spec], layout: Spec) -> None:
         }
     )
     for owner, name in enumerate(chart.owner_names):
-        x, y = corners(chart, owner)
         data.append(
-            {
-                "type": "scatter",
-                "x": x,
-                "y": y,
-                "mode": "markers",
-                "name": name,
-                "hoverinfo": "skip",
-                "marker": {
-                    "symbol": "square",
-                    "size": 7 if columns <= 64 else 4,
-                    "color": palette.cluster(owner),
-                    "line": {"width": 1, "color": palette.PAPER},
-                },
-            }
+            {"type": "scatter", "name": escape(name), "hoverinfo": "skip", **_owner_marks(chart, owner)}
         )
+
+
+def _owner_marks(chart: Heatmap, owner: int) -> Spec:
+    colour = palette.cluster(owner)
+    if chart.column_owners:
+        x, y = owner_strip(chart, owner)
+        return {"x": x, "y": y, "mode": "lines", "line": {"color": colour, "width": 9}}
+    x, y = corners(chart, owner)
+    marker = {"symbol": "square", "size": 7, "color": colour, "line": {"width": 1, "color": palette.PAPER}}
+    return {"x": x, "y": y, "mode": "markers", "marker": marker}
 
 
 def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
     along, across = ("y", "x") if chart.upright else ("x", "y")
+    categories = [escape(name) for name in chart.names]
     ends = [-0.5, len(chart.names) - 0.5]
     names: Spec = {
         **_GRID,
@@ -262,10 +300,15 @@ def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
         "title": {"text": chart.name, "standoff": 6},
         "automargin": True,
         "categoryorder": "array",
-        "categoryarray": list(chart.names),
+        "categoryarray": categories,
         "range": ends if chart.upright else ends[::-1],
     }
     layout |= {"barmode": "stack", f"{along}axis": _axis(chart.x), f"{across}axis": names, "showlegend": True}
+    if chart.upright and len(categories) > _MAX_TICKS:
+        names["dtick"] = _stride(len(categories))
+    spaced = len(categories) <= MAX_SPACED_BARS
+    if not spaced:
+        layout["bargap"] = 0
     if not chart.names:
         show_placeholder(layout, chart.empty)
     for label, lengths, colour in chart.parts:
@@ -274,11 +317,11 @@ def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
             {
                 "type": "bar",
                 along: lengths[lengths != 0],  # a zero-length segment would show as a line
-                across: nonzero,
+                across: [escape(name) for name in nonzero],
                 "customdata": nonzero,
-                "name": label,
+                "name": escape(label),
                 "orientation": "v" if chart.upright else "h",
-                "marker": _fill(colour, predicted=chart.predicted),
+                "marker": _fill(colour, predicted=chart.predicted, outlined=spaced),
             }
         )
     if chart.texts:
@@ -286,7 +329,7 @@ def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
             {
                 "type": "scatter",
                 along: np.sum([lengths for _, lengths, _ in chart.parts], axis=0),
-                across: list(chart.names),
+                across: categories,
                 "mode": "text",
                 "name": "texts",
                 "text": [f" {text}" for text in chart.texts],
@@ -298,14 +341,14 @@ def _bars(chart: Bars, data: list[Spec], layout: Spec) -> None:
         )
 
 
-def _fill(colour: str, *, predicted: bool) -> Spec:
+def _fill(colour: str, *, predicted: bool, outlined: bool = True) -> Spec:
     """Return the fill style of a bar: solid if measured, hatched if predicted."""
     return {
         "color": colour,
         "pattern": {"shape": "/", "fgcolor": colour, "bgcolor": palette.PAPER}
         if predicted
         else {"shape": ""},
-        "line": {"width": 0.5, "color": colour if predicted else palette.PAPER},
+        "line": {"width": 0.5 if outlined else 0, "color": colour if predicted else palette.PAPER},
     }
 
 
