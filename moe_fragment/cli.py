@@ -112,6 +112,9 @@ def sweep(
     Four sweeps use four clusters. `four-clusters` repeats the best variants of `travel` and `trunk`.
     `hundredth-four` repeats `hundredth`, and `hundredth-narrow` does so at half the model width.
     `exchange` compares token exchange, frozen replicas, full replication and masking.
+
+    `task` fine-tunes a published model on your `train.jsonl`, and reports its accuracy on your `test.jsonl`.
+    It compares exact training, the mode for slow links, and one cluster alone.
     """
     with heavy_imports():
         from moe_fragment.sweep import Sweep, SweepError, build_table, print_table, run_sweep

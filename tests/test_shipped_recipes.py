@@ -21,7 +21,10 @@ DEEPSPEED = sorted((ROOT / "ds_configs").glob("*.json"))
 
 @pytest.mark.parametrize(
     "path",
-    [pytest.param(path, marks=[pytest.mark.reference] * (path.stem == "finetune")) for path in RECIPES],
+    [
+        pytest.param(path, marks=[pytest.mark.reference] * (path.stem in ("finetune", "task")))
+        for path in RECIPES
+    ],
     ids=lambda path: path.stem,
 )
 def test_shipped_recipe_loads(path: Path) -> None:

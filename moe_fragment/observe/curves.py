@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 import pandas as pd
 
@@ -37,6 +39,24 @@ def loss_curve(log: RunLog) -> pd.DataFrame:
     return pd.DataFrame(
         {"step": steps[at], "wan_bytes": sent[at], "seconds": seconds[at], "eval_loss": losses.to_numpy()}
     )
+
+
+def cost_to_target(frame: pd.DataFrame, target: float) -> dict[str, float]:
+    """Return the interpolated steps, seconds and bytes needed to reach the `target` loss, or NaN if never reached."""
+    names = {"step": "steps_to_target", "seconds": "seconds_to_target", "wan_bytes": "wan_bytes_to_target"}
+    losses = frame["eval_loss"].to_numpy()
+    below = np.flatnonzero(losses <= target)
+    if not len(below):
+        return dict.fromkeys(names.values(), math.nan)
+    after = int(below[0])
+    if after == 0:
+        return {column: float(frame[name].iloc[0]) for name, column in names.items()}
+    part = (losses[after - 1] - target) / (losses[after - 1] - losses[after])
+    result = {}
+    for name, column in names.items():
+        low, high = frame[name].iloc[after - 1], frame[name].iloc[after]
+        result[column] = float(low + part * (high - low))
+    return result
 
 
 def outer_steps(log: RunLog) -> pd.DataFrame:

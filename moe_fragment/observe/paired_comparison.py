@@ -8,13 +8,20 @@ from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
 import pandas as pd
 
 _T = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365)
 """Two-sided 95 % critical values of Student's t distribution for 1, 2, ... degrees of freedom."""
+
+
+def margin_of_error(sample: Collection[float]) -> float:
+    """Return half the width of the 95 % confidence interval for the mean of at least two values."""
+    dof = len(sample) - 1
+    t = _T[dof - 1] if dof <= len(_T) else 1.96 + 2.372 / dof + 2.823 / dof**2 + 2.556 / dof**3
+    return t * statistics.stdev(sample) / math.sqrt(len(sample))
 
 
 @dataclass(frozen=True)
@@ -32,9 +39,7 @@ class PairedLoss:
     @property
     def interval(self) -> tuple[float, float]:
         """The 95 % confidence interval of the mean loss increase over the baseline run, in percent."""
-        dof = len(self.by_seed) - 1
-        t = _T[dof - 1] if dof <= len(_T) else 1.96 + 2.372 / dof + 2.823 / dof**2 + 2.556 / dof**3
-        half = t * statistics.stdev(self.by_seed.values()) / math.sqrt(dof + 1)
+        half = margin_of_error(self.by_seed.values())
         return self.mean - half, self.mean + half
 
     def __str__(self) -> str:

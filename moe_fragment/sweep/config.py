@@ -24,6 +24,7 @@ from moe_fragment.train.model_builder import check_model
 
 _SEED_FIELDS = ("model.seed", "train.seed", "data.seed")
 _NAME_FIELDS = ("name", "out")
+_TEST_FIELDS = ("test_files", "test_examples")
 _UNCHECKED: Any = {
     "name": True,
     "out": True,
@@ -69,6 +70,11 @@ class SweepConfig(Section):
     """Seeds to repeat each run with; each sets `model.seed`, `data.seed` and `train.seed`. Default: [0]."""
     target_loss: float | None = Field(default=None, gt=0, allow_inf_nan=False)
     """Evaluation loss in nats per token. If set, the results include when each run first reached it."""
+    test_files: str | None = Field(default=None, min_length=1)
+    """Test examples in the format of the recipe's first dataset, found like its `files` or next to the sweep file.
+    If set, each run is exported, and the results include the exported model's test loss and exact-match accuracy."""
+    test_examples: int = Field(default=1000, ge=1)
+    """Maximum number of test examples, spaced evenly over `test_files`. Default: 1000."""
 
     @model_validator(mode="after")
     def _has_runs(self) -> SweepConfig:
@@ -134,7 +140,8 @@ class Sweep:
 
         Args:
             path: a YAML file, or the name of a bundled sweep.
-            overrides: `section.field=value` strings applied last to every run. `name=` and `out=` apply to the sweep.
+            overrides: `section.field=value` strings applied last to every run. `name=`, `out=`, `test_files=` and
+                `test_examples=` apply to the sweep.
 
         Raises:
             ConfigError: if a setting is invalid. The message names the file, run and field.
@@ -145,7 +152,7 @@ class Sweep:
         rest = []
         for override in overrides:
             dotted, _, text = override.partition("=")
-            if dotted in _NAME_FIELDS:
+            if dotted in _NAME_FIELDS + _TEST_FIELDS:
                 data[dotted] = text
             else:
                 rest.append(override)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from dataclasses import asdict
 from typing import Any
 
 import pandas as pd
@@ -14,6 +15,7 @@ from rich.text import Text
 
 from moe_fragment.observe.paired_comparison import paired
 from moe_fragment.observe.tables import emulated_suffix
+from moe_fragment.observe.task_results import HEADINGS, task_results
 from moe_fragment.sweep.config import Sweep
 from moe_fragment.sweep.table import TABLE_FILE, SweepTable
 
@@ -50,9 +52,25 @@ def print_table(sweep: Sweep, table: SweepTable, console: Console | None = None)
             cells = [row["status"]]
         rendered.add_row(Text(job.label), *cells)
     path = sweep.directory / TABLE_FILE
-    (console or Console()).print(
-        rendered, *_baseline_comparison(rows), Text(f"all columns: {path}", overflow="fold")
+    comparison = _test_results(rows) or _baseline_comparison(rows)
+    (console or Console()).print(rendered, *comparison, Text(f"all columns: {path}", overflow="fold"))
+
+
+def _test_results(rows: pd.DataFrame) -> list[RichTable]:
+    """Return a list that holds the table of test results, or an empty list if no run has any."""
+    rendered = RichTable(
+        title="Test results of the exported models",
+        caption=Text(f"Changes from {rows['run'].iloc[0]} are paired by seed. ±: 95 % interval over seeds."),
+        box=SIMPLE_HEAD,
+        padding=(0, 0, 0, 0),
     )
+    for heading in HEADINGS:
+        rendered.add_column(
+            heading.replace(", ", ",\n"), justify="left" if heading == "run" else "right", overflow="fold"
+        )
+    for result in task_results(rows).values():
+        rendered.add_row(*map(Text, result.cells()))
+    return [rendered] if rendered.row_count else []
 
 
 def _baseline_comparison(rows: pd.DataFrame) -> list[RichTable]:
@@ -81,6 +99,7 @@ def as_json(sweep: Sweep, table: SweepTable) -> dict[str, Any]:
             name: {"pairs": len(result.by_seed), "percent": result.mean, "interval": [*result.interval]}
             for name, result in paired(table.rows).items()
         },
+        "test": [asdict(result) for result in task_results(table.rows).values()],
         "warnings": [*table.warnings],
     }
 

@@ -14,6 +14,7 @@ from tqdm import tqdm
 from moe_fragment.launch import LaunchError, is_complete, launch
 from moe_fragment.schema import ConfigError
 from moe_fragment.sweep.config import Sweep, SweepJob
+from moe_fragment.sweep.scores import ScoringError, discard_scores, needs_scores, score_run
 
 FAILED = "failed.txt"
 
@@ -26,10 +27,10 @@ def run_sweep(sweep: Sweep, *, quiet: bool = False) -> list[SweepJob]:
     """Run all incomplete jobs and return those that failed. `quiet` hides the progress bars.
 
     Raises:
-        ConfigError: if a run directory contains a run with different settings.
+        ConfigError: if a run directory contains a run with different settings, or the test files are unusable.
         KeyboardInterrupt: if interrupted. Calling again resumes the sweep.
     """
-    pending = [job for job in sweep.jobs if not is_complete(job.recipe)]
+    pending = [job for job in sweep.jobs if needs_scores(sweep, job) or not is_complete(job.recipe)]
     _check_existing_runs(sweep, pending)
     done = len(sweep.jobs) - len(pending)
     failed = []
@@ -39,8 +40,12 @@ def run_sweep(sweep: Sweep, *, quiet: bool = False) -> list[SweepJob]:
         for job in pending:
             bar.set_postfix_str(job.label)
             try:
-                launch(sweep.recipe, job.overrides, quiet=quiet, accepted=True)
-            except (LaunchError, ConfigError, OSError) as error:
+                if not is_complete(job.recipe):
+                    discard_scores(job)
+                    launch(sweep.recipe, job.overrides, quiet=quiet, accepted=True)
+                if needs_scores(sweep, job):
+                    score_run(sweep, job, quiet=quiet)
+            except (LaunchError, ScoringError, ConfigError, OSError) as error:
                 _record_failure(job, str(error))
                 failed.append(job)
                 bar.write(f"run {job.label} failed: {error}", file=sys.stderr)

@@ -18,15 +18,17 @@ from typing import Any
 
 import numpy as np
 import pandas as pd
+from pydantic import TypeAdapter
 
 from moe_fragment.launch import is_complete
 from moe_fragment.observe import STEP_SKIPPED, SYNC_FAILED, RunLog
-from moe_fragment.observe.curves import OUTER_STEP_COLUMNS, loss_curve, outer_steps
+from moe_fragment.observe.curves import OUTER_STEP_COLUMNS, cost_to_target, loss_curve, outer_steps
 from moe_fragment.observe.log_warnings import log_warnings
 from moe_fragment.schema import dump_yaml
 from moe_fragment.sweep.config import Sweep, SweepJob, resolved
 from moe_fragment.sweep.memory import FP32_BYTES, final_checkpoints, memory_columns
 from moe_fragment.sweep.run import failure
+from moe_fragment.sweep.scores import stored_scores
 
 TABLE_FILE = "table.csv"
 CURVES_FILE = "curves.csv"
@@ -34,6 +36,7 @@ MERGES_FILE = "merges.csv"
 _CURVE = ("step", "wan_bytes", "seconds", "eval_loss")
 _QUARTERS = (0.25, 0.5, 0.75, 1.0)
 _DECADES = 10.0 ** np.arange(3, 16)
+_ANY: TypeAdapter[Any] = TypeAdapter(Any)
 
 
 @dataclass(frozen=True)
@@ -85,6 +88,10 @@ def build_table(sweep: Sweep) -> SweepTable:
             row |= {"eval_loss": losses["eval_loss"].iloc[-1], **budgets.losses(losses)}
             if sweep.config.target_loss is not None:
                 row |= cost_to_target(losses, sweep.config.target_loss)
+            if (scores := stored_scores(sweep, job)) is not None:
+                row |= scores.columns()
+            elif sweep.config.test_files is not None:
+                row["error"] = failure(job)
         else:
             reason = failure(job)
             row |= {"status": "not run" if reason is None else "failed", "error": reason}
@@ -159,24 +166,6 @@ def loss_at(frame: pd.DataFrame, axis: str, budget: float) -> float:
     return float(np.interp(budget, kept[axis], kept["eval_loss"], left=math.nan))
 
 
-def cost_to_target(frame: pd.DataFrame, target: float) -> dict[str, float]:
-    """Return the interpolated steps, seconds and bytes needed to reach the `target` loss, or NaN if never reached."""
-    names = {"step": "steps_to_target", "seconds": "seconds_to_target", "wan_bytes": "wan_bytes_to_target"}
-    losses = frame["eval_loss"].to_numpy()
-    below = np.flatnonzero(losses <= target)
-    if not len(below):
-        return dict.fromkeys(names.values(), math.nan)
-    after = int(below[0])
-    if after == 0:
-        return {column: float(frame[name].iloc[0]) for name, column in names.items()}
-    part = (losses[after - 1] - target) / (losses[after - 1] - losses[after])
-    result = {}
-    for name, column in names.items():
-        low, high = frame[name].iloc[after - 1], frame[name].iloc[after]
-        result[column] = float(low + part * (high - low))
-    return result
-
-
 def _settings(job: SweepJob, varied: Sequence[str]) -> dict[str, Any]:
     return {
         "run": job.name,
@@ -189,7 +178,7 @@ def _cell(value: Any) -> Any:
     return (
         value
         if value is None or isinstance(value, (bool, int, float, str))
-        else dump_yaml(value, one_line=True)
+        else dump_yaml(_ANY.dump_python(value, mode="json", by_alias=True, exclude_unset=True), one_line=True)
     )
 
 
@@ -198,6 +187,7 @@ def _measured(job: SweepJob, log: RunLog) -> dict[str, Any]:
     steps, sent = summary["steps"], summary["wan_bytes"]
     row: dict[str, Any] = {
         "emulated": summary["emulated"],
+        "clusters": len(log.clusters),
         "steps": steps,
         "train_loss": summary["final_loss"],
         "skipped_steps": len(log.events.loc[log.events["kind"] == STEP_SKIPPED, "step"].unique()),

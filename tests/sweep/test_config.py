@@ -7,15 +7,19 @@ from typing import Any
 
 import pytest
 
-from moe_fragment.schema import ConfigError
-from moe_fragment.sweep import Sweep
+from moe_fragment.schema import ConfigError, parse_yaml
+from moe_fragment.sweep import Sweep, build_table
 from tests.sweep.sweeps import load, write_sweep
 from tests.train.runs import ROOT
 
 SHIPPED = sorted((ROOT / "recipes" / "sweeps").glob("*.yaml"))
 
 
-@pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "path",
+    [pytest.param(path, marks=[pytest.mark.reference] * (path.stem == "task")) for path in SHIPPED],
+    ids=lambda path: path.stem,
+)
 def test_shipped_sweep_loads(path: Path) -> None:
     sweep = Sweep.load(path)
     assert sweep.config.name == path.stem
@@ -114,3 +118,9 @@ def test_invalid_sweep_gives_a_one_line_error(tmp_path: Path, what: str) -> None
     assert message.startswith(f"HERE/sweep.yaml: {expected}"), message
     assert "\n" not in message
     assert not (tmp_path / "out").exists()
+
+
+def test_table_shows_a_varied_mapping_of_sections(tmp_path: Path) -> None:
+    domains = {"own": {"source": "files", "files": "own.txt"}}
+    sweep = load(tmp_path, runs=[{"name": "own", "set": {"data.domains": domains, "data.mixture": {}}}])
+    assert parse_yaml(build_table(sweep).rows.loc[0, "data.domains"]) == domains
