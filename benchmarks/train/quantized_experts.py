@@ -10,23 +10,23 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
-import math
-import shutil
 import statistics
 import subprocess
 import sys
 import time
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 import psutil
-import torch
-import torch.nn.functional as F
 
-from benchmarks.fleet import answer, command_line, say, table
+from benchmarks.fleet import answer, command_line, table
 from moe_fragment import Recipe
 from moe_fragment.observe import RunLog
 from moe_fragment.observe.follow import Follower
+from moe_fragment.observe.paired_comparison import margin_of_error
+from moe_fragment.sweep.exact_match import Scores
+from moe_fragment.sweep.scores import read_test_examples, score_export
 
 COLUMNS = {
     "expert_quantization": "{variant}",
@@ -40,7 +40,6 @@ LEGEND = """\
   difference: with a 95 % interval over the test examples; it does not cover other seeds
   exact answers: the share of answers in which every token is the most likely one"""
 COMMAND = [sys.executable, "-m", "moe_fragment.cli"]
-EVALUATION_BATCH = 16
 POLL_S = 0.25
 
 
@@ -76,44 +75,11 @@ def train(project: Path, run: Path) -> dict[str, float]:
     }
 
 
-def encode(tokenizer: Any, messages: list[dict[str, str]]) -> tuple[list[int], list[int]]:
-    """Return the tokens of a conversation's prompt, and those of its last answer with the stop token."""
-    prompt = tokenizer.apply_chat_template(messages[:-1], add_generation_prompt=True, tokenize=False)
-    reply = messages[-1]["content"] + tokenizer.eos_token
-    prompt_ids, reply_ids = tokenizer([prompt, reply], add_special_tokens=False)["input_ids"]
-    return prompt_ids, reply_ids
-
-
-@torch.no_grad()
-def evaluate(directory: Path, conversations: list[list[dict[str, str]]]) -> list[dict[str, float]]:
-    """Return each answer's summed loss, its length, and whether greedy decoding would give exactly this answer."""
-    from transformers import AutoModelForCausalLM, AutoTokenizer
-
-    tokenizer = AutoTokenizer.from_pretrained(directory)
-    model = AutoModelForCausalLM.from_pretrained(directory, dtype=torch.float32)
-    examples = [encode(tokenizer, messages) for messages in conversations]
-    examples.sort(key=lambda example: len(example[0]) + len(example[1]))
-    results = []
-    for start in range(0, len(examples), EVALUATION_BATCH):
-        say(f"evaluated {start} of {len(examples)} examples")
-        batch = examples[start : start + EVALUATION_BATCH]
-        rows = [torch.tensor(prompt + reply) for prompt, reply in batch]
-        # Causal attention never sees padding on the right.
-        outputs = model(torch.nn.utils.rnn.pad_sequence(rows, batch_first=True), use_cache=False)
-        for (prompt, reply), row_logits in zip(batch, outputs.logits, strict=True):
-            logits = row_logits[len(prompt) - 1 :][: len(reply)]
-            labels = torch.tensor(reply)
-            loss = F.cross_entropy(logits, labels, reduction="sum").item()
-            results.append({"loss": loss, "tokens": len(reply), "exact": logits.argmax(-1).equal(labels)})
-    return results
-
-
 def measure(variant: str, options: argparse.Namespace) -> dict[str, Any]:
     """Train, export and evaluate one variant, unless its result is already stored."""
     project = options.out.resolve() / variant
     result_file = project / "result.json"
     run = project / "runs" / variant
-    export = project / "export"
     if not (project / "recipe.yaml").exists():
         overrides = [
             f"model.expert_quantization={variant}",
@@ -127,40 +93,37 @@ def measure(variant: str, options: argparse.Namespace) -> dict[str, Any]:
     if not result_file.exists():
         result_file.write_text(json.dumps(train(project, run)))
     result = json.loads(result_file.read_text())
-    if "answers" not in result:
-        shutil.rmtree(export, ignore_errors=True)
-        command = [*COMMAND, "export", run, "--out", export, "--dtype", "auto"]
-        subprocess.run(command, stdout=sys.stderr, check=True)
-        with (options.data / "test.jsonl").open(encoding="utf-8") as file:
-            conversations = [json.loads(line)["messages"] for line in file]
-        result["answers"] = evaluate(export, conversations[: options.test_examples])
+    if "scores" not in result:
+        recipe = Recipe.load(project / "recipe.yaml")
+        examples = read_test_examples(recipe, str(options.data / "test.jsonl"), options.test_examples)
+        result["scores"] = asdict(score_export(run, examples))
         result_file.write_text(json.dumps(result))
     return {"variant": variant, **result}
 
 
 def summarize(result: dict[str, Any], baseline: dict[str, Any]) -> dict[str, Any]:
     """Return a variant's row of the table."""
-    answers = result["answers"]
-    length = statistics.mean(one["tokens"] for one in answers)
-    pairs = zip(answers, baseline["answers"], strict=True)
-    differences = [(ours["loss"] - theirs["loss"]) / length for ours, theirs in pairs]
+    scores = Scores(**result["scores"])
+    length = statistics.mean(scores.tokens)
+    pairs = zip(scores.losses, baseline["scores"]["losses"], strict=True)
+    differences = [(ours - theirs) / length for ours, theirs in pairs]
     return {
-        **{name: value for name, value in result.items() if name != "answers"},
-        "loss": statistics.mean(one["loss"] for one in answers) / length,
+        **{name: value for name, value in result.items() if name != "scores"},
+        "loss": scores.loss,
         "difference": statistics.mean(differences),
-        "margin": 1.96 * statistics.stdev(differences) / math.sqrt(len(differences)),
-        "accuracy": statistics.mean(one["exact"] for one in answers),
+        "margin": margin_of_error(differences),
+        "accuracy": scores.accuracy,
     }
 
 
 def main() -> None:
     parser = command_line("quantized_experts", __doc__, LEGEND)
-    parser.add_argument("data", type=Path, help="a folder with conversations in train.jsonl and test.jsonl")
+    parser.add_argument("data", type=Path, help="a folder written by benchmarks.task.data")
     parser.add_argument("overrides", nargs="*", help="settings to pass to `init`")
     parser.add_argument("--out", type=Path, default=Path("runs/quantized-experts"), help="where to write")
     parser.add_argument("--variants", nargs="+", default=["none", "int4"], help="the formats to compare")
     parser.add_argument("--steps", type=int, default=30, help="training steps")
-    parser.add_argument("--test-examples", type=int, help="evaluate only the first examples")
+    parser.add_argument("--test-examples", type=int, default=1000, help="the most examples to evaluate")
     options = parser.parse_args()
     results = [measure(variant, options) for variant in options.variants]
     rows = [summarize(result, results[0]) for result in results]
