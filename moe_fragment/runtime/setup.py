@@ -33,7 +33,7 @@ from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.optimizer import OptimizerConfig
 from moe_fragment.settings.spelling import standard_path, standard_value
-from moe_fragment.sync.health import slow_sync_warning
+from moe_fragment.sync.health import outer_momentum_warning, slow_sync_warning
 
 
 def shared_settings(config: FleetConfig) -> dict[str, Any]:
@@ -135,6 +135,10 @@ def build_executor(
     if config.sync.outer.fit:
         values = f"learning rate {sync.outer.learning_rate:g} and momentum {sync.outer.momentum:g}"
         hooks.log_event("outer", f"the outer optimizer is fitted to this run: {values}")
+    initial = info.initial_experts
+    is_fine_tuning = initial is not None and initial.is_pretrained and len(context.topology.names) > 1
+    if is_fine_tuning and (warning := outer_momentum_warning(config.sync, train.steps)):
+        hooks.log_event("outer_momentum", warning)
     if warning := split_group_warning(backend.module, backend.fragmented.placement):
         hooks.log_event("groups", warning)
     modules = [layer.module for layer in backend.fragmented.layers]

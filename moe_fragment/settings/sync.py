@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 MIN_BUCKET_ELEMENTS, MAX_BUCKETS = 2**24, 8
 """Minimum size and maximum count of the gradient buckets of `sync.overlap_grad_reduce`. Every bucket costs a network
 round trip and a device synchronization."""
+FEW_OUTER_STEPS = 50
+"""In a run with fewer outer steps, DiLoCo's momentum is assumed to do harm. It did in all measured runs of up to 20."""
 _MAX_DEFAULT_FRAGMENTS = 8
 _COMMON = {"strategy", "preset"}
 _MOMENTUM_WINDOWS = 10

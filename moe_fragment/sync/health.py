@@ -1,18 +1,20 @@
-"""Detects synchronization that is too slow for its links, or that keeps failing."""
+"""Detects synchronization that is too slow for its links, that overshoots, or that keeps failing."""
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from itertools import permutations
 
 from moe_fragment.fabric import FleetError
-from moe_fragment.settings.sync import SyncConfig
+from moe_fragment.settings.sync import FEW_OUTER_STEPS, SyncConfig
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.topology import Topology
 from moe_fragment.units import format_duration, format_size
 
 _SLOW_PER_STEP_S, _SLOW_PER_SYNC_S = 10.0, 600.0
+_HARMLESS_MOMENTUM = 0.5
 
 
 class OuterStepFailures:
@@ -54,6 +56,18 @@ class OuterStepFailures:
                     f"recently at step {report.step}: {report.reason}. Check the links with `moe-fragment doctor`, "
                     "then start the run again to resume"
                 )
+
+
+def outer_momentum_warning(sync: SyncConfig, steps: int) -> str | None:
+    """Return a warning if a fine-tune of `steps` steps is too short for its outer momentum."""
+    outer_steps = math.ceil(steps / sync.every)
+    if sync.outer.fit or sync.outer.momentum <= _HARMLESS_MOMENTUM or not 1 < outer_steps < FEW_OUTER_STEPS:
+        return None
+    return (
+        f"an outer momentum of {sync.outer.momentum:g} overshoots in a fine-tune of only {outer_steps} outer steps, "
+        "and can double its test loss. For plain averaging, start a new run with sync.outer.momentum=0 "
+        "sync.outer.learning_rate=1"
+    )
 
 
 def slow_sync_warning(

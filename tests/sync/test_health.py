@@ -6,7 +6,7 @@ import pytest
 
 from moe_fragment.fabric import FleetError
 from moe_fragment.sync import SyncConfig, SyncReport
-from moe_fragment.sync.health import OuterStepFailures, slow_sync_warning
+from moe_fragment.sync.health import OuterStepFailures, outer_momentum_warning, slow_sync_warning
 from tests.fleet.harness import topology_of
 
 
@@ -28,3 +28,11 @@ def test_slow_synchronization_is_announced() -> None:
     assert "every step, which takes 32 s" in str(slow_sync_warning(SyncConfig(), topology, trunk))
     assert slow_sync_warning(diloco, topology, trunk) is None
     assert slow_sync_warning(SyncConfig(strategy="diloco", every=500, codec="int4"), topology, whole) is None
+
+
+def test_outer_momentum_is_reported_only_in_a_short_run() -> None:
+    diloco = {"strategy": "diloco", "every": 10}
+    assert "only 4 outer steps" in outer_momentum_warning(SyncConfig(**diloco), 35)
+    assert outer_momentum_warning(SyncConfig(**diloco), 5000) is None
+    for harmless in ({}, {"strategy": "local_sgd"}, diloco | {"outer": {"auto_scale": True}}):
+        assert outer_momentum_warning(SyncConfig(**harmless), 35) is None
