@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 
 from moe_fragment.planning.job import Job
 from moe_fragment.settings.sections import ExchangeMode
-from moe_fragment.settings.strategies import StrategyName
+from moe_fragment.settings.strategies import STRATEGIES, StrategyName
 
 PlannedStrategy = Literal[StrategyName, "pipeline"]
 """A recipe's sync strategy, or `pipeline` for cross-cluster pipeline parallelism."""
@@ -109,6 +109,23 @@ class Candidate:
     def stages_C(self) -> tuple[int, ...]:
         """The number of pipeline stages in each cluster."""
         return tuple(engine.stages for engine in self.engines) or (self.stages,) * len(self.batches)
+
+    @property
+    def has_local_steps(self) -> bool:
+        """Whether the strategy takes optimizer steps between syncs."""
+        return self.strategy != "pipeline" and STRATEGIES[self.strategy].has_local_steps
+
+    @property
+    def has_outer_momentum(self) -> bool:
+        """`outer_momentum`, or the strategy's default."""
+        if self.outer_momentum is not None:
+            return self.outer_momentum
+        return self.strategy != "pipeline" and STRATEGIES[self.strategy].momentum
+
+    @property
+    def uses_replicas(self) -> bool:
+        """Whether clusters compute each other's experts from frozen replicas."""
+        return self.exchange == "replicas" and any(self.pinned)
 
     @property
     def uses_remote_experts(self) -> bool:

@@ -113,6 +113,11 @@ class Job(Section):
         """The global batch size in tokens."""
         return self.tokens_per_sequence * self.batch
 
+    @property
+    def steps(self) -> float:
+        """The length of the run in optimizer steps, which is infinite without `tokens`."""
+        return (self.tokens or math.inf) / self.tokens_per_step
+
     def excess(self, useful_tokens_per_s: float, usd_per_hour: float | None) -> float:
         """Return the factor by which a run at this speed and price would exceed the job's limits.
 

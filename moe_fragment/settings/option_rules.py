@@ -204,7 +204,7 @@ RULES = (
         refuses=(options.OBJECT_STORE,),
         given=(options.GRADIENT_SYNC,),
         reason="it is too slow to reduce gradients in every step",
-        advice="choose a strategy with local steps, such as diloco",
+        advice="choose a strategy with local steps, such as local_sgd",
     ),
     Rule(
         refuses=(options.OBJECT_STORE,),

@@ -16,6 +16,7 @@ import psutil
 
 from moe_fragment.data.lengths import LengthSample
 from moe_fragment.planning.fleet import Fleet
+from moe_fragment.planning.search.fine_tuning import MEASURED_EVERY
 from moe_fragment.planning.search.recommend import NoPlanError, describe_missing_hardware
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.schema import ConfigError
@@ -152,7 +153,7 @@ def _default_fields(request: Request) -> dict[str, Any]:
         if len(topology.names) > 1:
             fields["fabric"] = {"object_store": f"{request.bucket.rstrip('/')}/{OBJECT_STORE_FOLDER}"}
     if len(topology.names) > 1 and ("fabric" in fields or request.sets("fabric.object_store")):
-        fields["sync"] = {"strategy": "diloco"}
+        fields["sync"] = {"strategy": "local_sgd", "every": MEASURED_EVERY}
         fields["experts"] = {"exchange": "replicas"}
     return fields
 

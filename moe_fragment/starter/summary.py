@@ -55,6 +55,8 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
         unit = "pairs"
     yield f"data    {rows}{kind} of {fmean(sample.lengths):,.0f} tokens on average"
     yield f"mode    {row.method}, {row.placement} ({'exact' if figures['is_exact'] else 'not exact'})"
+    if loss := row.penalty.describe():
+        yield f"loss    against exact training: {loss}"
     yield f"layout  {row.inside}"
     if quantization := describe_quantization(row.job):
         yield f"weights {quantization}"

@@ -42,7 +42,7 @@ experts:
   # dispatch_quantization: int8 # half the token traffic of bf16
 
 sync:
-  strategy: allreduce # reduce gradients in every step; diloco suits slow links
+  strategy: allreduce # reduce gradients in every step; local_sgd suits slow links
 
 fabric:
   emulate: true # delay messages as the topology's links would; remove it for real clusters

@@ -7,11 +7,13 @@ from pathlib import Path
 import pytest
 
 from moe_fragment.planning import plan
+from moe_fragment.schema import load_yaml
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.data_lengths import read_sample, sampled_job
 from moe_fragment.train.preflight.planner_inputs import fleet_from_recipe
 from moe_fragment.train.preflight.review import predict_recipe
 from tests.starter.workspace import BUCKET, FLEETS, GPT_OSS, GRANITE, QWEN, TINY, write_chats
+from tests.train.runs import ROOT
 
 INIT = ("init", "tune", "--data=chats.jsonl", "--model")
 CASES = [
@@ -76,9 +78,23 @@ def test_exact_mode_is_preferred_and_a_better_single_cluster_is_named(run):
 def test_short_run_through_a_bucket_syncs_several_times(run):
     run(*INIT, TINY, *FLEETS["two-clouds"], "train.steps=8")
     recipe = Recipe.load("tune")
-    assert (recipe.sync.strategy, recipe.sync.every) == ("diloco", 2)
+    assert (recipe.sync.strategy, recipe.sync.every) == ("local_sgd", 2)
     assert recipe.sync.fitted(steps=8, inner_momentum=0.9).outer.momentum == 0
     assert recipe.remote_storage_path == "s3://mine/tune"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("model", [GRANITE, QWEN])
+def test_recipe_for_two_clouds_has_the_benchmarked_settings(run, model):
+    assert "not measured for 1,000 steps" in run(*INIT, model, *FLEETS["two-clouds"], "train.steps=1000").out
+    assert "judging by LoRA" in run("launch", "tune", "train.steps=35", "--dry-run", "--json").out
+    runs = {run["name"]: run for run in load_yaml(ROOT / "recipes/sweeps/task.yaml")["runs"]}
+    recipe = load_yaml(Path("tune/recipe.yaml"))
+    assert runs["slow-link"]["set"] == {
+        "placement.policy": recipe["placement"]["policy"],
+        "experts.exchange": recipe["experts"]["exchange"],
+        "sync": recipe["sync"],
+    }
 
 
 def test_cloud_needs_a_bucket(run):

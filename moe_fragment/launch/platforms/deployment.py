@@ -126,7 +126,7 @@ def _object_store_overrides(config: FleetConfig) -> list[str]:
     bucket = (config.train.remote_storage or "s3://BUCKET").rstrip("/")
     overrides = [f"fabric.object_store={bucket}/{OBJECT_STORE_FOLDER}"]
     if config.sync.is_gradient:
-        overrides.append("sync.strategy=diloco")
+        overrides.append("sync.strategy=local_sgd")
     if config.mode.uses_remote_experts:
         overrides.append("experts.exchange=replicas")
     return overrides

@@ -94,8 +94,9 @@ def compute_change(job: Job, site: Site, candidate: Candidate, cluster: int, *, 
 
 def refresh_steps(job: Job, candidate: Candidate) -> int:
     """Return the number of steps between updates of a read-only copy of another cluster's expert."""
-    has_local_steps = candidate.strategy != "pipeline" and STRATEGIES[candidate.strategy].has_local_steps
-    return job.replica_refresh_every or (candidate.every if has_local_steps else ALL_REDUCE_REFRESH_STEPS)
+    return job.replica_refresh_every or (
+        candidate.every if candidate.has_local_steps else ALL_REDUCE_REFRESH_STEPS
+    )
 
 
 def refresh_bytes(job: Job, candidate: Candidate) -> np.ndarray:

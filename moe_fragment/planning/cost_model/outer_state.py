@@ -35,11 +35,17 @@ def outer_copies(candidate: Candidate, cluster: int) -> int:
     if candidate.strategy == "pipeline" or len(candidate.batches) == 1:
         return 0
     strategy = STRATEGIES[candidate.strategy]
-    has_momentum = strategy.momentum if candidate.outer_momentum is None else candidate.outer_momentum
-    optimizer = 1 + has_momentum  # The global weights and their momentum.
+    optimizer = 1 + candidate.has_outer_momentum  # The global weights and their momentum.
     if strategy.asynchronous:  # Only the server runs the outer optimizer.
         return 1 + (optimizer if cluster == 0 else 0)
     return optimizer if strategy.has_local_steps else 0
+
+
+def has_error_feedback(candidate: Candidate) -> bool:
+    """Return whether the sync keeps a compression residual."""
+    if candidate.error_feedback is not None:
+        return candidate.error_feedback
+    return bits_per_parameter(candidate.codec) < FEEDBACK_BELOW_BITS
 
 
 def is_sharded(candidate: Candidate) -> bool:
@@ -108,11 +114,8 @@ def outer_state(
             buffers += payload + clusters * rail_payload
         else:  # One part of the all-reduce as gathered from the ranks, and the peers' messages for it.
             buffers += window * ((ranks > 1) + 1 - 1 / clusters)
-    has_feedback = (
-        bits < FEEDBACK_BELOW_BITS if candidate.error_feedback is None else candidate.error_feedback
-    )
     return OuterState(
         copies=outer_copies(candidate, cluster) * vector,
-        error_feedback=2 * vector if has_feedback else 0.0,
+        error_feedback=2 * vector if has_error_feedback(candidate) else 0.0,
         buffers=buffers,
     )

@@ -56,8 +56,8 @@ def summarize(row: PlanRow) -> str:
         parts.append(f"frozen replicas take {format_size(replicas)} per rank")
     if row.candidate.masked_steps:
         parts.append("masks the experts of other clusters")
-    if row.penalty.relative > 0:
-        parts.append(f"loss {row.penalty.relative:.1%} higher")
+    if loss := row.penalty.describe():
+        parts.append(f"loss {loss}")
     parts += [f"{term} (no published loss penalty)" for term in row.penalty.unknown]
     return "; ".join(parts)
 

@@ -3,6 +3,8 @@
 The techniques are syncing less often, hiding remote experts from the router, running frozen copies of remote experts,
 and dropping tokens. A penalty of 0.01 means a 1 % higher loss than synchronous training on as many tokens.
 
+Local steps are estimated from scaling laws for pre-training, and by `fine_tuning` otherwise.
+
 The estimates ignore differences between the clusters' data. They also ignore that a cluster's router sees only part of
 the global batch.
 """
@@ -18,8 +20,12 @@ import numpy as np
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.dispatch_traffic import dispatch_counts
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
+from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.search import fine_tuning
 from moe_fragment.planning.search.strategies import HAS_PUBLISHED_PENALTY
+from moe_fragment.settings.strategies import STRATEGIES
+from moe_fragment.settings.sync import FEW_OUTER_STEPS
 
 DATA_PARALLEL = (18.129, -0.0953)
 DILOCO = {1: (18.363, -0.0961), 2: (18.768, -0.0969), 4: (19.762, -0.0992), 8: (21.051, -0.1018)}
@@ -66,12 +72,31 @@ class Penalty:
     unknown: tuple[str, ...]
     """Techniques in the plan that may raise the loss further but have no published figure."""
     source: str
+    interval: tuple[float, float] | None = None
+    """The range of the change in a fine-tune's test loss, if similar runs have been measured."""
+    not_measured: str = ""
+    """What puts the plan outside the evidence, such as `on 4 clusters`. `relative` then only serves to rank it."""
+    from_tasks: float = 0.0
+    """The part of `relative` that was measured on answers, whose loss falls faster with tokens than that of text."""
+
+    def describe(self) -> str:
+        """Say how the loss compares with that of exact training, or return an empty string if it is the same."""
+        if self.not_measured:
+            return f"not measured {self.not_measured}"
+        if self.interval is not None:
+            return f"{self.interval[0]:+.0%} to {self.interval[1]:+.0%}, judging by {fine_tuning.SOURCE}"
+        return f"{self.relative:.1%} higher" if self.relative else ""
 
     @property
     def tokens_factor(self) -> float:
         """The factor by which training tokens must grow to reach the loss of synchronous training."""
-        factor = (1 + self.relative) ** (1 / COMPUTE_EXPONENT)
+        on_tasks = 1 + self.from_tasks
+        on_text = (1 + self.relative) / on_tasks
+        factor = on_text ** (1 / COMPUTE_EXPONENT) * on_tasks ** (1 / fine_tuning.TOKENS_EXPONENT)
         return factor * (UNKNOWN_FACTOR if self.unknown else 1.0)
+
+
+_NO_PENALTY = Penalty(relative=0.0, unknown=(), source="gradients are summed in every step")
 
 
 def penalty(job: Job, candidate: Candidate, *, stale_replicas: bool = False) -> Penalty:
@@ -81,7 +106,8 @@ def penalty(job: Job, candidate: Candidate, *, stale_replicas: bool = False) -> 
     may also run frozen copies of remote experts. Set `stale_replicas` if the links are too slow to keep those copies up
     to date; the result then lists this as a penalty of unknown size.
     """
-    total = _strategy_penalty(job, candidate)
+    estimate = _fine_tuning_penalty if fine_tuning.is_fine_tuning(job) else _pretraining_penalty
+    total = estimate(job, candidate)
     for increase, source in _expert_penalties(job, candidate):
         relative = (1 + total.relative) * (1 + increase) - 1
         total = replace(total, relative=relative, source=f"{total.source}; {source}")
@@ -136,15 +162,49 @@ def _interpolate(table: Mapping[float, float], at: float) -> float:
     return float(np.interp(at, [*table], [*table.values()]))
 
 
-def _strategy_penalty(job: Job, candidate: Candidate) -> Penalty:
+def _drifts(candidate: Candidate) -> bool:
+    """Return whether several clusters take local steps on their own data."""
+    return candidate.has_local_steps and sum(map(bool, candidate.batches)) > 1
+
+
+def _fine_tuning_penalty(job: Job, candidate: Candidate) -> Penalty:
+    if not _drifts(candidate) and not candidate.uses_replicas:
+        return replace(_NO_PENALTY, not_measured=_lossy_transfer(job, candidate))
+    loss = fine_tuning.fine_tuning_loss(job, candidate)
+    is_asynchronous = candidate.strategy != "pipeline" and STRATEGIES[candidate.strategy].asynchronous
+    return Penalty(
+        relative=loss.expected,
+        from_tasks=loss.expected,
+        interval=loss.interval,
+        not_measured=loss.not_measured,
+        unknown=("asynchronous updates",) if is_asynchronous else (),
+        source=fine_tuning.SOURCE if loss.interval else "assumed from the most similar fine-tunes",
+    )
+
+
+def _lossy_transfer(job: Job, candidate: Candidate) -> str:
+    """Name what a synchronous plan loses on its links, or return an empty string."""
+    if len(candidate.batches) == 1:
+        return ""
+    dispatches = candidate.exchange == "tokens" and any(candidate.pinned)
+    if dispatches and (job.link_bytes or job.shared_bytes):
+        return "with a traffic budget"
+    if (dispatches or candidate.strategy == "pipeline") and job.rows != "exact":
+        return "with quantized activations"
+    if candidate.every > 1:
+        return f"with {candidate.every} steps between syncs"
+    return "with quantized gradients" if bits_per_parameter(candidate.codec) < 16 else ""
+
+
+def _pretraining_penalty(job: Job, candidate: Candidate) -> Penalty:
     """Estimate how much the sync strategy raises the loss compared with synchronous training.
 
     DiLoCo's scaling laws have been published only for dense models. The MoE is therefore treated as a dense model with
     the same number of active parameters.
     """
+    if not _drifts(candidate):
+        return _NO_PENALTY
     clusters = sum(1 for batch in candidate.batches if batch)
-    if candidate.strategy not in HAS_PUBLISHED_PENALTY or clusters == 1:
-        return Penalty(relative=0.0, unknown=(), source="gradients are summed in every step")
     unknown = []
     if not HAS_PUBLISHED_PENALTY[candidate.strategy]:
         unknown.append(f"{candidate.strategy} is assumed to match DiLoCo")
@@ -153,7 +213,16 @@ def _strategy_penalty(job: Job, candidate: Candidate) -> Penalty:
     source = f"{SCALING}; H: arXiv:2501.18512"
     if size > LARGEST:
         source += "; extrapolated from 10B"
-    return Penalty(relative=max(0.0, ratio - 1), unknown=tuple(unknown), source=source)
+    not_measured = "for continued pre-training" if job.is_pretrained else ""
+    if bits_per_parameter(candidate.codec) < 4:
+        not_measured = "with this codec"
+    if (outer_steps := job.steps / candidate.every) < FEW_OUTER_STEPS:
+        not_measured = f"for only {math.ceil(outer_steps)} outer steps"
+        if candidate.has_outer_momentum:
+            unknown.append("outer momentum overshoots in short runs")
+    return Penalty(
+        relative=max(0.0, ratio - 1), unknown=tuple(unknown), source=source, not_measured=not_measured
+    )
 
 
 def replicas_penalty(parameters: float, replicas: int) -> float:

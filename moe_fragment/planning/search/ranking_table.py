@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from rich.console import Console
 
 from moe_fragment.planning.search.advice import format_usd
+from moe_fragment.planning.search.loss_penalty import Penalty
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.units import format_duration, format_size
 
@@ -48,6 +49,8 @@ def print_ranking(console: Console, title: str, ranked: Sequence[tuple[int, Plan
     legend = [text for name, text in _LEGEND.items() if name in widths]
     if "experts" not in widths:
         legend[0] = "PP: pipeline stages. EP: expert parallel. AC: activation checkpointing."
+    if "loss" in widths and any(row.penalty.not_measured for _, row in ranked):
+        legend.append("?: loss not measured.")
     if any(is_over_limit(row) for _, row in ranked):
         legend.append("!: over the limit on cost, time or memory.")
     console.print(*legend, "--verbose shows each plan in full.\n", style="dim", markup=False)
@@ -70,7 +73,6 @@ def cells(row: PlanRow) -> dict[str, str]:
     elif any(c.pinned):
         interval = f"/{c.exchange_every}" if c.exchange_every > 1 else ""
         experts = _EXCHANGES[c.exchange] + interval + ("+r" if c.replicated else "")
-    loss = f"{row.penalty.relative:.1%}" if row.penalty.relative else "0"
     return {
         "strategy": strategy,
         "settings": settings,
@@ -83,9 +85,17 @@ def cells(row: PlanRow) -> dict[str, str]:
         "busy": f"{prediction.compute_utilisation:.0%}",
         "WAN": format_size(sum(prediction.wan_bytes.values())),
         "memory": format_size(max(used.total for used in prediction.memory)),
-        "loss": (">=" if row.penalty.unknown else "") + loss,
+        "loss": _format_loss(row.penalty),
         "USD": "" if price is None else format_usd(price),
     }
+
+
+def _format_loss(penalty: Penalty) -> str:
+    if penalty.not_measured:
+        return "?"
+    if penalty.interval is not None:
+        return f"{100 * penalty.interval[0]:+.0f}..{penalty.interval[1]:+.0%}"
+    return (">=" if penalty.unknown else "") + (f"{penalty.relative:.1%}" if penalty.relative else "0")
 
 
 def _format_range(low: float, high: float) -> str:

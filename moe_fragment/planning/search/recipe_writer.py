@@ -11,6 +11,7 @@ from typing import Any
 from moe_fragment.planning.architecture import to_transformers
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.layout import cluster_partition
+from moe_fragment.planning.cost_model.outer_state import has_error_feedback
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.advice import summarize
 from moe_fragment.planning.search.result import PlanRow
@@ -289,7 +290,14 @@ def _sync(row: PlanRow) -> dict[str, Any]:
     c = row.candidate
     if len(row.clusters) == 1:
         return {"strategy": ALL_REDUCE}
-    values = {"every": c.every, "fragments": c.fragments, "overlap": c.overlap, "codec": CODECS[c.codec]}
+    values: dict[str, Any] = {
+        "every": c.every,
+        "fragments": c.fragments,
+        "overlap": c.overlap,
+        "codec": CODECS[c.codec],
+    }
+    if has_error_feedback(c):
+        values["error_feedback"] = 1.0
     assert c.strategy != "pipeline", "a cross-cluster pipeline has no sync section"
     known = STRATEGIES[c.strategy].options
     given = {field: value for field, value in values.items() if field in known and value is not None}

@@ -9,19 +9,21 @@ from __future__ import annotations
 import itertools
 import math
 from dataclasses import dataclass, replace
+from typing import Final
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows
 from moe_fragment.planning.cost_model.layout import stage_ranks
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.search.fine_tuning import MEASURED_EVERY, is_fine_tuning
 from moe_fragment.planning.search.layouts import Layouts, padded_batches
 from moe_fragment.planning.search.planner import no_plan_message
 from moe_fragment.planning.search.quantization import jobs_to_try, smaller_variants
 from moe_fragment.planning.search.result import PlanRow, make_row
 from moe_fragment.planning.search.search import Search
 from moe_fragment.planning.search.strategies import EVERY
-from moe_fragment.planning.search.variants import LEAST_ROUNDS
+from moe_fragment.planning.search.variants import LEAST_ROUNDS, prefers_averaging
 from moe_fragment.planning.simulator import predict
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.strategies import ALL_REDUCE
@@ -30,9 +32,10 @@ NEARLY_AS_FAST = 1.25
 NEGLIGIBLE_S = 600.0
 """A plan is nearly as fast as another if it takes at most `NEARLY_AS_FAST` times as long, or this much longer."""
 _MIN_OUTER_STEPS = 20
-"""A sync interval above the shortest must leave this many outer steps, because outer momentum builds up over ten."""
+"""A sync interval above the shortest must leave this many outer steps."""
 _EXACT_STRATEGIES = (ALL_REDUCE, "pipeline")
-_LOCAL_STEP_STRATEGIES = ("diloco", "streaming_diloco")
+_PRETRAINING_STRATEGIES = ("diloco", "streaming_diloco")
+_AVERAGING: Final = "local_sgd"
 _MAX_DOUBLINGS = 6
 
 
@@ -68,7 +71,8 @@ def recommend(job: Job, fleet: Fleet, *, object_store: bool = False) -> Recommen
         together = [row for row in rows if len(row.clusters) == len(fleet.sites)]
         if together:
             alone = next((row for row in rows if len(row.clusters) < len(fleet.sites)), None)
-            return Recommendation(tuple(sorted(together, key=lambda row: _tier(row, together[0]))), alone)
+            ranked = sorted(together, key=lambda row: _tier(row, together[0]))
+            return Recommendation(tuple(map(_prefer_measured_interval, ranked)), alone)
     raise NoPlanError(no_plan_message(variant, fleet, search))
 
 
@@ -108,12 +112,14 @@ def fits_fleet(job: Job, fleet: Fleet, *, object_store: bool = False) -> bool:
 
 def is_exact(candidate: Candidate) -> bool:
     """Return whether a configuration computes the gradients of single-process training, up to rounding."""
-    uses_replicas = candidate.exchange == "replicas" and any(candidate.pinned)
-    return candidate.strategy in _EXACT_STRATEGIES and not uses_replicas and not candidate.masked_steps
+    return (
+        candidate.strategy in _EXACT_STRATEGIES and not candidate.uses_replicas and not candidate.masked_steps
+    )
 
 
 def _search(job: Job, fleet: Fleet, *, object_store: bool, offload: bool) -> Search:
-    steps = (job.tokens or math.inf) / job.tokens_per_step
+    steps = job.steps
+    local_step_strategies = (_AVERAGING,) if prefers_averaging(job) else _PRETRAINING_STRATEGIES
 
     def is_allowed(candidate: Candidate) -> bool:
         if len(candidate.batches) == 1:
@@ -125,7 +131,7 @@ def _search(job: Job, fleet: Fleet, *, object_store: bool, offload: bool) -> Sea
         if candidate.strategy in _EXACT_STRATEGIES:
             return candidate.codec in ("fp32", job.dtype)
         longest_interval = max(min(EVERY), steps / _MIN_OUTER_STEPS)
-        return candidate.strategy in _LOCAL_STEP_STRATEGIES and candidate.every <= longest_interval
+        return candidate.strategy in local_step_strategies and candidate.every <= longest_interval
 
     if object_store and steps < LEAST_ROUNDS * min(EVERY):
         # The search would find no strategy for so short a run. `_adjust` shortens the sync interval instead.
@@ -147,11 +153,27 @@ def _adjust(row: PlanRow, job: Job) -> PlanRow:
         candidate = replace(candidate, batches=padded_batches(row.fleet, candidate))
     job = job.model_copy(update={"batch": candidate.sequences})
     if job.tokens is not None:
-        longest_interval = max(1, int(job.tokens / job.tokens_per_step / LEAST_ROUNDS))
+        longest_interval = max(1, int(job.steps / LEAST_ROUNDS))
         if candidate.every > longest_interval:
-            candidate = replace(candidate, strategy="diloco", every=longest_interval, fragments=1, overlap=0)
+            candidate = replace(
+                candidate, strategy=_AVERAGING, every=longest_interval, fragments=1, overlap=0
+            )
     prediction = row.prediction if candidate == row.candidate else predict(job, row.fleet, candidate)
     return make_row(job, row.fleet, candidate, prediction)
+
+
+def _prefer_measured_interval(row: PlanRow) -> PlanRow:
+    """Shorten a fine-tune's sync interval to the longest one with a measured loss, if that is nearly as fast."""
+    if row.candidate.every <= MEASURED_EVERY or not is_fine_tuning(row.job):
+        return row
+    candidate = replace(row.candidate, every=MEASURED_EVERY)
+    measured = make_row(row.job, row.fleet, candidate, predict(row.job, row.fleet, candidate))
+    return measured if _is_nearly_as_fast(measured, row) else row
+
+
+def _is_nearly_as_fast(row: PlanRow, fastest: PlanRow) -> bool:
+    extra_s = (row.job.tokens or math.inf) * (_seconds_per_token(row) - _seconds_per_token(fastest))
+    return _seconds_per_token(row) <= NEARLY_AS_FAST * _seconds_per_token(fastest) or extra_s <= NEGLIGIBLE_S
 
 
 def _seconds_per_token(row: PlanRow) -> float:
@@ -164,11 +186,7 @@ def _tier(row: PlanRow, fastest: PlanRow) -> int:
     Exact plans lead, and among them a pipeline is last, because any failure stops it. Next are plans that train every
     expert on all clusters' tokens.
     """
-    extra_s = (row.job.tokens or math.inf) * (_seconds_per_token(row) - _seconds_per_token(fastest))
-    is_close = (
-        _seconds_per_token(row) <= NEARLY_AS_FAST * _seconds_per_token(fastest) or extra_s <= NEGLIGIBLE_S
-    )
-    if not is_close:
+    if not _is_nearly_as_fast(row, fastest):
         return 3
     if is_exact(row.candidate):
         return 1 if row.candidate.strategy == "pipeline" else 0

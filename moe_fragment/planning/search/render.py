@@ -113,6 +113,8 @@ def row_json(row: PlanRow) -> dict[str, Any]:
             "relative": row.penalty.relative,
             "unknown": list(row.penalty.unknown),
             "source": row.penalty.source,
+            "interval": row.penalty.interval and list(row.penalty.interval),
+            "not_measured": row.penalty.not_measured or None,
         },
         "goodput": row.goodput,
         "goodput_if_others_go_on": row.goodput_apart,
@@ -288,6 +290,8 @@ def _explain(plan: Plan, console: Console) -> None:
     )
     factor = row.penalty.tokens_factor
     more = f"; the same loss takes {factor:.3g} times the tokens" if factor > 1 else ""
+    if row.penalty.not_measured or row.penalty.interval:
+        more += f". That figure only ranks the plans: the change in loss is {row.penalty.describe()}"
     console.print(
         f"\nModel FLOPs utilisation {row.prediction.mfu:.1%} of the sustained matmul rate. Loss penalty "
         f"{row.penalty.relative:.2%} ({row.penalty.source}){more}. Goodput {row.goodput:.2%}."

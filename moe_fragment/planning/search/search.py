@@ -24,7 +24,7 @@ from moe_fragment.planning.search.pipelines import best_pipeline
 from moe_fragment.planning.search.result import PlanRow, make_row
 from moe_fragment.planning.search.screen import Screen
 from moe_fragment.planning.search.shares import split, split_experts
-from moe_fragment.planning.search.variants import REPLICATED, exchanges, strategies
+from moe_fragment.planning.search.variants import REPLICATED, exchanges, search_grids, strategies
 from moe_fragment.planning.simulator import predict
 from moe_fragment.settings.strategies import ALL_REDUCE
 
@@ -330,8 +330,8 @@ class Search:
         return max(1, min(MAX_INTERLEAVE, *sequences))
 
     def _strategies(self, candidate: Candidate) -> Iterator[Candidate]:
-        tokens = math.inf if self._job.tokens is None else self._job.tokens
-        return strategies(candidate, self._job.model.num_layers, tokens / self._job.tokens_per_step)
+        job = self._job
+        return strategies(candidate, job.model.num_layers, job.steps, search_grids(job, candidate))
 
     def _possible(self, candidate: Candidate) -> bool:
         """Return whether a partial training configuration works with any allowed sync strategy.

@@ -44,6 +44,10 @@ SEARCH_GRIDS: Mapping[StrategyName, SearchGrid | None] = {
     "parameter_server": SearchGrid(every=(16,), codecs=("int8",)),
 }
 """The search grid of each strategy, or None if the planner skips the strategy."""
+AVERAGING_GRID = SearchGrid(every=(4, 10, 30, 100), codecs=("int8", "int4"))
+"""Replaces the grid of `local_sgd` for fine-tunes and short runs."""
+ADAPTER_GRID = SearchGrid(every=AVERAGING_GRID.every, codecs=(*AVERAGING_GRID.codecs, "sign"))
+"""Replaces it if every cluster trains all adapters, where one bit per value was measured."""
 PLANNED = (*(name for name, tried in SEARCH_GRIDS.items() if tried), "pipeline")
 """The values that `plan --strategy` accepts."""
 

@@ -6,20 +6,28 @@ The settings determine how clusters synchronize and how they use each other's ex
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows
 from moe_fragment.planning.cost_model.wire_bytes import describe_codec
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.search.strategies import SEARCH_GRIDS
+from moe_fragment.planning.search.fine_tuning import is_fine_tuning, trains_adapters
+from moe_fragment.planning.search.strategies import (
+    ADAPTER_GRID,
+    AVERAGING_GRID,
+    EVERY,
+    SEARCH_GRIDS,
+    SearchGrid,
+)
 from moe_fragment.settings.sections import ExchangeMode
-from moe_fragment.settings.strategies import STRATEGIES
+from moe_fragment.settings.strategies import STRATEGIES, StrategyName
+from moe_fragment.settings.sync import FEW_OUTER_STEPS
 
-CODECS = {describe_codec(codec): codec for codec in (None, "bf16", "int8", "int4", "fp4")}
+CODECS = {describe_codec(codec): codec for codec in (None, "bf16", "int8", "int4", "fp4", "sign")}
 """Maps the planner's codec descriptions to recipe names. Codecs of 4 bits or more have no measurable loss
-penalty (arXiv:2604.21428, arXiv:2501.18512). Narrower ones do, so they are not searched."""
+penalty (arXiv:2604.21428, arXiv:2501.18512). Narrower ones do in pre-training, so only adapters use `sign`."""
 LEAST_ROUNDS = 4
 """Minimum number of syncs in a run. The search skips sync intervals that are too long to reach it."""
 REPLICATED = (0.0, 0.5, 1.0)
@@ -51,7 +59,25 @@ def exchanges(candidate: Candidate, *, experts: int, top_k: int) -> Iterator[tup
         yield "local", 1
 
 
-def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Candidate]:
+def prefers_averaging(job: Job) -> bool:
+    """Return whether a job is a fine-tune or a short run, in which outer momentum overshoots."""
+    return is_fine_tuning(job) or job.steps < FEW_OUTER_STEPS * min(EVERY)
+
+
+def search_grids(job: Job, candidate: Candidate) -> Mapping[StrategyName, SearchGrid | None]:
+    """Return the sync settings to try for a job with the expert placement of `candidate`."""
+    if not prefers_averaging(job):
+        return SEARCH_GRIDS
+    replicates_adapters = trains_adapters(job) and not any(candidate.pinned)
+    return {**SEARCH_GRIDS, "local_sgd": ADAPTER_GRID if replicates_adapters else AVERAGING_GRID}
+
+
+def strategies(
+    candidate: Candidate,
+    layers: int,
+    steps: float,
+    grids: Mapping[StrategyName, SearchGrid | None] = SEARCH_GRIDS,
+) -> Iterator[Candidate]:
     """Yield a copy of the plan `candidate` for each sync strategy and combination of sync settings to try.
 
     `layers`, the model's depth, caps the number of Streaming DiLoCo fragments. `steps`, the length of the run, rules
@@ -60,7 +86,7 @@ def strategies(candidate: Candidate, layers: int, steps: float) -> Iterator[Cand
     if len(candidate.batches) == 1:
         yield candidate
         return
-    for name, grid in SEARCH_GRIDS.items():
+    for name, grid in grids.items():
         strategy = STRATEGIES[name]
         if grid is None or not allows(candidate, strategy=name):
             continue

@@ -15,6 +15,7 @@ from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behin
 from moe_fragment.planning.cost_model.memory import Memory
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.search.loss_penalty import penalty
 from moe_fragment.planning.search.quantization import describe_quantization
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.overlap import describe_overlap
@@ -91,6 +92,8 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         notes.append(
             "the step time is the slow end of an estimated range; `moe-fragment profile` measures it"
         )
+    if prediction is not None and job.is_pretrained and (loss := penalty(job, candidate).describe()):
+        notes.append(f"loss against exact training: {loss}")
     if job.mean_length is not None:
         notes.append(
             f"traffic and time are for {job.mean_length:,} tokens per example on average, and memory for "

@@ -11,7 +11,6 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.recipe_writer import model_fields, recipe_sections
 from moe_fragment.planning.search.recommend import NoPlanError, recommend
 from moe_fragment.planning.search.result import PlanRow
-from moe_fragment.planning.search.strategies import EVERY
 from moe_fragment.planning.search.timeouts import raised_timeouts
 from moe_fragment.schema import ConfigError, parse_yaml
 from moe_fragment.settings.deepspeed_auto import written_config
@@ -72,8 +71,6 @@ def _apply(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
         del sections["placement"], sections["sync"], sections["experts"]["exchange"]
     elif not candidate.replicated and len(set(candidate.pinned)) == 1:
         sections["placement"] = {"policy": "even"}
-    if candidate.strategy == "diloco" and candidate.every < min(EVERY):
-        sections["sync"]["outer"] = {"auto_scale": True}
     if not candidate.local_parallel or max(topology.sizes) == candidate.stages:
         del sections["experts"]["expert_parallel"]
     if "kernel" in recipe.experts.model_fields_set:

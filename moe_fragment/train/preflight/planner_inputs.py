@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
@@ -128,6 +129,8 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
     if recipe.mode.partition_unit == "layers":
         return _pipeline_candidate(recipe, job, recipe.mode.warmup_micro_batches)
     topology, model, sync = recipe.fleet(), job.model, recipe.sync
+    if job.tokens is not None:
+        sync = sync.fitted(math.ceil(job.steps), recipe.train.momentum)
     layers = range(model.dense_layers, model.num_layers)
     placement = recipe.place(topology, num_experts=model.num_experts, layers=layers, top_k=None)
     # Tables may differ by layer; the planner uses the first MoE layer for all.

@@ -133,6 +133,8 @@ def predict_recipe(recipe: Recipe, job: Job, fleet: Fleet) -> PlanRow:
         "expert_quantization": given_quantization(recipe),
     }
     job = job.model_copy(update=settings)
+    if recipe.train.steps and not recipe.train.epochs:  # The number of tokens then depends on the batch size.
+        job = job.model_copy(update={"tokens": float(recipe.train.steps * job.tokens_per_step)})
     candidate = candidate_of(recipe, job)
     return make_row(job, fleet, candidate, predict(job, fleet, candidate))
 
