@@ -40,6 +40,9 @@ class Study(NamedTuple):
 STUDIES = {
     "screening": Study(HERE / "screening.yaml"),
     "snips": Study("task", baselines=("trl", "untuned")),
+    "by-intent": Study(HERE / "by-intent.yaml"),
+    "banking77": Study("task", ("test_examples=770",)),
+    "banking77-short": Study("task", ("test_examples=770", "train.steps=35")),
 }
 
 

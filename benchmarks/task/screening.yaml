@@ -47,3 +47,14 @@ runs:
       placement.policy: replicated
       experts.exchange: local
       sync: {strategy: local_sgd, every: 10, codec: sign, error_feedback: 1.0}
+  - name: local-steps-by-intent
+    set:
+      data.domains: {alpha: {source: files, files: alpha.jsonl}, beta: {source: files, files: beta.jsonl}}
+      data.mixture: {alpha: {alpha: 1}, beta: {beta: 1}}
+      experts.exchange: replicas
+      sync: {strategy: local_sgd, every: 10}
+
+  # Without quantization, a pipeline computes the same gradients as `exact`.
+  - name: pipeline-int8
+    set:
+      cross_cluster_pipeline: {layers: {alpha: 12, beta: 12}, activation_quantization: int8}
