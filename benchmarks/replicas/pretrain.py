@@ -1,4 +1,4 @@
-"""Loss of frozen replicas in training from scratch, and of four ways to return other clusters' learning to the owners.
+"""Loss of frozen replicas in training from scratch, against replicated experts, token dispatch and masking.
 
 One process simulates DiLoCo on a two-layer Qwen3-MoE of width 64 that routes to 4 of 16 experts. Each step has 16
 sequences of 64 bytes from the built-in corpus. All methods of a seed share their initial weights and batches, and are
@@ -24,10 +24,6 @@ BATCH, LENGTH, BASELINE = 16, 64, "replicated"
 METHODS = {
     BASELINE: simulation.Replicated,
     "replicas": simulation.FrozenReplicas,
-    "returned-gradients": simulation.ReturnedGradients,
-    "low-rank-updates": simulation.LowRankUpdates,
-    "token-budget": simulation.TokenBudget,
-    "rotating-owners": simulation.RotatingOwners,
     "tokens": simulation.TokenExchange,
     "masking": simulation.Masking,
 }

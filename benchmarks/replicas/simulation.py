@@ -1,7 +1,7 @@
 """Simulates DiLoCo on several clusters in one process, with different rules for training the routed experts.
 
 Each cluster has a complete Qwen3-MoE. `Replicated`, `Masking`, `FrozenReplicas` and `TokenExchange` model modes of the
-package. The other classes are candidates for letting an expert learn from other clusters' tokens.
+package.
 
 Legend: T tokens, D model width, E experts, K experts per token.
 """
@@ -199,110 +199,3 @@ class FrozenReplicas(Replicated):
         for matrix, values in self._snapshots.pop(step, {}).items():
             for peer in self.peers(matrix):
                 self.weights[peer][matrix.stack][matrix.expert] = values
-
-
-class ReturnedGradients(FrozenReplicas):
-    """Clusters average a replica's gradients over an interval and return them in int4.
-
-    The owner adds them to its own gradient in each step of the next interval.
-    """
-
-    def __init__(self, model: Any, clusters: int) -> None:
-        super().__init__(model, clusters)
-        self._received = {stack: torch.zeros_like(self.weights[0][stack]) for stack in self.stacks}
-        self._means = [copy.deepcopy(self._received) for _ in self.clusters]
-        self._in_transit: dict[Matrix, torch.Tensor] = {}
-
-    def after_backward(self) -> None:
-        for weights, means in zip(self.weights, self._means, strict=True):
-            for stack in self.stacks:
-                means[stack].add_(weights[stack].grad, alpha=1 / INTERVAL)
-                weights[stack].grad.add_(self._received[stack])
-        super().after_backward()
-
-    def after_step(self, step: int) -> None:
-        for matrix in self.due(step + DELAY):
-            means = [self._means[peer][matrix.stack][matrix.expert] for peer in self.peers(matrix)]
-            self._in_transit[matrix] = sum(round_trip(mean, "int4") for mean in means)
-            for mean in means:
-                mean.zero_()
-        for matrix in self.due(step):
-            self._received[matrix.stack][matrix.expert] = self._in_transit.pop(matrix, 0)
-        super().after_step(step)
-
-
-class LowRankUpdates(FrozenReplicas):
-    """Clusters train LoRA adapters on their replicas, and return and reset them once per interval.
-
-    The owner adds the mean of the adapters to its weights just before it publishes them.
-    """
-
-    rank = 4
-
-    def __init__(self, model: Any, clusters: int) -> None:
-        super().__init__(model, clusters)
-        self._factors: dict[tuple[int, str], tuple[torch.Tensor, torch.Tensor]] = {}
-        self._in_transit: dict[Matrix, torch.Tensor] = {}
-        for cluster in self.clusters:
-            for stack in self.stacks:
-                experts, outputs, inputs = self.weights[cluster][stack].shape
-                a = (torch.randn(experts, self.rank, inputs) / inputs**0.5).requires_grad_()
-                b = torch.zeros(experts, outputs, self.rank, requires_grad=True)
-                self._factors[cluster, stack] = b, a
-                self.optimizers[cluster].add_param_group({"params": [b, a]})
-
-    def experts(
-        self, cluster: int, stacks: list[str], x_TD: torch.Tensor, gates_TE: torch.Tensor
-    ) -> torch.Tensor:
-        is_remote = (self.owners_E != cluster).view(-1, 1, 1)
-        adapted = (
-            self.weights[cluster][s] + is_remote * torch.bmm(*self._factors[cluster, s]) for s in stacks
-        )
-        return dense_experts(x_TD, gates_TE, *adapted)
-
-    def after_step(self, step: int) -> None:
-        for matrix in self.due(step + DELAY):
-            updates = []
-            for peer in self.peers(matrix):
-                b, a = (factor[matrix.expert] for factor in self._factors[peer, matrix.stack])
-                updates.append(b @ a)
-                self.weights[peer][matrix.stack][matrix.expert] += updates[
-                    -1
-                ]  # until the next snapshot arrives
-                b.zero_()
-            self._in_transit[matrix] = sum(updates) / len(updates)
-        for matrix in self.due(step):
-            self.original(matrix).add_(self._in_transit.pop(matrix, 0))
-        super().after_step(step)
-
-
-class TokenBudget(FrozenReplicas):
-    """A random fraction of the tokens is sent to the owners, and the remaining tokens use replicas."""
-
-    fraction = 0.25
-
-    def experts(
-        self, cluster: int, stacks: list[str], x_TD: torch.Tensor, gates_TE: torch.Tensor
-    ) -> torch.Tensor:
-        order_T = torch.randperm(len(x_TD))
-        sent, kept = order_T.tensor_split([round(self.fraction * len(x_TD))])
-        remote = dense_experts(x_TD[sent], gates_TE[sent], *map(self.owners_weight, stacks))
-        local = super().experts(cluster, stacks, x_TD[kept], gates_TE[kept])
-        return torch.cat([remote, local])[order_T.argsort()]
-
-
-class RotatingOwners(FrozenReplicas):
-    """At each outer step, every expert moves to the next cluster with its full-precision weights and Adam state."""
-
-    def after_step(self, step: int) -> None:
-        super().after_step(step)
-        if step % INTERVAL:
-            return
-        current = {stack: self.owners_weight(stack) for stack in self.stacks}
-        self.owners_E = (self.owners_E + 1) % len(self.clusters)
-        for stack, values in current.items():
-            states = [self.optimizers[c].state[self.weights[c][stack]] for c in self.clusters]
-            for cluster in self.clusters:
-                weight, owned_E = self.weights[cluster][stack], self.owners_E == cluster
-                weight[owned_E] = values[owned_E]
-                self.optimizers[cluster].state[weight] = states[cluster - 1]

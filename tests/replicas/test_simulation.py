@@ -24,15 +24,8 @@ def test_clusters_start_with_the_transformers_model(name):
         torch.testing.assert_close(copy(tokens).logits, model(tokens).logits)
 
 
-def test_a_full_token_budget_equals_token_exchange(monkeypatch):
-    monkeypatch.setattr(simulation.TokenBudget, "fraction", 1.0)
-    budgeted, exact = trained(simulation.TokenBudget), trained(simulation.TokenExchange)
-    torch.testing.assert_close(budgeted.state_dict(), exact.state_dict(), rtol=0, atol=1e-4)
-
-
-@pytest.mark.parametrize("name", ["replicas", "returned-gradients", "token-budget", "rotating-owners"])
-def test_only_owners_have_optimizer_state(name):
-    fleet = trained(METHODS[name], steps=simulation.INTERVAL + 2)
+def test_only_owners_have_optimizer_state():
+    fleet = trained(simulation.FrozenReplicas, steps=simulation.INTERVAL + 2)
     for cluster, (weights, optimizer) in enumerate(zip(fleet.weights, fleet.optimizers, strict=True)):
         for stack in fleet.stacks:
             has_state = optimizer.state[weights[stack]]["exp_avg"].flatten(1).any(1)
