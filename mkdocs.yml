@@ -100,6 +100,7 @@ nav:
       - reference/run-directory.md
   - Benchmarks:
       - benchmarks/index.md
+      - benchmarks/task.md
       - benchmarks/training.md
       - benchmarks/dispatch.md
       - benchmarks/replicas.md

@@ -86,3 +86,14 @@ def test_exchange_view_draws_the_recorded_runs(lab: Lab) -> None:
         notebook.drawn(name)
         expect(notebook.panel(name)).to_contain_text("frozen-replicas")
     notebook.close()
+
+
+@pytest.mark.timeout(200)
+def test_task_view_draws_the_recorded_runs(lab: Lab) -> None:
+    recorded = SWEEP.with_name("task") / "snips"
+    notebook = lab.open("from moe_fragment.viz import TaskView", f"TaskView({str(recorded)!r})")
+    notebook.run()
+    for name in ("accuracy", "loss", "curves", "time"):
+        notebook.drawn(name)
+        expect(notebook.panel(name)).to_contain_text("slow-link")
+    notebook.close()

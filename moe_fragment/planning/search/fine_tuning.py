@@ -33,7 +33,9 @@ MEASUREMENTS = (
     # SNIPS, validation split
     Measurement("averaging", "replicated", 30, (-0.107, -0.098)),
     Measurement("averaging", "replicas", 30, (-0.067,)),
-    Measurement("momentum", "replicas", 30, (1.264,)),
+    Measurement("momentum", "replicas", 30, (1.264, 1.380)),
+    # SNIPS, test split, seed 0
+    Measurement("averaging", "replicated", 100, (0.001,)),
     # 12 intents of BANKING77
     Measurement("averaging", "replicas", 35, (0.598,)),
     Measurement("momentum", "replicas", 35, (0.463,)),
