@@ -53,7 +53,7 @@ def reference_model(recipe: Recipe, trainable_tokens: list[int] | None = None) -
     if config.lora is None:
         select_trainable(model, config)
         return model
-    adapters = _adapters(recipe)
+    adapters = adapters_of(recipe)
     if trainable_tokens:
         adapters.peft_config.trainable_token_indices = dict.fromkeys(
             ("embed_tokens", "lm_head"), trainable_tokens
@@ -63,7 +63,8 @@ def reference_model(recipe: Recipe, trainable_tokens: list[int] | None = None) -
     return model
 
 
-def _adapters(recipe: Recipe) -> Any:
+def adapters_of(recipe: Recipe) -> Any:
+    """Return the names and shapes of the recipe's adapters, without loading weights."""
     return select_trainable(build_meta_model(configuration_of(recipe), "eager"), recipe.model)
 
 
@@ -133,7 +134,7 @@ def dpo_trainer(recipe: Recipe, rows: Sequence[dict[str, Any]], tokenizer: Any) 
     from datasets import Dataset
     from trl import DPOConfig, DPOTrainer
 
-    adapters = _adapters(recipe)
+    adapters = adapters_of(recipe)
     base = recipe.model_copy(update={"model": recipe.model.model_copy(update={"lora": None})})
     trainer = DPOTrainer(
         reference_model(base),

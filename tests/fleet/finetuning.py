@@ -2,9 +2,14 @@
 
 import torch
 
-from tests.train.runs import recipe_for
+from tests.train.runs import EVERYWHERE, recipe_for
 
 LORA = {"lora": {"r": 4, "lora_alpha": 8}}
+SLOW_LINK = {
+    **EVERYWHERE,
+    "sync": {"strategy": "local_sgd", "every": 3, "codec": "sign", "error_feedback": 1.0},
+}
+"""The sections that `init` writes for a slow link, with a shorter sync interval."""
 
 
 def save_base(path, **config):

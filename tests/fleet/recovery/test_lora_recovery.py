@@ -11,7 +11,7 @@ import yaml
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import saved_steps
 from tests.fleet.commands import Command, no_leaked_processes, processes_in, until
-from tests.fleet.finetuning import finetune_recipe, save_base
+from tests.fleet.finetuning import SLOW_LINK, finetune_recipe, save_base
 from tests.fleet.recovery.test_cluster_loss import events, signal_cluster, wait_for
 from tests.train.runs import EVERYWHERE, losses_of, state_of
 
@@ -41,8 +41,11 @@ def complete(home, recipe):
     return state_of(home, recipe, recipe["train"]["steps"])
 
 
-def test_killed_run_resumes_exactly(home):
-    whole, killed = (recipe_of(home, name, steps=40, checkpoint_every=5) for name in ("whole", "killed"))
+@pytest.mark.parametrize("sections", [{}, SLOW_LINK], ids=["exact", "slow-link"])
+def test_killed_run_resumes_exactly(home, sections):
+    whole, killed = (
+        recipe_of(home, name, steps=40, checkpoint_every=5, sections=sections) for name in ("whole", "killed")
+    )
     command = launch(home, killed)
     wait_for(command, lambda: all(saved_steps(home / "killed" / name) for name in ("ada", "bob")))
     processes = processes_in(home)
@@ -76,6 +79,36 @@ def test_rejoining_cluster_receives_only_adapters(home):
     required = 12 * sum(state[f"ada {key}"].numel() for key in trunk)  # fp32 weight and two moments
     sent = RunLog(home / "run").wan.query("cluster == 'ada' and channel == 'heal'")["sent_bytes"].sum()
     assert sent == pytest.approx(required, rel=0.05)
+
+
+def test_slow_link_mode_survives_the_loss_of_each_cluster(home):
+    recipe = recipe_of(home, "run", steps=100_000, checkpoint_every=5, keep_checkpoints=3, sections=SLOW_LINK)
+    command = launch(home, recipe)
+
+    def wait_for_checkpoint(cluster, after):
+        wait_for(command, lambda: max(saved_steps(home / "run" / cluster), default=0) > after)
+
+    def kill_and_wait_for_rejoin(cluster):
+        killed = saved_steps(home / "run" / cluster)[-1]
+        signal_cluster(home, cluster, signal.SIGKILL)
+        wait_for(command, lambda: any(event["step"] >= killed for event in events(home, "run", "joined")))
+        rejoined = max(event["step"] for event in events(home, "run", "joined"))
+        wait_for_checkpoint(cluster, after=rejoined + 10)
+
+    wait_for_checkpoint("bob", after=0)
+    kill_and_wait_for_rejoin("bob")
+    kill_and_wait_for_rejoin("ada")
+    command.process.terminate()
+    assert command.wait(30.0) == 130, command.output
+
+    step = saved_steps(home / "run" / "bob")[-1]
+    state = state_of(home, recipe, step)
+    global_weights = [key.removeprefix("bob ") for key in state if key.startswith("bob outer_weight")]
+    assert any("#" in key for key in global_weights)
+    assert all(torch.equal(state[f"ada {key}"], state[f"bob {key}"]) for key in global_weights)
+    losses = losses_of(home, recipe)
+    assert {trained for _, trained in losses} >= set(range(1, step + 1))
+    assert all(losses[cluster, step] < losses[cluster, 1] for cluster in ("ada", "bob"))
 
 
 def test_object_store_gives_the_result_of_direct_links(home):
