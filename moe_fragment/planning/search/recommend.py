@@ -53,20 +53,23 @@ class Recommendation:
     """The fastest plan for one of several clusters, if any fits."""
 
 
-def recommend(job: Job, fleet: Fleet, *, object_store: bool = False) -> Recommendation:
+def recommend(
+    job: Job, fleet: Fleet, *, object_store: bool = False, fixed_steps: bool = False
+) -> Recommendation:
     """Return the preferred plans. Their batch sizes may exceed the job's, so that every rank has data.
 
     If `job.expert_quantization` is None and nothing else fits, the plans' own jobs have quantized experts.
 
     Args:
         object_store: whether the clusters communicate only through a bucket, which requires local steps.
+        fixed_steps: whether a larger batch keeps the job's number of steps instead of its number of tokens.
 
     Raises:
         NoPlanError: nothing fits in memory.
     """
     for variant, offload in itertools.product(jobs_to_try(job), (False, True)):
         search = _search(variant, fleet, object_store=object_store, offload=offload)
-        rows = [_adjust(row, variant) for row in search.rows()]
+        rows = [_adjust(row, variant, fixed_steps=fixed_steps) for row in search.rows()]
         rows = sorted((row for row in rows if not row.too_full and not row.obstacles), key=_seconds_per_token)
         together = [row for row in rows if len(row.clusters) == len(fleet.sites)]
         if together:
@@ -141,7 +144,7 @@ def _search(job: Job, fleet: Fleet, *, object_store: bool, offload: bool) -> Sea
     )
 
 
-def _adjust(row: PlanRow, job: Job) -> PlanRow:
+def _adjust(row: PlanRow, job: Job, *, fixed_steps: bool) -> PlanRow:
     """Give every rank data in every micro-batch, and adapt the sync interval to the resulting number of steps."""
     candidate = row.candidate
     if candidate.strategy == "pipeline":
@@ -151,7 +154,10 @@ def _adjust(row: PlanRow, job: Job) -> PlanRow:
     else:
         candidate = replace(candidate, batches=tuple(max(1, batch) for batch in candidate.batches))
         candidate = replace(candidate, batches=padded_batches(row.fleet, candidate))
-    job = job.model_copy(update={"batch": candidate.sequences})
+    tokens = job.tokens
+    if fixed_steps and tokens is not None:
+        tokens = tokens * candidate.sequences / job.batch
+    job = job.model_copy(update={"batch": candidate.sequences, "tokens": tokens})
     if job.tokens is not None:
         longest_interval = max(1, int(job.steps / LEAST_ROUNDS))
         if candidate.every > longest_interval:

@@ -43,7 +43,9 @@ def plan_recipe(recipe: Recipe, job: Job, fleet: Fleet) -> PlannedRecipe:
     Raises:
         NoPlanError: no such plan fits in memory.
     """
-    recommendation = recommend(job, fleet, object_store=recipe.object_store_path is not None)
+    recommendation = recommend(
+        job, fleet, object_store=recipe.object_store_path is not None, fixed_steps=not recipe.train.epochs
+    )
     errors = []
     for row in recommendation.rows:
         fields = _apply(recipe, row)

@@ -108,3 +108,11 @@ def test_measured_mode_is_recommended_for_a_slow_link(lora):
     assert (best.name, best.placement) == ("local SGD H=10 sign", "all replicated")
     assert "judging by LoRA fine-tunes" in summarize(best)
     assert ".." in cells(best)["loss"]
+
+
+def test_larger_batch_does_not_shorten_a_run_of_fixed_steps(lora):
+    job = lasting(lora, 50, batch=3)
+    best = recommend(job, PAIR.at(1e6), fixed_steps=True).rows[0]
+    assert best.job.batch > job.batch
+    assert best.job.steps == 50
+    assert best.candidate.every == 10
