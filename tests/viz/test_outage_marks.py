@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from moe_fragment.observe.summary import summarise
-from moe_fragment.viz import DiagnosisView, LiveView, Run, TrafficView
+from moe_fragment.viz import CompareView, DiagnosisView, LiveView, Run, TrafficView
 from moe_fragment.viz.charts import Axis, Chart, Line, Lines, floats
 from moe_fragment.viz.data import outages
 from moe_fragment.viz.data.progress import RunTracker
@@ -58,6 +58,16 @@ def test_every_chart_over_steps_marks_the_reported_outage(tmp_path: Path, record
         view.close()
     figures = [*report.progress(run).values(), *report.routing(run), *report.outer_steps(run)]
     assert marked(figure.chart for figure in figures) == [expected] * 7
+
+
+def test_comparison_names_the_run_of_an_outage(tmp_path: Path, record: Record) -> None:
+    recorded = record(tmp_path / "run", clusters=2, layers=1).write(2).write(3, without=("bob",))
+    view = CompareView([recorded.home])
+    (name,) = view.state["runs"]
+    assert marked(view.panels.values()) == [[(2, 5, f"{name} without bob")]]
+    view.set(x="tokens")
+    assert marked(view.panels.values()) == [[]]
+    view.close()
 
 
 def test_following_rereads_the_run_once_per_outage(

@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from moe_fragment.observe.absences import Absence
 from moe_fragment.viz.charts import Floats
 from moe_fragment.viz.data.progress import Progress, RunTracker, evaluation_curve, ratio
 
@@ -28,6 +29,7 @@ class RunSnapshot:
     evaluations: tuple[Floats, Floats]
     """The evaluation steps and their losses, in nats per token."""
     recipe: Mapping[str, Any]
+    absences: Sequence[Absence] = ()
 
     @classmethod
     def of(cls, run: RunTracker) -> RunSnapshot:
@@ -42,6 +44,7 @@ class RunSnapshot:
             last=run.recent.until(run.complete + 1)[-1:],
             evaluations=evaluation_curve(run.run.log.evaluations),
             recipe=run.run.recipe,
+            absences=run.absences,
         )
 
     def at(self, axis: str) -> Floats:

@@ -14,6 +14,7 @@ from moe_fragment.units import format_duration, format_size
 from moe_fragment.viz.charts import Axis, Bars, Floats, Line, Lines, TableChart
 from moe_fragment.viz.data.comparison import RunSnapshot, differences
 from moe_fragment.viz.data.sweep import SeededRun
+from moe_fragment.viz.figures.outages import compared_outage_spans, mark_outages
 from moe_fragment.viz.figures.progress import LOSS, TIMES, bar_limits
 from moe_fragment.viz.render.palette import PARTS
 
@@ -52,7 +53,7 @@ def losses(
     ends = {line.label: float(line.y[-1]) for line in lines if len(line.y) and np.isfinite(line.y[-1])}
     best = min(ends, key=ends.__getitem__, default="")
     mean = "" if held_out or smooth == 1 else f", mean of {smooth} steps"
-    return Lines(
+    chart = Lines(
         title="Held-out loss" if held_out else "Training loss",
         caption=f"Lowest final loss{mean}: {best}, {ends[best]:.3f}." if len(ends) > 1 else "",
         x=Axis(label=x_label),
@@ -60,6 +61,14 @@ def losses(
         lines=tuple(lines),
         empty="no evaluations recorded" if held_out else "no step yet",
     )
+    if against != "step":
+        return chart
+    outages = [
+        span
+        for name, run in runs.items()
+        for span in compared_outage_spans(run.absences, name, colours[name])
+    ]
+    return mark_outages(chart, outages)
 
 
 def step_times(runs: Mapping[str, RunSnapshot]) -> Bars:

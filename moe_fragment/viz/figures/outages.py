@@ -28,6 +28,15 @@ def outage_spans(absences: Sequence[Absence], clusters: Sequence[str], since: in
     )
 
 
+def compared_outage_spans(absences: Sequence[Absence], run: str, colour: str) -> list[Span]:
+    """Like `outage_spans`, for a chart of several runs. Each range has the name and the colour of its run."""
+    spans = outage_spans(absences, [absence["cluster"] for absence in absences])
+    return [
+        replace(span, label=f"{span.label} in {run}", text=f"{run} {span.text}", colour=colour)
+        for span in spans
+    ]
+
+
 def mark_outages(chart: Lines, outages: Sequence[Span]) -> Lines:
     """Return `chart` with the ranges from `outage_spans` shaded and labelled. An empty chart stays empty."""
     if not outages or not any(len(line.x) for line in chart.lines):

@@ -40,7 +40,10 @@ class TaskView(View):
         self._quality = {"accuracy": figures.accuracy(self._sweep), "loss": figures.loss(self._sweep)}
         self._summary = figures.summary(self._sweep)
         bandwidth = widgets.SelectionSlider(
-            options=_BANDWIDTHS, value="100 Mbit/s", description="bandwidth", layout={"width": "360px"}
+            options=_BANDWIDTHS,
+            value="100 Mbit/s",
+            description="bandwidth",
+            layout={"width": "360px", "margin": "2px 16px 2px 2px"},
         )
         step_time = dropdown("compute per step", _STEP_TIMES, value="1 s")
         super().__init__({"bandwidth": bandwidth, "step_time": step_time, "target": self._target_slider()})

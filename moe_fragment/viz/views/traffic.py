@@ -35,6 +35,8 @@ class TrafficView(View):
         ViewError: if the run cannot be read.
     """
 
+    _absences: list[Absence]
+
     def __init__(self, run: Run | str | Path | Sequence[str | Path]) -> None:
         with user_errors():
             # Open a private copy, because following a run releases old steps.
@@ -106,7 +108,7 @@ class TrafficView(View):
     def _open(self, run: Run) -> None:
         self.run, self._traffic = run, traffic_data.TrafficAccumulator(run.log)
         self._history = self._traffic.history
-        self._absences: list[Absence] = find_absences(run.log)
+        self._absences = find_absences(run.log)
         self._attempts: int = run.log.attempts
 
     def _span(self) -> tuple[int, int]:
