@@ -77,8 +77,8 @@ def test_every_choice_of_clusters_is_priced() -> None:
 @pytest.mark.slow
 def test_free_plans_are_ranked_by_speed() -> None:
     free = fleet(site("a", usd_per_hour=0), site("b", usd_per_hour=0))
-    result = plan(job(tokens=1e9), free, objective="cheapest")
-    assert result.best.clusters == plan(job(tokens=1e9), free).best.clusters == ("a", "b")
+    result = plan(job(tokens=1e10), free, objective="cheapest")
+    assert result.best.clusters == plan(job(tokens=1e10), free).best.clusters == ("a", "b")
 
 
 @pytest.mark.parametrize("others", [2, 3])
