@@ -42,6 +42,15 @@ def test_run_without_traffic_is_a_line_on_the_logarithmic_axis(sweep):
     assert alone.x.tolist() == [10, 4000]
 
 
+def test_untrained_baseline_does_not_stretch_the_axes(sweep):
+    table = pd.read_csv(sweep / "table.csv")
+    untuned = table[:1].assign(run="untuned", wan_bytes=0, test_loss=5.0)
+    pd.concat([table, untuned]).to_csv(sweep / "table.csv")
+    panels = TaskView(sweep).panels
+    assert [line.label for line in panels["loss"].lines] == list(RUNS)
+    assert panels["summary"].rows[-1][0] == "untuned"
+
+
 def test_bandwidth_decides_which_run_is_first(sweep):
     view = TaskView(sweep)
     view.set(bandwidth="100 Mbit/s", step_time="1 s", target=0.3)

@@ -20,13 +20,13 @@ _LABEL_ROOM = 1.3
 
 def accuracy(sweep: TaskSweep) -> Lines:
     """Plot each run's exact-match accuracy against the bytes that it sent."""
-    estimates = {name: result.accuracy for name, result in sweep.results.items()}
+    estimates = {name: sweep.results[name].accuracy for name in sweep.curves}
     return _against_bytes(sweep, estimates, title="Accuracy against traffic", axis="exact answers (%)")
 
 
 def loss(sweep: TaskSweep) -> Lines:
     """Plot each run's test loss against the bytes that it sent."""
-    estimates = {name: result.loss for name, result in sweep.results.items()}
+    estimates = {name: sweep.results[name].loss for name in sweep.curves}
     return _against_bytes(sweep, estimates, title="Test loss against traffic", axis="loss (nats per token)")
 
 
@@ -53,7 +53,7 @@ def _against_bytes(sweep: TaskSweep, estimates: Mapping[str, Estimate], *, title
     caption = (
         "Means with 95 % intervals over seeds." if has_intervals else "One seed, so there are no intervals."
     )
-    if len(sent) < len(estimates):
+    if estimates.keys() - sent.keys():
         caption += " Lines are runs that send nothing."
     return Lines(
         title=title,

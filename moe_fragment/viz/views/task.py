@@ -25,7 +25,7 @@ class TaskView(View):
     """Compares the runs of a sweep with `test_files` by quality and traffic.
 
     The controls `bandwidth`, `step_time` and `target` show which run would reach a held-out loss first. The `runs`
-    attribute maps each run's name to its test results.
+    attribute maps each run's name to its test results. A baseline without a training curve is only in the table.
 
     Args:
         sweep: a sweep directory or its `table.csv`.
