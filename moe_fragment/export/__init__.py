@@ -98,7 +98,7 @@ def _write(
         adapter=adapter,
         base=base,
         lacks_experts=bool(plan.state.missing),
-        warnings=[*run_warnings(run, manifest.step), *stale_warnings(plan.state)],
+        warnings=[*run_warnings(run, manifest.step), *stale_warnings(plan.state), *_unsynced_warnings(first)],
     )
     # These are not for the card's readers.
     exported.warnings.extend(
@@ -110,6 +110,20 @@ def _write(
 def summary(exported: Exported) -> dict[str, Any]:
     """Return the description of an export that `export --json` prints."""
     return {**asdict(exported), "path": str(exported.path)}
+
+
+def _unsynced_warnings(checkpoint: Checkpoint) -> list[str]:
+    """Warn if the checkpoint has local steps that the global weights lack."""
+    manifest = checkpoint.manifest
+    if manifest.sync["ended"] or manifest.merged_by is None or manifest.merged_by == manifest.consumed_by:
+        return []
+    if not any(manifest.merged_by.values()):
+        return [
+            f"Step {manifest.step:,} precedes the first sync, so the weights that clusters share are untrained."
+        ]
+    return [
+        f"Step {manifest.step:,} lies between two syncs. The weights that clusters share are from the earlier one."
+    ]
 
 
 def _check_empty(out: Path) -> None:

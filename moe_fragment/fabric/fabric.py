@@ -103,6 +103,8 @@ class Fabric:
     """A callback that returns whether this cluster has been told to leave the fleet. Called on local rank 0."""
     change_requested = PartAttribute[bool]("_flags", "change_requested")
     """Whether the fleet has been asked to stop for a topology change. Identical on all ranks in the quorum."""
+    stop_agreed = PartAttribute[bool]("_flags", "stop_agreed")
+    """Whether a vote has carried a stop request, so that all clusters learned of it at the same step."""
     sequence_time_s = PartAttribute[float | None]("_voter", "sequence_time_s")
     """This cluster's compute time per sequence, equal on all its ranks.
     If set, the time is sent with each commit vote so that faster clusters can be given more of the batch.

@@ -54,6 +54,7 @@ class VoteFlags:
         self.checkpoint_agreed = False
         self.failover_requested = False
         self.change_requested = False
+        self.stop_agreed = False
         self._roster = roster
         self._group = group
         self._gateway = gateway
@@ -80,7 +81,8 @@ class VoteFlags:
     def tally(self, codes: Sequence[int]) -> None:
         """Update the agreed requests from one code per cluster. A request to stop or leave is never withdrawn."""
         self._should_leave = self._should_leave or is_leaving(codes[self._roster.cluster])
-        self._should_stop = self._should_stop or any(code & _STOP for code in codes)
+        self.stop_agreed = self.stop_agreed or any(code & _STOP for code in codes)
+        self._should_stop = self._should_stop or self.stop_agreed
         self.change_requested = any(code & _CHANGE for code in codes)
         self.failover_requested = any(code & _FAILOVER for code in codes)
         self.checkpoint_agreed = all(code & _CHECKPOINT for code in codes if outcome_of(code) != ABSENT)

@@ -197,7 +197,7 @@ class TrainLoop:
                 self.save_requested = False
                 self.saver.save(background=not is_last)
             if not is_last:
-                self.stops.stop_if_requested()
+                self.stops.after_step()
         self.stops.stop_for_change(can_train=False)
 
     def attempts(self) -> Iterator[Step]:

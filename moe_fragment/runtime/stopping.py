@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import time
+from collections import deque
 from contextlib import ExitStack
+from itertools import pairwise
 from typing import NoReturn
 
 from moe_fragment.checkpoint.progress import Progress
@@ -15,6 +18,9 @@ from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.runtime.saver import Saver
 from moe_fragment.runtime.topology_change import TopologyChanges
+
+_SYNC_WAIT_FRACTION = 0.5
+"""The part of `fabric.quorum_timeout` for which an interrupted cluster may train on to reach an outer step."""
 
 
 class TrainingStopped(SystemExit):
@@ -47,6 +53,8 @@ class StopControl:
         self._saver = saver
         self._changes = changes
         self._watchdog = watchdog
+        self._step_ends_s: deque[float] = deque(maxlen=4)
+        self._sync_deadline_s: float | None = None
 
     def start(self, cleanup: ExitStack) -> None:
         """Watch for preemption notices and lost clusters until `cleanup` closes. Not collective."""
@@ -62,17 +70,27 @@ class StopControl:
         """Return whether the launcher has asked the fleet to stop."""
         return self._fabric.should_stop(alone=not self._executor.lockstep)
 
-    def stop_if_requested(self) -> None:
+    def after_step(self) -> None:
+        """Like `stop_if_requested`, but an interrupt may be postponed until the next outer step."""
+        self._step_ends_s.append(time.monotonic())
+        self.stop_if_requested(can_train=True)
+
+    def stop_if_requested(self, *, can_train: bool = False) -> None:
         """Save a checkpoint and raise `TrainingStopped` if training must stop.
 
         The causes are an interrupt, a preemption, or a restart in which the survivors take over a lost cluster's work.
         """
         step = self._progress.step
-        if self.is_requested():
+        if self.is_requested() and not (can_train and self._postpone_interrupt()):
             if self._config.sync.is_gradient:
                 self._executor.catch_up.finish(step, self._config.fabric.max_retries)
             self._saver.save_once(scheduled=self._executor.lockstep)
-            self._stop("stopped", f"stopped after step {step}, as requested")
+            message = f"stopped after step {step}, as requested"
+            if self._sync_deadline_s is not None and self._progress.merged_by != self._progress.consumed_by:
+                message += (
+                    "; its steps since the last sync are discarded if another cluster stopped at a later step"
+                )
+            self._stop("stopped", message)
         if self._should_leave():
             self._watchdog.exit_if_evicted(None)  # saving may take long
             self._saver.has_left = True
@@ -93,6 +111,30 @@ class StopControl:
         """
         if message := self._changes.prepare_if_due(can_train=can_train):
             self._stop("stopped", message)
+
+    def _postpone_interrupt(self) -> bool:
+        """Return whether to train on until the next outer step; collective over the cluster only.
+
+        Between outer steps, clusters would stop at different steps, and a resume would discard the inner steps of those
+        that are behind. A checkpoint is saved first, because the launcher may kill the cluster while it syncs.
+        """
+        fabric = self._fabric
+        sync = self._config.sync
+        if self._executor.lockstep or sync.is_asynchronous or fabric.stop_agreed:
+            return False
+        if len(fabric.contributing) < 2:
+            return False
+        if self._sync_deadline_s is None:
+            self._sync_deadline_s = (
+                time.monotonic() + _SYNC_WAIT_FRACTION * self._config.fabric.quorum_timeout_s
+            )
+            self._saver.save_once(scheduled=False)
+        # The shortest recent interval is the least likely to include a sync, an evaluation or a save.
+        step_s = min((end - start for start, end in pairwise(self._step_ends_s)), default=0.0)
+        remaining_steps = sync.every - self._progress.step % sync.every
+        return bool(
+            fabric.cluster_min(int(time.monotonic() + remaining_steps * step_s < self._sync_deadline_s))
+        )
 
     def _should_leave(self) -> bool:
         """Return whether this preempted cluster should leave now; collective over the cluster only.

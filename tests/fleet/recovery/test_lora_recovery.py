@@ -8,6 +8,7 @@ import pytest
 import torch
 import yaml
 
+from moe_fragment.export import export
 from moe_fragment.observe import RunLog
 from moe_fragment.run_directory import saved_steps
 from tests.fleet.commands import Command, no_leaked_processes, processes_in, until
@@ -60,6 +61,36 @@ def test_killed_run_resumes_exactly(home, sections):
     assert 5 <= saved_steps(home / "killed" / "bob")[-1] < 40
     torch.testing.assert_close(complete(home, killed), complete(home, whole), rtol=0, atol=0)
     assert losses_of(home, killed) == losses_of(home, whole)
+
+
+def test_interrupt_between_syncs_loses_no_work(home):
+    sections = {
+        **SLOW_LINK,
+        "sync": {**SLOW_LINK["sync"], "every": 40},
+        "fabric": {"quorum_timeout": "10 min"},
+    }
+    whole = recipe_of(home, "whole", steps=83, sections=sections)
+    stopped = recipe_of(home, "stopped", steps=83, checkpoint_every=3, sections=sections)
+    command = launch(home, stopped)
+    wait_for(command, lambda: all(saved_steps(home / "stopped" / name) for name in ("ada", "bob")))
+    command.process.terminate()
+    assert command.wait() == 130, command.output
+    assert [event["step"] for event in events(home, "stopped", "stopped")] in ([40, 40], [80, 80])
+    torch.testing.assert_close(complete(home, stopped), complete(home, whole), rtol=0, atol=0)
+
+
+def test_interrupt_does_not_wait_for_a_distant_sync(home):
+    sections = {**SLOW_LINK, "sync": {**SLOW_LINK["sync"], "every": 100_000}}
+    command = launch(home, recipe_of(home, "run", steps=400_000, checkpoint_every=5, sections=sections))
+    wait_for(command, lambda: all(saved_steps(home / "run" / name) for name in ("ada", "bob")))
+    command.process.terminate()
+    assert command.wait(30.0) == 130, command.output
+    assert ["since the last sync" in event["message"] for event in events(home, "run", "stopped")] == [
+        True,
+        True,
+    ]
+    exported = export(home / "run", home / "adapter", adapter=True)
+    assert any("precedes the first sync" in warning for warning in exported.warnings)
 
 
 def test_rejoining_cluster_receives_only_adapters(home):
