@@ -88,7 +88,8 @@ CAUSES = {
     "starved_expert": Cause(
         "Expert starvation",
         ("starving",),
-        "Raise the load-balancing loss (router_aux_loss_coef), or enable bias-based balancing (router_bias).",
+        "Raise the load-balancing loss (router_aux_loss_coef), or enable bias-based balancing (router_bias). "
+        "In a fine-tune on a narrow task, a few unused experts need no action.",
     ),
     "failing_link": Cause(
         "Cross-cluster communication failure",

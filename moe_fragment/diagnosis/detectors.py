@@ -229,10 +229,22 @@ def _stale(evidence: Evidence) -> Iterator[Suspect]:
             )
 
 
+def _update_scale(evidence: Evidence) -> pd.Series:
+    """Estimate each outer step's update relative to the largest so far, from the learning rates. Other steps get 1.
+
+    Without this factor, a constant residual would seem to grow as the learning rate decays.
+    """
+    is_outer_step = evidence.table("trunk_distance").notna().any(axis=1)
+    totals = evidence.table("learning_rate").max(axis=1).cumsum()[is_outer_step]
+    per_round = totals.diff().fillna(totals)
+    return (per_round / per_round.cummax()).reindex(is_outer_step.index).fillna(1.0)
+
+
 def _codec(evidence: Evidence) -> Iterator[Suspect]:
     error = evidence.table("codec_error").max(axis=1)
     residual = evidence.table("error_feedback_norm").max(axis=1)
     compensated = residual > error / 2  # otherwise the decay discards most of the residual
+    residual = residual * _update_scale(evidence)
     coarse = (error >= np.where(compensated, _MAX_ERROR_WITH_EF, _MAX_ERROR)) | (residual >= _MAX_RESIDUAL)
     sudden = (error.dropna() > np.maximum(3 * trailing_median(error.dropna()), 0.2)).reindex(
         error.index, fill_value=False

@@ -46,7 +46,7 @@ def summarise(log: MergedLog) -> dict[str, Any]:
     * `exchange_every`: steps between cross-cluster token dispatches. None if tokens are sent always or never.
     * `merges`, `failed_merges`, `refused_merges`: the numbers of recorded, failed and rejected outer steps.
     * `trunk_distance`: the mean relative distance between the clusters' trunks.
-    * `codec_error`, `error_feedback_norm`: the mean compression error and error feedback residual.
+    * `codec_error`, `error_feedback_norm`: the mean compression error and the median error-feedback residual.
     * `per_cluster`: each cluster's times and tokens. Pipelines add `bubble`, `bubble_expected` and `stages`.
     * `absences`: one dict per outage, with `cluster`, `first_step` and `last_step`. Its `back` tells whether the
       cluster rejoined, and `experts_step` is the step from which the cluster's experts were restored.
@@ -98,7 +98,7 @@ def summarise(log: MergedLog) -> dict[str, Any]:
         "refused_merges": _fleet_count(log.events, SYNC_REFUSED, absences),
         "trunk_distance": _mean(fleet, "trunk_distance"),
         "codec_error": _mean(fleet, "codec_error"),
-        "error_feedback_norm": _mean(fleet, "error_feedback_norm"),
+        "error_feedback_norm": _median(fleet, "error_feedback_norm"),
         "per_cluster": {
             str(name): {
                 **{field: _or_none(_total(part, field)) for field in _PER_CLUSTER_SECONDS},
@@ -162,6 +162,10 @@ def _count(frame: pd.DataFrame, column: str) -> int:
 
 def _mean(frame: pd.DataFrame, column: str) -> float | None:
     return _or_none(float(frame[column].mean())) if column in frame else None
+
+
+def _median(frame: pd.DataFrame, column: str) -> float | None:
+    return _or_none(float(frame[column].quantile(0.5))) if column in frame else None
 
 
 def _weighted_loss(rows: pd.DataFrame) -> float | None:

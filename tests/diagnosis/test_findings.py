@@ -102,6 +102,7 @@ CASES: dict[str, tuple[list[Change], str, tuple[str, ...]]] = {
         "slow_link",
         ("ada", "cyd"),
     ),
+    "a large residual": ([during(100, 100, codec_error=0.85, error_feedback_norm=31.0)], "coarse_codec", ()),
     "slow, saving": (saves(20.0), "slow_disk", ("cyd",)),
     "a stall": ([during(45, 45, step_s=60.0), during(45, 45, "ada", compute_s=60.0)], "slow_host", ("ada",)),
     "slow by itself": ([during(41, 60, step_s=9.0)], "unknown", ()),
@@ -114,6 +115,10 @@ HARMLESS: dict[str, list[Change]] = {
     "random tokens all along": [during(1, 100, data_order=-1.5)],
     "a short high norm": [during(44, 46, "ada", grad_norm=12.0)],
     "a narrow codec with error feedback": [during(1, 100, codec_error=0.98, error_feedback_norm=9.0)],
+    "the residual outlasts the learning rate": [
+        during(91, 100, learning_rate=-0.0099, applied_learning_rate=-0.0099),
+        during(100, 100, codec_error=0.85, error_feedback_norm=31.0),
+    ],
     "a push misses some merges": [*outer_steps(40), during(40, 40, "ada", trunk_behind=9)],
     "a push is pending while no outer step runs": outer_steps(*range(24, 60)),
     "rounding": evaluation(60, 3, 3.00001, 3),
