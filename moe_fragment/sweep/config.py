@@ -140,8 +140,8 @@ class Sweep:
 
         Args:
             path: a YAML file, or the name of a bundled sweep.
-            overrides: `section.field=value` strings applied last to every run. `name=`, `out=`, `test_files=` and
-                `test_examples=` apply to the sweep.
+            overrides: `section.field=value` strings applied last to every run. `name=`, `out=`, `seeds=`,
+                `test_files=` and `test_examples=` apply to the sweep.
 
         Raises:
             ConfigError: if a setting is invalid. The message names the file, run and field.
@@ -154,6 +154,8 @@ class Sweep:
             dotted, _, text = override.partition("=")
             if dotted in _NAME_FIELDS + _TEST_FIELDS:
                 data[dotted] = text
+            elif dotted == "seeds":
+                data[dotted] = _parse_seeds(text)
             else:
                 rest.append(override)
         try:
@@ -175,6 +177,13 @@ class Sweep:
         sweep = cls(path=path, config=config, recipe=recipe, jobs=(), varied=())
         jobs = tuple(_jobs(sweep, runs, rest))
         return replace(sweep, jobs=jobs, varied=_varied(runs, jobs))
+
+
+def _parse_seeds(text: str) -> list[int]:
+    try:
+        return [int(seed) for seed in text.strip("[] ").split(",")]
+    except ValueError:
+        raise ConfigError(f"seeds: expected integers such as seeds=0 or seeds=0,1,2, got {text!r}") from None
 
 
 def _jobs(sweep: Sweep, runs: Sequence[RunConfig], overrides: Sequence[str]) -> list[SweepJob]:

@@ -58,6 +58,14 @@ def test_overrides_are_for_all_runs_but_name_and_out(tmp_path: Path) -> None:
     assert sweep.jobs[0].recipe.run_directory.parent == sweep.directory
 
 
+def test_seeds_can_be_overridden(tmp_path: Path) -> None:
+    path = load(tmp_path, seeds=[0, 1, 2], runs=[{"name": "a"}]).path
+    assert [job.seed for job in Sweep.load(path, ["seeds=4"]).jobs] == [4]
+    assert [job.seed for job in Sweep.load(path, ["seeds=[4, 5]"]).jobs] == [4, 5]
+    with pytest.raises(ConfigError, match="seeds: expected integers"):
+        Sweep.load(path, ["seeds=all"])
+
+
 def test_runs_are_uploaded_below_the_name_of_their_sweep(tmp_path: Path) -> None:
     sweep = load(tmp_path, set={"train.remote_storage": "s3://bucket/prefix/"}, runs=[{"name": "a"}])
     assert sweep.jobs[0].recipe.remote_storage_path == "s3://bucket/prefix/sweep/a-s0"
