@@ -60,7 +60,7 @@ _REASONS = {
     "sync.every": "steps between syncs; more wait less, but raise the loss",
     "sync.fragments": "parts of the model, which are synced in turn",
     "sync.overlap": "training steps that hide the transfer of a part",
-    "sync.codec=sign": "one bit per value suffices for adapters",
+    "sync.codec=sign": "one bit per value",
     "sync.error_feedback": "what the codec loses is added to the next update",
     "sync.codec": "compresses the updates",
     "cross_cluster_pipeline.layers": "exact: each cluster holds only some layers",
