@@ -63,12 +63,15 @@ def test_killed_run_resumes_exactly(home, sections):
     assert losses_of(home, killed) == losses_of(home, whole)
 
 
-def test_interrupt_between_syncs_loses_no_work(home):
+@pytest.mark.parametrize("transport", ["direct", "object-store"])
+def test_interrupt_between_syncs_loses_no_work(home, transport):
     sections = {
         **SLOW_LINK,
         "sync": {**SLOW_LINK["sync"], "every": 40},
-        "fabric": {"quorum_timeout": "10 min"},
+        "fabric": {"quorum_timeout": "8 min"},
     }
+    if transport == "object-store":
+        sections["fabric"]["through"] = str(home / "store")
     whole = recipe_of(home, "whole", steps=83, sections=sections)
     stopped = recipe_of(home, "stopped", steps=83, checkpoint_every=3, sections=sections)
     command = launch(home, stopped)
