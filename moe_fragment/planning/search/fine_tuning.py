@@ -11,6 +11,8 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Literal, NamedTuple
 
+import numpy as np
+
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
@@ -34,8 +36,10 @@ MEASUREMENTS = (
     Measurement("averaging", "replicated", 30, (-0.107, -0.098)),
     Measurement("averaging", "replicas", 30, (-0.067,)),
     Measurement("momentum", "replicas", 30, (1.264, 1.380)),
-    # SNIPS, test split, seed 0
-    Measurement("averaging", "replicated", 100, (0.001,)),
+    # SNIPS, test split, seeds 0 and 1
+    Measurement("averaging", "replicated", 100, (0.001, 0.134)),
+    # BANKING77, seed 0
+    Measurement("averaging", "replicated", 35, (0.078,)),
     # 12 intents of BANKING77
     Measurement("averaging", "replicas", 35, (0.598,)),
     Measurement("momentum", "replicas", 35, (0.463,)),
@@ -95,9 +99,9 @@ def fine_tuning_loss(job: Job, candidate: Candidate) -> FineTuningLoss:
     same_sync = [run for run in MEASUREMENTS if run.sync == sync]
     same_mode = [run for run in same_sync if run.experts == experts]
     similar = [run for run in same_mode if length_ratio(run) <= SIMILAR_LENGTH]
-    nearest = similar or sorted(same_sync, key=length_ratio)[:1]
-    changes = [change for run in nearest for change in run.changes] or [0.0]
-    ratio = max(1.0, 1 + fmean(changes)) * max(1.0, candidate.every / MEASURED_EVERY) ** EVERY_EXPONENT
+    changes = [change for run in similar for change in run.changes]
+    expected = fmean(changes) if changes else _interpolate(same_sync, steps)
+    ratio = max(1.0, 1 + expected) * max(1.0, candidate.every / MEASURED_EVERY) ** EVERY_EXPONENT
 
     difference = _unmeasured_setting(job, candidate) if same_mode else "for this mode of fine-tuning"
     if not difference and not similar:
@@ -105,6 +109,17 @@ def fine_tuning_loss(job: Job, candidate: Candidate) -> FineTuningLoss:
     if difference:
         return FineTuningLoss(expected=ratio - 1, not_measured=difference)
     return FineTuningLoss(expected=ratio - 1, interval=(min(changes) - MARGIN, max(changes) + MARGIN))
+
+
+def _interpolate(runs: list[Measurement], steps: float) -> float:
+    """Interpolate the runs' mean change over the logarithm of their length. Without runs, return 0."""
+    if not runs:
+        return 0.0
+    lengths = sorted({run.steps for run in runs})
+    means = [
+        fmean(change for run in runs if run.steps == length for change in run.changes) for length in lengths
+    ]
+    return float(np.interp(math.log(steps), np.log(lengths), means))
 
 
 def _unmeasured_setting(job: Job, candidate: Candidate) -> str:
