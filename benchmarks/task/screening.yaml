@@ -57,4 +57,7 @@ runs:
   # Without quantization, a pipeline computes the same gradients as `exact`.
   - name: pipeline-int8
     set:
-      cross_cluster_pipeline: {layers: {alpha: 12, beta: 12}, activation_quantization: int8}
+      cross_cluster_pipeline:
+        layers: {alpha: 12, beta: 12}
+        warmup_micro_batches: 0 # with both given, the layers are not profiled
+        activation_quantization: int8

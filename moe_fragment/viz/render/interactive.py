@@ -90,7 +90,7 @@ def _axis(axis: Axis) -> Spec:
         **_GRID,
         "title": {"text": axis.label, "standoff": 6},
         "type": "log" if axis.log else "linear",
-        "nticks": 6 if axis.log else 0,  # avoids a label at every minor tick
+        "nticks": 4 if axis.log else 0,  # avoids a label at every minor tick
         "minorloglabels": "complete",  # 200 instead of 2
         "automargin": True,
     }

@@ -53,11 +53,12 @@ class TaskView(View):
         losses = [curve["eval_loss"] for curve in self._sweep.curves.values()]
         lowest = [curve.min() for curve in losses]
         highest = max(curve.max() for curve in losses)
+        step = (highest - min(lowest)) / _TARGETS or 1.0
         return widgets.FloatSlider(
-            value=np.median(lowest),
+            value=min(highest, np.median(lowest) + step),  # the browser rounds to the nearest step
             min=min(lowest),
             max=highest,
-            step=(highest - min(lowest)) / _TARGETS or 1.0,
+            step=step,
             description="target loss",
             readout_format=".3f",
         )
