@@ -43,7 +43,7 @@ def test_user_files_take_precedence(tmp_path: Path) -> None:
 
 
 def test_unknown_name_lists_shipped_names() -> None:
-    known = r"chain, demo, expert-parallel, finetune, many-experts, pipeline, tensor-parallel"
+    known = r"chain, demo, expert-parallel, finetune, many-experts, pipeline, task, tensor-parallel"
     with pytest.raises(
         ConfigError, match=rf"^dmo: no such file, and no shipped recipe of that name; choose from {known}$"
     ):
