@@ -1,6 +1,6 @@
 """Splits a model's layers among the clusters of a cross-cluster pipeline.
 
-Each cluster times every layer on one rank and shares the timings. All clusters then compute the same split: the fastest
+Each cluster times the layers on one rank and shares the timings. All clusters then compute the same split: the fastest
 one that fits in memory. If memory allows, the pipeline schedule gets extra warm-up micro-batches to hide link latency.
 
 A resumed run keeps the split of its latest checkpoint unless the set of clusters has changed. Otherwise, noise in the

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import statistics
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
@@ -91,7 +91,7 @@ def measure_costs(
     sample: tuple[int, int],
     expert_shares: Sequence[float] | None = None,
 ) -> list[Cost]:
-    """Profile a copy of each pipeline layer of a complete model.
+    """Return the cost of each pipeline layer of a complete model, by profiling a copy of one layer of each kind.
 
     A layer is timed with all its experts, since a token needs the same compute wherever its experts are placed. The
     memory estimate includes only the experts of `cluster`.
@@ -108,18 +108,56 @@ def measure_costs(
     trunk = parameter_bytes(config, width, on_cpu=on_cpu)
     experts = parameter_bytes(config, width, on_cpu=on_cpu, expert_shares=expert_shares)
     quantized = _quantized_bytes(model, weights, expert_shares)
+    profiles: dict[Hashable, tuple[float, float]] = {}
     costs = []
     for index, state_bytes in enumerate(_state_bytes(model, placement, cluster, trunk, experts, quantized)):
-        piece, stage = copy_layer(model, index)
-        if weights is not None:
-            materialize(piece, weights, device=device, dtype=dtype)
-        for layer in expert_layers(piece, may_have_none=True):
-            if any(layer.quantized()):
-                # transformers cannot compute with these. The copy avoids a reference cycle, which would keep them.
-                layer.module.forward = partial(run_experts, copy.copy(layer.module))
-        seconds, activation_bytes = _profile(piece.to(device, dtype).train(), stage, sample)
+        kind = _layer_kind(model, index, quantized)
+        if kind not in profiles:
+            profiles[kind] = _profile(*_load_layer(model, index, weights, device, dtype), sample)
+        seconds, activation_bytes = profiles[kind]
         costs.append(Cost(seconds, state_bytes, activation_bytes))
     return costs
+
+
+def _layer_kind(model: Any, index: int, quantized: Mapping[int, float]) -> Hashable:
+    """Return a key that is equal for pipeline layers with the same computation, such as all sparse decoder layers."""
+    decoder = model.base_model
+    number = index - 1  # The embedding precedes the decoder layers.
+    if not 0 <= number < len(decoder.layers):
+        return index
+    layer = decoder.layers[number]
+    modules = tuple(
+        (
+            type(module),
+            getattr(module, "gradient_checkpointing", None),
+            getattr(module, "sliding_window", None),
+        )
+        for module in layer.modules()
+    )
+    parameters = tuple(
+        (name, parameter.shape, parameter.requires_grad, quantized.get(id(parameter)))
+        for name, parameter in layer.named_parameters()
+    )
+    per_layer_settings = tuple(
+        repr(value[number])
+        for value in vars(decoder.config).values()
+        if isinstance(value, list | tuple) and len(value) == len(decoder.layers)
+    )
+    return modules, parameters, per_layer_settings
+
+
+def _load_layer(
+    model: Any, index: int, weights: Weights | None, device: torch.device, dtype: torch.dtype
+) -> tuple[Any, StageRange]:
+    """Like `copy_layer`, but the copy is on `device` and ready to train."""
+    piece, stage = copy_layer(model, index)
+    if weights is not None:
+        materialize(piece, weights, device=device, dtype=dtype)
+    for layer in expert_layers(piece, may_have_none=True):
+        if any(layer.quantized()):
+            # transformers cannot compute with these. The copy avoids a reference cycle, which would keep them.
+            layer.module.forward = partial(run_experts, copy.copy(layer.module))
+    return piece.to(device, dtype).train(), stage
 
 
 def _quantized_bytes(

@@ -1,15 +1,20 @@
 """Measured pipeline partitions use the planner's bytes per parameter."""
 
+import itertools
+
 import pytest
 
+from moe_fragment.backends.deepspeed.pipeline import layer_costs
 from moe_fragment.backends.deepspeed.pipeline.layer_costs import (
     ParameterBytes,
     measure_costs,
     parameter_bytes,
 )
 from moe_fragment.models.placement import experts_of
+from moe_fragment.models.trainable import select_trainable
 from moe_fragment.placement import place_experts
 from moe_fragment.planning.cost_model.model_state import zero_state
+from moe_fragment.settings.model import ModelConfig
 from tests.fleet.models import build
 
 BF16 = {"bf16": {"enabled": True}, "data_types": {"grad_accum_dtype": "fp32"}}
@@ -42,3 +47,19 @@ def test_offloading_saves_memory_only_on_an_accelerator() -> None:
     config = {**BF16, "zero_optimization": {"stage": 2, "offload_optimizer": {"device": "cpu"}}}
     assert parameter_bytes(config, 8, on_cpu=False) == ParameterBytes(trainable=2, frozen=2)
     assert parameter_bytes(config, 8, on_cpu=True) == ParameterBytes(trainable=4, frozen=2)
+
+
+@pytest.mark.parametrize("adapted", [False, True])
+def test_one_layer_of_each_kind_is_profiled(monkeypatch: pytest.MonkeyPatch, adapted: bool) -> None:
+    model = build("qwen3", num_hidden_layers=6, mlp_only_layers=[0])
+    if adapted:
+        select_trainable(model, ModelConfig(pretrained="base", lora={"r": 2}), None)
+        model.to_empty(device="cpu")  # The adapters have no values yet.
+    model.model.layers[2].requires_grad_(False)
+    model.config.layer_types = [*["full_attention"] * 5, "sliding_attention"]
+    counter = itertools.count()
+    monkeypatch.setattr(layer_costs, "_profile", lambda *_: (next(counter), 0.0))
+    placement = place_experts(["ada"], **experts_of(model))
+    costs = measure_costs(model, {}, placement, 0, width=1, sample=(1, 4))
+    # Only decoder layers 1, 3 and 4 are alike.
+    assert [cost.seconds for cost in costs] == [0, 1, 2, 3, 2, 2, 4, 5, 6]
