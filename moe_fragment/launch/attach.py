@@ -48,7 +48,9 @@ def follow(config: FleetConfig, *, quiet: bool) -> bool:
     """
     run = config.run_directory
     progress = None if quiet else ProgressLine(lambda: total_steps(config), config.name)
-    monitor = RunMonitor(run, config.fleet().names, progress) if progress else None
+    monitor = (
+        RunMonitor(run, config.fleet().names, progress, sync_every=config.sync.every) if progress else None
+    )
     began_s, shown, was_ending = time.monotonic(), False, False
     try:
         with stop_on_signals():

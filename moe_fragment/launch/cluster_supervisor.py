@@ -110,7 +110,11 @@ class ClusterSupervisor:
         policy = RestartPolicy(
             launchers, start_cluster, 0, frozen_s=frozen_s, report=self._report, script=script
         )
-        monitor = RunMonitor(config.run_directory, (name,), self._progress) if self._progress else None
+        monitor = (
+            RunMonitor(config.run_directory, (name,), self._progress, sync_every=config.sync.every)
+            if self._progress
+            else None
+        )
         ended = None
         preempted_at_s: float | None = None
         try:

@@ -341,7 +341,9 @@ def _run_attempt(
             report=progress.note if progress else lambda _: None,
             script=script,
         )
-        monitor = RunMonitor(run, topology.names, progress) if progress else None
+        monitor = (
+            RunMonitor(run, topology.names, progress, sync_every=config.sync.every) if progress else None
+        )
         stop_timeout_s = config.fabric.quorum_timeout_s + max(
             spec.grace_period_s for spec in topology.clusters
         )

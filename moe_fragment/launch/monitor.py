@@ -15,9 +15,11 @@ from moe_fragment.observe.follow import Follower
 class RunMonitor:
     """Reads the logs in a run directory and shows new events and steps on a progress line."""
 
-    def __init__(self, run: Path, clusters: Sequence[str], progress: ProgressLine) -> None:
+    def __init__(
+        self, run: Path, clusters: Sequence[str], progress: ProgressLine, *, sync_every: int = 1
+    ) -> None:
         self._start_time = time.time()
-        self._follower = Follower(run, clusters, since=self._start_time)
+        self._follower = Follower(run, clusters, since=self._start_time, sync_every=sync_every)
         self._progress = progress
         self._shown_step = -1
         self._training_launchers: dict[str, Launcher] = {}

@@ -77,10 +77,10 @@ class ProgressLine:
             loss: training loss.
             tokens_per_s: input tokens per second, with or without a loss.
             remote_fraction: fraction of token-to-expert assignments that go to another cluster.
-            wan_bytes: bytes sent between clusters per step.
+            wan_bytes: mean bytes sent between clusters per step.
             missing: the first step that each absent cluster missed, by cluster name.
-            exchange_every: interval, in steps, at which tokens are sent to other clusters. `tokens_per_s`,
-                `remote_fraction` and `wan_bytes` are averages over this interval.
+            exchange_every: interval, in steps, at which tokens are sent to other clusters. `tokens_per_s` and
+                `remote_fraction` are averages over this interval.
         """
         self._steps = self._steps or self._total()
         figures = [

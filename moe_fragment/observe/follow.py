@@ -71,9 +71,13 @@ class FleetStatus:
 
 
 class Follower:
-    """Incremental reader of the cluster logs in `run`. Ignores events and evaluations before the Unix time `since`."""
+    """Incremental reader of the cluster logs in `run`. Ignores events and evaluations before the Unix time `since`.
 
-    def __init__(self, run: Path, clusters: Sequence[str], since: float) -> None:
+    Traffic is averaged over at least `sync_every` steps, because the steps between two syncs may send nothing.
+    """
+
+    def __init__(self, run: Path, clusters: Sequence[str], since: float, *, sync_every: int = 1) -> None:
+        self._sync_every = sync_every
         self._since = since
         self._clusters = {name: run / name for name in clusters}
         self._files = {
@@ -122,7 +126,9 @@ class Follower:
             loss=sum(_loss_sum(row) for row in last) / max(sum(row["tokens"] for row in last), 1),
             tokens_per_s=sum(input_tokens(row) for rows in period for row in rows) / max(*took_s, 1e-9),
             remote_fraction=remote / max(remote + local, 1),
-            wan_bytes=sum(_sent_bytes(self._clusters[name], step, every) for name in complete),
+            wan_bytes=sum(
+                _sent_bytes(self._clusters[name], step, max(every, self._sync_every)) for name in complete
+            ),
             time=max(row["time"] for row in last),
             missing=self._missing,
             exchange_every=every,
@@ -269,7 +275,7 @@ def _sent_bytes(directory: Path, step: int, steps: int) -> float:
             return 0
         with (directory / name).open("rb") as file:
             records = file.seek(0, 2) // size
-            first = max(0, records - _TAIL_BYTES // size)
+            first = max(0, records - steps - _TAIL_BYTES // size)
             file.seek(first * size)
             data = file.read((records - first) * size)
     except (OSError, ValueError, KeyError, TypeError, RecursionError):

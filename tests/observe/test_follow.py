@@ -65,6 +65,15 @@ def test_metrics_are_averaged_over_the_exchange_period(tmp_path: Path) -> None:
     assert RunLog(tmp_path).summary()["exchange_every"] == 3
 
 
+@pytest.mark.parametrize("every", [4, 1000])
+def test_traffic_is_averaged_over_the_sync_interval(tmp_path: Path, every: int) -> None:
+    with open_writer(tmp_path, CLUSTERS[0]) as writer:
+        for step in range(1, 2 * every):
+            write_step(writer, step, 5 * every if step == every else 0)
+    status = Follower(tmp_path, CLUSTERS[:1], since=0.0, sync_every=every).latest_status()
+    assert status.wan_bytes == 5 * (len(CLUSTERS) - 1)
+
+
 @pytest.mark.parametrize(("tokens", "loss"), [(0, 2.0), (10, math.nan)])
 def test_nan_loss_is_distinguished_from_an_empty_batch(tmp_path: Path, tokens: int, loss: float) -> None:
     """Both are logged as null."""

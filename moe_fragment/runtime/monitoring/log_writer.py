@@ -27,7 +27,9 @@ from moe_fragment.trackers import Trackers
 class LogWriter:
     """Writes metrics and events to `directory`. Calls have no effect until `open` or `show_progress` is called."""
 
-    def __init__(self, directory: Path, cluster: str, clusters: tuple[str, ...]) -> None:
+    def __init__(
+        self, directory: Path, cluster: str, clusters: tuple[str, ...], *, sync_every: int = 1
+    ) -> None:
         self._directory = directory
         self._cluster = cluster
         self._clusters = clusters
@@ -39,6 +41,9 @@ class LogWriter:
         """The first step that each currently absent cluster missed, by name."""
         self._period: list[tuple[StepReport, Measurements]] = []
         """The last `exchange_every` steps, over which the progress line averages."""
+        self._sync_every = sync_every
+        self._sent_bytes: list[float] = []
+        """The bytes sent in each recent step. These steps span both an exchange interval and a sync interval."""
 
     def check(self, files: Sequence[str], *, layers: int, experts: int) -> None:
         """Check that this run can continue the existing log, if there is one. Writes nothing.
@@ -192,6 +197,7 @@ class LogWriter:
             if self._trackers is not None:
                 self._trackers.step(step, scalars, metrics.wan_bytes)
         if self._progress is not None:
+            self._sent_bytes = [*self._sent_bytes, metrics.sent_bytes][-max(every, self._sync_every) :]
             reports, period = zip(*self._period, strict=True)
             self._progress.show(
                 step,
@@ -199,7 +205,7 @@ class LogWriter:
                 tokens_per_s=sum(map(_fleet_input_tokens, reports, period))
                 / sum(item.step_s for item in reports),
                 remote_fraction=remote_fraction(period),
-                wan_bytes=sum(item.sent_bytes for item in period) / len(period),
+                wan_bytes=sum(self._sent_bytes) / len(self._sent_bytes),
                 exchange_every=every,
                 missing=self._missing,
             )

@@ -53,7 +53,9 @@ class RunLogger(Hooks):
             self._topology.clusters[self._rank.cluster_index],
             sequence_length=executor.expected_tokens // self._config.train.batch,
         )
-        self._writer = LogWriter(self._directory, self._rank.cluster, self._topology.names)
+        self._writer = LogWriter(
+            self._directory, self._rank.cluster, self._topology.names, sync_every=self._config.sync.every
+        )
         self._placement = placement = executor.engine.fragmented.placement
         self._shape = {"layers": len(placement.layers), "experts": placement.num_experts}
 

@@ -39,6 +39,25 @@ def test_absent_clusters_are_logged_and_shown(tmp_path: Path, capsys: pytest.Cap
     assert "step 4 of 4, without bob since 2" in capsys.readouterr().err
 
 
+def test_traffic_is_averaged_over_the_sync_interval(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    counts = np.ones((1, 2), np.int64)
+    report = StepReport(OK, 2.0, 10, 1.0, cluster_tokens=5, cluster_loss=2.0, step_s=0.5)
+    writer = LogWriter(tmp_path / "ada", "ada", NAMES, sync_every=4)
+    writer.show_progress(6, "demo", emulated=False)
+    for step in range(1, 7):
+        traffic = {"bob": {"sync": {"sent": 8000 if step == 4 else 0, "received": 0}}}
+        writer.step(
+            step,
+            report,
+            Measurements({"remote_pairs": 0.0, "local_pairs": 1.0}, traffic, counts, counts),
+            0.1,
+        )
+    writer.close()
+    assert "2 kB/step" in capsys.readouterr().err.splitlines()[-1]
+
+
 @pytest.mark.parametrize("how", DAMAGES)
 def test_resume_with_damaged_files(tmp_path: Path, how: str) -> None:
     """Damaged files are rewritten. Only an unwritable file is an error, which names the file."""
