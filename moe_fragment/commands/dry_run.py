@@ -50,13 +50,8 @@ def print_dry_run(report: Mapping[str, Any]) -> None:
         for link in report["links"]:
             table.add_row(escape(link["from"]), escape(link["to"]), format_size(link["bytes_per_step"]))
         console.print(table)
-    where = report["coordinator"] or "a free port of this machine"
-    console.print(
-        escape(
-            f"Ports: the coordinator on {where}, and an ephemeral port on each of the {report['rails']} gateways "
-            "of every cluster."
-        )
-    )
+    if report["firewall"]:
+        console.print(escape(f"Ports between the sites: {'; '.join(report['firewall'])}."))
     if report["step_s"] is not None and report["steps"]:
         duration = format_duration(report["step_s"] * report["steps"])
         console.print(

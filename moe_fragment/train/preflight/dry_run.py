@@ -8,6 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from moe_fragment.doctor.firewall import firewall_rules
 from moe_fragment.launch.fleet import place_ranks
 from moe_fragment.launch.remote.ssh import host_of
 from moe_fragment.planning import predict
@@ -133,6 +134,7 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         "coordinator": topology.coordinator,
         "parameters": {"trainable": count_trainable(job.model).total, "total": count(job.model).total},
         "rails": topology.num_rails,
+        "firewall": [str(rule) for rule in firewall_rules(recipe, topology.coordinator)],
         "clusters": clusters,
         "links": [
             {"from": topology.names[source], "to": topology.names[target], "bytes_per_step": size}

@@ -10,6 +10,7 @@ import yaml
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.topology.address import GATEWAY_PORT
 from moe_fragment.train.preflight.dry_run import dry_run_report
 from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 from moe_fragment.train.preflight.requirements import estimate_requirements
@@ -52,6 +53,24 @@ def test_ranks_experts_and_traffic(tmp_path: Path) -> None:
     rare = dry_run_report(write_recipe(tmp_path), [*apart, "sync.codec=int8"])
     assert [cluster["experts"] for cluster in rare["clusters"]] == [experts] * 2
     assert rare["links"][0]["bytes_per_step"] < there["bytes_per_step"] / 50
+
+
+def test_ports_are_listed_only_if_sites_connect_directly(tmp_path: Path) -> None:
+    recipe = write_recipe(tmp_path)
+    assert dry_run_report(recipe, [])["firewall"] == []
+    clusters = [
+        {"name": name, "hosts": [{"host": host, "slots": 1}]}
+        for name, host in (("ada", "127.0.0.2"), ("bob", "127.0.0.3"))
+    ]
+    remote = [f"topology.clusters={clusters}"]
+    direct = [*remote, "topology.coordinator=127.0.0.9:7000"]
+    assert dry_run_report(recipe, direct)["firewall"] == [
+        "TCP 7000 to 127.0.0.9 (the coordinator)",
+        f"TCP {GATEWAY_PORT} to 127.0.0.2 (cluster ada)",
+        f"TCP {GATEWAY_PORT} to 127.0.0.3 (cluster bob)",
+    ]
+    bucket = [f"fabric.through={tmp_path}", "experts.exchange=replicas", "sync.strategy=local_sgd"]
+    assert dry_run_report(recipe, [*remote, *bucket])["firewall"] == []
 
 
 def write_pipeline_recipe(home: Path) -> Path:
