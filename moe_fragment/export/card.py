@@ -39,7 +39,8 @@ _RECIPE_FIELDS = {
         "dpo_beta",
     ),
     "data": ("sequence_length",),
-    "sync": ("strategy",),
+    "placement": ("policy",),
+    "sync": ("strategy", "every", "codec", "error_feedback"),
     "experts": ("exchange",),
 }
 

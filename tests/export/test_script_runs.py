@@ -48,7 +48,9 @@ def train(model):
     )
     tensors = {f"weight|{name}|0": value.flatten() for name, value in trained.items()}
     save(RUN / "ada", manifest, tensors, rank=0, gather=lambda value: [value], keep=1)
-    (RUN / "ada" / "recipe.yaml").write_text("script: train.py\ntrain: {learning_rate: 0.001}\n")
+    (RUN / "ada" / "recipe.yaml").write_text(
+        "script: train.py\ntrain: {learning_rate: 0.001}\nsync: {strategy: local_sgd, every: 10, codec: sign}\n"
+    )
     return logits(model.eval())
 
 
@@ -64,6 +66,7 @@ def test_full_finetune_needs_neither_base_nor_tokenizer():
     assert_close(logits(load_plain(OUT)), expected)
     card = (OUT / "README.md").read_text()
     assert "learning_rate" not in card
+    assert "sync.every: 10\n    sync.codec: sign\n" in card
     assert "AutoTokenizer.from_pretrained" not in card
     assert export(RUN, "complete", base=BASE).left_out == []
 
