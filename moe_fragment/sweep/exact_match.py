@@ -52,13 +52,19 @@ class Scores:
         return {"test_loss": self.loss, "accuracy": self.accuracy, "test_examples": len(self.exact)}
 
 
-def load_for_scoring(name: str | Path) -> Any:
+def load_for_scoring(name: str | Path, *, quiet: bool = False) -> Any:
     """Load a model onto this machine's GPUs in its own dtype, or onto the CPU in fp32."""
     from transformers import AutoModelForCausalLM
+    from transformers.utils.logging import set_tqdm_hook
 
-    if torch.cuda.is_available():
-        return AutoModelForCausalLM.from_pretrained(name, dtype="auto", device_map="auto")
-    return AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+    bar_options = {"disable": quiet or None, "leave": False}
+    hook = set_tqdm_hook(lambda factory, args, kwargs: factory(*args, **kwargs | bar_options))
+    try:
+        if torch.cuda.is_available():
+            return AutoModelForCausalLM.from_pretrained(name, dtype="auto", device_map="auto")
+        return AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+    finally:
+        set_tqdm_hook(hook)
 
 
 @torch.no_grad()

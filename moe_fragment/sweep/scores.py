@@ -104,7 +104,7 @@ def score_export(run: Path, examples: Sequence[Batch], *, quiet: bool = False) -
     shutil.rmtree(directory, ignore_errors=True)
     try:
         export(run, directory / "model", dtype="auto")
-        return score_examples(load_for_scoring(directory / "model"), examples, quiet=quiet)
+        return score_examples(load_for_scoring(directory / "model", quiet=quiet), examples, quiet=quiet)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
         gc.collect()

@@ -69,3 +69,10 @@ def test_shared_prompt_is_computed_once_and_shared_answer_tokens_are_scored():
     model.register_forward_pre_hook(lambda _, arguments: shapes.append(tuple(arguments[0].shape)))
     assert score_examples(model, [example] * 5).losses == pytest.approx([loss] * 5, rel=1e-4)
     assert shapes == [(1, 3), (5, 2)]
+
+
+def test_quiet_loading_shows_no_progress_bar(tmp_path, capsys):
+    tiny_model().save_pretrained(tmp_path)
+    capsys.readouterr()
+    exact_match.load_for_scoring(tmp_path, quiet=True)
+    assert capsys.readouterr().err == ""
