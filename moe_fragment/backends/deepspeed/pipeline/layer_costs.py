@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import statistics
 import time
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
@@ -108,7 +108,7 @@ def measure_costs(
     trunk = parameter_bytes(config, width, on_cpu=on_cpu)
     experts = parameter_bytes(config, width, on_cpu=on_cpu, expert_shares=expert_shares)
     quantized = _quantized_bytes(model, weights, expert_shares)
-    profiles: dict[Hashable, tuple[float, float]] = {}
+    profiles: dict[tuple[Any, ...], tuple[float, float]] = {}
     costs = []
     for index, state_bytes in enumerate(_state_bytes(model, placement, cluster, trunk, experts, quantized)):
         kind = _layer_kind(model, index, quantized)
@@ -119,12 +119,12 @@ def measure_costs(
     return costs
 
 
-def _layer_kind(model: Any, index: int, quantized: Mapping[int, float]) -> Hashable:
+def _layer_kind(model: Any, index: int, quantized: Mapping[int, float]) -> tuple[Any, ...]:
     """Return a key that is equal for pipeline layers with the same computation, such as all sparse decoder layers."""
     decoder = model.base_model
     number = index - 1  # The embedding precedes the decoder layers.
     if not 0 <= number < len(decoder.layers):
-        return index
+        return (index,)
     layer = decoder.layers[number]
     modules = tuple(
         (
