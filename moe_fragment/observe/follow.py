@@ -61,13 +61,13 @@ class FleetStatus:
     remote_fraction: float
     """Fraction of (token, expert) pairs that were computed in another cluster."""
     wan_bytes: float
-    """Bytes sent between clusters per step."""
+    """Mean bytes sent between clusters per step, over the longer of the exchange and sync intervals."""
     time: float
     """Unix time at which the last cluster recorded the step."""
     missing: dict[str, int] = field(default_factory=dict)
     """Clusters absent from this step, each with the first step it was seen to miss."""
     exchange_every: int = 1
-    """Steps between cross-cluster dispatches. Throughput, remote fraction and bytes are averaged over this period."""
+    """Steps between cross-cluster dispatches. Throughput and remote fraction are averaged over this period."""
 
 
 class Follower:
