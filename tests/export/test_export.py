@@ -20,8 +20,10 @@ from typer.testing import CliRunner
 from benchmarks.experts.families import families
 from moe_fragment.cli import app
 from moe_fragment.commands.export import export_command
+from moe_fragment.experts.frozen import PROJECTIONS
 from moe_fragment.export import export, model_files
-from moe_fragment.models.pretrained.loading import load_weights
+from moe_fragment.models.moe_layers import expert_layers
+from moe_fragment.models.pretrained.loading import Pretrained, load_weights
 from moe_fragment.schema import ConfigError
 from tests.train.published import (
     MULTIMODAL,
@@ -110,6 +112,13 @@ def test_every_family_keeps_its_layout(family: str) -> None:
     ]
     assert layout(OUT) == layout(BASE)
     assert_close(logits(load_plain(OUT)), logits(trained))
+
+    # Quantized experts are loaded and exported one at a time only if their conversion allows it.
+    weights = Pretrained(str(BASE)).open_weights()
+    stacks = {f"{layer.name}.{name}" for layer in expert_layers(weights.model) for name in PROJECTIONS}
+    groups = [group for group in weights.groups if stacks.intersection(group.names)]
+    assert groups
+    assert [group.target for group in groups if not group.is_separable] == []
 
 
 def publish_with_mtp_layer() -> set[str]:

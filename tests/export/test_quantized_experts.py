@@ -100,9 +100,10 @@ def test_less_than_one_layer_is_dequantized(tmp_path, family, quantization, laye
 
 
 @pytest.mark.slow
-def test_interleaved_stack_is_converted_one_expert_at_a_time(tmp_path):
+@pytest.mark.parametrize("family", ["inkling2_text", "inkling2_loop_text"])
+def test_interleaved_stack_is_converted_one_expert_at_a_time(tmp_path, family):
     sizes = {"moe_intermediate_size": 256, "n_routed_experts": 32, "unpadded_vocab_size": 260}
-    base = publish(tmp_path / "base", "inkling2_text", **sizes)
+    base = publish(tmp_path / "base", family, **sizes)
     stack = next(value for key, value in tensors_of(base).items() if key.endswith(".experts.w13_weight"))
     model = finetune(tmp_path, base, freeze=["mlp.experts"], expert_quantization="int4")
     with LiveTensors() as memory:

@@ -70,14 +70,14 @@ class TensorGroup:
     names: list[str]
     is_verbatim: bool
     """Whether the group is a single checkpoint tensor that loads unchanged into a single parameter."""
-    is_interleaved: bool = False
-    """Whether the group is a single stack of matrices whose rows are only reordered, such as Inkling's gate and up."""
+    is_converted_stack: bool = False
+    """Whether the group is a single stack of matrices that are converted independently, such as Inkling's experts."""
 
     @property
     def is_separable(self) -> bool:
         """For a group of expert weights, whether each expert can be converted without the others."""
         has_key_per_expert = len(self.names) == 1 and all(map(_EXPERT.search, self.keys))
-        return self.is_verbatim or self.is_interleaved or has_key_per_expert
+        return self.is_verbatim or self.is_converted_stack or has_key_per_expert
 
 
 class StoredWeights:
@@ -177,7 +177,7 @@ class StoredWeights:
             for position, expert in enumerate(rows):
                 stack[position] = self._tensor(keys[0], meta.dtype, expert)
             return stack
-        if group.is_interleaved:
+        if group.is_converted_stack:
 
             def read_rows(key: str, dtype: torch.dtype) -> torch.Tensor:
                 return torch.stack([self._tensor(key, dtype, expert) for expert in rows])
@@ -281,12 +281,13 @@ class StoredWeights:
             if target in self._state:
                 names = list(self._convert(target, keys, self._meta_tensor))
                 _, pattern = self._target(keys[0])
-                is_interleaved = len(keys) == 1 and pattern is not None and self._only_interleaves(pattern)
-                yield TensorGroup(target, keys, names, pattern is None, is_interleaved)
+                is_converted_stack = (
+                    len(keys) == 1 and pattern is not None and self._converts_each_matrix(pattern)
+                )
+                yield TensorGroup(target, keys, names, pattern is None, is_converted_stack)
 
-    def _only_interleaves(self, pattern: str) -> bool:
-        operations = self._converter(pattern).operations
-        return all(isinstance(operation, Interleave) and operation.dim == 1 for operation in operations)
+    def _converts_each_matrix(self, pattern: str) -> bool:
+        return all(map(_keeps_experts_apart, self._converter(pattern).operations))
 
     def _orient(self, key: str, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.mT if key in self._transposed else tensor
@@ -327,6 +328,14 @@ class StoredWeights:
             conversion.add_tensor(target, key, pattern or key, partial(read, key, self._state[target].dtype))
         converted = conversion.convert(target, model=self.model, config=self.model.config)
         return {name: value[0] if isinstance(value, list) else value for name, value in converted.items()}
+
+
+def _keeps_experts_apart(operation: Any) -> bool:
+    """Return whether a conversion of transformers can be applied to a single expert of a stack."""
+    if isinstance(operation, Interleave):
+        return bool(operation.dim == 1)
+    # This operation passes a single tensor through. Not every supported version of transformers has the class.
+    return type(operation).__name__ == "Inkling2LoopDequantizeExperts"
 
 
 def _are_copies(first: LazyTensor, second: LazyTensor) -> bool:
