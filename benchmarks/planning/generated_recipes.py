@@ -93,7 +93,7 @@ class Row:
         )
 
 
-def base_recipe(topology: str, model: str) -> Recipe:
+def base_recipe(topology: str, model: str, steps: int | None = None) -> Recipe:
     """Return the demo recipe adapted to `topology` and `model`, in bf16 on GPUs."""
     data = parse_yaml(Recipe.load("demo", ["deepspeed=zero1-bf16"] * (topology in LARGE)).dump())
     data["topology"] = Topology.load(topology).to_dict()
@@ -106,12 +106,19 @@ def base_recipe(topology: str, model: str) -> Recipe:
         data["model"] = {"architecture": family, "config": fields}
         data["data"]["sequence_length"] = 4096
         data["train"] |= {"global_batch_size": LARGE[topology][1], "steps": 10_000}
+    if steps is not None:
+        data["train"]["steps"] = steps
     return Recipe.from_dict(data)
 
 
-def rows_of(topology: str, model: str, *, as_written: bool = False) -> Iterator[Row]:
-    """Yield every plan with its recipe, or with `as_written` only the best multi-cluster plan at full model size."""
-    recipe = base_recipe(topology, model)
+def rows_of(
+    topology: str, model: str, *, as_written: bool = False, steps: int | None = None
+) -> Iterator[Row]:
+    """Yield every plan with its recipe, or with `as_written` only the best multi-cluster plan at full model size.
+
+    `steps` replaces the length of the planned run, which decides whether outer momentum is worth using.
+    """
+    recipe = base_recipe(topology, model, steps)
     query = PlanQuery().with_recipe(job_from_recipe(recipe), recipe.fleet(), emulated=recipe.fabric.emulate)
     rows = query.plan(objective="fastest").rows
     launched = next(row for row in rows if len(row.clusters) > 1)

@@ -24,9 +24,11 @@ def rows() -> list[Row]:
 
 
 def test_best_plan_of_each_strategy_trains(rows: list[Row], fleets: Fleets, tmp_path: Path) -> None:
+    rows = [*rows, *rows_of("two-local", "demo", steps=10_000)]
     of_two = [row for row in rows if "sync" in row.recipe and len(row.recipe["train"]["shares"]) == 2]
     best = {row.recipe["sync"]["strategy"]: row for row in reversed(of_two)}
     assert len(best) > 4
+    assert {"diloco", "local_sgd"} <= best.keys()
     for strategy, row in best.items():
         (tmp_path / strategy).mkdir()
         trained(replace(row, is_launched=False).within(3), fleets, tmp_path / strategy)
