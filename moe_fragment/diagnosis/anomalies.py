@@ -217,9 +217,10 @@ def _starving(evidence: Evidence) -> Iterator[Anomaly]:
 def _low_contribution(evidence: Evidence) -> Iterator[Anomaly]:
     """Detect clusters that are absent, train on far fewer tokens than before, or barely update their trunk."""
     tokens, change = evidence.table("tokens"), evidence.table("trunk_change")
-    for cluster, absences in evidence.log.absent.groupby("cluster", observed=True):
-        for first, last in step_ranges(absences["step"], gap=1):
-            yield Anomaly("little", first, last, (str(cluster),), f"cluster {cluster} is absent")
+    for absence in evidence.absences:
+        cluster = absence["cluster"]
+        text = f"cluster {cluster} is absent"
+        yield Anomaly("little", absence["first_step"], absence["last_step"], (cluster,), text)
     for cluster in evidence.clusters:
         series = tokens[cluster].dropna()
         peak = trailing_median(series).cummax()

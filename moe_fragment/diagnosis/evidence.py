@@ -15,6 +15,7 @@ import numpy as np
 import pandas as pd
 
 from moe_fragment.observe import RunLog, RunLogError
+from moe_fragment.observe.absences import Absence, find_absences
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import load_config
@@ -83,6 +84,11 @@ class Evidence:
                 kept[row.cluster] = min(kept[row.cluster], row.step)
         valid.reverse()
         return sorted(valid, key=lambda event: event.step)
+
+    @cached_property
+    def absences(self) -> list[Absence]:
+        """The cluster outages, with the same steps as in the run's report and charts."""
+        return find_absences(self.log)
 
     @cached_property
     def topology(self) -> Topology | None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from moe_fragment.diagnosis.causes import Suspect
 from moe_fragment.diagnosis.evidence import Evidence, format_steps, join_names, step_ranges
 from moe_fragment.observe import outages
+from moe_fragment.observe.absences import Absence
 from moe_fragment.observe.layout import GONE, REPLICA_AGE
 from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.units import format_duration
@@ -26,9 +27,9 @@ def find_outages(evidence: Evidence) -> Iterator[Suspect]:
     Periods in which tokens were routed only within their own cluster also count, if the model is pretrained. Such a
     model has learned to rely on all of its experts, so this restriction acts like an outage.
     """
-    for cluster, rows in outages.absent_experts(evidence.log).groupby("cluster", observed=True):
-        for first, last in step_ranges(rows["step"], gap=1):
-            yield _absence(evidence, str(cluster), rows[rows["step"].between(first, last)])
+    absent_experts = outages.absent_experts(evidence.log)
+    for absence in evidence.absences:
+        yield _absence(evidence, absence, absent_experts)
     yield from map(_wait, outages.waits(evidence.log))
     for outage in outages.coordinator_outages(evidence.log):
         detail = f"{join_names(outage.clusters)} could not reach the coordinator for {format_duration(outage.seconds)}"
@@ -38,18 +39,21 @@ def find_outages(evidence: Evidence) -> Iterator[Suspect]:
         yield Suspect("masked_experts", first, last, (detail, MASKING_COST))
 
 
-def _absence(evidence: Evidence, cluster: str, rows: pd.DataFrame) -> Suspect:
-    """Describe one period in which `cluster` was absent from the fleet.
-
-    `rows` has one row per missed step. Each row says whether the cluster's experts were replaced by frozen copies or
-    excluded from routing.
-    """
-    first, last, response = int(rows["step"].min()), int(rows["step"].max()), ""
+def _absence(evidence: Evidence, absence: Absence, absent_experts: pd.DataFrame) -> Suspect:
+    """Describe one period in which a cluster was absent, given the table from `outages.absent_experts`."""
+    cluster = absence["cluster"]
+    first = absence["first_step"]
+    last = absence["last_step"]
+    rows = absent_experts[
+        (absent_experts["cluster"] == cluster) & absent_experts["step"].between(first, last)
+    ]
+    noticed = rows["step"].min()  # with local steps, this is later than `first`
     details = [
         event.message
         for event in evidence.events(GONE)
-        if abs(event.step - first) <= 1 and event.message.startswith(f"cluster {cluster} ")
-    ][:1] or [f"the cluster missed {len(rows)} steps"]
+        if abs(event.step - noticed) <= 1 and event.message.startswith(f"cluster {cluster} ")
+    ][:1] or [f"the cluster missed {last - first + 1} steps"]
+    response = ""
     if served := int(rows["replicas"].sum()):
         response, age = "replicas", evidence.table(REPLICA_AGE).loc[first:last].max().max()
         details.append(f"frozen replicas served its experts in {served} steps")

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 from rich.console import Console
 
+from moe_fragment.diagnosis import diagnose
 from moe_fragment.observe import STEP_DISCARDED, RunLog, print_report, report, tables
 from moe_fragment.observe.curves import loss_curve, outer_steps
 from moe_fragment.observe.follow import Follower
@@ -176,6 +177,8 @@ def test_outage_noticed_at_an_outer_step_is_backdated(tmp_path: Path) -> None:
         write_step(writer, 9)
     summary = report(tmp_path)
     assert tables.absences(summary).rows == ((LOST, "5", "8", "up to date"),)
+    (finding,) = [finding for finding in diagnose(tmp_path).findings if finding.cause == "lost_cluster"]
+    assert (finding.first_step, finding.last_step) == (5, 8)
 
 
 @pytest.mark.parametrize(
