@@ -9,10 +9,11 @@ from unittest.mock import Mock
 import pytest
 
 from moe_fragment.observe.summary import summarise
-from moe_fragment.viz import CompareView, DiagnosisView, LiveView, Run, TrafficView
+from moe_fragment.viz import CompareView, CompressionView, DiagnosisView, LiveView, Run, TrafficView
 from moe_fragment.viz.charts import Axis, Chart, Line, Lines, floats
 from moe_fragment.viz.data import outages
 from moe_fragment.viz.data.progress import RunTracker
+from moe_fragment.viz.data.sweep import read_sweep
 from moe_fragment.viz.figures.outages import mark_outages, outage_spans
 from moe_fragment.viz.html_report import figures as report
 from moe_fragment.viz.render import palette
@@ -67,6 +68,18 @@ def test_comparison_names_the_run_of_an_outage(tmp_path: Path, record: Record) -
     assert marked(view.panels.values()) == [[(2, 5, f"{name} without bob")]]
     view.set(x="tokens")
     assert marked(view.panels.values()) == [[]]
+    view.close()
+
+
+def test_compression_view_marks_the_outage_of_an_added_run(tmp_path: Path, record: Record) -> None:
+    recorded = record(tmp_path / "run", clusters=2, layers=1).write(12).write(8, without=("bob",))
+    sweep = Path(__file__).parents[2] / "notebooks" / "recorded" / "compression"
+    view = CompressionView(sweep, [recorded.home, next(iter(read_sweep(sweep)))])
+    expected = [(12, 20, "run without bob")]
+    assert marked(view.panels.values()).count(expected) == 2, "the compression error and the trunk distance"
+    assert marked([view.panels["loss"]]) == [[]]
+    view.set(x="step")
+    assert marked([view.panels["loss"]]) == [expected]
     view.close()
 
 

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pandas as pd
 
+from moe_fragment.observe.absences import Absence, find_absences
 from moe_fragment.observe.curves import OUTER_STEP_COLUMNS, loss_curve, outer_steps
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 from moe_fragment.viz.charts import Floats
@@ -94,6 +95,7 @@ class SeededRun:
         curve: loss, bytes sent and time at each evaluation (`observe.curves.loss_curve`), plus a `seed` column.
         merges: sync metrics at each outer step (`observe.curves.outer_steps`), plus a `seed` column.
         new: whether the run was started from this notebook.
+        absences: the cluster outages of a run that was read from its log. Sweep tables record none.
     """
 
     name: str
@@ -102,6 +104,7 @@ class SeededRun:
     curve: pd.DataFrame
     merges: pd.DataFrame
     new: bool = False
+    absences: Sequence[Absence] = ()
 
     @property
     def label(self) -> str:
@@ -156,6 +159,7 @@ def from_run(run: Run, *, new: bool = False) -> SeededRun:
         curve=curve.assign(seed=0),
         merges=syncs.assign(seed=0),
         new=new,
+        absences=find_absences(run.log) if known else (),
     )
 
 

@@ -61,8 +61,13 @@ def losses(
         lines=tuple(lines),
         empty="no evaluations recorded" if held_out else "no step yet",
     )
-    if against != "step":
-        return chart
+    return with_outages(chart, runs, colours) if against == "step" else chart
+
+
+def with_outages(
+    chart: Lines, runs: Mapping[str, RunSnapshot | SeededRun], colours: Mapping[str, str]
+) -> Lines:
+    """Return a chart over steps with each run's outages shaded in that run's colour."""
     outages = [
         span
         for name, run in runs.items()

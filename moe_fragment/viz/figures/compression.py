@@ -9,7 +9,7 @@ import numpy as np
 from moe_fragment.units import format_size
 from moe_fragment.viz.charts import Axis, Floats, Line, Lines
 from moe_fragment.viz.data.sweep import SeededRun, SeedSpread
-from moe_fragment.viz.figures.comparison import link_label
+from moe_fragment.viz.figures.comparison import link_label, with_outages
 from moe_fragment.viz.render import palette
 
 LOSS = "held-out loss (nats per token)"
@@ -49,7 +49,7 @@ def loss(runs: Mapping[str, SeededRun], colours: Mapping[str, str], against: str
         "seconds": f"training time (s, {link_label(runs.values())})",
     }
     scale = 1e-6 if against == "wan_bytes" else 1.0
-    return Lines(
+    chart = Lines(
         title="Loss",
         caption=_loss_caption([run for run in runs.values() if len(run.curve)]),
         x=Axis(label=unit[against], log=against == "wan_bytes"),
@@ -59,6 +59,7 @@ def loss(runs: Mapping[str, SeededRun], colours: Mapping[str, str], against: str
         ),
         empty="choose runs above, or click points",
     )
+    return with_outages(chart, runs, colours) if against == "step" else chart
 
 
 def _seed_line(run: SeededRun, x: Floats, y: SeedSpread, colour: str) -> Line:
@@ -144,7 +145,7 @@ def outer_step_metric(runs: Mapping[str, SeededRun], colours: Mapping[str, str],
         steps, band = run.outer_step_metric(metric)
         if len(steps) and (metric != "error_feedback_norm" or run.settings.feedback):
             lines.append(_seed_line(run, steps, band, colours[name]))
-    return Lines(
+    chart = Lines(
         title=title,
         caption=caption if lines else "",
         x=Axis(label="step"),
@@ -153,3 +154,4 @@ def outer_step_metric(runs: Mapping[str, SeededRun], colours: Mapping[str, str],
         legend=False,
         empty=empty,
     )
+    return with_outages(chart, runs, colours)

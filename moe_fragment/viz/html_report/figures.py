@@ -107,7 +107,8 @@ def outer_steps(run: Run) -> list[Figure]:
 
     The figures show how far the clusters' trunk weights drift apart, and the error caused by compressing updates.
     """
-    trained = {run.log.name: from_run(run)}
+    # A report has one run, so its outages are marked by cluster instead of by run.
+    trained = {run.log.name: replace(from_run(run), absences=())}
     charts = {
         metric: compression.outer_step_metric(trained, {run.log.name: palette.INK}, metric)
         for metric in ("trunk_distance", "codec_error", "error_feedback_norm")
