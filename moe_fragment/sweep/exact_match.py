@@ -21,6 +21,7 @@ from torch.nn.utils.rnn import pad_sequence
 from tqdm import tqdm
 
 from moe_fragment.data.batch import IGNORED, Batch
+from moe_fragment.models.pretrained.progress_bars import progress_bar_options
 
 _BATCH_TOKENS = 1024
 """Maximum number of tokens in a forward pass of several examples, which bounds the size of the logits."""
@@ -55,16 +56,11 @@ class Scores:
 def load_for_scoring(name: str | Path, *, quiet: bool = False) -> Any:
     """Load a model onto this machine's GPUs in its own dtype, or onto the CPU in fp32."""
     from transformers import AutoModelForCausalLM
-    from transformers.utils.logging import set_tqdm_hook
 
-    bar_options = {"disable": quiet or None, "leave": False}
-    hook = set_tqdm_hook(lambda factory, args, kwargs: factory(*args, **kwargs | bar_options))
-    try:
+    with progress_bar_options(disable=quiet or None, leave=False):
         if torch.cuda.is_available():
             return AutoModelForCausalLM.from_pretrained(name, dtype="auto", device_map="auto")
         return AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
-    finally:
-        set_tqdm_hook(hook)
 
 
 @torch.no_grad()
@@ -103,7 +99,7 @@ def _run_shared_prefix(model: Any, examples: Sequence[Batch]) -> tuple[int, Any]
     if not length:
         return 0, None
     output = model(ids_BS[:1, :length].to(model.device), use_cache=True)
-    cache = output.get("cache", output.get("past_key_values"))
+    cache = output["cache"] if "cache" in output else output.get("past_key_values")
     if type(cache) is not DynamicCache or any(type(layer) is not DynamicLayer for layer in cache.layers):
         return 0, None
     return length, cache

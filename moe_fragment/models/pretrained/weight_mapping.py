@@ -35,6 +35,7 @@ from transformers.utils import logging
 from moe_fragment.codecs.weight_quantization import quantize
 from moe_fragment.models.meta_init import DeferredInit
 from moe_fragment.models.pretrained.multimodal import text_key
+from moe_fragment.models.pretrained.progress_bars import progress_bar_options
 from moe_fragment.models.pretrained.published_experts import PublishedExperts, find_published_experts
 from moe_fragment.models.pretrained.tensors import ByteReader, FileTensor, LazyTensor
 from moe_fragment.models.pretrained.vocabulary import as_stored
@@ -357,9 +358,8 @@ def _silence_transformers() -> Iterator[None]:
     """
     verbosity = logging.get_verbosity()
     logging.set_verbosity_error()
-    hook = logging.set_tqdm_hook(lambda factory, args, kwargs: factory(*args, **kwargs | {"disable": True}))
     try:
-        yield
+        with progress_bar_options(disable=True):
+            yield
     finally:
-        logging.set_tqdm_hook(hook)
         logging.set_verbosity(verbosity)
