@@ -107,11 +107,12 @@ def outer_steps(run: Run) -> list[Figure]:
 
     The figures show how far the clusters' trunk weights drift apart, and the error caused by compressing updates.
     """
+    results = from_run(run)
     # A report has one run, so its outages are marked by cluster instead of by run.
-    trained = {run.log.name: replace(from_run(run), absences=())}
+    trained = {run.log.name: replace(results, absences=())}
     charts = {
         metric: compression.outer_step_metric(trained, {run.log.name: palette.INK}, metric)
         for metric in ("trunk_distance", "codec_error", "error_feedback_norm")
     }
-    outages = outage_spans(find_absences(run.log), run.clusters)
+    outages = outage_spans(results.absences, run.clusters)
     return [Figure(metric, mark_outages(chart, outages)) for metric, chart in charts.items() if chart.lines]
