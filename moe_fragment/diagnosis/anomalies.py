@@ -21,6 +21,7 @@ from moe_fragment.diagnosis.evidence import (
     true_steps,
 )
 from moe_fragment.observe import STEP_SKIPPED, SYNC_POISONED, SYNC_REFUSED
+from moe_fragment.settings.recipe import Recipe
 
 Kind = Literal["loss", "norm", "drift", "not_finite", "starving", "little", "slow"]
 
@@ -31,6 +32,8 @@ _NORM_RATIO, _DRIFT_RATIO, _CONTRIBUTION_RATIO = 10.0, 3.0, 4.0
 _STARVED_FRACTION, _MIN_TOKENS = 0.02, 200
 """An expert is starved if it gets at most `_STARVED_FRACTION` of the mean tokens per expert. The test applies only if
 that mean, summed over the affected steps, is at least `_MIN_TOKENS`."""
+_RARELY_USED_FRACTION = 0.1
+"""A pretrained expert that starts at or below this fraction of the mean is specialized in other data, not starved."""
 _WINDOW_STEPS, _STARVED_STEPS = 10, 30
 _CHUNK_STEPS = 200 * _WINDOW_STEPS
 
@@ -190,10 +193,16 @@ def starved_experts(evidence: Evidence) -> list[tuple[int, int, int]]:
 
     Return a `(step, layer, expert)` tuple for each. From `step` onward, the expert received almost no tokens.
     """
+    config = evidence.config()
+    is_pretrained = isinstance(config, Recipe) and config.model.pretrained is not None
     experts = []
     for layer in range(evidence.log.layers):
         load = expert_loads(evidence, layer)
         even = load.mean(axis=1)
+        if is_pretrained and evidence.steps[0] == 1:
+            load = load.loc[:, load.iloc[0] > _RARELY_USED_FRACTION * even.iloc[0]]
+        if load.empty:
+            continue
         starving = load.le(_STARVED_FRACTION * even, axis=0)[::-1].cummin()[::-1]
         for expert in starving.columns[starving.iloc[-1]]:
             since = int(starving[expert].idxmax())

@@ -14,7 +14,8 @@ from moe_fragment.settings.recipe import Recipe
 
 NAMES = ("ada", "bob", "cyd")
 Change = Callable[[int, str, dict[str, Any], RunWriter], None]
-"""A hook called with (step, cluster, scalars, writer). It may set `scalars["absent"]` to mark absent clusters."""
+"""A hook called with (step, cluster, scalars, writer). It may set `scalars["absent"]` to mark absent clusters, and
+`scalars["routing"]` to each expert's share of the tokens."""
 
 
 def write_log(home: Path, *changes: Change, steps: int = 100, names: tuple[str, ...] = NAMES) -> Path:
@@ -43,12 +44,13 @@ def write_log(home: Path, *changes: Change, steps: int = 100, names: tuple[str, 
                 for change in changes:
                     change(step, name, scalars, writer)
                 absent = scalars.pop("absent", ())
+                routing = scalars.pop("routing", [0.25] * 4)
                 size = {"sent": 10**6, "received": 10**6}
                 channels = {"dispatch": size, **({"trunk": size} if syncs else {})}
                 wan = {peer: channels for peer in names if peer != name}
                 if name not in absent:
                     traffic_LC = np.ones((1, len(names)), int)
-                    writer.step(step, scalars, wan, traffic_LC, rng.multinomial(2000, [[0.25] * 4]), absent)
+                    writer.step(step, scalars, wan, traffic_LC, rng.multinomial(2000, [routing]), absent)
     return home
 
 
