@@ -34,6 +34,7 @@ class Measurement(NamedTuple):
 MEASUREMENTS = (
     # SNIPS, validation split
     Measurement("averaging", "replicated", 30, (-0.107, -0.098)),
+    Measurement("gradients", "replicas", 30, (0.047, 0.127)),
     Measurement("averaging", "replicas", 30, (-0.067,)),
     Measurement("momentum", "replicas", 30, (1.264, 1.380)),
     # SNIPS, test split, seeds 0 and 1
@@ -96,11 +97,11 @@ def fine_tuning_loss(job: Job, candidate: Candidate) -> FineTuningLoss:
     def length_ratio(run: Measurement) -> float:
         return max(run.steps / steps, steps / run.steps)
 
-    same_sync = [run for run in MEASUREMENTS if run.sync == sync]
-    same_mode = [run for run in same_sync if run.experts == experts]
+    same_momentum = [run for run in MEASUREMENTS if (run.sync == "momentum") == (sync == "momentum")]
+    same_mode = [run for run in MEASUREMENTS if run.sync == sync and run.experts == experts]
     similar = [run for run in same_mode if length_ratio(run) <= SIMILAR_LENGTH]
     changes = [change for run in similar for change in run.changes]
-    expected = fmean(changes) if changes else _interpolate(same_sync, steps)
+    expected = fmean(changes) if changes else _interpolate(same_momentum, steps)
     ratio = max(1.0, 1 + expected) * max(1.0, candidate.every / MEASURED_EVERY) ** EVERY_EXPONENT
 
     difference = _unmeasured_setting(job, candidate) if same_mode else "for this mode of fine-tuning"
@@ -112,9 +113,7 @@ def fine_tuning_loss(job: Job, candidate: Candidate) -> FineTuningLoss:
 
 
 def _interpolate(runs: list[Measurement], steps: float) -> float:
-    """Interpolate the runs' mean change over the logarithm of their length. Without runs, return 0."""
-    if not runs:
-        return 0.0
+    """Interpolate the runs' mean change over the logarithm of their length."""
     lengths = sorted({run.steps for run in runs})
     means = [
         fmean(change for run in runs if run.steps == length for change in run.changes) for length in lengths

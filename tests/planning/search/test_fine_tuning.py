@@ -103,6 +103,12 @@ def test_outer_momentum_ranks_below_averaging(lora, steps):
     assert momentum.tokens_factor > 1.1 * penalty(job, SLOW_LINK).tokens_factor
 
 
+@pytest.mark.parametrize("steps", [30, 100, 1000, None])
+def test_local_steps_do_not_lower_the_penalty_of_frozen_replicas(lora, steps):
+    job = lasting(lora, steps)
+    assert 1 < penalty(job, RUNS["stale-replicas"]).tokens_factor <= penalty(job, REPLICAS).tokens_factor
+
+
 def test_measured_mode_is_recommended_for_a_slow_link(lora):
     best = recommend(lasting(lora, 50), PAIR.at(1e6)).rows[0]
     assert (best.name, best.placement) == ("local SGD H=10 sign", "all replicated")
