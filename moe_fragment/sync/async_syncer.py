@@ -250,12 +250,31 @@ class Syncer:
         self._pushed[push.cluster] += 1
         self._steps_s[push.cluster] = push.step_s
         self._update_deadline(pending, now_s)
+        self._resolve_split_quorum(now_s)
 
     def leave(self, cluster: int, now_s: float) -> None:
         """Mark `cluster` as inactive, so that outer steps no longer wait for its pseudo-gradients."""
         self._active.discard(cluster)
         for pending in self._pending.values():
             self._update_deadline(pending, now_s)
+        self._resolve_split_quorum(now_s)
+
+    def _resolve_split_quorum(self, now_s: float) -> None:
+        """Schedule outer steps without a quorum if all active clusters wait, but no fragment has enough pushes.
+
+        Clusters that resume at different steps push different fragments, and none pushes again before its reply. The
+        fragment with the most pushes keeps waiting, so that the other clusters reach it and are aligned again.
+        """
+        rounds = list(self._pending.values())
+        if any(pending.deadline_s is not None for pending in rounds):
+            return
+        waiting = {cluster for pending in rounds for cluster in pending.pushes}
+        if not self._active <= waiting:
+            return
+        # The sort is stable, so the oldest fragment wins a tie.
+        rounds.sort(key=lambda pending: -len(pending.pushes))
+        for pending in rounds[1:]:
+            pending.deadline_s = now_s
 
     def _update_deadline(self, pending: _PendingRound, now_s: float) -> None:
         """Schedule the next outer step of a model fragment, if enough clusters have sent their updates.

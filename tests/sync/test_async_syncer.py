@@ -47,6 +47,28 @@ def test_quorum_and_grace() -> None:
     assert server.versions == [2]
 
 
+@pytest.mark.parametrize("third_leaves", [False, True])
+def test_split_quorum_releases_clusters_until_they_are_aligned(third_leaves: bool) -> None:
+    weights = [torch.zeros(1) for _ in range(2)]
+    counts = [torch.zeros(3, dtype=torch.int64) for _ in range(2)]
+    served = ServerState(weights, [None, None], counts)
+    server = Syncer(served, [[("v", 0, 1)], [("w", 0, 1)]], Policy(AVERAGE, quorum=3), {0: 0, 1: 0, 2: 0})
+
+    def offer(cluster: int, fragment: int) -> list[tuple[int, int]]:
+        server.offer(Push(cluster, fragment, 0, 10.0, 1, 1.0, 1, torch.ones(1)), 0.0)
+        return server.merge(0.0)
+
+    assert offer(0, 0) == []
+    assert offer(1, 1) == [], "the third cluster can still push"
+    if third_leaves:
+        server.leave(2, 0.0)
+        assert server.merge(0.0) == [(1, 1)]
+        assert offer(1, 0) == [(0, 0), (1, 0)]
+    else:
+        assert offer(2, 1) == [(0, 0)]
+        assert offer(0, 1) == [(0, 1), (1, 1), (2, 1)]
+
+
 def test_separate_pushes_equal_one_joint_outer_step() -> None:
     """This also holds for unequal weights, once the server has seen a push from each cluster."""
     alone, together = syncer(quorum=1, grace=0.0), syncer(quorum=3)

@@ -49,6 +49,12 @@ def asynchronous(
     )
 
 
+def wait_for_reply(sync: AsynchronousSync) -> None:
+    """Wait until the pending push is answered or has failed, so that the next step sees its result."""
+    if sync._pushed is not None and sync._pushed.answer is not None:
+        sync._pushed.answer.exception(scale_timeout(30.0))
+
+
 @pytest.mark.parametrize("codec", [None, "int8"])
 @pytest.mark.parametrize("fragments", [1, 3])
 @pytest.mark.parametrize("policy", [DECOUPLED, SERVER], ids=["decoupled", "server"])
@@ -62,7 +68,10 @@ def test_replicas_are_equal_at_the_end(policy: Policy, fragments: int, codec: An
         for step in range(1, 13 + 4 * fabric.cluster):
             copy.flat += 0.1 * torch.randn(32, generator=generator)
             reports += sync.after_step(step, 10)
+            if step == 8:  # All other replies arrive at arbitrary steps.
+                wait_for_reply(sync)
             time.sleep(0.01)
+        assert sync.barrier(99, last=True)
         reports += sync.after_step(99, 10, last=True)
         return copy.flat, [report.outcome for report in reports], [r.error_feedback_norm for r in reports]
 
@@ -89,7 +98,7 @@ def test_straggler_does_not_block_other_clusters() -> None:
         for step in range(1, 9):
             copy.flat += 1.0
             merged += len(sync.after_step(step, 10))
-            time.sleep(0.02)
+            wait_for_reply(sync)
         if not fabric.cluster:
             assert merged >= 3
             woken.set()
@@ -147,7 +156,7 @@ def test_nan_replica_is_reset_to_global_weights() -> None:
         for step in range(1, 9):
             copy.flat += torch.nan if step == 4 else 1.0
             reports += sync.after_step(step, 10)
-            time.sleep(0.05)
+            wait_for_reply(sync)
         return [report.poisoned for report in reports], copy.flat
 
     ((poisoned, flat),) = together(fabrics(1), run)
@@ -172,13 +181,18 @@ class Worker:
         if self.fabric.has_new_quorum:
             self.sync.begin(step)
 
-    def train(self, first: int, last: int) -> int:
-        """Add 1 to the weights in each step and return the number of outer steps."""
+    def train(self, first: int, last: int, *, wait: bool = False) -> int:
+        """Add 1 to the weights in each step and return the number of outer steps.
+
+        With `wait`, each push is answered before the next step.
+        """
         merged = 0
         for step in range(first, last + 1):
             self.poll_membership(step)
             self.copy.flat += 1.0
             merged += len(self.sync.after_step(step, 10))
+            if wait:
+                wait_for_reply(self.sync)
             time.sleep(0.01)
         return merged
 
@@ -205,13 +219,27 @@ def test_a_push_that_waits_for_a_lost_cluster_counts_once(lost: int, codec: Any)
             return fabric.leave()
         assert not worker.train(1, 5)
         pushed.set()
-        merged = worker.train(6, 15)
+        merged = worker.train(6, 15, wait=True)
         assert fabric.present == (1 - lost,)
         return merged, worker.end(15)
 
     merged, flat = together(fabrics(2), run)[1 - lost]
     assert merged >= 3
     torch.testing.assert_close(flat, torch.full((32,), 15.0), atol=0.0 if codec is None else 0.1, rtol=0.0)
+
+
+@pytest.mark.parametrize(("clusters", "fragments"), [(2, 2), (2, 3), (3, 3)])
+def test_clusters_that_resume_at_different_fragments_keep_syncing(clusters: int, fragments: int) -> None:
+    def run(fabric: Fabric) -> Any:
+        worker = Worker(fabric, QUORUM_OF_TWO, every=fragments, fragments=fragments)
+        worker.sync.begin(fabric.cluster)
+        merged = worker.train(fabric.cluster + 1, fabric.cluster + 7, wait=True)
+        return merged, worker.end(99)
+
+    results = together(fabrics(clusters), run)
+    for merged, flat in results:
+        assert merged == 6
+        assert torch.equal(flat, results[0][1])
 
 
 def test_membership_can_change_during_a_barrier() -> None:
@@ -251,29 +279,29 @@ def test_membership_can_change_during_a_barrier() -> None:
 )
 def test_a_cluster_is_lost_and_comes_back(policy: Policy, lost: int) -> None:
     """The survivors continue immediately. The lost cluster rejoins from their weights, and all end equal."""
-    left, returned = threading.Event(), threading.Event()
+    returned = threading.Event()
 
     def run(fabric: Fabric) -> Any:
         worker = Worker(fabric, policy, every=4, fragments=2)
         worker.sync.begin(0)
-        worker.train(1, 12 + fabric.cluster)
+        worker.train(1, 12 + fabric.cluster, wait=fabric.cluster == lost)
         if fabric.cluster == lost:
             fabric.leave()
-            left.set()
             worker = Worker(back(fabric), policy, every=4, fragments=2)
             step, newcomers = worker.fabric.join()
             assert newcomers == (lost,)
             worker.sync.begin(step)
             returned.set()
             assert worker.copy.flat.min() > 0.0
-            merged = worker.train(step + 1, step + 20)
+            merged = worker.train(step + 1, step + 20, wait=True)
             return merged, worker.end(99)
-        assert left.wait(scale_timeout(30.0))
+        deadline_s = time.monotonic() + scale_timeout(30.0)
         step = 20
         while not returned.is_set():
+            assert time.monotonic() < deadline_s, "the lost cluster did not return"
             worker.train(step, step)
             step += 1
-        merged = worker.train(step, step + 19)
+        merged = worker.train(step, step + 19, wait=True)
         return merged, worker.end(99)
 
     results = together(fabrics(3), run)
