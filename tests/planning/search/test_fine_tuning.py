@@ -49,13 +49,11 @@ def lasting(job, steps, **fields):
 
 
 @pytest.mark.parametrize("table", sorted(RECORDED.glob("*/table.csv")), ids=lambda path: path.parent.name)
-def test_stated_range_contains_every_recorded_run(lora, table):
+def test_stated_range_contains_every_paired_run(lora, table):
     rows = pd.read_csv(table)
     exact = rows[rows["run"] == "exact"]
     if table.parent.name == "by-intent" and exact.empty:
-        # No exact run shares these batches, so the baseline is the mean over the seeds of SNIPS.
-        snips = pd.read_csv(RECORDED / "snips" / "table.csv")
-        exact = rows.assign(test_loss=snips.loc[snips["run"] == "exact", "test_loss"].mean())
+        pytest.skip("no paired exact run is recorded; run `python -m benchmarks.task.run by-intent DATA`")
     pairs = rows[rows["run"].isin(RUNS)].merge(exact, on="seed", suffixes=("", "_exact"))
     assert len(pairs)
     for run in pairs.itertuples():
