@@ -15,7 +15,7 @@ import pytest
 from moe_fragment.import_speedup import heavy_imports
 from tests.fleet.harness import Fleets
 from tests.patience import FACTOR, scale_timeout
-from tests.pieces import ONLINE, PIECES, REFERENCE, find_piece, is_listed_slow
+from tests.pieces import EXTENDED, ONLINE, PIECES, REFERENCE, find_piece, is_listed_slow
 from tests.warm import warm
 
 # Libraries read these on import. With more than one thread each, the ranks of a fleet compete for the cores.
@@ -135,7 +135,7 @@ def _select_piece(config: pytest.Config, items: list[pytest.Item]) -> None:
     requested = config.getoption("piece")
     selected, deselected = [], []
     for item in items:
-        if is_listed_slow(item.nodeid):
+        if is_listed_slow(item.nodeid) or item.get_closest_marker(EXTENDED):
             item.add_marker(pytest.mark.slow)
         piece = find_piece(item.nodeid, {marker.name for marker in item.iter_markers()})
         if piece in ONLINE and requested is None:

@@ -12,6 +12,8 @@ from collections.abc import Collection
 from pathlib import Path
 
 DEFAULT = "default"
+EXTENDED = "extended"
+"""The piece of long campaigns and exhaustive tables, which have the marker of the same name."""
 REFERENCE = "reference"
 ONLINE = {"resolve": "asks the package index", REFERENCE: "downloads the reference model"}
 """The pieces that need the network, and why. Each has a marker of the same name, and runs only on request."""
@@ -37,7 +39,7 @@ PREFIXES = {
     "unit": ("",),
 }
 """A slow test belongs to the first piece with a prefix of its path. The last prefix matches every path."""
-PIECES = (DEFAULT, *PREFIXES, *ONLINE)
+PIECES = (DEFAULT, *PREFIXES, EXTENDED, *ONLINE)
 
 
 def is_listed_slow(node_id: str) -> bool:
@@ -48,7 +50,7 @@ def is_listed_slow(node_id: str) -> bool:
 
 def find_piece(node_id: str, markers: Collection[str]) -> str:
     """Return the piece of a test, given the names of its markers."""
-    for piece in ONLINE:
+    for piece in (*ONLINE, EXTENDED):
         if piece in markers:
             return piece
     if "slow" not in markers:

@@ -53,6 +53,8 @@ def test_exceptions_override_slow_entries() -> None:
         ("tests/fleet/parity/test_parity.py", ["slow"], "parity"),
         ("tests/fleet/test_new.py", ["slow"], "fleet"),
         ("tests/new/test_new.py", ["slow"], "unit"),
+        ("tests/test_new.py", ["extended"], "extended"),
+        ("tests/fleet/test_new.py", ["slow", "extended"], "extended"),
         ("tests/test_new.py", ["resolve"], "resolve"),
         ("tests/fleet/test_new.py", ["reference"], "reference"),
         ("tests/fleet/test_new.py", ["slow", "reference"], "reference"),
