@@ -48,6 +48,7 @@ class PendingPush:
         captured: this rank's shard of the local fp32 weights at the time of sending.
         answer: a future for the server's reply. None after loading from a checkpoint.
         square: the squared L2 norm of this rank's shard of the pseudo-gradient.
+        step: the training step after which the pseudo-gradient was taken. 0 after loading from a checkpoint.
     """
 
     fragment: int
@@ -57,6 +58,7 @@ class PendingPush:
     captured: torch.Tensor
     answer: Future[SyncerAnswer] | None
     square: float = 0.0
+    step: int = 0
 
     def metadata(self) -> dict[str, Any]:
         """Return the scalar fields as a JSON-serializable dict for checkpoints.

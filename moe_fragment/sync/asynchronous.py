@@ -250,7 +250,7 @@ class AsynchronousSync:
             if must_wait or self._is_answered():
                 reports += self._apply_reply(step)
         if self._pushed is None and self._schedule.due:
-            self._push(self._schedule.due.popleft(), step if read is None else read)
+            self._push(self._schedule.due.popleft(), step, step if read is None else read)
         return reports
 
     def _is_answered(self) -> bool:
@@ -258,7 +258,7 @@ class AsynchronousSync:
         answer = self._pushed.answer
         return bool(self._fabric.cluster_min(int(answer is None or answer.done())))
 
-    def _push(self, index: int, read: int) -> None:
+    def _push(self, index: int, step: int, read: int) -> None:
         fragment, fabric = self._fragments[index], self._fabric
         assert self._client is not None, "call begin() before the first step"
         delta = self._work[: fragment.vector.size]
@@ -278,7 +278,7 @@ class AsynchronousSync:
             delta,
         )
         answer = self._client.push(push, self._pushes * fabric.clusters + fabric.cluster, healthy=healthy)
-        self._pushed = PendingPush(index, healthy, tokens, fragment.steps, captured, answer, square)
+        self._pushed = PendingPush(index, healthy, tokens, fragment.steps, captured, answer, square, step)
         self._pushes += 1
         fragment.tokens, fragment.steps = 0.0, 0
 
@@ -313,6 +313,8 @@ class AsynchronousSync:
             error_feedback_norm=relative_residual_norm(fragment.feedback, lost, changed),
             poisoned=poisoned,
             behind=behind,
+            contributors=(fabric.cluster,) if pushed.tokens else (),
+            captured=pushed.step,
         )
         return [report]
 
@@ -342,7 +344,8 @@ class AsynchronousSync:
         fragment.vector.distribute(weights, self._masters())
         self._publish()
         poisoned = [cluster for cluster in fabric.present if not rows[cluster][1]]
-        return SyncReport(step, index, "merged", poisoned=poisoned)
+        contributors = tuple(cluster for cluster in fabric.present if rows[cluster][0])
+        return SyncReport(step, index, "merged", poisoned=poisoned, contributors=contributors, captured=step)
 
     def state(self) -> Iterator[StoredPiece]:
         """Yield the tensors that this rank saves in a checkpoint. Call `metadata` first. Not collective.

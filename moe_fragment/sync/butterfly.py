@@ -68,7 +68,7 @@ class MixingSync:
             poisoned = [cluster for cluster in verdict.present if not verdict.values_CV[cluster][0]]
             if verdict.outcome == OK and poisoned:
                 self.again = False
-                return [SyncReport(step, 0, "empty", poisoned=poisoned)]
+                return [SyncReport(step, 0, "empty", poisoned=poisoned, captured=step)]
             if verdict.outcome == OK:
                 arguments = ("trunk", scope.present, step // self._every)
                 self._windows.reduce(
@@ -81,4 +81,4 @@ class MixingSync:
             return [SyncReport(step, 0, "failed", reason=reason)]
         self._vector.distribute(mixed, masters)
         self._publish()
-        return [SyncReport(step, 0, "merged")]
+        return [SyncReport(step, 0, "merged", contributors=verdict.present, captured=step)]

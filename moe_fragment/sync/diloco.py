@@ -191,7 +191,7 @@ class ParameterSync:
             partial = last and not fragment.owed_since
             if not any(weights.values()):
                 fragment.owed_since, fragment.ended = 0, last
-                return [SyncReport(step, index, "empty", poisoned=poisoned)]
+                return [SyncReport(step, index, "empty", poisoned=poisoned, captured=step)]
             pending = InFlight(
                 index,
                 captured=step,
@@ -273,6 +273,8 @@ class ParameterSync:
             error_feedback_norm=relative_residual_norm(fragment.feedback, lost, changed),
             poisoned=pending.poisoned,
             change=math.sqrt(pending.squares[self._fabric.cluster] / (pending.outer_square or math.inf)),
+            contributors=tuple(cluster for cluster, weight in sorted(pending.weights.items()) if weight),
+            captured=pending.captured,
         )
         if self._guard is not None:
             floor = self._rounds.overlap * len(self.fragments) + 1

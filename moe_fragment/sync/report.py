@@ -12,7 +12,8 @@ from moe_fragment.sync.divergence_guard import GuardDecision
 class SyncReport:
     """The result of syncing one fragment (a group of parameters) across clusters.
 
-    All attributes except `change` and `behind` are equal on all ranks of the fleet.
+    All attributes except `change` are equal on all ranks of the fleet. Under asynchronous sync, a report describes
+    only this cluster's own update, except in the final sync.
 
     Attributes:
         step: the training step after which the sync finished.
@@ -23,11 +24,14 @@ class SyncReport:
         error_feedback_norm: the norm of the error-feedback residual divided by the norm of the update. None without
             error feedback, or if `outcome` is not `merged`.
         experts: whether the fragment holds replicated experts instead of trunk parameters.
-        poisoned: clusters whose update was rejected because it was not finite.
+        poisoned: the clusters whose local progress was left out and discarded, also if `outcome` is `empty`.
         reason: a human-readable warning or cause of failure, if any.
         change: the L2 norm of this cluster's update relative to the global weights; None under asynchronous sync.
         behind: how many outer steps out of date this cluster's update was when the parameter server applied it. None
             unless sync is asynchronous.
+        contributors: the clusters whose update is in the merged result. Empty unless `outcome` is `merged`.
+        captured: the training step after which the updates were taken. It precedes `step` if the sync overlapped with
+            training. None if `outcome` is `failed`.
     """
 
     step: int
@@ -42,6 +46,8 @@ class SyncReport:
     reason: str = ""
     change: float | None = None
     behind: int | None = None
+    contributors: tuple[int, ...] = ()
+    captured: int | None = None
 
     def judged(self, judgement: GuardDecision) -> SyncReport:
         """Return a copy of this report with the result of the check for diverging replicas.
@@ -50,4 +56,6 @@ class SyncReport:
         """
         if not judgement.refuses:
             return replace(self, reason=judgement.reason)
-        return replace(self, outcome="refused", reason=judgement.reason, error_feedback_norm=None)
+        return replace(
+            self, outcome="refused", reason=judgement.reason, error_feedback_norm=None, contributors=()
+        )

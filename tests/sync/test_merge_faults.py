@@ -64,10 +64,10 @@ def test_nan_replica_is_excluded() -> None:
             reports += sync.after_step(step, 10)
             if step == 4 and fabric.cluster == 2:
                 assert torch.equal(stored(sync)["error_feedback"], before)
-        return [report.poisoned for report in reports], copy.flat
+        return [(report.captured, report.contributors, report.poisoned) for report in reports], copy.flat
 
-    for poisoned, flat in together(fabrics(3), run):
-        assert poisoned == [[], [2], []]
+    for observed, flat in together(fabrics(3), run):
+        assert observed == [(2, (0, 1, 2), []), (4, (0, 1), [2]), (6, (0, 1, 2), [])]
         assert flat.isfinite().all()
 
 
