@@ -1,0 +1,187 @@
+"""The recipe that `init` writes for spot machines in several clouds, run with `join` on empty disks.
+
+It fine-tunes a tiny model for one epoch, with LoRA, replicated experts, and local SGD every 10 steps. The clusters
+share only a bucket. Every example starts with a unique marker, such as `<00042>`.
+
+    with s3(monkeypatch.setenv), SpotFleet(tmp_path, f"s3://{BUCKET}") as fleet:
+        aws, gcp = map(fleet.join, fleet.clusters)
+        assert aws.wait() == 0, aws.output
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Self
+from unittest import mock
+
+import psutil
+import yaml
+
+from moe_fragment.commands.init import write_finetune
+from moe_fragment.coordination import SECRET
+from moe_fragment.launch.startup_phases import phase_of
+from tests.fleet.commands import RUN_S, Command, processes_in, until
+from tests.fleet.finetuning import save_base
+from tests.warm import warm
+
+RUN = "tune"
+FLEET_SECRET = "the secret of a test fleet"
+_REGIONS = ("aws:us-west-2", "gcp:us-central1", "azure:eastus", "lambda:us-east-1")
+_SLOW_LINK = ("sync.codec=sign", "sync.error_feedback=1.0")
+"""What the planner chooses for a real model. The updates of a tiny one need less compression."""
+
+
+def write_examples(path: Path, count: int) -> None:
+    """Write `count` conversations, each with its index as a marker."""
+    with path.open("w") as file:
+        for index in range(count):
+            turns = [
+                {"role": "user", "content": f"<{index:05d}>"},
+                {"role": "assistant", "content": f"It is {'odd' if index % 2 else 'even'}."},
+            ]
+            file.write(json.dumps({"messages": turns}) + "\n")
+
+
+class Machine:
+    """One instance of a cluster. It works in the new directory `home`, which no other machine reads."""
+
+    def __init__(self, home: Path, cluster: str, command: Command, run: str = RUN) -> None:
+        self.home = home
+        self.cluster = cluster
+        self.directory = home / "runs" / run / cluster
+        self.join = command
+        self.started_at = time.time()
+
+    @property
+    def exit_code(self) -> int | None:
+        """The exit code of `join`, or None while it runs."""
+        return self.join.process.poll()
+
+    @property
+    def output(self) -> str:
+        """What `join` and its ranks have printed."""
+        return self.join.output + self._launcher_log
+
+    @property
+    def phase(self) -> int:
+        """The latest startup phase that the ranks have reached, or -1 before they are launched."""
+        return phase_of(self._launcher_log) if self._launcher_log else -1
+
+    @property
+    def _launcher_log(self) -> str:
+        log = self.directory / "launcher.log"
+        return log.read_text(errors="replace") if log.exists() else ""
+
+    @property
+    def step(self) -> int:
+        """The last step that this machine has trained, or 0."""
+        rows = self.rows("metrics")
+        return int(rows[-1]["step"]) if rows else 0
+
+    def rows(self, log: str) -> list[dict[str, Any]]:
+        """Return what this machine has added to a log, without the rows that it restored from the bucket."""
+        rows = []
+        with contextlib.suppress(FileNotFoundError):
+            for line in (self.directory / f"{log}.jsonl").read_bytes().splitlines():
+                with contextlib.suppress(ValueError):  # the line is being written
+                    rows.append(json.loads(line))
+        return [row for row in rows if "step" in row and row["time"] > self.started_at]
+
+    def events(self, kind: str) -> list[dict[str, Any]]:
+        """Return this machine's events of one kind."""
+        return [event for event in self.rows("events") if event["kind"] == kind]
+
+    def wait(self, within_s: float = RUN_S) -> int:
+        """Wait for `join` to exit, and return its exit code."""
+        return self.join.wait(within_s)
+
+    def wait_for_step(self, step: int) -> None:
+        """Wait until this machine has trained `step`."""
+        until(lambda: self.exit_code is not None or self.step >= step, RUN_S, lambda: self.output)
+        assert self.step >= step, self.output
+
+    def preempt(self) -> None:
+        """Give the machine its preemption notice."""
+        self.join.process.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        """Kill all processes of the machine. They are suspended first, so that none reacts to another's death."""
+        while processes := processes_in(self.home):
+            for number in (signal.SIGSTOP, signal.SIGKILL):
+                for process in processes:
+                    with contextlib.suppress(psutil.NoSuchProcess):
+                        process.send_signal(number)
+        self.join.process.wait()
+
+
+class SpotFleet:
+    """Runs `init` in `home`, and starts machines for its recipe. Leaving the `with` block kills them.
+
+    Args:
+        bucket: the URL of a bucket on a server that the environment names, or a directory.
+        clusters: how many clusters, at most four. Each has one rank.
+        examples: the rows of the data file. The last 5 % are held out, and a step reads 8.
+        overrides: recipe overrides for every machine.
+        preload: modules that every process imports first, to observe or disturb the ranks.
+    """
+
+    def __init__(
+        self,
+        home: Path,
+        bucket: str,
+        *,
+        clusters: int = 2,
+        examples: int = 420,
+        overrides: Sequence[str] = (),
+        preload: Sequence[str] = (),
+    ) -> None:
+        self.home = home
+        self.data = home / "examples.jsonl"
+        self.recipe = home / RUN / "recipe.yaml"
+        self.address = f"{bucket}/{RUN}"
+        """The run's folder in the bucket, for `status` and `export`."""
+        self.overrides = [*_SLOW_LINK, "train.epochs=1", *overrides]
+        self.machines: list[Machine] = []
+        """All machines so far, oldest first."""
+        self._preload = preload
+        write_examples(self.data, examples)
+        with mock.patch.dict(os.environ):  # the imports set variables that would rule out warm starts
+            self.base = save_base(home / "base")
+            options = [f"{region}:cpu:spot" for region in _REGIONS[:clusters]]
+            write_finetune(home / RUN, str(self.base), str(self.data), clusters=options, bucket=bucket)
+        self.clusters = [region.partition(":")[0] for region in _REGIONS[:clusters]]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for machine in self.machines:
+            machine.kill()
+
+    def command(self, home: Path, *words: object, **variables: str) -> Command:
+        """Start a `moe-fragment` command in `home`, with the fleet's secret."""
+        environment = {**warm(*self._preload), SECRET: FLEET_SECRET, **variables}
+        return Command(home, "moe-fragment", *words, cold=True, **environment)
+
+    def join(self, cluster: str, *overrides: str, **variables: str) -> Machine:
+        """Start `cluster` on a new machine with an empty disk, with more overrides and environment variables."""
+        home = self.home / f"{len(self.machines):02d}-{cluster}"
+        home.mkdir()
+        paths = (f"out={home / 'runs'}", f"data.cache_dir={home / 'cache'}")
+        words = ("join", self.recipe, cluster, *paths, *self.overrides, *overrides)
+        machine = Machine(home, cluster, self.command(home, *words, HOME=str(home), **variables))
+        self.machines.append(machine)
+        return machine
+
+    def edit_cluster(self, cluster: str, **fields: object) -> None:
+        """Change a cluster in the topology file, as in `edit_cluster("gcp", processes=2)`."""
+        path = self.recipe.with_name("topology.yaml")
+        topology = yaml.safe_load(path.read_text())
+        topology["clusters"][self.clusters.index(cluster)].update(fields)
+        path.write_text(yaml.safe_dump(topology))
