@@ -87,6 +87,7 @@ nav:
       - reference/public-api.md
       - reference/generated/api.md
       - reference/training-loop.md
+      - reference/recovery.md
       - reference/weight-formats.md
       - reference/generated/exports.md
       - reference/generated/cost-model.md
