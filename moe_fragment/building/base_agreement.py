@@ -16,7 +16,7 @@ from typing import Any
 from moe_fragment.building.base_model import check_same_base, has_checkpoint, open_base
 from moe_fragment.building.spec import ModelSpec
 from moe_fragment.building.vocabulary import untrained_tokens
-from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.fabric import Fabric, FleetConfigError
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
@@ -131,7 +131,7 @@ def _compare(local: _Report, reports: Sequence[_Report]) -> None:
         for key in local["content"] | other["content"]:
             ours, theirs = local["content"].get(key), other["content"].get(key)
             if ours != theirs:
-                raise FleetError(
+                raise FleetConfigError(
                     f"clusters {local['cluster']} and {other['cluster']} differ in {key} of model.pretrained: "
                     f"{local['cluster']} has {ours} ({_origin(local)}), but {other['cluster']} has {theirs} "
                     f"({_origin(other)}); set model.pretrained to a copy of the same model on both"

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
+from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.coordination.protocol import FleetError, MessageSocket
 from moe_fragment.coordination.secret import AuthenticationError
 from moe_fragment.coordination.tls import Credentials
@@ -102,8 +103,10 @@ def connect_with_retry(
         try:
             return handshake(connection, max(left_s, 0.1))
         except AuthenticationError as error:
+            # An object store has already verified the secret, so there the coordinator has merely exited.
+            kind = FleetError if connection.family == socket.AF_UNIX else FleetConfigError
             connection.close()
-            raise FleetError(
+            raise kind(
                 f"authentication failed, or {address} is not the coordinator of this fleet: {error}"
             ) from None
         except OSError as error:

@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.coordination.connect import is_fleet_training
 from moe_fragment.coordination.coordinator import Coordinator
+from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.coordination.object_store import StoreClient, StoreEndpoint, StoreError
 from moe_fragment.coordination.object_store.client import REFUSAL_TIMEOUT_S
 from moe_fragment.coordination.object_store.endpoint import FOLDER
@@ -176,7 +177,7 @@ class LeaderElection:
         try:
             leader = self._client.read(f"{_TERMS}/{terms[-1]}")
         except AuthenticationError as error:
-            raise FleetError(
+            raise FleetConfigError(
                 f"cannot verify the file that names the coordinator: {error}. If an earlier run left that "
                 "file in the object store, delete it"
             ) from None

@@ -16,6 +16,7 @@ from moe_fragment._attribute_alias import Alias
 from moe_fragment.coordination.activity import Activity
 from moe_fragment.coordination.connect import CONNECT_TIMEOUT_S, TcpTransport, Transport, connect_with_retry
 from moe_fragment.coordination.coordinator import HEARTBEATS_PER_TIMEOUT
+from moe_fragment.coordination.errors import FleetTimeoutError
 from moe_fragment.coordination.protocol import FleetError, Message, MessageSocket, enable_keepalive
 from moe_fragment.coordination.secret import authenticate, fleet_secret
 from moe_fragment.coordination.tls_socket import Connection
@@ -31,6 +32,7 @@ No cluster can be more than this many all-gathers behind.
 
 
 _STOPPED = "the fleet was told to stop before this cluster could join"
+_LEFT = "this cluster has left the fleet"
 
 
 @dataclass(frozen=True)
@@ -271,8 +273,8 @@ class Member:
         # A live coordinator replies by the time the request expires.
         patience_s = timeout_s + self._transport.answer_s
         with self._lock:
-            if self._rejection:
-                raise FleetError(self._rejection)
+            if self._rejection or self._left:
+                raise FleetError(self._rejection or _LEFT)
             if self.stop_requested and message.get("joins"):
                 raise FleetError(_STOPPED)
             self._last_request += 1
@@ -317,7 +319,7 @@ class Member:
             self._on_interrupted(lost)
             return FleetError(f"{lost}{few}")
         missing = [name for name in among if name not in reply["said"]]
-        return FleetError(
+        return FleetTimeoutError(
             f"cluster {' and '.join(missing)} {lacks} within {timeout_s:g} s ({setting}); "
             f"{len(reply['here'])} of {len(self._names)} clusters are connected"
         )
@@ -468,9 +470,13 @@ class Member:
                 channel.send(request.to_message(number, self._activity))
 
     def leave(self) -> None:
-        """Tell the coordinator that this gateway is leaving, and disconnect."""
+        """Tell the coordinator that this gateway is leaving, and disconnect. Pending requests fail."""
         with self._lock:
             self._left = True
+            requests = self._requests
+            self._requests = {}
+        for request in requests.values():
+            request.reply.set_result({"refused": _LEFT})
         with contextlib.suppress(OSError):
             self._channel.send({"leave": True})
         self._channel.hang_up()

@@ -13,7 +13,7 @@ import secrets
 from collections.abc import Generator
 from pathlib import Path
 
-from moe_fragment.coordination.protocol import FleetError
+from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.coordination.tls_socket import TLS_MISMATCH, TLS_REQUIRED, Connection
 from moe_fragment.coordination.tls_socket import AuthenticationError as AuthenticationError
 
@@ -67,7 +67,7 @@ def raw_secret() -> str:
     if "\0" in secret:  # a power failure can leave a zero-filled file, which would be easy to guess
         secret, reason = "", "there are NUL bytes in it"
     if not secret:
-        raise FleetError(f"{SECRET_FILE}: cannot read a secret from {path}: {reason}")
+        raise FleetConfigError(f"{SECRET_FILE}: cannot read a secret from {path}: {reason}")
     return secret
 
 

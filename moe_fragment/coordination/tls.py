@@ -19,6 +19,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from moe_fragment.coordination.encryption import derive_key
+from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.coordination.protocol import FleetError
 from moe_fragment.coordination.secret import SECRET_ADVICE, authenticate, fleet_secret
 from moe_fragment.coordination.tls_socket import TLS, Connection, TlsSocket
@@ -64,10 +65,12 @@ class Credentials:
         try:
             certificate = x509.load_pem_x509_certificate(path.read_bytes())
         except (OSError, ValueError) as error:
-            raise FleetError(f"{TLS}: cannot read the certificate {path}: {error}") from None
+            raise FleetConfigError(f"{TLS}: cannot read the certificate {path}: {error}") from None
         begins, ends = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         if ends < datetime.now(UTC):
-            raise FleetError(f"{TLS}: the certificate {path} expired on {ends:%Y-%m-%d %H:%M} UTC; renew it")
+            raise FleetConfigError(
+                f"{TLS}: the certificate {path} expired on {ends:%Y-%m-%d %H:%M} UTC; renew it"
+            )
         if begins > datetime.now(UTC):
             raise FleetError(
                 f"{TLS}: the certificate {path} is not valid before {begins:%Y-%m-%d %H:%M} UTC; check this "
@@ -117,11 +120,11 @@ class Credentials:
             versions = tuple((directory / name).stat().st_ctime_ns for name in _FILES)
             return _user_context(directory, versions, connecting)
         except (ssl.SSLError, ValueError) as error:
-            raise FleetError(
+            raise FleetConfigError(
                 f"{TLS}: {directory} does not hold PEM certificates with a matching, unencrypted key: {error}"
             ) from None
         except OSError as error:
-            raise FleetError(
+            raise FleetConfigError(
                 f"{TLS}: expected `{OFF}`, or a directory with {CA_FILE}, {CERTIFICATE_FILE} and {KEY_FILE}; "
                 f"cannot read {error.filename or directory}: {error.strerror}"
             ) from None

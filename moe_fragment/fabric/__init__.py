@@ -1,6 +1,7 @@
 """Cross-cluster communication: token transfers, collectives, rendezvous, commit votes and link emulation."""
 
 from moe_fragment.coordination import Coordinator, FleetError
+from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.fabric.commit_scope import CommitScope
 from moe_fragment.fabric.connect import connect
 from moe_fragment.fabric.fabric import Fabric
@@ -21,6 +22,7 @@ __all__ = [
     "Coordinator",
     "Fabric",
     "FabricConfig",
+    "FleetConfigError",
     "FleetError",
     "Route",
     "Together",

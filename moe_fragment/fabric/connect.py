@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import torch.distributed as dist
 
-from moe_fragment.coordination import FleetError
+from moe_fragment.coordination.errors import FleetTimeoutError
 from moe_fragment.coordination.network import advertised_address
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.byte_meter import ByteMeter
@@ -21,6 +22,8 @@ from moe_fragment.fabric.rails import Rail
 from moe_fragment.planning.cost_model.tcp_streams import streams_between
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Topology
+
+T = TypeVar("T")
 
 
 def connect(
@@ -149,9 +152,9 @@ def _join(
     if fabric.local_rank == 0:
         try:
             membership = join(attempt)
-            least = config.min_clusters_to_start or 0
-            starters, failed_over = join_fleet(
-                membership.client, cluster, topology.names, facts, config.join_timeout_s, least, adopted
+            starters, failed_over = _wait_for_arrivals(
+                partial(join_fleet, membership.client, cluster, topology.names, facts, adopted=adopted),
+                config,
             )
         except Exception as caught:
             error = caught
@@ -165,8 +168,9 @@ def _join(
     if error is not None:
         raise error
     if shared is None:
-        raise FleetError("rank 0 of this cluster could not join the fleet; see its log for the cause")
+        return  # `run_on_all_ranks` raises the error of rank 0
     fabric.is_late_joiner, fabric.failed_over = late, failed_over
+    fabric.initial_members = starters
     if not late:
         fabric.present = tuple(map(topology.index, starters))
     if not fabric.lane.is_gateway:
@@ -185,6 +189,16 @@ def _join(
     side_rail = make_rail(timeout_s=config.join_timeout_s, emulator=emulators[1]) if side else None
     fabric.background_emulator = emulators[1]
     fabric.attach(main_rail, membership, keep=tuple(emulators), side=side_rail)
+
+
+def _wait_for_arrivals(wait: Callable[[float, int], T], config: FabricConfig) -> T:
+    """Call `wait(timeout_s, min_clusters)` with `fabric.start_timeout`, and if too few came, with the join timeout."""
+    min_clusters = config.min_clusters_to_start or 0
+    if config.start_timeout_s is not None:
+        with contextlib.suppress(FleetTimeoutError):
+            return wait(config.start_timeout_s, min_clusters)
+    # A cluster that completes the minimum meanwhile starts the fleet when its own start timeout expires.
+    return wait(config.join_timeout_s, min_clusters)
 
 
 def _streams(topology: Topology, config: FabricConfig, cluster: str) -> list[int]:

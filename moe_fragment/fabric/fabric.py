@@ -142,6 +142,8 @@ class Fabric:
         """Whether a commit scope is open, so that its vote will discard the results of a failed exchange."""
         self.is_late_joiner = False
         """Whether the fleet was already training when this cluster connected. Identical on all its ranks."""
+        self.initial_members: tuple[str, ...] = ()
+        """The names of the clusters with which the fleet has started."""
         self.failed_over: tuple[str, ...] = ()
         """The names of the clusters whose experts have been taken over by other clusters."""
         self.group = ClusterGroup(control)
@@ -553,6 +555,8 @@ class Fabric:
         Raises:
             FleetError: a cluster did not respond within the join timeout.
         """
+        if kept and not among and self.is_late_joiner:
+            among = self.initial_members  # arriving here first must not make them wait for absent clusters
         return self._rendezvous.gather(key, value, kept=kept, among=among)
 
     def publish(self, value: Any) -> None:
@@ -603,7 +607,10 @@ class Fabric:
         self._gateway.force_reconnect(cluster, why)
 
     def leave(self) -> None:
-        """Leave the fleet at once, aborting pending transfers so that no peer waits. Call `close` afterwards."""
+        """Leave the fleet at once, aborting pending transfers so that no peer waits. Call `close` afterwards.
+
+        Any thread may call this method, also repeatedly. A pending or later rendezvous raises `FleetError`.
+        """
         self._gateway.leave()
 
     def close(self) -> None:

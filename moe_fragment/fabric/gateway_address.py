@@ -9,6 +9,7 @@ import socket
 import time
 
 from moe_fragment.coordination import FleetError
+from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.coordination.network import address_towards, bind, is_loopback, resolve
 from moe_fragment.topology.address import GATEWAY_PORT, MAX_PORT, join_address, split_advertised
 
@@ -33,7 +34,9 @@ def open_gateway_port(
             host = ""
     wanted = (port or GATEWAY_PORT) + rail
     if max(wanted, (public_port or 0) + rail) > MAX_PORT:
-        raise FleetError(f"topology.clusters: the gateway of rail {rail} would need a port above {MAX_PORT}")
+        raise FleetConfigError(
+            f"topology.clusters: the gateway of rail {rail} would need a port above {MAX_PORT}"
+        )
     if port or advertised:
         listener = _bind_required(host, wanted)
     elif is_loopback(host):

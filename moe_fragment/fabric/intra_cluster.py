@@ -11,6 +11,7 @@ import torch.distributed as dist
 
 from moe_fragment.coordination import FleetError
 from moe_fragment.coordination.activity import Activity
+from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.fabric.transfer import WaitClock
 
 T = TypeVar("T")
@@ -91,8 +92,10 @@ class ClusterGroup:
             act(*arguments)
         except Exception as caught:
             error = caught
-        first_error = next(filter(None, self.cluster_gather(str(error) if error else None)), None)
-        if error is None and first_error:
-            raise FleetError(first_error)
+        # The launcher reports the exit code of whichever rank exits first, so a refusal must keep its type.
+        kind = FleetConfigError if isinstance(error, FleetConfigError) else FleetError
+        first_error = next(filter(None, self.cluster_gather(kind(str(error)) if error else None)), None)
         if error is not None:
             raise error
+        if first_error is not None:
+            raise first_error

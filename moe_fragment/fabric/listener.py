@@ -257,7 +257,9 @@ class Listener:
         if peer.index < self._cluster and not peer.connections and all(d.has_failed for d in peer.dialers):
             peer.refused_at_s = peer.refused_at_s or now_s
             deadline_s = min(deadline_s, peer.refused_at_s + _REVERSE_TIMEOUT_S * (not self._uses_store))
-        if self._is_absent(peer.index, quorum_id):
+        if self._closed:
+            reason = "this cluster has left"
+        elif self._is_absent(peer.index, quorum_id):
             reason = self._absent[peer.index][1]
         elif now_s >= deadline_s:
             reason = "; ".join(dict.fromkeys(dialer.error for dialer in peer.dialers if dialer.error))

@@ -10,8 +10,9 @@ import uuid
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from moe_fragment.coordination import FleetError, LeaderElection, Member, Quorum
+from moe_fragment.coordination import LeaderElection, Member, Quorum
 from moe_fragment.coordination.activity import Activity
+from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.coordination.instance import INSTANCE
 from moe_fragment.coordination.network import is_loopback
 from moe_fragment.coordination.object_store import StoreEndpoint, is_store
@@ -280,7 +281,7 @@ def join_fleet(
     for other in (peer for peer in names if peer in reports and peer != name):
         for fact, ours in facts.items():
             if (theirs := reports[other].get(fact)) != ours:
-                raise FleetError(
+                raise FleetConfigError(
                     f"clusters {name} and {other} differ in {fact}: {ours!r} on {name}, {theirs!r} on {other}"
                 )
     known = {peer for report in reports.values() for peer in report[_ADOPTED]}

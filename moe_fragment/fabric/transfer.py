@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
@@ -70,6 +70,8 @@ class WaitClock:
     """The accelerator whose idle time is measured, or None to use the host's clock."""
     filler: Filler | None = None
     """Deferred work to run instead of blocking on a transfer."""
+    is_blocked: bool = field(default=False, compare=False, repr=False)
+    """Whether the rank is waiting for another cluster at this moment. Other threads may read it."""
     _queued: list[tuple[Timestamp, Timestamp, float | None]] = field(default_factory=list, repr=False)
     """Waits whose device events are not yet resolved: (start, end, transfer duration or None if intra-cluster)."""
 
@@ -100,7 +102,8 @@ class WaitClock:
                 before = Timestamp(self.device)
             else:
                 wait([future], _POLL_S)
-        result, duration_s = future.result()
+        with self.blocked():
+            result, duration_s = future.result()
         self._end_wait(before, duration_s)
         return result
 
@@ -111,8 +114,19 @@ class WaitClock:
         The wait counts as intra-cluster if `local` is True, and as cross-cluster otherwise.
         """
         before = Timestamp(self.device)
-        yield
+        with nullcontext() if local else self.blocked():
+            yield
         self._end_wait(before, None if local else 0.0)
+
+    @contextmanager
+    def blocked(self) -> Iterator[None]:
+        """Set `is_blocked` during a `with` block, without recording its duration."""
+        was_blocked = self.is_blocked
+        self.is_blocked = True
+        try:
+            yield
+        finally:
+            self.is_blocked = was_blocked
 
     def _end_wait(self, before: Timestamp, duration_s: float | None) -> None:
         after = Timestamp(self.device)

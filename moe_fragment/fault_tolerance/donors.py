@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from moe_fragment.catalog.pieces import Kind, Piece
 from moe_fragment.catalog.restore import Plan
-from moe_fragment.fabric import FleetError
+from moe_fragment.fabric import FleetConfigError
 from moe_fragment.fault_tolerance.fleet_catalog import reader_of
 
 
@@ -59,7 +59,7 @@ def plan_donations(
                     Donation(clusters.index(receiver), donor, piece, available, piece is pieces[0])
                 )
         if missing:
-            raise FleetError(
+            raise FleetConfigError(
                 f"the checkpoint belongs to a different model: it lacks {len(missing)} parameters of cluster "
                 f"{receiver} (the first is {min(missing)}); restore the model settings or use a new run name"
             )

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.fabric import Fabric, FleetConfigError, FleetError
 from moe_fragment.schema import ConfigError
 
 
@@ -43,7 +43,7 @@ def vote(fabric: Fabric, key: str, error: Exception | None, state: Mapping[str, 
         if reason is not None:
             return FleetError(f"cluster {name} cannot start: {reason}")
         if differences := [what for what, value in theirs.items() if value != votes[0][1][what]]:
-            return FleetError(
+            return FleetConfigError(
                 f"clusters {names[0]} and {name} start with different weights (mismatch in the "
                 f"{differences[0]}); compare model.pretrained, or the run directories they resume from"
             )

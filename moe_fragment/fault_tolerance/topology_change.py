@@ -12,7 +12,7 @@ from typing import Any
 from moe_fragment.catalog.states import State
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import Manifest
-from moe_fragment.fabric import FleetError
+from moe_fragment.fabric import FleetConfigError, FleetError
 from moe_fragment.settings.cluster_list import describe_change
 from moe_fragment.sync.saved_state import with_clusters
 
@@ -51,7 +51,7 @@ class TopologyChange:
             local.append({"split": manifest.data_split, "positions": positions})
         reports = [report for cluster in fabric.gather("data positions", local) for report in cluster]
         if reports[0]["split"].keys() != checkpointer.data_split.keys():
-            raise FleetError(
+            raise FleetConfigError(
                 f"the checkpoint of step {step} does not record how the training data was divided among the "
                 "clusters, so a new cluster list would repeat sequences; "
                 f"first train at least one more step with the clusters {', '.join(before)}"

@@ -217,7 +217,8 @@ class ClusterSupervisor:
         """Ask the cluster to save a checkpoint and exit. Call this repeatedly until the cluster has exited.
 
         `elapsed_s` is the time since the termination signal. At first, the cluster may train until its next outer step.
-        After at most half of the grace period, it is told to stop at the end of the current training step.
+        After at most half of the grace period, it is told to stop at the end of the current training step, and to give
+        up any wait for other clusters.
 
         Raises:
             LaunchError: the cluster failed, or the grace period has expired.
@@ -226,10 +227,12 @@ class ClusterSupervisor:
             raise _failure(launcher, self._external_error)
         if elapsed_s > self._notice_s - (MULTINODE_KILL_S if self._multinode else KILL_S):
             work = "save, upload" if self._config.remote_storage_path else "save"
+            steps = saved_steps(self._directory)
+            saved = f" Its disk has step {steps[-1]}." if steps else ""
             raise self._external_error(
                 f"cluster {self._cluster} was killed {format_duration(elapsed_s)} after the signal to stop, "
-                f"because it did not {work} and exit in time. When restarted, it will resume from its last checkpoint. "
-                "To allow more time, increase its grace_period in the topology, or --grace-period"
+                f"because it did not {work} and exit in time.{saved} When restarted, it will resume from its last "
+                "checkpoint. To allow more time, increase its grace_period in the topology, or --grace-period"
             )
         wait_s = self._notice_s / 2
         if self._job_step.read() == PREEMPTED and not self._is_on_platform:

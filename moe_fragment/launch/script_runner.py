@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from moe_fragment.coordination import FleetError
+from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.launch.exit_codes import input_error_code
 from moe_fragment.launch.out_of_memory import explain_out_of_memory
 from moe_fragment.launch.processes import ERROR_PREFIX
@@ -72,6 +73,8 @@ def main() -> NoReturn:
         _exit(1, str(request.code))
     except KeyboardInterrupt:
         _exit(130, "interrupted")
+    except FleetConfigError as error:
+        _exit(input_error_code(error), str(error))
     except FleetError as error:
         _exit(1, str(error))
     except Exception as error:

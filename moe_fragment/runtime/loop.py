@@ -154,6 +154,8 @@ class TrainLoop:
                 self.saver.save_once(scheduled=False)
             except CheckpointError as error:
                 log.error("%s", error)
+            else:
+                self.stops.stop_if_leaving()
             raise
         except CheckpointError as error:  # a ConfigError would tell the launcher that a restart is futile
             raise FleetError(str(error)) from None

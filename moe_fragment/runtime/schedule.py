@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from moe_fragment.backends.base import Backend
-from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.fabric import Fabric, FleetConfigError
 from moe_fragment.runtime.data_source import default_batch_size
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
@@ -75,7 +75,7 @@ def check_same_arguments(
     for peer, theirs in fabric.gather(f"arguments of {method}", [cluster, arguments], kept=True):
         for name, value in arguments.items():
             if theirs.get(name, value) != value:
-                raise FleetError(
+                raise FleetConfigError(
                     f"{name} is {value} on cluster {cluster}, but cluster {peer} started with {theirs[name]}; pass "
                     f"the same value to FleetManager.{method}() on all clusters"
                 )

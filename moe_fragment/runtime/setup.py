@@ -13,7 +13,7 @@ from moe_fragment.backends.base import Backend
 from moe_fragment.backends.expert_kernel import select_kernel
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
-from moe_fragment.fabric import Fabric, FleetError
+from moe_fragment.fabric import Fabric, FleetConfigError
 from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.models.fsdp_support import compute_dtype
 from moe_fragment.models.placement import split_group_warning
@@ -98,7 +98,7 @@ def check_same_precision(config: FleetConfig, fabric: Fabric) -> None:
     ours = "bf16" if is_bf16(config.deepspeed_config(cluster)) else "fp32"
     for peer, theirs in fabric.gather("precision", [cluster, ours], kept=True):
         if theirs != ours:
-            raise FleetError(
+            raise FleetConfigError(
                 f"cluster {cluster} would train in {ours}, but cluster {peer} in {theirs}; name the same accelerators "
                 "in every copy of the topology, or set the precision, such as with deepspeed=zero1-bf16"
             )

@@ -18,6 +18,7 @@ from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.runtime.saver import Saver
 from moe_fragment.runtime.topology_change import TopologyChanges
+from moe_fragment.runtime.wait_interrupter import WaitInterrupter
 
 _SYNC_WAIT_FRACTION = 0.5
 """The part of `fabric.quorum_timeout` for which an interrupted cluster may train on to reach an outer step."""
@@ -57,13 +58,16 @@ class StopControl:
         self._sync_deadline_s: float | None = None
 
     def start(self, cleanup: ExitStack) -> None:
-        """Watch for preemption notices and lost clusters until `cleanup` closes. Not collective."""
+        """Watch for preemption notices and lost clusters until `cleanup` closes. Collective over the cluster."""
         self._preemption = PreemptionNotice(self._directory)
         if self._rank.is_first:
             self._preemption.begin()
             cleanup.callback(self._preemption.end)
             pop_restart_request(self._directory)  # clears the restart request of the previous attempt
             self._fabric.is_preempted = lambda: self._preemption.read() != STAY
+        self._fabric.cluster_min(0)  # no rank may read a notice that an earlier attempt has left
+        self._interrupter = WaitInterrupter(self._preemption, self._fabric)
+        cleanup.callback(self._interrupter.close)
         self._failover = Failover(self._config, self._saver.checkpointer)
 
     def is_requested(self) -> bool:
@@ -102,6 +106,11 @@ class StopControl:
                 write_failed_over(self._directory, [*self._config.placement.adopted, *lost])
             part = self._config.mode.partition_unit
             self.restart(f"the remaining clusters take over the {part} of cluster {' and '.join(lost)}")
+
+    def stop_if_leaving(self) -> None:
+        """Raise `TrainingStopped` if a preemption explains the `FleetError` that has ended training. Not collective."""
+        if self._interrupter.is_due:
+            self._stop("left", f"stopped waiting and left after step {self._progress.step}, as requested")
 
     def stop_for_change(self, *, can_train: bool) -> None:
         """Save a checkpoint and raise `TrainingStopped` if the user asked to add or remove clusters.

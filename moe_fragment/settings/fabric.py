@@ -54,7 +54,9 @@ class FabricConfig(RecipeSection):
     min_clusters: int | None = Field(default=None, ge=1)
     """Minimum number of live clusters that training needs to continue. Default: 1."""
     min_clusters_to_start: int | None = Field(default=None, ge=1)
-    """Minimum number of clusters to start with after `join_timeout`; the rest join later. Default: all."""
+    """Minimum number of clusters to start with after `start_timeout`; the rest join later. Default: all."""
+    start_timeout_s: Duration | None = Field(default=None, alias="start_timeout")
+    """How long to wait for all clusters before starting with `min_clusters_to_start`. Default: `join_timeout`."""
     stale_experts: int | None = Field(default=None, ge=0)
     """Maximum number of steps by which a rejoining cluster's expert weights may lag behind the run. Beyond that, all
     clusters roll back to their latest common checkpoint. Default: unlimited. If the experts were masked meanwhile, a
@@ -92,6 +94,8 @@ class FabricConfig(RecipeSection):
                 "has no effect with object_store, where clusters do not connect to each other; "
                 "remove fabric.nccl",
             )
+        if self.start_timeout_s is not None:
+            self._check_start_timeout(self.start_timeout_s)
         timeouts = ("heartbeat_timeout", "exchange_timeout", "quorum_timeout", "join_timeout")
         for shorter, longer in pairwise(timeouts):
             low, high = getattr(self, f"{shorter}_s"), getattr(self, f"{longer}_s")
@@ -102,3 +106,17 @@ class FabricConfig(RecipeSection):
                     f"got {shorter} {format_duration(low)} and {longer} {format_duration(high)}",
                 )
         return self
+
+    def _check_start_timeout(self, start_timeout_s: float) -> None:
+        if self.min_clusters_to_start is None:
+            raise FieldError(
+                "start_timeout",
+                "has no effect while all clusters are needed to start; set fabric.min_clusters_to_start, or remove "
+                "fabric.start_timeout",
+            )
+        if start_timeout_s > self.join_timeout_s:
+            raise FieldError(
+                "start_timeout",
+                f"expected at most join_timeout ({format_duration(self.join_timeout_s)}), got "
+                f"{format_duration(start_timeout_s)}; raise fabric.join_timeout too",
+            )

@@ -104,7 +104,7 @@ class FleetConfig(RecipeSection):
         **dict.fromkeys(("out", "script", "script_args"), True),
         "train": {"tensorboard", "trackers"},
         "placement": {"adopted"},
-        "fabric": {"through"},
+        "fabric": {"through", "start_timeout_s"},
     }
 
     @model_validator(mode="before")
