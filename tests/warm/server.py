@@ -39,7 +39,7 @@ def main(address: str, *modules: str) -> None:
     with heavy_imports():
         for name in (*PRELOAD, *modules):
             importlib.import_module(name)
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap the supervisors automatically
+    signal.signal(signal.SIGCHLD, _reap_supervisors)
     while True:
         ready, _, _ = select.select([listener, sys.stdin], [], [])
         if sys.stdin in ready:
@@ -50,6 +50,13 @@ def main(address: str, *modules: str) -> None:
             listener.close()
             _supervise(client, settled)
         client.close()
+
+
+def _reap_supervisors(*_: object) -> None:
+    """Wait for the supervisors that have exited. If SIGCHLD were ignored, their CPU time would not be counted."""
+    with contextlib.suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
 
 
 def _settled(environment: Mapping[str, str]) -> dict[str, str]:
