@@ -67,7 +67,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_report_header() -> str:
-    return f"time-outs: {FACTOR:g} times those of two quiet cores"
+    return f"deadlines: {FACTOR:g} times those of two quiet cores"
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` reads the markers

@@ -15,7 +15,7 @@ from moe_fragment.coordination.membership_state import MembershipState
 from moe_fragment.coordination.protocol import HEAD
 from moe_fragment.coordination.records import Gateway, RendezvousRequest, Request
 from tests.coordination.gateways import NAMES, at_once, member
-from tests.patience import scale_timeout
+from tests.patience import scale_limit, scale_timeout, scale_wait
 
 
 def all_gather(gateway: Member, topic: str, value: Any, timeout_s: float = 10.0) -> Any:
@@ -23,7 +23,7 @@ def all_gather(gateway: Member, topic: str, value: Any, timeout_s: float = 10.0)
 
 
 def rendezvous(gateway: Member, value: Any, timeout_s: float = 10.0, **options: Any) -> Quorum:
-    return gateway.rendezvous(value, scale_timeout(timeout_s), **{"least": 2, **options})
+    return gateway.rendezvous(value, scale_limit(timeout_s), **{"least": 2, **options})
 
 
 def shut_down(coordinator: Coordinator, *members: Member) -> None:
@@ -280,7 +280,7 @@ def test_rendezvous_fails_below_min_clusters() -> None:
 @pytest.mark.slow
 def test_heartbeats_follow_a_shorter_coordinator_timeout() -> None:
     """A manually started coordinator can have a different timeout than the recipe."""
-    coordinator = Coordinator(2, heartbeat_timeout_s=(heartbeat_s := scale_timeout(1.0)))
+    coordinator = Coordinator(2, heartbeat_timeout_s=(heartbeat_s := scale_wait(1.0)))
     both = [member(coordinator, name, heartbeat_timeout_s=1e6) for name in NAMES[:2]]
     time.sleep(2 * heartbeat_s)
     assert (

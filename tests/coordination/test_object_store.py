@@ -29,7 +29,7 @@ from moe_fragment.coordination.object_store import stream as streams
 from moe_fragment.coordination.secret import SECRET, AuthenticationError, read_exactly
 from moe_fragment.schema import ConfigError
 from tests.coordination.gateways import at_once
-from tests.patience import scale_timeout
+from tests.patience import scale_timeout, scale_wait
 from tests.s3 import BUCKET, S3, s3
 
 
@@ -238,7 +238,7 @@ def gateway(address: str, name: str, heartbeat_s: float, **options: Any) -> tupl
 @pytest.mark.slow
 def test_new_leader_is_elected_when_the_leader_loses_the_store(tmp_path: Path) -> None:
     """The new leader recovers the membership state and learns that the old leader is lost."""
-    address, heartbeat_s = str(tmp_path / "fleet"), scale_timeout(1.0)
+    address, heartbeat_s = str(tmp_path / "fleet"), scale_wait(1.0)
     absent = threading.Event()
     assert not is_fleet_training_in_store(address, heartbeat_s)
     ada_election, ada = gateway(address, "ada", heartbeat_s)

@@ -17,7 +17,7 @@ from moe_fragment.remote_storage.bucket import Bucket, OutageError
 from moe_fragment.remote_storage.index import ClusterIndex
 from moe_fragment.schema import ConfigError
 from tests.coordination.test_object_store import gateway
-from tests.patience import scale_timeout
+from tests.patience import scale_timeout, scale_wait
 from tests.s3 import BUCKET, S3, limit_writes_per_key, s3
 
 pytestmark = pytest.mark.slow
@@ -80,13 +80,13 @@ def test_lasting_refusal_fails_leader_and_follower(
         name: gateway(
             address,
             name,
-            scale_timeout(5.0),
+            scale_wait(5.0),
             gone=lambda lost, _, name=name: lost == name and aborted[name].set(),
         )
         for name in aborted
     }
     for election, _ in gateways.values():
-        election._client._refusal_timeout_s = scale_timeout(3.0)
+        election._client._refusal_timeout_s = scale_wait(3.0)
     server.error_for = lambda request: code if operation(request) in refused else None
     for name, (election, member) in gateways.items():
         assert aborted[name].wait(scale_timeout(60))

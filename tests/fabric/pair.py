@@ -20,7 +20,7 @@ from moe_fragment.fabric.link import Link
 from moe_fragment.fabric.rails import Rail
 from moe_fragment.fabric.wire import Frame
 from moe_fragment.topology import Topology
-from tests.patience import scale_timeout
+from tests.patience import scale_limit, scale_timeout
 
 NAMES = ("ada", "bob", "cyd", "dan", "eve", "fay", "gus", "hal")
 LARGE = 1 << 20
@@ -206,8 +206,8 @@ def _fabric(
         Rail(
             names=names,
             meter=meter,
-            timeout_s=scale_timeout(timeout_s),
-            patience_s=scale_timeout(patience_s),
+            timeout_s=scale_limit(timeout_s),
+            patience_s=scale_limit(patience_s),
             emulator=emulator,
         )
         for _ in range(2)

@@ -21,7 +21,7 @@ from moe_fragment.fabric.wire import Frame
 from moe_fragment.launch.processes import free_port
 from moe_fragment.topology.address import join_address, split_address
 from tests.coordination.proxy import Proxy
-from tests.patience import scale_timeout
+from tests.patience import scale_timeout, scale_wait
 
 SLOTS = range(5)
 
@@ -90,14 +90,14 @@ def test_link_works_if_either_end_is_reachable(stack, hidden, how):
 def test_error_names_the_cause_if_neither_end_is_reachable(stack):
     gateways = [gateway(stack, cluster)[0] for cluster in range(2)]
     addresses = [blocked(stack, "refused") for _ in range(2)]
-    first, second = connect(stack, gateways, addresses, timeout_s=scale_timeout(0.3))
+    first, second = connect(stack, gateways, addresses, timeout_s=scale_wait(0.3))
     assert (first.peers, second.peers) == ([1], [0])
     assert str(second) == f"the gateway at {addresses[0]} cannot be reached: Connection refused"
 
 
 def test_gateway_with_another_secret_is_refused(stack):
     gateways, addresses = zip(gateway(stack, 0), gateway(stack, 1, secret="other"), strict=True)
-    for error in connect(stack, gateways, addresses, timeout_s=scale_timeout(0.5)):
+    for error in connect(stack, gateways, addresses, timeout_s=scale_wait(0.5)):
         assert "the peer has a different secret" in str(error)
 
 

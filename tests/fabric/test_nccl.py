@@ -20,7 +20,7 @@ from moe_fragment.fabric.nccl import MIN_NCCL_BYTES, Nccl, NcclLink
 from moe_fragment.fabric.wire import Frame
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Topology
-from tests.patience import scale_timeout
+from tests.patience import scale_limit, scale_timeout
 
 Join = Callable[[Any, Any], list[NcclLink]]
 SIZES = (0, 5, MIN_NCCL_BYTES, 7, 9 * MIN_NCCL_BYTES + 1, MIN_NCCL_BYTES - 1)
@@ -104,7 +104,7 @@ def send(link: NcclLink, body: torch.Tensor) -> None:
 
 def receive(link: NcclLink, timeout_s: float = 20) -> torch.Tensor:
     """Receive the next message body."""
-    return move([], [link], scale_timeout(timeout_s), lambda *_: None)[link][1]
+    return move([], [link], scale_limit(timeout_s), lambda *_: None)[link][1]
 
 
 def check_both_ways(ends: list[NcclLink]) -> None:

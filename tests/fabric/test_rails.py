@@ -13,7 +13,7 @@ from moe_fragment.fabric import FAILED, OK, Fabric
 from moe_fragment.fabric.collectives import all_reduce
 from moe_fragment.fabric.wire import Frame
 from tests.fabric.pair import LARGE, ends_of, fabrics, together
-from tests.patience import scale_timeout
+from tests.patience import scale_wait
 
 
 def rows_of(fabric: Fabric, counts_C: list[int], width: int = 4) -> torch.Tensor:
@@ -152,7 +152,7 @@ def test_straggler_does_not_fail_the_step() -> None:
         for step in range(3):
             fabric.begin_step(step)
             if fabric.cluster == 1:
-                time.sleep(scale_timeout(0.6))
+                time.sleep(scale_wait(0.6))
             for _ in range(3):
                 fabric.fleet_sum(torch.ones(1, dtype=torch.float64))
             outcomes.append(fabric.vote(OK, []).outcome)

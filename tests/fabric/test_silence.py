@@ -19,7 +19,7 @@ from moe_fragment.fabric.wire import Frame
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.topology import Topology
 from tests.fabric.test_nccl import Gloo, Join, check_both_ways, join  # noqa: F401 (fixture)
-from tests.patience import scale_timeout
+from tests.patience import scale_wait
 
 
 @pytest.mark.parametrize("sent", [10, 7])
@@ -95,7 +95,7 @@ def test_only_the_progress_of_members_extends_a_wait() -> None:
 @pytest.mark.parametrize("cause", ["loading", "saving", "slow link"])
 def test_peers_wait_for_a_cluster_that_makes_progress(monkeypatch: pytest.MonkeyPatch, cause: str) -> None:
     """The delay exceeds every time-out. With a slow link, the third cluster takes no part in the transfer."""
-    unit_s = scale_timeout(1.0)
+    unit_s = scale_wait(1.0)
     factors = {"heartbeat": 0.8, "exchange": 1.0, "quorum": 1.01, "join": 1.02}
     timeouts = {f"{name}_timeout": f"{factor * unit_s} s" for name, factor in factors.items()}
     monkeypatch.setattr(

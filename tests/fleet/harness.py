@@ -34,7 +34,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from tests import simulated_accelerator
-from tests.patience import limits, scale_timeout
+from tests.patience import limits, scale_limit, scale_timeout, scale_wait
 
 if TYPE_CHECKING:
     from moe_fragment.fabric import Fabric
@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 NAMES = ("ada", "bob", "cyd", "dan")
 START_TIMEOUT_S = 180.0
 CASE_TIMEOUT_S = 180.0
-GRACE_S = scale_timeout(8.0)
+GRACE_S = scale_wait(8.0)
 """Time for the other ranks to finish after one has raised. They are usually blocked on the failed rank."""
 LOG_LINES = 60
 MAX_RANKS = 18
@@ -199,7 +199,7 @@ class Fleet:
         waiting = dict(enumerate(self._pipes))
         answers: dict[int, Any] = {}
         errors: dict[int, str] = {}
-        timeout_s = scale_timeout(timeout_s)
+        timeout_s = scale_limit(timeout_s)
         deadline = time.monotonic() + timeout_s
         while waiting and (left_s := deadline - time.monotonic()) > 0:
             ready = multiprocessing.connection.wait(list(waiting.values()), left_s)
@@ -226,7 +226,7 @@ class Fleet:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGUSR1)
         if silent:
-            time.sleep(scale_timeout(1.0))  # for the stacks to be written
+            time.sleep(scale_wait(1.0))  # for the stacks to be written
         lines = [f"{what} on a fleet of {' + '.join(map(str, self.sizes))} ranks:"]
         lines += [f"\n{self.places[index]} failed:\n{text}" for index, text in errors.items()]
         reason = "after another rank failed" if errors else f"within {timeout_s:g} s"

@@ -9,7 +9,7 @@ import psutil
 import pytest
 
 from tests.fleet.harness import Fleet, FleetFailure, Fleets, Rank
-from tests.patience import scale_timeout
+from tests.patience import scale_wait
 
 
 def who(rank: Rank) -> tuple[str, int, int]:
@@ -66,7 +66,7 @@ def test_hanging_rank_shows_its_stack() -> None:
     fleet = Fleet((1, 1))
     pids = _pids(fleet)
     with pytest.raises(
-        FleetFailure, match=f"cluster ada rank 0 did not answer within {scale_timeout(2):g} s"
+        FleetFailure, match=f"cluster ada rank 0 did not answer within {scale_wait(2):g} s"
     ) as failure:
         fleet.run(hang_on, 0, timeout_s=2.0)
     assert "in hang_on" in str(failure.value)

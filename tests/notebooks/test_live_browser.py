@@ -10,7 +10,7 @@ import yaml
 from playwright.sync_api import expect
 
 from tests.notebooks.lab import ROOT, Lab
-from tests.patience import scale_timeout
+from tests.patience import scale_timeout, scale_wait
 from tests.viz.recorded import Recorded
 
 pytestmark = pytest.mark.browser
@@ -91,7 +91,7 @@ def test_each_control_changes_the_drawing(lab: Lab, tmp_path: Path, record: Call
     follow.click()
     expect(follow).not_to_have_class("mod-active")
     notebook.ask()  # wait for the final refresh
-    notebook.page.wait_for_timeout(scale_timeout(500))  # and for it to render
+    notebook.page.wait_for_timeout(1000 * scale_wait(0.5))  # and for it to render
     seen = notebook.drawn("loss")
     run.write(100)
     notebook.page.wait_for_timeout(1500)

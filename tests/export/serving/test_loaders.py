@@ -15,12 +15,11 @@ import pytest
 from moe_fragment.export.serving.commands import adapter_directory
 from moe_fragment.export.serving.layouts import SGLANG, VLLM
 from tests.export.serving.exports import cases, commands, export_both
-from tests.patience import scale_timeout
 
 PACKAGES = Path(os.environ.get("SERVER_LOADERS") or Path(sys.prefix, "server-loaders"))
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(scale_timeout(600)),
+    pytest.mark.timeout(600),
     pytest.mark.xdist_group("server-loaders"),
     pytest.mark.skipif(
         not PACKAGES.is_dir(), reason="vLLM and SGLang are missing; run `make server-loaders`"

@@ -35,7 +35,7 @@ from tests.fleet.commands import (
     start_single_rank,
     until,
 )
-from tests.patience import limits, scale_timeout
+from tests.patience import limits, scale_wait
 from tests.train.runs import DEEPSPEED, EVERYWHERE, recipe_for
 
 STEPS = 6
@@ -332,7 +332,7 @@ def test_rendezvous_failures_are_reported(home: Path) -> None:
         ),
     }
     messages = {
-        "alone": f"cluster bob did not join within {scale_timeout(8):g} s (fabric.join_timeout); "
+        "alone": f"cluster bob did not join within {scale_wait(8):g} s (fabric.join_timeout); "
         "1 of 2 clusters are connected",
         "ada": "clusters ada and bob differ in recipe train.learning_rate: 0.01 on ada, 0.5 on bob",
         "bob": "clusters bob and ada differ in recipe train.learning_rate: 0.5 on bob, 0.01 on ada",

@@ -9,7 +9,6 @@ import pytest
 import yaml
 
 from tests.fleet.commands import Command, no_leaked_processes
-from tests.patience import scale_timeout
 from tests.train.runs import recipe_for
 
 FAULT = """
@@ -24,7 +23,7 @@ if os.environ.get("LOCAL_RANK") == "1" and "ada" in sys.argv:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(scale_timeout(300))
+@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("function", "advice"),
     [

@@ -14,7 +14,7 @@ import pytest
 from benchmarks.fault_tolerance.fault_checks import effective_steps
 from benchmarks.fault_tolerance.fault_fleets import SETTINGS
 from benchmarks.fault_tolerance.faults import put_to_the_test
-from tests.patience import scale_timeout
+from tests.patience import scale_timeout, scale_wait
 
 KINDS = ("a rank killed", "a cluster killed, its disk lost", "a rank frozen", "a rank paused")
 FLEET, SEED, FAULTS = "2 + 1 ranks, DiLoCo", 1, 3
@@ -59,7 +59,7 @@ def test_no_committed_work_is_lost(fleet, kinds, faults) -> None:
     setting = replace(
         SETTINGS[fleet],
         disks=False,
-        heartbeat_s=min(scale_timeout(3.0), 50.0),
+        heartbeat_s=min(scale_wait(3.0), 50.0),
         patience_s=scale_timeout(60.0),
     )
     rows, wrong = put_to_the_test(setting, faults, 1.0, str(SEED), kinds)
