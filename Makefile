@@ -8,8 +8,12 @@ TORCH ?= torch==2.13.0
 LOCKED ?= constraints.txt
 # Installs everything except torch: uv or pip. Of pip's settings, uv is only given the index URL.
 INSTALLER ?= uv
-# The pieces that test-all runs; see tests/pieces.py.
-PIECES ?= $(shell $(PYTHON) -m tests.pieces)
+# The pieces that gate, test-extended, test-all and test-report cover; see tests/pieces.py.
+PIECES ?= $(shell $(PYTHON) -m tests.pieces $(SUITE))
+# Where each test's result and times are recorded, per commit.
+RECORDS ?= .test-records
+# Empty: gate, test-extended and test-all also repeat the tests that have passed on this commit.
+RESUME ?= --resume
 # Further arguments for pytest.
 ARGS ?=
 DOCS_PORT ?= 8000
@@ -27,10 +31,11 @@ USE_PIP_INDEX := index=$${PIP_INDEX_URL:-$$($(VENV)/bin/python -m pip config get
 UV_INSTALL := $(USE_PIP_INDEX) DS_BUILD_OPS=0 $(VENV)/bin/uv pip install --quiet
 UV := $(UV_INSTALL) --python $(VENV)/bin/python $(CONSTRAINTS)
 INSTALL := $(if $(filter uv,$(INSTALLER)),$(UV),$(PIP))
-# Fleets spend much of their time waiting, so two workers keep two cores busy. tests/conftest.py groups the tests.
-PYTEST_OPTIONS := --dist loadgroup --no-loadscope-reorder --durations=20
+# Fleets spend much of their time waiting, so two workers keep two cores busy. tests/groups.py groups the tests.
+PYTEST_OPTIONS := --dist loadgroup --no-loadscope-reorder --durations=20 --records=$(RECORDS)
 PYTEST := $(VENV)/bin/python -m pytest $(PYTEST_OPTIONS)
 WORKERS ?= 2
+REPORT = $(PYTHON) -m tests.records.report $(RECORDS) $(PIECES)
 BUILD_DOCS := zensical build --clean --strict
 CONDA_CREATE := $(CONDA) create --yes --quiet --override-channels -c conda-forge
 REQUIRE_CONDA = @command -v $(CONDA) > /dev/null || \
@@ -44,15 +49,18 @@ export PATH := $(abspath $(VENV))/bin:$(PATH)
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup seaweedfs emulators llama-cpp server-loaders demo notebooks docs docs-serve test test-all check pytest format lock clean
-.PHONY: setup-lowest setup-newest
+.PHONY: gate test-extended test-report setup-lowest setup-newest
 .DEFAULT_GOAL := help
 
 help:
 	@echo "make demo       install the package into $(VENV), then train the demo fleet on this machine"
 	@echo "make test       set up, then run the checks and the default tests"
-	@echo "make test-all   run the checks and every test; PIECES='...' selects from: $(PIECES)"
+	@echo "make gate       run the checks and the offline tests on the locked versions; resumes on the same commit"
+	@echo "make test-extended  likewise for long campaigns, the network, other versions and the reference model"
+	@echo "make test-all   both; PIECES='...' selects from: $(PIECES)"
+	@echo "make test-report  show what has passed, failed or not yet run on this commit; SUITE=gate narrows it"
 	@echo "make setup      create $(VENV) with everything that development needs in it"
-	@echo "make seaweedfs  install an S3 server from conda-forge into $(VENV); without it, test-all skips its tests"
+	@echo "make seaweedfs  install an S3 server from conda-forge into $(VENV); without it, the gate skips its tests"
 	@echo "make emulators  likewise for the emulators of Azure Blob Storage (from npm) and Google Cloud Storage"
 	@echo "make llama-cpp  likewise for the server and the converters of llama.cpp"
 	@echo "make server-loaders  likewise for the adapter loaders of vLLM and SGLang, without CUDA libraries"
@@ -143,17 +151,25 @@ test: $(WHOLE)
 	$(MAKE) --no-print-directory pytest; status=$$?; \
 	wait $$checks || status=$$?; cat $(VENV)/check.log; exit $$status
 
+gate: SUITE := gate
+test-extended: SUITE := extended
+gate test-all: CHECK := check
+
 # Pieces run one after another, and a failed piece does not stop the remaining ones.
-test-all: $(WHOLE)
-	@$(MAKE) --no-print-directory --keep-going --jobs=1 check $(addprefix piece-,$(PIECES))
+gate test-extended test-all: $(WHOLE)
+	@$(MAKE) --no-print-directory --keep-going --jobs=1 $(CHECK) $(addprefix piece-,$(PIECES)) \
+		SKIP_PASSED=$(RESUME); status=$$?; $(REPORT); exit $$status
+
+test-report:
+	@$(REPORT)
 
 # Without the equals sign, pytest takes the piece `notebooks` for the directory and does not load tests/conftest.py.
 piece-%: $(WHOLE)
-	$(PYTEST) -n $(WORKERS) --piece=$* $(ARGS)
+	$(PYTEST) -n $(WORKERS) --piece=$* $(SKIP_PASSED) $(ARGS)
 
 # Exports are also opened in a real transformers 4.
-piece-unit: export TRANSFORMERS_4 := $(abspath $(VENV))/transformers4
-piece-unit: $(VENV)/.ready-transformers4
+piece-extended: export TRANSFORMERS_4 := $(abspath $(VENV))/transformers4
+piece-extended: $(VENV)/.ready-transformers4
 
 $(VENV)/.ready-transformers4: $(WHOLE)
 	$(VENV)/bin/python -m pip install --quiet --no-compile --no-deps --upgrade --target $(VENV)/transformers4 \
@@ -161,8 +177,8 @@ $(VENV)/.ready-transformers4: $(WHOLE)
 	touch $@
 
 # Generated jobs are also loaded by SkyPilot and checked against the Kubernetes schema. SkyPilot pins many packages.
-piece-launch: export PLATFORM_PYTHON := $(abspath $(VENV))/platforms/bin/python
-piece-launch: $(VENV)/.ready-platforms
+piece-extended: export PLATFORM_PYTHON := $(abspath $(VENV))/platforms/bin/python
+piece-extended: $(VENV)/.ready-platforms
 
 $(VENV)/.ready-platforms: $(WHOLE)
 	$(PYTHON) -m venv --clear $(VENV)/platforms
@@ -179,15 +195,16 @@ $(VENV)/.ready-triton: $(WHOLE)
 
 # One test at a time: each holds several copies of the reference model in memory.
 piece-reference: $(REFERENCE)
-	$(PYTEST) -n 0 --piece=reference $(ARGS)
+	$(PYTEST) -n 0 --piece=reference $(SKIP_PASSED) $(ARGS)
 
 piece-resolve: $(WHOLE)
-	$(USE_PIP_INDEX) $(PYTEST) -n 0 --piece=resolve $(ARGS)
+	$(USE_PIP_INDEX) $(PYTEST) -n 0 --piece=resolve $(SKIP_PASSED) $(ARGS)
 
 # The default tests at both ends of the ranges in pyproject.toml, each in an environment of its own.
 piece-lowest piece-newest: piece-%: setup-%
 	PATH="$(abspath $(VENV))/$*/bin:$$PATH" \
-		$(VENV)/$*/bin/python -m pytest $(PYTEST_OPTIONS) -n $(WORKERS) --piece=default $(ARGS)
+		$(VENV)/$*/bin/python -m pytest $(PYTEST_OPTIONS) -n $(WORKERS) --piece=default --records-name=$* \
+		$(SKIP_PASSED) $(ARGS)
 
 # Both environments are resolved again on every run, because new releases change them.
 setup-lowest: $(READY)

@@ -8,14 +8,25 @@ import signal
 import sys
 import tempfile
 from collections.abc import Generator, Iterator
+from pathlib import Path
 
 import hypothesis
 import pytest
 
 from moe_fragment.import_speedup import heavy_imports
 from tests.fleet.harness import Fleets
+from tests.groups import KEEPS_FLEETS, group_for_workers
 from tests.patience import FACTOR, scale_timeout
-from tests.pieces import EXTENDED, ONLINE, PIECES, REFERENCE, find_piece, is_listed_slow
+from tests.pieces import (
+    EXTENDED,
+    ONLINE,
+    PIECES,
+    REFERENCE,
+    can_contain,
+    find_piece,
+    is_listed_extended,
+    is_listed_slow,
+)
 from tests.warm import warm
 
 # Libraries read these on import. With more than one thread each, the ranks of a fleet compete for the cores.
@@ -33,6 +44,7 @@ hypothesis.settings.register_profile("seeded", hypothesis.settings.get_profile("
 hypothesis.settings.load_profile("seeded")
 
 _NODE_IDS = pytest.StashKey[list[str]]()
+_FLEETS = pytest.StashKey[Fleets]()
 _FLEET_TIMEOUT_S = 400.0  # above the harness's own time-outs, whose messages are better
 _BROWSERS = ("chromium", "chromium-browser", "google-chrome")
 
@@ -66,6 +78,13 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    if collection_path.suffix != ".py" or not collection_path.is_relative_to(config.rootpath):
+        return None
+    module = collection_path.relative_to(config.rootpath).as_posix()
+    return None if can_contain(module, config.getoption("piece")) else True
+
+
 def pytest_report_header() -> str:
     return f"deadlines: {FACTOR:g} times those of two quiet cores"
 
@@ -74,7 +93,7 @@ def pytest_report_header() -> str:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     config.stash[_NODE_IDS] = [item.nodeid for item in items]
     _select_piece(config, items)
-    _group_for_workers(items)
+    group_for_workers(items)
     for item in items:
         if "fleets" in getattr(item, "fixturenames", ()) and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(_FLEET_TIMEOUT_S))
@@ -101,16 +120,17 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 
 def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
-    # Idle ranks take time from the tests that follow, so fleets end with the last test that shares them.
-    running = getattr(item, "funcargs", {}).get("fleets")
-    if running and nextitem and "fleets" not in getattr(nextitem, "fixturenames", ()):
+    # Idle ranks take time from the tests that follow, so fleets end with the last module that shares them.
+    running = item.config.stash.get(_FLEETS, None)
+    if running and nextitem and item.stash[KEEPS_FLEETS] and not nextitem.stash[KEEPS_FLEETS]:
         running.close()
 
 
 @pytest.fixture(scope="session")
-def fleets() -> Iterator[Fleets]:
+def fleets(pytestconfig: pytest.Config) -> Iterator[Fleets]:
     """Provide running fleets: `fleets(2, 1)` has one cluster of two ranks and one of one rank."""
     running = Fleets()
+    pytestconfig.stash[_FLEETS] = running
     try:
         yield running
     finally:
@@ -131,39 +151,20 @@ def collected_node_ids(pytestconfig: pytest.Config) -> list[str]:
 
 
 def _select_piece(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark the tests that `slow.toml` lists, and deselect those outside the requested piece."""
+    """Mark the tests that `slow.toml` and `extended.toml` list, and deselect those outside the requested piece."""
     requested = config.getoption("piece")
     selected, deselected = [], []
     for item in items:
         if is_listed_slow(item.nodeid) or item.get_closest_marker(EXTENDED):
             item.add_marker(pytest.mark.slow)
+        if item.get_closest_marker("slow") and is_listed_extended(item.nodeid):
+            item.add_marker(EXTENDED)
         piece = find_piece(item.nodeid, {marker.name for marker in item.iter_markers()})
         if piece in ONLINE and requested is None:
             item.add_marker(pytest.mark.skip(reason=f"{ONLINE[piece]}; pass --piece {piece}"))
         (selected if requested in (None, piece) else deselected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
-
-
-def _group_for_workers(items: list[pytest.Item]) -> None:
-    """Group and order tests for two xdist workers (`-n 2 --dist loadgroup --no-loadscope-reorder`).
-
-    Grouping starts each shared fixture only once. The fleet tests take longest and go first. The other groups
-    follow by descending timeout, so that both workers finish at about the same time.
-    """
-    groups = {item: _group(item) for item in items}
-    limits: dict[str, float] = {}
-    for item, group in groups.items():
-        item.add_marker(pytest.mark.xdist_group(group))
-        limit = item.get_closest_marker("timeout")
-        limits[group] = max(limits.get(group, 0.0), limit.args[0] if limit else 0.0)
-    items.sort(key=lambda item: (groups[item] != "fleets", -limits[groups[item]], groups[item]))
-
-
-def _group(item: pytest.Item) -> str:
-    """Return a test's xdist group: the session fixture that it shares, or else its module."""
-    shared = [name for name in ("fleets", "lab") if name in getattr(item, "fixturenames", ())]
-    return shared[0] if shared else item.nodeid.partition("::")[0]
 
 
 def _has_accelerator() -> bool:

@@ -1,4 +1,4 @@
-"""The pieces of the suite cover every test, `slow.toml` is current, and only reference tests can use the hub."""
+"""The pieces of the suite cover every test, their tables are current, and only reference tests can use the hub."""
 
 from __future__ import annotations
 
@@ -10,7 +10,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.pieces import ENVIRONMENTS, EXCEPTIONS, PIECES, PREFIXES, SLOW, find_piece, is_listed_slow
+from tests.pieces import (
+    ENVIRONMENTS,
+    EXCEPTIONS,
+    GATE_CASES,
+    PIECES,
+    PREFIXES,
+    SLOW,
+    can_contain,
+    find_piece,
+    is_listed_extended,
+    is_listed_slow,
+)
 
 ROOT = Path(__file__).parents[1]
 
@@ -26,9 +37,10 @@ def exists(entry: str, node_ids: list[str]) -> bool:
 
 
 def test_no_entry_is_stale(collected_node_ids: list[str]) -> None:
-    entries = SLOW.union(EXCEPTIONS, *PREFIXES.values())
+    kept = [f"{function}[{case}]" for function, cases in GATE_CASES.items() for case in cases]
+    entries = SLOW.union(EXCEPTIONS, GATE_CASES, kept, *PREFIXES.values())
     stale = sorted(entry for entry in entries if not exists(entry, collected_node_ids))
-    assert not stale, f"rename or remove in tests/slow.toml or tests/pieces.py: {stale}"
+    assert not stale, f"rename or remove in tests/slow.toml, extended.toml or pieces.py: {stale}"
     needless = [one for one in EXCEPTIONS if not {one.partition("[")[0], one.partition("::")[0]} & SLOW]
     assert not needless, f"exceptions in tests/slow.toml to nothing that is listed as slow: {needless}"
 
@@ -64,12 +76,50 @@ def test_piece_of_a_test(module: str, markers: list[str], piece: str) -> None:
     assert find_piece(f"{module}::test_new", markers) == piece
 
 
-def test_make_test_all_runs_every_piece(tmp_path: Path) -> None:
-    command = ["make", "--dry-run", "test-all", f"PYTHON={sys.executable}", f"VENV={tmp_path}"]
+def plan_make(home: Path, *arguments: str) -> list[str]:
+    """Return the pytest commands that make would run."""
+    command = ["make", "--dry-run", *arguments, f"PYTHON={sys.executable}", f"VENV={home}", f"RECORDS={home}"]
     printed = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
-    expected = [(str(tmp_path), piece) for piece in PIECES]
-    expected += [(str(tmp_path / name), "default") for name in ENVIRONMENTS]
-    assert re.findall(r"(\S+)/bin/python -m pytest .*--piece=(\w+)", printed) == expected
+    return re.findall(r"\S+/bin/python -m pytest .*", printed.replace("\\\n", ""))
+
+
+def list_pieces(commands: list[str]) -> list[str]:
+    """Return the name under which each command records its tests."""
+    return [re.findall(r"--(?:piece|records-name)=(\w+)", command)[-1] for command in commands]
+
+
+def test_gate_and_extended_suite_divide_the_pieces_and_resume(tmp_path: Path) -> None:
+    gate, extended, both = (plan_make(tmp_path, target) for target in ("gate", "test-extended", "test-all"))
+    assert gate + extended == both
+    assert list_pieces(both) == [*PIECES, *ENVIRONMENTS]
+    assert list_pieces(extended) == ["extended", "resolve", "reference", "lowest", "newest"]
+    assert all({"--resume", f"--records={tmp_path}"} <= set(command.split()) for command in both)
+    for name, command in zip(ENVIRONMENTS, extended[-2:], strict=True):
+        assert command.startswith(f"{tmp_path}/{name}/bin/python")
+        assert "--piece=default" in command
+
+
+@pytest.mark.parametrize(
+    ("arguments", "pieces"),
+    [(["test-all", "PIECES=sync unit", "RESUME="], ["sync", "unit"]), (["pytest"], ["default"])],
+)
+def test_make_can_repeat_what_has_passed(tmp_path: Path, arguments: list[str], pieces: list[str]) -> None:
+    commands = plan_make(tmp_path, *arguments)
+    assert list_pieces(commands) == pieces
+    assert not any("--resume" in command for command in commands)
+
+
+def test_piece_collects_only_its_own_modules() -> None:
+    module = "tests/fleet/sync/test_new.py"
+    assert [piece for piece in PREFIXES if can_contain(module, piece)] == ["sync"]
+    assert all(can_contain(module, piece) for piece in (None, "default", "extended", "reference"))
+
+
+def test_listed_function_is_extended_except_for_its_listed_cases(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(GATE_CASES, "tests/test_new.py::test_table", ["a[0]"])
+    monkeypatch.setitem(GATE_CASES, "tests/test_new.py::test_campaign", [])
+    names = ["test_table[a[0]]", "test_table[b]", "test_campaign", "test_other"]
+    assert [name for name in names if is_listed_extended(f"tests/test_new.py::{name}")] == names[1:3]
 
 
 def test_hub_is_disabled_and_its_cache_is_hidden() -> None:

@@ -1,4 +1,4 @@
-"""Exports give the same logits in transformers 4.57. `make piece-unit` installs that version for this test."""
+"""Exports give the same logits in transformers 4.57. `make piece-extended` installs that version for this test."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ print(json.dumps(differences))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 @pytest.mark.timeout(600)
 @pytest.mark.skipif("TRANSFORMERS_4" not in os.environ, reason="TRANSFORMERS_4 names no installation")
 def test_same_logits(tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ def pytest_configure(config: pytest.Config) -> None:
     directory = config.getoption("records")
     if directory is None:
         if config.getoption("resume"):
-            raise pytest.UsageError("--resume needs the records of the earlier run; pass --records DIRECTORY")
+            raise pytest.UsageError("--resume needs the records of the earlier run; pass --records=DIRECTORY")
         return
     directory = directory.absolute()
     piece = config.getoption("records_name") or config.getoption("piece", None) or "all"
@@ -73,10 +73,14 @@ class Meter:
         self._records = records
         self._passed = passed
         self._cpu_s = 0.0
+        self._has_collection_error = False
+
+    def pytest_collectreport(self, report: pytest.CollectReport) -> None:
+        self._has_collection_error |= report.failed
 
     @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
-        if _selects_whole_piece(config):
+        if _selects_whole_piece(config) and not self._has_collection_error:
             self._records.write_tests(remove_group(item.nodeid) for item in items)
         done = [item for item in items if remove_group(item.nodeid) in self._passed]
         items[:] = [item for item in items if remove_group(item.nodeid) not in self._passed]

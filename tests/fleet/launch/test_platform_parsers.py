@@ -1,6 +1,6 @@
 """Generated tasks load in SkyPilot's own parser, and manifests validate against the Kubernetes schema.
 
-Both tools are in a separate environment, whose interpreter `make piece-launch` passes in `PLATFORM_PYTHON`.
+Both tools are in a separate environment, whose interpreter `make piece-extended` passes in `PLATFORM_PYTHON`.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from tests.launch.platforms.test_uploads import create
 from tests.stand_ins.sky import upload
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.extended,
     pytest.mark.usefixtures("project"),
     pytest.mark.skipif(
-        "PLATFORM_PYTHON" not in os.environ, reason="needs SkyPilot, which `make piece-launch` installs"
+        "PLATFORM_PYTHON" not in os.environ, reason="needs SkyPilot, which `make piece-extended` installs"
     ),
 ]
 
