@@ -108,6 +108,8 @@ class Listing:
     """The saves since step 0, for as long as the clusters are not known to have one in common."""
     lost_step: int | None = None
     """The final step of a finished run, if this cluster has reported that its checkpoint of that step is lost."""
+    final_step: int | None = None
+    """The step at which the start `identity` has finished the run, if this folder in the bucket says so."""
 
 
 @dataclass(frozen=True)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from itertools import groupby
 
+from moe_fragment.catalog.finish import find_final_checkpoint, is_superseded
 from moe_fragment.catalog.identity import Identity
 from moe_fragment.catalog.parts import Parts
 from moe_fragment.catalog.pieces import Catalog, Kind, Piece
@@ -84,7 +85,8 @@ class State:
 def find_states(catalog: Catalog, accept: Callable[[Piece], bool] = lambda _: True) -> Iterator[State]:
     """Yield the states of the checkpoints that `accept` selects, newest first.
 
-    A rollback makes the states that it gave up older than all others. States are computed as they are consumed.
+    A rollback makes the states that it gave up older than all others, and so does the end of the run with those on
+    other branches. States are computed as they are consumed.
     """
     trunks: dict[object, Piece] = {}
     for piece in sorted(catalog.pieces, key=lambda piece: piece.key):
@@ -92,8 +94,10 @@ def find_states(catalog: Catalog, accept: Callable[[Piece], bool] = lambda _: Tr
             variant = (piece.identity.start.id, *_version(piece), piece.absent, piece.is_saved_alone)
             trunks.setdefault(variant, piece)
 
-    def age(piece: Piece) -> tuple[int, int]:
-        return -_rollbacks(catalog, piece), -piece.step
+    final = find_final_checkpoint(catalog)
+
+    def age(piece: Piece) -> tuple[int, bool, int]:
+        return -_rollbacks(catalog, piece), is_superseded(piece, final), -piece.step
 
     for _, same_age in groupby(sorted(trunks.values(), key=age), key=age):
         states = [_state_of(catalog, trunk) for trunk in same_age]

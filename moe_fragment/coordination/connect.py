@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Protocol, TypeVar
 
 from moe_fragment.coordination.errors import FleetConfigError
+from moe_fragment.coordination.lease import lease_clock
 from moe_fragment.coordination.protocol import FleetError, MessageSocket
 from moe_fragment.coordination.secret import AuthenticationError
 from moe_fragment.coordination.tls import Credentials
@@ -74,10 +75,12 @@ def connect_with_retry(
     patience_s: float,
     handshake: Callable[[Connection, float], T],
     cancelled: Callable[[], bool] = lambda: False,
+    on_no_listener: Callable[[float], None] = lambda _: None,
 ) -> T:
     """Retry connecting to the coordinator until it responds, and return the result of `handshake`.
 
     `handshake` receives the new connection and the remaining seconds. Retries stop early if `cancelled()` is true.
+    If the coordinator's host refuses a connection, `on_no_listener` receives the `lease_clock` time of that try.
 
     Raises:
         FleetError: the coordinator did not respond within `patience_s`, or authentication failed.
@@ -94,9 +97,12 @@ def connect_with_retry(
                 f"no coordinator answers at {address} within {format_duration(patience_s)}{reason}; check that "
                 "the coordinator is running and reachable"
             )
+        tried_at_s = lease_clock()
         try:
             connection = transport.connect(max(left_s, 0.1))
         except OSError as error:
+            if isinstance(error, ConnectionRefusedError):
+                on_no_listener(tried_at_s)
             reason = f": {error.strerror or error}"
             time.sleep(min(_RETRY_S, max(0.0, left_s)))
             continue

@@ -2,7 +2,7 @@
 
 Each gateway stays connected to the coordinator and sends heartbeats. No tensors pass through the coordinator, so
 training continues if it crashes. A new coordinator can then start at the same address and recover all state from the
-clusters.
+clusters. `service.py` handles the messages, and `quorum_chain.py` says how the fleet keeps one history meanwhile.
 """
 
 from __future__ import annotations
@@ -14,12 +14,11 @@ import ipaddress
 import socket
 import threading
 import time
-import uuid
 from collections.abc import Callable
 
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.coordination.async_socket import AsyncSocket
-from moe_fragment.coordination.membership_state import RECONNECT_GRACE_S, MembershipState
+from moe_fragment.coordination.membership_state import RECONNECT_GRACE_S
 from moe_fragment.coordination.network import bind, is_loopback, without_mapping
 from moe_fragment.coordination.object_store import StoreEndpoint
 from moe_fragment.coordination.protocol import (
@@ -32,13 +31,14 @@ from moe_fragment.coordination.protocol import (
     unpack,
     unpack_size,
 )
-from moe_fragment.coordination.records import Gateway, RendezvousRequest, Request
+from moe_fragment.coordination.quorum_chain import QuorumLog
+from moe_fragment.coordination.records import Gateway
 from moe_fragment.coordination.refusals import RefusalLog
 from moe_fragment.coordination.run_end import RunEnd
 from moe_fragment.coordination.secret import AuthenticationError, handshake
+from moe_fragment.coordination.service import CoordinatorService
 from moe_fragment.coordination.tls import Credentials
 from moe_fragment.topology.address import join_address, split_address
-from moe_fragment.units import format_duration
 
 HEARTBEATS_PER_TIMEOUT = 4
 """The number of heartbeats that a gateway sends per heartbeat timeout."""
@@ -62,6 +62,7 @@ class Coordinator:
         office: an object-store endpoint to accept connections from instead of a TCP port.
         now: returns the time in seconds, for timeouts. Pausing this clock during an object-store outage keeps
             clusters from being considered lost.
+        log: with `office`, the log in which this coordinator must record each quorum.
 
     Raises:
         FleetError: the host cannot be resolved, the port is in use, or the credentials are unusable.
@@ -77,6 +78,7 @@ class Coordinator:
         join_timeout_s: float = 60.0,
         office: StoreEndpoint | None = None,
         now: Callable[[], float] = time.monotonic,
+        log: QuorumLog | None = None,
     ) -> None:
         self._heartbeat_s, self._now, self._endpoint = heartbeat_timeout_s, now, office
         self._credentials, self._refusals = Credentials.load(), RefusalLog()
@@ -87,11 +89,8 @@ class Coordinator:
         else:
             self.address = office.address
             self._handshake_timeout_s, grace_s = heartbeat_timeout_s, heartbeat_timeout_s / 2
-        self._fleet_id = uuid.uuid4().hex
-        self._state = MembershipState(clusters, now, grace_s)
-        self._names: list[str] = []
-        """The cluster list of the connected gateways."""
-        self._published: Message = {}
+        self._service = CoordinatorService(clusters, heartbeat_timeout_s, now, grace_s=grace_s, log=log)
+        self._state = self._service.state
         self._run_end = RunEnd()
         self._handshakes = 0
         self._open: set[AsyncSocket] = set()
@@ -189,80 +188,30 @@ class Coordinator:
             if clock() - checked_at > self._heartbeat_s / 2:
                 self._state.reset_heartbeats()
             checked_at = clock()
-            for gateway in self._state.silent(self._heartbeat_s):
-                limit_s = gateway.silence_limit_s(self._heartbeat_s)
-                reason = f"its gateway on rail {gateway.rail} was silent for {format_duration(limit_s)}"
-                self._state.disconnect(gateway, reason, permanent=True)
-                self._state.broadcast(gateway.cluster, {"gone": gateway.cluster, "why": reason})
-                gateway.send({"refused": f"cluster {gateway.cluster} was evicted: {reason}"})
-            self._state.resolve()
+            self._service.tick()
             self._addresses = self._state.addresses
 
     async def _handle_client(self, client: AsyncSocket, origin: str) -> None:
         """Authenticate a client and handle its messages until the connection closes."""
         gateway = None
-        reason, permanent = "its connection closed", False
+        has_left = False
         try:
             enable_keepalive(client.connection, self._heartbeat_s)
             gateway = await self._admit(client, origin)
             while gateway is not None:
                 message = await _receive(client)
-                gateway.last_seen_s = self._now()
-                if "ask" in message:
-                    self._handle_request(gateway, message)
-                elif "publish" in message:
-                    self._publish(gateway.cluster, message["publish"])
-                elif "leave" in message:
-                    reason, permanent = "it has left", True
+                if "leave" in message:
+                    has_left = True
                     break
-                else:
-                    self._heartbeat(gateway, message)
+                self._service.receive(gateway, message)
         except (OSError, ValueError, KeyError, TypeError, OverflowError) as error:
             if isinstance(error, AuthenticationError):
                 self._refusals.warn(origin or "the object store", error)
         finally:
             if gateway is not None:
-                self._state.disconnect(gateway, reason, permanent=permanent)
+                self._service.disconnect(gateway, has_left=has_left)
             self._open.discard(client)
             client.close()
-
-    def _publish(self, cluster: str, value: object) -> None:
-        self._published[cluster] = value
-        self._state.broadcast(cluster, {"published": {cluster: value}})
-
-    def _heartbeat(self, gateway: Gateway, message: Message) -> None:
-        gateway.is_loading = "loading" in message
-        if "progress" in message:
-            self._state.record_progress(gateway)
-        gateway.send({"progress": True} if gateway.has_peer_progress else {})
-        gateway.has_peer_progress = False
-
-    def _handle_request(self, gateway: Gateway, message: Message) -> None:
-        """Register a gateway's all-gather or rendezvous request."""
-        timeout_s = float(message["timeout_s"])
-        request = Request(gateway, int(message["ask"]), self._now() + timeout_s, timeout_s)
-        if "topic" in message:
-            self._state.all_gather(
-                request,
-                str(message["topic"]),
-                message["value"],
-                list(map(str, message["among"])),
-                kept=bool(message["kept"]),
-                least=int(message["least"]),
-                spares=list(map(str, message["spares"])),
-            )
-            return
-        self._state.rendezvous(
-            RendezvousRequest(
-                message["value"],
-                request,
-                joins=bool(message["joins"]),
-                welcomes=bool(message["welcomes"]),
-                least=int(message["least"]),
-                misses=frozenset(map(str, message["misses"])),
-                gives_up=bool(message["gives_up"]),
-            )
-        )
 
     async def _admit(self, client: AsyncSocket, origin: str) -> Gateway | None:
         """Authenticate and register a gateway. Return None for a rejected client or a status query."""
@@ -282,7 +231,7 @@ class Coordinator:
         if not hello:  # an empty greeting is a status query
             send({"trains": self._state.is_training, "time_s": time.time()})
             return None
-        connected = self._names if self._state.addresses else []
+        connected = self._service.names if self._state.addresses else []
         if "change_to" in hello:
             if hello["change_to"] and hello["change_to"] != connected:
                 self._state.broadcast(
@@ -305,8 +254,7 @@ class Coordinator:
         gateway = Gateway(
             str(hello["cluster"]), int(hello["rail"]), str(hello["life"]), _addresses(hello, origin), send
         )
-        if dismissal := self._state.dismissal(gateway):
-            send({"refused": dismissal, "dismissed": True})
+        if self._service.refuse_if_dismissed(gateway):
             return None
         if await self._is_duplicate(gateway):
             reason = (
@@ -314,35 +262,7 @@ class Coordinator:
             )
             send({"refused": reason})
             return None
-        names = list(map(str, hello.get("clusters", self._names)))
-        if not self._state.addresses:
-            self._names, self._state.clusters = names, len(names) or self._state.clusters
-        elif names != self._names:
-            reason = (
-                f"the recipe of cluster {gateway.cluster} lists the clusters {', '.join(names)}, but the connected "
-                f"fleet has {', '.join(self._names)}; start every cluster with the same topology"
-            )
-            send({"refused": reason})
-            return None
-        if not self._state.quorum_id:
-            self._fleet_id = str(hello["fleet"]) or self._fleet_id  # keep the previous coordinator's fleet id
-        self._state.register(
-            gateway,
-            rails=int(hello["rails"]),
-            quorum_id=int(hello["meetings"]),
-            members=list(map(str, hello["members"])),
-            reconnects=bool(hello["fleet"]),
-        )
-        for topic, value, among, kept in hello["said"]:
-            self._state.replay(gateway.cluster, topic, value, among, kept=kept)
-        for topic, values in dict(hello.get("results", {})).items():
-            self._state.restore_result(topic, dict(values))
-        late, stops = self._state.is_late_joiner(gateway.cluster), self._state.stop_requested
-        reply = {"fleet": self._fleet_id, "late": late, "stops": stops, "heartbeat_s": self._heartbeat_s}
-        send({**reply, "published": self._published})
-        if "publish" in hello:
-            self._publish(gateway.cluster, hello["publish"])
-        return gateway
+        return gateway if self._service.register(gateway, hello) else None
 
     async def _authenticate(self, client: AsyncSocket) -> Message:
         """Authenticate the client and return its first message. Raise AuthenticationError if its secret differs."""

@@ -1,11 +1,7 @@
 """Leader election for fleets that communicate through an object store and have no coordinator address.
 
-One of the fleet's processes hosts the coordinator. A process that finds no leader tries to create the object for the
-next term number. Creation is atomic, so only one process wins. The object holds the leader's address and is emptied
-on a clean exit. If the leader crashes, a member claims the next term, and the members restore the coordinator's
-state.
-
-With a slow store, two leaders can coexist briefly. The one with the lower term steps down when it sees the other.
+One of the fleet's processes hosts the coordinator. `election_log.py` holds the protocol, and this module runs it
+against the store. A leader that was replaced may keep running for a while, but it can decide nothing any more.
 """
 
 from __future__ import annotations
@@ -19,9 +15,20 @@ import time
 from collections.abc import Callable, Iterator
 
 from moe_fragment._attribute_alias import Alias
+from moe_fragment.coordination import election_log
 from moe_fragment.coordination.connect import is_fleet_training
 from moe_fragment.coordination.coordinator import Coordinator
+from moe_fragment.coordination.election_log import (
+    RENEWALS_PER_TIMEOUT,
+    Entry,
+    Leadership,
+    LeaderWatch,
+    give_up_lease,
+    read_latest,
+    run_requests,
+)
 from moe_fragment.coordination.errors import FleetConfigError
+from moe_fragment.coordination.lease import lease_clock
 from moe_fragment.coordination.object_store import StoreClient, StoreEndpoint, StoreError
 from moe_fragment.coordination.object_store.client import REFUSAL_TIMEOUT_S
 from moe_fragment.coordination.object_store.endpoint import FOLDER
@@ -31,20 +38,11 @@ from moe_fragment.schema import ConfigError
 
 log = logging.getLogger(__name__)
 
-_TERMS = "leaders"
-"""The folder that holds one numbered object per leadership term. Earlier releases left unencrypted ones in `lead`."""
-_KEPT_TERMS = 2
-"""How many recent election records to keep in the store, so that a slow process cannot reuse an old term number."""
-_LEADER_TIMEOUT_FACTOR = 1.5
-"""The number of heartbeat timeouts after which an unresponsive leader is presumed dead.
-It exceeds 1 so that existing members notice before a joining process does: only they can restore the leader's state.
-"""
-_POLLS_PER_TIMEOUT = 4
-"""How many times per heartbeat timeout the leader checks whether it has been replaced."""
 _QUERY_TIMEOUT_S = 15.0
 """The timeout for asking the leader whether the fleet is training."""
 _STORE_TIMEOUT_S = 60.0
 """The timeout for store operations during shutdown and the preflight check."""
+_RETRY_S = 0.1
 
 
 class LeaderElection:
@@ -87,11 +85,11 @@ class LeaderElection:
             if clusters:  # this host's credentials may differ from those that the launcher checked
                 self._client.check_access()
             else:
-                self._client.names(_TERMS)
+                self._client.names(election_log.FOLDER)
         except (StoreError, ConnectionError) as error:
             raise FleetError(f"fabric.object_store: {error}") from None
         self.endpoint = StoreEndpoint(self._client, heartbeat_timeout_s)
-        self._first_tried_s: dict[int, float] = {}
+        self._watch = LeaderWatch(heartbeat_timeout_s, self._client.now)
         self._lock = threading.Lock()
         self._closed = False
         self._hosted: _HostedCoordinator | None = None
@@ -124,74 +122,78 @@ class LeaderElection:
             FleetError: the fleet uses a different secret.
         """
         while True:
-            term, leader = self._latest_term()
-            if self._hosted is not None and self._hosted.term == term and leader:
+            if self._hosted is not None and self._hosted.is_leader:
                 ours, theirs = socket.socketpair()
                 self._hosted.coordinator.serve_connection(theirs)
                 break
-            silent_s = self.now() - self._first_tried_s.setdefault(term, self.now())
-            if leader and silent_s <= _LEADER_TIMEOUT_FACTOR * self.answer_s:
-                ours = self.endpoint.connect(leader)
+            latest = self._read_latest()
+            if self._watch.has_leader(latest):
+                ours = self.endpoint.connect(latest.leader)
                 break
             if not self._clusters:
                 raise ConnectionError("no running cluster was found in the object store")
-            self._claim_term(term + 1)
+            if not self._claim(latest):
+                time.sleep(_RETRY_S)  # the winner's entry may not be listed yet
         ours.settimeout(min(timeout_s, self.answer_s))
         return ours
 
     def take_leadership(self) -> None:
         """Become the leader, replacing the current one if there is one."""
-        while not self._claim_term(self._latest_term()[0] + 1):
-            pass
+        while not self._claim(self._read_latest(), is_forced=True):
+            time.sleep(_RETRY_S)
 
-    def _claim_term(self, term: int) -> bool:
-        """Try to become the leader in election number `term`. Return False if another process won that election."""
+    def _claim(self, latest: Entry, *, is_forced: bool = False) -> bool:
+        """Try to become the leader with the entry after `latest`. Return False if another process has appended it."""
         with self._lock:
             if self._closed:
                 raise ConnectionError(
                     "this process is already shutting down, so it will not host the coordinator; no action is needed"
                 )
-            hosted = _HostedCoordinator(self._client, term, self._clusters, self.answer_s)
-            if hosted.is_elected:
-                self._hosted = hosted
-        return hosted.is_elected
+            with contextlib.ExitStack() as on_defeat:
+                endpoint = StoreEndpoint(self._client, self.answer_s)
+                on_defeat.callback(endpoint.close, 0.0)
+                leadership = Leadership(
+                    latest, endpoint.address, self.answer_s, lease_clock, is_forced=is_forced
+                )
+                if not run_requests(self._client, leadership.renew()):
+                    return False
+                on_defeat.pop_all()
+            self._hosted = _HostedCoordinator(
+                self._client, endpoint, leadership, self._clusters, self.answer_s
+            )
+        return True
 
     @property
     def has_leader(self) -> bool:
         """Whether the store lists a leader. A leader that crashed is still listed."""
-        return bool(self._latest_term()[1])
+        return bool(self._read_latest().leader)
 
     def stop(self) -> None:
         """Tell the fleet to save and exit, if this process is the leader."""
         if self._hosted is not None:
             self._hosted.coordinator.stop()
 
-    def _latest_term(self) -> tuple[int, str]:
-        """Return the number of the latest leader election and the address of its winner.
-
-        The address is empty if the winner has exited cleanly. The number is 0 if there has been no election.
-        """
-        terms = self._client.names(_TERMS)
-        if not terms:
-            return 0, ""
+    def _read_latest(self) -> Entry:
         try:
-            leader = self._client.read(f"{_TERMS}/{terms[-1]}")
+            return run_requests(self._client, read_latest())
         except AuthenticationError as error:
             raise FleetConfigError(
                 f"cannot verify the file that names the coordinator: {error}. If an earlier run left that "
                 "file in the object store, delete it"
             ) from None
-        if leader is None:
-            raise ConnectionError("the elected coordinator's address is not yet readable in the object store")
-        return int(terms[-1]), leader.decode()
 
-    def close(self) -> None:
-        """Flush outgoing messages to the store, and step down if this process is the leader."""
+    def close(self, attempt: str = "") -> None:
+        """Flush outgoing messages to the store, and step down if this process is the leader.
+
+        `attempt` names the attempt of a cluster that has left the fleet, and whose lease the next start can ignore.
+        """
         with self._lock:
             self._closed = True
         with _closing(self._client), contextlib.suppress(ConnectionError):  # the store is unreachable
             try:
                 self.endpoint.close(_STORE_TIMEOUT_S)
+                if attempt:
+                    run_requests(self._client, give_up_lease(attempt))
             finally:
                 if self._hosted is not None:
                     self._hosted.close()
@@ -264,41 +266,59 @@ def is_fleet_training_in_store(address: str, heartbeat_timeout_s: float) -> bool
 
 
 class _HostedCoordinator:
-    """Runs the fleet's coordinator in this process if the process wins a leader election.
+    """Runs the fleet's coordinator in the process that has won an election, until another process takes over."""
 
-    The coordinator stops when another process wins a later election.
-    """
-
-    def __init__(self, client: StoreClient, term: int, clusters: int, heartbeat_s: float) -> None:
-        self.term, self._client, self._heartbeat_s = term, client, heartbeat_s
-        self._name = f"{_TERMS}/{term:08d}"
-        self._endpoint = StoreEndpoint(client, heartbeat_s)
+    def __init__(
+        self,
+        client: StoreClient,
+        endpoint: StoreEndpoint,
+        leadership: Leadership,
+        clusters: int,
+        heartbeat_s: float,
+    ) -> None:
+        self._client = client
+        self._endpoint = endpoint
+        self._leadership = leadership
+        self._heartbeat_s = heartbeat_s
         self._ended = threading.Event()
-        self.is_elected = client.create(self._name, self._endpoint.address.encode())
-        """Whether this process won the election for this term."""
-        if not self.is_elected:
-            self._endpoint.close(0.0)
-            return
+        self._wakeup = threading.Event()
+        leadership.on_proposal = self._wakeup.set
         self.coordinator = Coordinator(
-            clusters, heartbeat_timeout_s=heartbeat_s, office=self._endpoint, now=client.now
+            clusters, heartbeat_timeout_s=heartbeat_s, office=endpoint, now=client.now, log=leadership
         )
         self._orphans: dict[str, float] = {}
         """The inbox folders that belong to no connected process, and when each was first seen."""
-        threading.Thread(target=self._monitor, name="lead", daemon=True).start()
+        self._leader_thread = threading.Thread(target=self._lead, name="lead", daemon=True)
+        self._leader_thread.start()
+        threading.Thread(target=self._clean_up, name="clean up", daemon=True).start()
 
-    def _monitor(self) -> None:
-        """Poll the object store, and stop this coordinator once another process is elected leader.
+    @property
+    def is_leader(self) -> bool:
+        """Whether this process has neither resigned nor learned that it was replaced."""
+        return not self._ended.is_set()
 
-        Each poll also deletes old election records and the messages of exited processes.
-        """
+    def _lead(self) -> None:
+        """Append to the log until the term ends, and then shut down the coordinator."""
+        leadership = self._leadership
+        with contextlib.suppress(ConnectionError):  # this process has given up on the store
+            while self.is_leader:
+                self._wakeup.clear()
+                wait_s = leadership.renewal_wait_s(self._client.longest_failure_s)
+                if wait_s > 0 and self.is_leader:
+                    self._wakeup.wait(wait_s)
+                elif self.is_leader and not run_requests(self._client, leadership.renew()):
+                    break
+            run_requests(self._client, leadership.resign())
+        self._ended.set()
+        self.coordinator.close()
+        with contextlib.suppress(ConnectionError):
+            self._endpoint.close(_STORE_TIMEOUT_S)
+
+    def _clean_up(self) -> None:
+        """Delete old entries and messages. This has its own thread, because a denied deletion is retried for long."""
         with contextlib.suppress(ConnectionError):  # this process is leaving the fleet
-            while not self._ended.wait(self._heartbeat_s / _POLLS_PER_TIMEOUT):
-                terms = self._client.names(_TERMS)
-                if terms and int(terms[-1]) > self.term:
-                    self.coordinator.close()
-                    self._endpoint.close(self._heartbeat_s)
-                    return
-                self._client.remove([f"{_TERMS}/{name}" for name in terms[:-_KEPT_TERMS]])
+            while not self._ended.wait(self._heartbeat_s / RENEWALS_PER_TIMEOUT):
+                self._client.remove(self._leadership.obsolete_objects())
                 self._delete_orphans()
 
     def _delete_orphans(self) -> None:
@@ -318,7 +338,5 @@ class _HostedCoordinator:
     def close(self) -> None:
         """Record in the object store that this process is no longer the leader, and shut down its coordinator."""
         self._ended.set()
-        with contextlib.suppress(ConnectionError):  # the members then wait for a heartbeat timeout
-            self._client.write(self._name, b"")
-        self.coordinator.close()
-        self._endpoint.close(_STORE_TIMEOUT_S)
+        self._wakeup.set()
+        self._leader_thread.join()

@@ -17,19 +17,15 @@ from moe_fragment.coordination.activity import Activity
 from moe_fragment.coordination.connect import CONNECT_TIMEOUT_S, TcpTransport, Transport, connect_with_retry
 from moe_fragment.coordination.coordinator import HEARTBEATS_PER_TIMEOUT
 from moe_fragment.coordination.errors import FleetTimeoutError
+from moe_fragment.coordination.lease import Lease
 from moe_fragment.coordination.protocol import FleetError, Message, MessageSocket, enable_keepalive
 from moe_fragment.coordination.secret import authenticate, fleet_secret
+from moe_fragment.coordination.session import Session
 from moe_fragment.coordination.tls_socket import Connection
 from moe_fragment.topology.address import join_address
 from moe_fragment.units import format_duration
 
 log = logging.getLogger(__name__)
-
-_REPLAYED_GATHERS = 2
-"""How many recent all-gather values to resend to a restarted coordinator, for clusters still awaiting the results.
-No cluster can be more than this many all-gathers behind.
-"""
-
 
 _STOPPED = "the fleet was told to stop before this cluster could join"
 _LEFT = "this cluster has left the fleet"
@@ -111,27 +107,28 @@ class Member:
         self._activity = activity or Activity()
         self._transport = TcpTransport(way) if isinstance(way, str) else way
         self.address = self._transport.address
-        self.fleet = ""
-        """The unique id that the coordinator assigned to this fleet."""
         self._names = names
         self._cluster = cluster
-        self._hello = {"cluster": cluster, "rail": rail, "rails": rails, "life": life, "clusters": [*names]}
+        self._lease = Lease()
+        self._session = Session(
+            cluster,
+            life,
+            names,
+            self._lease,
+            rail=rail,
+            rails=rails,
+            uses_store=not self._transport.detects_exit,
+        )
         self._listen_address = door
         self._heartbeat_s = heartbeat_timeout_s
         self._on_lost, self._on_absent = gone, absent
-        self._quorum_id = 0
         self._lock = threading.Lock()
         self._requests: dict[int, _Request] = {}
-        self._history: list[tuple[str, Any, list[str], bool]] = []
-        self._kept_results: dict[str, dict[str, Any]] = {}
-        self._members: list[str] = []
         self._waiting: set[str] = set()
         self.stop_requested = False
         """Whether the fleet has been told to save a checkpoint and exit."""
         self.retiring: list[str] | None = None
         """The clusters that a requested topology change removes, or None if no change has been requested."""
-        self.is_late = False
-        """Whether the fleet had already started, or chosen its initial members, when this process connected."""
         self.published: Mapping[str, Any] = {}
         """The latest value that has arrived from each cluster's `publish`, by cluster name."""
         self._publication: Message = {}
@@ -142,9 +139,20 @@ class Member:
         self._outages_s: list[float] = []
         self._secret = fleet_secret()
         self._channel = self._connect(patience_s)
+        self._lease.begin_connection(self._lease_s)
         self._activity.send_heartbeat = self._try_heartbeat
         self._thread = threading.Thread(target=self._run, name="member", daemon=True)
         self._thread.start()
+
+    @property
+    def fleet(self) -> str:
+        """The unique id that the coordinator assigned to this fleet."""
+        return self._session.fleet
+
+    @property
+    def is_late(self) -> bool:
+        """Whether the fleet had already started, or chosen its initial members, when this process connected."""
+        return self._session.is_late
 
     def all_gather(
         self,
@@ -187,13 +195,7 @@ class Member:
             raise self._missing_error(reply, among, lacks, timeout_s, setting)
         values: dict[str, Any] = reply["heard"]
         with self._lock:
-            if kept:
-                self._kept_results = {**self._kept_results, topic: values}
-            persistent = [entry for entry in self._history if entry[3]]
-            recent = [entry for entry in self._history if not entry[3]][1 - _REPLAYED_GATHERS :]
-            self._history = persistent + recent
-            if self._cluster in values:  # otherwise the fleet started without this cluster
-                self._history.append((topic, values[self._cluster], [*values], kept))
+            self._session.record_gather(topic, reply, kept=kept)
         return values
 
     def rendezvous(
@@ -233,12 +235,28 @@ class Member:
         if "heard" not in reply:
             raise self._missing_error(reply, self._names, "did not reach the rendezvous", timeout_s, setting)
         with self._lock:
-            self._members = [*reply["heard"]]
-            self._quorum_id = reply["meeting"]
+            self._session.record_quorum(reply)
         for name, reason in reply["gone"].items():  # this cluster may still need weights from that peer
             self._on_interrupted(f"cluster {name} is gone: {reason}")
         cuts = tuple(map(tuple, reply.get("cuts", ())))
         return Quorum(reply["meeting"], reply["heard"], reply["doors"], reply["gone"], cuts)
+
+    @property
+    def may_commit(self) -> bool:
+        """Whether this cluster can show that it still belongs to the fleet."""
+        return self._session.may_commit
+
+    def wait_for_lease(self, timeout_s: float) -> None:
+        """Wait until this cluster `may_commit`. While heartbeats are acknowledged, this returns at once.
+
+        Raises:
+            FleetError: the fleet has dropped this cluster, or the coordinator does not answer.
+        """
+        while not self.may_commit:
+            sent_at_s = self._lease.now()
+            self._request({"confirm": True}, timeout_s)
+            with self._lock:
+                self._lease.renew(sent_at_s)
 
     def publish(self, value: Any) -> None:
         """Send a JSON-serializable value to the other clusters, including those that connect later. Does not wait."""
@@ -325,7 +343,9 @@ class Member:
         )
 
     def _connect(self, patience_s: float) -> MessageSocket:
-        return connect_with_retry(self._transport, patience_s, self._register, lambda: self._left)
+        return connect_with_retry(
+            self._transport, patience_s, self._register, lambda: self._left, self._lease.record_no_coordinator
+        )
 
     def _register(self, connection: Connection, timeout_s: float) -> MessageSocket:
         connection.settimeout(min(self._transport.answer_s, timeout_s))
@@ -339,16 +359,8 @@ class Member:
             else self._listen_address
         )
         with self._lock:
-            state = {
-                "door": address,
-                "discovered": has_port_only,
-                "meetings": self._quorum_id,
-                "members": self._members,
-                "said": self._history,
-                "results": self._kept_results if self._quorum_id else {},
-                "fleet": self.fleet,
-            }
-        channel.send({**self._hello, **state, **self._publication})
+            greeting = self._session.greeting()
+        channel.send({**greeting, "door": address, "discovered": has_port_only, **self._publication})
         # The coordinator may first have to wait for an earlier attempt of this cluster to time out.
         reply = channel.receive(2 * self._heartbeat_s + self._transport.answer_s)
         if reply is None:
@@ -358,8 +370,8 @@ class Member:
             if reply.get("dismissed"):
                 self._on_interrupted(reply["refused"])
             raise FleetError(reply["refused"])
-        if not self.fleet:
-            self.fleet, self.is_late = reply["fleet"], reply["late"]
+        self._session.record_registration(reply)
+        self._lease_s: float = reply["heartbeat_s"]
         self.stop_requested = self.stop_requested or reply["stops"]
         self.published = {**self.published, **reply.get("published", {})}
         # A manually started coordinator has no recipe, so its timeout may be shorter than ours.
@@ -371,7 +383,10 @@ class Member:
             "progress": self._activity.poll(waiting=bool(self._requests)),
             "loading": self._activity.is_loading,
         }
-        self._channel.send({name: True for name, is_set in flags.items() if is_set})
+        with self._lock:
+            channel = self._channel
+            self._lease.record_heartbeat()
+        channel.send({name: True for name, is_set in flags.items() if is_set})
 
     def _try_heartbeat(self) -> None:
         with contextlib.suppress(OSError):  # `_run` reconnects
@@ -422,8 +437,11 @@ class Member:
                     self._waiting.clear()  # clusters that are still waiting are announced again
             if request is not None:
                 request.reply.set_result(message)
-        elif "progress" in message:
-            self._activity.peer_progress_at_s = time.monotonic()
+        elif not message or "progress" in message:
+            with self._lock:
+                self._lease.acknowledge_heartbeat()
+            if message:
+                self._activity.peer_progress_at_s = time.monotonic()
         elif "stops" in message:
             self.stop_requested = True
             with self._lock:
@@ -448,10 +466,12 @@ class Member:
             self._on_interrupted(message["refused"])
             self._reject(message["refused"])
             self._on_lost(self._cluster, message["refused"])
+            self._channel.send({"released": True})  # the next quorum need not wait for the lease to expire
 
     def _reject(self, reason: str) -> None:
         with self._lock:
             self._rejection = reason
+            self._lease.revoke()
             requests, self._requests = self._requests, {}
         for request in requests.values():
             request.reply.set_result({"refused": reason})
@@ -461,7 +481,9 @@ class Member:
         with self._lock:
             if self._lost_at_s is not None:
                 self._outages_s.append(time.monotonic() - self._lost_at_s)
-            self._channel, self._lost_at_s = channel, None
+            self._channel = channel
+            self._lost_at_s = None
+            self._lease.begin_connection(self._lease_s)
             if self._left:  # `leave` was called while reconnecting
                 channel.hang_up()
             requests = dict(self._requests)
@@ -473,6 +495,7 @@ class Member:
         """Tell the coordinator that this gateway is leaving, and disconnect. Pending requests fail."""
         with self._lock:
             self._left = True
+            self._lease.revoke()
             requests = self._requests
             self._requests = {}
         for request in requests.values():

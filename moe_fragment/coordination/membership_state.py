@@ -12,6 +12,9 @@ for each other at different points:
 2. After that, a new attempt that finds no fleet to join begins a new start. All earlier attempts are dismissed, and
    their launchers restart them. Those restarts fall under rule 1, so they dismiss no cluster.
 3. A cluster is also dismissed if it asks to join a fleet that has ended, or to start one that is training.
+
+`QuorumChain` decides which quorum is the latest, and when a new one may take effect. An attempt that has been a member,
+but is not in the latest quorum, is dismissed.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from moe_fragment.coordination.protocol import Message
+from moe_fragment.coordination.quorum_chain import QuorumChain, QuorumLog, QuorumRecord
 from moe_fragment.coordination.records import AllGather, ClusterState, Gateway, RendezvousRequest, Request
 
 RECONNECT_GRACE_S = 1.0
@@ -36,11 +40,17 @@ _BACKOFF_S, _MAX_BACKOFF_S = 30.0, 1800.0
 class MembershipState:
     """Tracks the membership of a fleet of `clusters` clusters, and answers rendezvous and all-gather requests.
 
-    Each request is answered as soon as it completes, fails or times out.
+    Each request is answered as soon as it completes, fails or times out. `QuorumChain` explains `lease_s` and `log`.
     """
 
     def __init__(
-        self, clusters: int, now: Callable[[], float] = time.monotonic, grace_s: float = RECONNECT_GRACE_S
+        self,
+        clusters: int,
+        now: Callable[[], float] = time.monotonic,
+        grace_s: float = RECONNECT_GRACE_S,
+        *,
+        lease_s: float = 0.0,
+        log: QuorumLog | None = None,
     ) -> None:
         self.clusters = clusters
         self._grace_s = grace_s
@@ -50,6 +60,8 @@ class MembershipState:
         self._pending: dict[str, RendezvousRequest] = {}
         self._initial_members: frozenset[str] | None = None
         """The initial members, if the fleet starts without some of its clusters."""
+        self._start: QuorumRecord | None = None
+        """Until the first rendezvous, the attempts that start together, with the number of the previous quorum."""
         self._has_started = False
         """Whether the clusters have stopped waiting for each other to arrive."""
         self._dismissed: dict[str, str] = {}
@@ -60,8 +72,14 @@ class MembershipState:
         """The pairs of clusters that failed to connect, with their number of consecutive failures."""
         self.stop_requested = False
         """Whether all clusters, including any that join later, must save and exit."""
-        self.quorum_id = 0
-        """The sequence number of the latest rendezvous. A restarted coordinator learns it from the clusters."""
+        self._chain = QuorumChain(now, lease_s, log)
+        self._unannounced: tuple[dict[str, Request], Message] | None = None
+        """The requests and the result of a rendezvous whose quorum has not taken effect yet."""
+
+    @property
+    def quorum_id(self) -> int:
+        """The sequence number of the latest rendezvous, also of an earlier coordinator."""
+        return self._chain.current.number
 
     @property
     def is_training(self) -> bool:
@@ -95,29 +113,38 @@ class MembershipState:
         quorum_id: int = 0,
         members: Collection[str] = (),
         reconnects: bool = False,
+        has_lease: bool = True,
+        start: QuorumRecord | None = None,
     ) -> None:
-        """Register a gateway that has connected to the coordinator.
+        """Register a gateway that has connected to the coordinator, unless that results in its `dismissal`.
 
-        Gateways from other launches of the same cluster must have disconnected first. `rails` is the cluster's number
-        of gateways.
+        Gateways from other launches of the same cluster must have disconnected first.
 
-        `quorum_id` is the sequence number of the gateway's last rendezvous. `members` lists the clusters at that
-        rendezvous. A restarted coordinator uses both to recover the fleet's membership. `reconnects` says that the
-        gateway has been registered before, possibly with another coordinator.
+        Args:
+            rails: the cluster's number of gateways.
+            quorum_id, members: the gateway's last rendezvous, as `QuorumRecord.parse` takes it.
+            reconnects: whether the gateway has been registered before, possibly with another coordinator.
+            has_lease: whether the gateway's lease is still valid.
+            start: the start that the gateway takes part in, if it has not had a rendezvous yet.
         """
-        known = self._states.get(gateway.cluster)
-        is_new_attempt = not quorum_id and (known is None or known.attempt != gateway.attempt)
-        if is_new_attempt and not reconnects and self._needs_new_start(gateway.cluster):
-            self._reset(f"cluster {gateway.cluster} has restarted, so the fleet starts again")
-        if quorum_id > self.quorum_id:  # this coordinator was restarted
-            self._recover_quorum(quorum_id, members)
-        if quorum_id == self.quorum_id:
-            self._repeat_announcements(members)
+        cluster = gateway.cluster
+        reported = QuorumRecord.parse(quorum_id, members)
+        is_adopted = self._chain.report(cluster, gateway.attempt, reported, has_lease=has_lease)
+        is_member = (reconnects or bool(quorum_id)) and self._is_in_quorum(gateway)
+        if is_member:
+            if is_adopted or not any(state.member for state in self._states.values()):
+                self._recover_quorum()
+            self._repeat_announcements(reported.attempts)
+        elif quorum_id or (start is not None and not self._recover_start(start)):
+            self._dismissed[gateway.attempt] = f"the fleet has continued without cluster {cluster}"
+            return
+        elif self._begins_new_start(gateway, reconnects):
+            self._reset(f"cluster {cluster} has restarted, so the fleet starts again")
         state = self._states.setdefault(gateway.cluster, ClusterState())
         if state.attempt != gateway.attempt:
-            if state.member and not state.attempt and not quorum_id:
+            if state.member and not state.attempt and not is_member:
                 self._replaced.add(gateway.cluster)
-            state.member = state.member and not state.attempt and bool(quorum_id)
+            state.member = is_member
             state.is_first_connection = not reconnects and not quorum_id
             state.attempt = gateway.attempt
             state.gateways = {}
@@ -134,23 +161,52 @@ class MembershipState:
         gateway.last_seen_s = self._now()
         if len(state.gateways) == state.rails:
             state.lost_at_s = None
+        if is_member and reconnects and not gateway.rail and quorum_id < self.quorum_id:
+            reason = "it has missed the result of the last rendezvous"
+            self.broadcast(cluster, {"absent": cluster, "why": reason, "meeting": self.quorum_id})
 
-    def _recover_quorum(self, quorum_id: int, members: Collection[str]) -> None:
-        """Adopt the last quorum of the previous coordinator."""
-        newcomers = [
-            name for name, state in self._states.items() if state.is_first_connection and not state.member
-        ]
-        if not self.quorum_id:  # they were told that no fleet is training
-            for name in newcomers:
+    def _is_in_quorum(self, gateway: Gateway) -> bool:
+        return self._chain.current.includes(gateway.cluster, gateway.attempt)
+
+    def _recover_quorum(self) -> None:
+        """Continue the latest quorum, one of whose members has reconnected."""
+        quorum = self._chain.current
+        was_training = any(state.member for state in self._states.values())
+        for name, state in self._states.items():
+            has_connected = bool(state.attempt)
+            is_member = quorum.includes(name, state.attempt) if has_connected else name in quorum.attempts
+            is_member &= not state.is_first_connection
+            is_starting = self._start is not None and self._start.includes(name, state.attempt)
+            if state.member and not is_member:
+                self._dismiss(name, f"the fleet has continued without cluster {name}")
+            elif not (is_member or was_training) and (is_starting or state.is_first_connection):
                 self._dismiss(name, f"the fleet is already training without cluster {name}")
-        self.quorum_id = quorum_id
+            state.member = is_member
         self._has_started = True
-        for name in members:
+        self._initial_members = None
+        self._start = None
+        for name in sorted(quorum.attempts.keys() - self._states.keys()):
             # Members that are alive will reconnect shortly.
-            missing = ClusterState(
-                lost_at_s=self._now() + self._grace_s, reason="it did not reconnect to the coordinator"
+            self._states[name] = ClusterState(
+                member=True,
+                lost_at_s=self._now() + self._grace_s,
+                reason="it did not reconnect to the coordinator",
             )
-            self._states.setdefault(name, missing).member = name not in newcomers
+
+    def _recover_start(self, start: QuorumRecord) -> bool:
+        """Continue a start that an earlier coordinator may have begun. Return False if another one has overtaken it."""
+        if start == self._start:
+            return True
+        has_others = any(
+            state.gateways and not start.includes(name, state.attempt) for name, state in self._states.items()
+        )
+        if has_others or self._start is not None or start.number < self.quorum_id:
+            return False
+        self._start = start
+        self._has_started = True
+        if len(start.attempts) < self.clusters:
+            self._initial_members = frozenset(start.attempts)
+        return True
 
     def _repeat_announcements(self, members: Collection[str]) -> None:
         """Announce again which of the quorum's `members` are gone, for a gateway that was disconnected."""
@@ -158,6 +214,14 @@ class MembershipState:
             self._states[name].loss_announced = False
             if not self._states[name].member:
                 self._replaced.add(name)
+
+    def _begins_new_start(self, gateway: Gateway, reconnects: bool) -> bool:
+        known = self._states.get(gateway.cluster)
+        if known is not None and known.attempt == gateway.attempt:
+            return False
+        starters = {} if self._start is None else self._start.attempts
+        replaces_starter = starters.get(gateway.cluster, gateway.attempt) != gateway.attempt
+        return (replaces_starter or not reconnects) and self._needs_new_start(gateway.cluster)
 
     def _needs_new_start(self, cluster: str) -> bool:
         """Return whether a new attempt of `cluster` can neither take part in the current start nor join later."""
@@ -180,12 +244,14 @@ class MembershipState:
         self._pending = {}
         self._replaced = set()
         self._initial_members = None
+        self._start = None
         self._has_started = False
 
     def _dismiss(self, cluster: str, reason: str) -> None:
         """End the current attempt of `cluster`, and ignore its further requests."""
         state = self._states[cluster]
-        self._dismissed[state.attempt] = reason
+        if state.attempt:
+            self._dismissed[state.attempt] = reason
         self._pending.pop(cluster, None)
         for gateway in state.gateways.values():
             gateway.send({"refused": reason})
@@ -194,11 +260,31 @@ class MembershipState:
         """Return why the attempt of `gateway` was dismissed, or an empty string if it was not."""
         return self._dismissed.get(gateway.attempt, "")
 
+    def grant_lease(self, gateway: Gateway) -> bool:
+        """Renew the lease of a gateway from its last message, and return True, unless its membership is in doubt."""
+        if not self._is_connected(gateway) or self.dismissal(gateway):
+            return False
+        if gateway.rail:
+            return True
+        if self._is_in_quorum(gateway) and not self._chain.is_proven:
+            return False
+        self._chain.grant_lease(gateway.attempt, gateway.last_seen_s)
+        return True
+
+    def release_lease(self, gateway: Gateway) -> None:
+        """Record that a gateway has given up its cluster's lease."""
+        if not gateway.rail and self._is_connected(gateway):
+            self._chain.release_lease(gateway.attempt)
+
+    def _is_connected(self, gateway: Gateway) -> bool:
+        state = self._states.get(gateway.cluster)
+        return state is not None and state.gateways.get(gateway.rail) is gateway
+
     def disconnect(self, gateway: Gateway, reason: str, *, permanent: bool = False) -> None:
         """Record that a gateway disconnected. If `permanent`, its cluster is lost without a grace period."""
-        state = self._states.get(gateway.cluster)
-        if state is None or state.gateways.get(gateway.rail) is not gateway:
+        if not self._is_connected(gateway):
             return  # the gateway has already reconnected
+        state = self._states[gateway.cluster]
         del state.gateways[gateway.rail]
         if state.lost_at_s is None or permanent:
             state.lost_at_s = self._now() - (self._grace_s if permanent else 0.0)
@@ -210,11 +296,11 @@ class MembershipState:
 
         A gateway that is loading a model or checkpoint may be allowed more time.
         """
+        now_s = self._now()
         return [
             gateway
-            for state in self._states.values()
-            for gateway in state.gateways.values()
-            if self._now() - gateway.last_seen_s > gateway.silence_limit_s(timeout_s)
+            for gateway in self.gateways
+            if now_s - gateway.last_seen_s > gateway.silence_limit_s(timeout_s)
         ]
 
     def record_progress(self, gateway: Gateway) -> None:
@@ -236,16 +322,18 @@ class MembershipState:
 
     def reset_heartbeats(self) -> None:
         """Restart all heartbeat timeouts. Used when the coordinator process itself was stalled."""
-        for state in self._states.values():
-            for gateway in state.gateways.values():
-                gateway.last_seen_s = self._now()
+        for gateway in self.gateways:
+            gateway.last_seen_s = self._now()
+
+    @property
+    def gateways(self) -> list[Gateway]:
+        """The connected gateways."""
+        return [gateway for state in self._states.values() for gateway in state.gateways.values()]
 
     @property
     def addresses(self) -> frozenset[str]:
         """The listener addresses of all connected gateways."""
-        return frozenset(
-            gateway.address for state in self._states.values() for gateway in state.gateways.values()
-        )
+        return frozenset(gateway.address for gateway in self.gateways)
 
     def stop(self) -> None:
         """Tell all clusters to save a checkpoint and exit."""
@@ -253,9 +341,9 @@ class MembershipState:
         self.broadcast("", {"stops": True})
 
     def broadcast(self, cluster: str, message: Message) -> None:
-        """Send `message` to the gateways of every cluster except `cluster`."""
+        """Send `message` to the gateways of every cluster except `cluster` and those that are dismissed."""
         for name, state in self._states.items():
-            if name != cluster:
+            if name != cluster and state.attempt not in self._dismissed:
                 for gateway in state.gateways.values():
                     gateway.send(message)
 
@@ -281,7 +369,7 @@ class MembershipState:
             least: at startup, the number of clusters that is enough once the timeout expires. 0 requires all.
             spares: at startup, optional clusters that are awaited only briefly.
         """
-        if self.dismissal(request.gateway):
+        if self.dismissal(request.gateway) or not self._is_connected(request.gateway):
             return
         cluster = request.gateway.cluster
         state = self._states[cluster]
@@ -317,7 +405,7 @@ class MembershipState:
 
     def rendezvous(self, entry: RendezvousRequest) -> None:
         """Register a member or a joining cluster for the next rendezvous."""
-        if self.dismissal(entry.request.gateway):
+        if self.dismissal(entry.request.gateway) or not self._is_connected(entry.request.gateway):
             return
         entry.received_at_s = self._now()
         cluster = entry.request.gateway.cluster
@@ -334,6 +422,7 @@ class MembershipState:
 
     def resolve(self) -> None:
         """Reply to every request that has completed, failed or timed out. Must be called periodically."""
+        self._announce_quorum()
         gone = self._lost_clusters()
         self._announce(gone)
         for name, topic in list(self._topics.items()):
@@ -345,11 +434,14 @@ class MembershipState:
             missing = topic.among - topic.submitted.keys()
             lost = {cluster: gone[cluster] for cluster in sorted(missing) if cluster in gone}
             if not missing:
-                self._has_started |= topic.kept
+                if not topic.requests and topic.kept and self._has_started:
+                    continue
+                if awaits_arrivals:
+                    self._begin_start(topic)
                 for cluster, request in topic.requests.items():
-                    reply = {"answer": request.number, "topic": name, "heard": topic.submitted}
+                    reply = {"answer": request.number, "topic": name, **self._result_of(topic)}
                     self._states[cluster].last_gather = reply
-                self._reply_all(topic.requests, {"heard": topic.submitted})
+                self._reply_all(topic.requests, self._result_of(topic))
                 if not topic.kept:
                     del self._topics[name]
             elif lost and not awaits_arrivals:
@@ -362,13 +454,26 @@ class MembershipState:
                 )
             elif self._can_start_without(topic, missing):
                 self._initial_members = topic.among = frozenset(topic.submitted)
-                self._has_started = True
-                self._reply_all(topic.requests, {"heard": topic.submitted})
+                self._begin_start(topic)
+                self._reply_all(topic.requests, self._result_of(topic))
             else:
                 for cluster in self._expired(topic.requests, topic.submitted):
                     del topic.requests[cluster]
         self._dismiss_stranded_joiners(gone)
-        self._try_form_quorum(gone)
+        if self._unannounced is None and self._pending:
+            self._try_form_quorum(gone)
+            self._announce_quorum()
+
+    def _begin_start(self, arrivals: AllGather) -> None:
+        attempts = {name: self._states[name].attempt for name in arrivals.submitted if name in self._states}
+        self._start = QuorumRecord(self.quorum_id, attempts)
+        self._has_started = True
+
+    def _result_of(self, topic: AllGather) -> Message:
+        if self._start is None or not topic.kept:
+            return {"heard": topic.submitted}
+        start = {"meetings": self._start.number, "members": self._start.attempts}
+        return {"heard": topic.submitted, "start": start}
 
     def _dismiss_stranded_joiners(self, gone: Collection[str]) -> None:
         """Dismiss the clusters that wait for admission if no member is left to admit them."""
@@ -430,9 +535,12 @@ class MembershipState:
         if not awaited:  # the first rendezvous
             members = awaited = set(self._initial_members or self._states)
             enough = len(self._initial_members or range(self.clusters))
-            if len(awaited & pending.keys()) < enough:
+            if sum(name in awaited and not entry.joins for name, entry in pending.items()) < enough:
                 self._fail_rendezvous(gone, members, enough)
                 return
+        elif not self._chain.is_proven:
+            self._wait_for_proof(members)
+            return
         present = {name: entry for name, entry in pending.items() if name in awaited}
         least = max((entry.least for entry in present.values()), default=1)
         if late := sorted(awaited - present.keys()):
@@ -443,8 +551,7 @@ class MembershipState:
                 return
             gone = gone | dict.fromkeys(late, "it did not reach the rendezvous in time")
             for name in late:
-                for gateway in self._states[name].gateways.values():
-                    gateway.send({"refused": f"cluster {name} was evicted: {gone[name]}"})
+                self._dismiss(name, f"cluster {name} was evicted: {gone[name]}")
         gone = gone | self._evict_unreachable(present)
         if all(entry.welcomes for entry in present.values()):
             present |= {
@@ -453,9 +560,30 @@ class MembershipState:
         if len(present) < least:
             self._fail_rendezvous(gone, members, least)
             return
-        self.quorum_id += 1
+        self._form_quorum(present, {name: gone[name] for name in sorted(members) if name in gone})
+        self._pending = {
+            name: entry for name, entry in self._pending.items() if name not in present and name not in gone
+        }
+
+    def _wait_for_proof(self, members: Collection[str]) -> None:
+        """Let the members wait for their missing peers, which may know a later quorum. A replaced peer never will."""
+        if replaced := [name for name in self._chain.current.attempts if name not in members]:
+            self._reset(
+                f"the coordinator and cluster {' and '.join(replaced)} have restarted while the other clusters could "
+                "not reach the coordinator, so the fleet starts again from its checkpoints"
+            )
+        else:
+            self._expire_pending()
+
+    def _form_quorum(self, present: dict[str, RendezvousRequest], gone: dict[str, str]) -> None:
+        """Make the clusters in `present` the members, and drop those in `gone`."""
+        self._chain.extend({name: self._states[name].attempt for name in present})
         self._has_started = True
+        self._start = None
         for name, state in self._states.items():
+            is_dropped = state.member and name not in present
+            if is_dropped and 0 in state.gateways and state.attempt not in self._dismissed:
+                self._dismiss(name, f"cluster {name} was evicted: {gone[name]}")
             state.member = name in present
         addresses = {
             name: [state.gateways[rail].address for rail in sorted(state.gateways)]
@@ -466,11 +594,18 @@ class MembershipState:
             "heard": {name: entry.value for name, entry in present.items()},
             "doors": addresses,
             "meeting": self.quorum_id,
-            "gone": {name: gone[name] for name in sorted(members) if name in gone},
+            "members": self._chain.current.attempts,
+            "gone": gone,
             "cuts": [sorted(pair) for pair in self._link_failures if pair <= present.keys()],
         }
-        self._pending = {name: entry for name, entry in pending.items() if name not in present}
-        self._reply_all({name: entry.request for name, entry in present.items()}, reply)
+        self._unannounced = ({name: entry.request for name, entry in present.items()}, reply)
+
+    def _announce_quorum(self) -> None:
+        """Answer the last rendezvous, once its quorum has taken effect."""
+        if self._unannounced is None or not self._chain.try_activate():
+            return
+        self._reply_all(*self._unannounced)
+        self._unannounced = None
         for entry in self._pending.values():  # members clear their list of joiners at each rendezvous
             entry.announced = False
 
@@ -506,10 +641,8 @@ class MembershipState:
             state.evictions += 1
             wait_s = min(_BACKOFF_S * 2 ** (state.evictions - 1), _MAX_BACKOFF_S)
             state.rejoin_at_s = self._now() + wait_s
-            present.pop(evicted).request.gateway.send(
-                {"refused": f"cluster {evicted} was evicted: {reasons[evicted]}"}
-            )
-            del self._pending[evicted]
+            del present[evicted]
+            self._dismiss(evicted, f"cluster {evicted} was evicted: {reasons[evicted]}")
         return reasons
 
     def _fail_rendezvous(self, gone: dict[str, str], members: Collection[str], least: int) -> None:

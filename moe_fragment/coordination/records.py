@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -27,6 +28,8 @@ class Gateway:
     is_loading: bool = False
     has_peer_progress: bool = False
     """Whether another gateway has reported progress since this one's last heartbeat."""
+    unacknowledged: deque[tuple[float, int | None]] = field(default_factory=deque)
+    """When each unacknowledged request for a lease arrived, with its number, or None for a heartbeat."""
 
     def silence_limit_s(self, timeout_s: float) -> float:
         """Return this gateway's heartbeat timeout, which may be extended while it loads a model or checkpoint."""

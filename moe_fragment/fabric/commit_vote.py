@@ -64,6 +64,8 @@ class CommitVoter:
             self._history.skip_vote()
             self._flags.failover_requested = False
             return VoteResult(FAILED, [[0.0] * len(values)] * clusters, self._roster.all_clusters)
+        if self._failure.error is None and (error := self._gateway.wait_for_lease()) is not None:
+            self._failure.record(error)
         local_outcome = self._group.cluster_min(outcome if self._failure.error is None else FAILED)
         quorum_id = self._history.quorum_id
         rows, repeat = self._run_vote(local_outcome, values)

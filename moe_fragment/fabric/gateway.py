@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from moe_fragment.coordination import Quorum
+from moe_fragment.coordination import FleetError, Quorum
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.byte_meter import ByteMeter
 from moe_fragment.fabric.emulation import LinkEmulator
 from moe_fragment.fabric.membership import BACKUP, MAIN, REPLICA, SIDE, Membership, backup_partners
-from moe_fragment.fabric.rails import Rail
+from moe_fragment.fabric.rails import ExchangeError, Rail
 from moe_fragment.fabric.roster import Roster
 
 
@@ -43,6 +43,15 @@ class Gateway:
         if self.rail is None or self.member is None:
             return True
         return self.rail.is_intact and not self.member.client.has_pending_joiner
+
+    def wait_for_lease(self) -> ExchangeError | None:
+        """Wait until this cluster can show that it still belongs to the fleet. If it cannot, return the error."""
+        try:
+            if self.member is not None:
+                self.member.wait_for_lease()
+        except FleetError as error:
+            return ExchangeError(f"this cluster cannot confirm that it still belongs to the fleet: {error}")
+        return None
 
     def require_side(self) -> Rail:
         """Return the side rail, which must exist."""

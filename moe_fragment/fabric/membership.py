@@ -83,6 +83,7 @@ class Membership:
     ) -> None:
         self._config, self._names, self._index, self._rail = config, names, index, rail
         self._streams = streams
+        self._attempt = attempt
         self._nccl = Nccl() if config.nccl else None
         self._kinds = (MAIN, *(SIDE,) * side, *(BACKUP,) * copies, *(REPLICA,) * replicas)
         self._election: LeaderElection | None = None
@@ -206,6 +207,10 @@ class Membership:
         """
         return self._streams[peer] if kind != BACKUP else 1
 
+    def wait_for_lease(self) -> None:
+        """Wait until this cluster can show that it still belongs to the fleet, or raise FleetError."""
+        self.client.wait_for_lease(self._config.quorum_timeout_s)
+
     def leave(self) -> None:
         """Deregister from the coordinator and stop accepting connections."""
         self.client.leave()
@@ -217,7 +222,7 @@ class Membership:
         Call `leave` and close all links before calling this method.
         """
         if self._election is not None:
-            self._election.close()
+            self._election.close("" if self._rail else self._attempt)
 
 
 def backup_partners(cluster: int, present: Sequence[int]) -> list[int]:

@@ -78,8 +78,10 @@ class StepSequencer:
         if self._history.is_behind:
             return step, ()
         self._rendezvous.apply_quorum()
-        if apart and not self.has_new_quorum and self._group.cluster_min(int(self._gateway.is_stable)) == 0:
-            self.request_rendezvous()
+        if apart and not self.has_new_quorum:  # asynchronous clusters merge without a vote
+            is_stable = self._gateway.wait_for_lease() is None and self._gateway.is_stable
+            if self._group.cluster_min(int(is_stable)) == 0:
+                self.request_rendezvous()
         if not (self._rendezvous.is_due or self.has_waiting_joiner) or self._roster.clusters == 1:
             return step, ()
         self._failure.clear()

@@ -1,7 +1,7 @@
 """Lets a cluster find out that the other clusters have finished the run, so that it does not wait for them.
 
-A cluster that finishes says so in its index in the bucket. Without a bucket, it tells the coordinator. Either counts
-only for the same settings, so that a finished run can still be extended.
+A cluster that finishes says so in its index in the bucket. Without `train.remote_storage`, it tells the coordinator or
+the fleet's object store. Either counts only for the same settings, so that a finished run can still be extended.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ from collections.abc import Callable
 
 from moe_fragment.catalog.disk import read_identity
 from moe_fragment.coordination.object_store import is_store
+from moe_fragment.coordination.protocol import Message
 from moe_fragment.coordination.query import ask_coordinator
+from moe_fragment.coordination.run_end import ask_store
 from moe_fragment.launch.completion import total_steps
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.remote_storage.bucket import Bucket, OutageError, RemoteStorageError
@@ -37,7 +39,7 @@ class FinishedRun:
         self._config = config
         self._cluster = cluster
         self._directory = config.run_directory / cluster
-        self._coordinator = None if is_store(address) or config.remote_storage_path else address
+        self._coordinator = None if config.remote_storage_path else address
         self._bucket: Bucket | None = None
         self._due_s = -math.inf
         self.step: int | None = None
@@ -55,10 +57,9 @@ class FinishedRun:
             with contextlib.suppress(OutageError, RemoteStorageError):  # the ranks report these
                 self.step = self._ask_bucket(config.remote_storage_path)
         elif self._coordinator is not None:
-            reply = ask_coordinator(
+            self.step = _ask_fleet(
                 self._coordinator, {"has_finished": config.fingerprint(), "cluster": self._cluster}
             )
-            self.step = reply["step"] if reply else None
         self._due_s = time.monotonic() + _POLL_S
         return self.step is not None
 
@@ -69,7 +70,7 @@ class FinishedRun:
             absent = manifest.get("absent")
             if absent and manifest["step"] == total_steps(self._config, self._cluster):
                 end = {"finished": self._config.fingerprint(), "step": manifest["step"], "absent": absent}
-                ask_coordinator(self._coordinator, end)
+                _ask_fleet(self._coordinator, end)
 
     def conclude(self, report: Callable[[str], None]) -> None:
         """Upload whatever the finished run lacks of this cluster, and record that the cluster has nothing left to do.
@@ -139,3 +140,11 @@ class FinishedRun:
             raise LaunchError(
                 f"the last upload to {bucket.address} is incomplete ({reason}); repeat the command"
             )
+
+
+def _ask_fleet(address: str, message: Message) -> int | None:
+    """Send a message to the `RunEnd` of the fleet at `address`, and return the final step, if it names one."""
+    if is_store(address):
+        return ask_store(address, message)
+    reply = ask_coordinator(address, message)
+    return reply["step"] if reply else None

@@ -36,6 +36,7 @@ class BucketLister:
             pieces=tuple(pieces),
             identity=index.identity,
             lost_step=index.lost_step,
+            final_step=index.final_step,
         )
 
     def piece(self, index: ClusterIndex, entry: StoredCheckpoint) -> Piece:

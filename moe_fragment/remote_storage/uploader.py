@@ -6,6 +6,8 @@ for example on a machine that lost its network for a while. It can do no harm:
 1. A new attempt publishes an index, and then reads the previous one again to see what it really inherits.
 2. Before an attempt deletes anything, it publishes an index without those objects, lists them, and checks that no later
    attempt exists. Either it sees the new attempt and stops, or the new attempt inherits the index without them.
+
+`catalog/finish.py` has the rules that protect a finished run.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
+from moe_fragment.catalog.finish import find_rival, find_unseen_finish
 from moe_fragment.catalog.identity import Identity
 from moe_fragment.catalog.pieces import Catalog
 from moe_fragment.catalog.retention import Retention, deletable
@@ -61,6 +64,8 @@ class UploadJob(BaseModel):
     identity: Identity
     damaged: dict[str, str] = {}
     """What is wrong with the uploads that the start has found damaged, by their IDs."""
+    finished_starts: list[str] = []
+    """The starts that this one knew to have finished the run when it chose its step."""
     script: str = ""
     """See `ClusterIndex.script`."""
     lost_step: int | None = None
@@ -193,7 +198,11 @@ class Uploader:
         self._read_peers()
         self._bucket.write_layout()
         for is_claimed in (False, True):
-            if previous := self._bucket.read_index(job.cluster, before=job.attempt):
+            previous = self._bucket.read_index(job.cluster, before=job.attempt)
+            if is_claimed:
+                self._read_peers()
+            self._check_not_finished(previous)
+            if previous:
                 if previous.attempt > job.seen_attempt and previous.newest_step > job.resumed_step:
                     raise SupersededError(
                         f"{job.address} has step {previous.newest_step} of cluster {job.cluster}, which this start "
@@ -213,6 +222,31 @@ class Uploader:
                 checkpoint.entry = unfinished
                 self._start(unfinished.step)
         self._has_inherited = self._is_changed = True
+
+    def _check_not_finished(self, previous: ClusterIndex | None) -> None:
+        """Withdraw from the bucket if the run was finished after this attempt had chosen its step."""
+        job = self._job
+        indexes = {**self._peers, job.cluster: previous} if previous else self._peers
+        step = find_unseen_finish(self._lister.catalog(indexes), job.identity, job.finished_starts)
+        if step is None and previous and previous.attempt > job.seen_attempt:
+            step = previous.final_step
+        if step is not None:
+            self._bucket.remove_index(job.cluster, job.attempt)
+            raise SupersededError(
+                f"the run in {job.address} has finished at step {step} without this process, so nothing is uploaded"
+            )
+
+    def _check_no_rival(self) -> None:
+        """Keep this attempt from finishing the run if other clusters have continued it without this one."""
+        if self._index.final_step is None:
+            return
+        self._read_peers()
+        (own,) = self._lister.catalog({self._job.cluster: self._index}).listings
+        if rival := find_rival(self._catalog(), own):
+            raise SupersededError(
+                f"cluster {rival} has continued the run in {self._job.address} without cluster {self._job.cluster}, "
+                "so this checkpoint is not the run's result"
+            )
 
     def _inherit_checkpoints(self, previous: ClusterIndex) -> None:
         """Take over all uploads, and set aside those that this attempt does not continue."""
@@ -314,7 +348,9 @@ class Uploader:
         self._files.upload(index.files)
         self._apply_retention()
         index.updated_at = time.time()
+        self._check_no_rival()
         bucket.write_index(index)
+        self._check_no_rival()
         for entry, took_s in self._unannounced:
             fields = {"size_bytes": entry.size_bytes, "took_s": took_s}
             report_event(job.directory, UPLOADED, f"uploaded step {entry.step}", entry.step, **fields)

@@ -24,6 +24,7 @@ from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED
 from moe_fragment.runtime.batch_balancing import BatchBalancer
 from moe_fragment.runtime.between_steps import BetweenSteps, ModelUnavailableError
 from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.final_vote import confirm_last_step
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.lr_control import LearningRateControl
 from moe_fragment.runtime.membership import MembershipTracker
@@ -176,6 +177,7 @@ class TrainLoop:
         schedule = self.saver.schedule
         if self.progress.step == train.steps and not self.executor.sync.ended:
             self.outer.final_sync(0.0)
+            confirm_last_step(self._config, self._fabric, self.progress.step)
             self._evaluate()
             self.saver.save()
         while self.progress.step < train.steps:
@@ -188,6 +190,7 @@ class TrainLoop:
             is_last = self.progress.step == train.steps
             if is_last:
                 self._finish_catch_up()
+                confirm_last_step(self._config, self._fabric, self.progress.step)
             if is_last or (train.eval_every and self.progress.step % train.eval_every == 0):
                 self._evaluate()
             is_due = schedule.is_due(self.progress.step, asynchronous=self._config.sync.is_asynchronous)

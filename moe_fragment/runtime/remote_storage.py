@@ -8,6 +8,7 @@ import sys
 
 import torch.distributed as dist
 
+from moe_fragment.catalog.finish import finished_starts
 from moe_fragment.catalog.identity import Identity
 from moe_fragment.catalog.pieces import Catalog, Kind
 from moe_fragment.checkpoint.progress import Progress
@@ -76,6 +77,7 @@ class Uploads:
             resumed_step=step,
             identity=identity,
             damaged={piece.path: piece.damage for piece in catalog.damaged if piece.kind is Kind.BUCKET},
+            finished_starts=finished_starts(catalog),
             script=config.script_fingerprint(),
             keep=config.train.keep_checkpoints,
             independent=config.saves_independently,

@@ -130,6 +130,9 @@ class FakeMembership:
     def has_pending_joiner(self) -> bool:
         return self.network.has_pending_joiner
 
+    def wait_for_lease(self) -> None:
+        """Return at once, because this network never drops a cluster."""
+
     def all_gather(self, topic: str, value: Any, timeout_s: float, **_options: Any) -> Any:
         return self.network.all_gather(topic, NAMES[self._index], value, timeout_s).reports
 

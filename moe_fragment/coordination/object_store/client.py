@@ -17,6 +17,7 @@ from typing import TypeVar
 from moe_fragment.coordination.encryption import ObjectCipher
 from moe_fragment.coordination.object_store.filesystem import SharedDirectory
 from moe_fragment.coordination.object_store.fsspec_store import FsspecStore
+from moe_fragment.coordination.object_store.outage_clock import OutageClock
 from moe_fragment.coordination.object_store.s3 import S3Store
 from moe_fragment.coordination.object_store.store import Store, StoreError
 from moe_fragment.coordination.secret import AuthenticationError
@@ -70,9 +71,7 @@ class StoreClient:
         self._cipher = ObjectCipher(secret)
         self._closed = threading.Event()
         self._lock = threading.Lock()
-        self._outage_start_s: float | None = None
-        """When the current store outage began; None while the store is responding."""
-        self._total_outage_s = 0.0
+        self._clock = OutageClock(time.monotonic)
         self._has_succeeded = False
         """Whether any request has succeeded. After that, refused requests are retried too."""
 
@@ -109,8 +108,13 @@ class StoreClient:
     def now(self) -> float:
         """Return a monotonic time in seconds that pauses during store outages, so that outages cause no timeouts."""
         with self._lock:
-            now_s = time.monotonic()
-            return (now_s if self._outage_start_s is None else self._outage_start_s) - self._total_outage_s
+            return self._clock.now()
+
+    @property
+    def longest_failure_s(self) -> float:
+        """For how long the oldest failing request has been retried, or 0. Deletions do not count."""
+        with self._lock:
+            return self._clock.longest_failure_s
 
     def names(self, folder: str) -> list[str]:
         """Return the sorted names of the entries in `folder`."""
@@ -142,17 +146,25 @@ class StoreClient:
     def remove(self, names: Sequence[str]) -> None:
         """Delete the named objects, ignoring any that do not exist."""
         if names:
-            self._retry(lambda: self._store.remove(names))
+            self._retry(lambda: self._store.remove(names), is_deletion=True)
 
     def clear(self, folder: str) -> None:
         """Delete `folder` and everything in it."""
-        self._retry(lambda: self._store.clear(folder))
+        self._retry(lambda: self._store.clear(folder), is_deletion=True)
 
     def close(self) -> None:
         """Stop retrying. Requests that are waiting for a retry raise `ClosedError`."""
         self._closed.set()
 
-    def _retry(self, request: Callable[[], T]) -> T:
+    def _retry(self, request: Callable[[], T], *, is_deletion: bool = False) -> T:
+        """Return the result of `request`. A failed deletion delays no message, so it does not pause the clock."""
+        try:
+            return self._retry_until_done(request, is_deletion)
+        finally:
+            with self._lock:
+                self._clock.record_end(request)
+
+    def _retry_until_done(self, request: Callable[[], T], is_deletion: bool) -> T:
         wait_s = _FIRST_WAIT_S
         refused_at_s: float | None = None
         first_began_s = time.monotonic()
@@ -164,7 +176,8 @@ class StoreClient:
                 if isinstance(error, _REFUSALS):
                     refused_at_s = refused_at_s or time.monotonic()
                     self._check_refusal(error, time.monotonic() - refused_at_s)
-                self._record_failure(began_s, error)
+                if not is_deletion:
+                    self._record_failure(request, began_s, error)
                 waited_s = time.monotonic() - first_began_s
                 self._check_outage(error, waited_s)
                 remaining_s = max(0.0, self.outage_timeout_s - waited_s)
@@ -174,7 +187,7 @@ class StoreClient:
                     ) from None
                 wait_s = min(2 * wait_s, _LONGEST_WAIT_S)
             else:
-                self._record_success()
+                self._has_succeeded = True
                 return result
         raise ClosedError(self.failure)
 
@@ -211,24 +224,15 @@ class StoreClient:
                 f"{format_duration(timeout_s)}): {_describe(error)}"
             )
 
-    def _record_failure(self, began_s: float, error: Exception) -> None:
+    def _record_failure(self, request: Callable[[], object], began_s: float, error: Exception) -> None:
         with self._lock:
-            if self._outage_start_s is not None:
+            if not self._clock.record_failure(request, began_s):
                 return
-            self._outage_start_s = began_s
             self._reported_at_s = time.monotonic()
         if not self._closed.is_set():
             self._report(
                 f"a request to object store {self.address} failed and will be retried: {_describe(error)}"
             )
-
-    def _record_success(self) -> None:
-        """Record a successful request, which ends the current outage for all threads."""
-        self._has_succeeded = True
-        with self._lock:
-            if self._outage_start_s is not None:
-                self._total_outage_s += time.monotonic() - self._outage_start_s
-                self._outage_start_s = None
 
 
 def _describe(error: Exception) -> str:

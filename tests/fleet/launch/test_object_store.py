@@ -187,7 +187,6 @@ def test_dead_leader_is_replaced_and_rejoins(home: Path, heartbeat_s: float) -> 
     wait(lambda: events(home, "lost", "joined"), ada, bob)
     (gone,) = events(home, "lost", "gone")
     assert gone["message"].startswith("cluster ada is gone")
-    assert len(store.names("leaders")) == 2
     back = events(home, "lost", "joined")[0]["step"]
     wait(lambda: losses(home, "lost")["ada"][back + 10 :], ada, bob)
     ada.process.send_signal(signal.SIGTERM)
