@@ -27,7 +27,7 @@ from moe_fragment.fabric import Transfer
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
 from moe_fragment.sync.buffer_ranges import BufferRanges, squared_norms
 from moe_fragment.sync.canonical import clip
-from moe_fragment.sync.error_feedback import settle_residual
+from moe_fragment.sync.error_feedback import discard_corrupt_residual, settle_residual
 from moe_fragment.sync.merge import DivideBy
 from moe_fragment.sync.norms import SquareNorms, square_norm
 from moe_fragment.sync.sharded.codec import ChunkReader
@@ -233,6 +233,8 @@ class GradientSync:
         use.
         """
         settle_residual(self._feedback, committed)
+        if not committed:
+            discard_corrupt_residual(self._feedback)
 
     settle = finish_step
 

@@ -35,6 +35,7 @@ from moe_fragment.sync.state import (
     read_interval,
     split_interval,
 )
+from moe_fragment.sync.update_check import Exclusion, Fault, UpdateHistory
 
 
 @dataclass
@@ -43,12 +44,14 @@ class PendingPush:
 
     Attributes:
         fragment: the index of the part of the model that the pseudo-gradient covers.
-        healthy: whether the local weights were finite. If not, the push has no tokens and no values.
+        healthy: whether the pseudo-gradient was plausible. If not, the push has no tokens and no values.
         tokens, steps: the amount of training since the previous pseudo-gradient for this part of the model.
         captured: this rank's shard of the local fp32 weights at the time of sending.
         answer: a future for the server's reply. None after loading from a checkpoint.
         square: the squared L2 norm of this rank's shard of the pseudo-gradient.
         step: the training step after which the pseudo-gradient was taken. 0 after loading from a checkpoint.
+        rate_sum: see `UpdateHistory.rate_sum`. 0 after loading from a checkpoint.
+        exclusions: why the push is not `healthy`.
     """
 
     fragment: int
@@ -59,6 +62,8 @@ class PendingPush:
     answer: Future[SyncerAnswer] | None
     square: float = 0.0
     step: int = 0
+    rate_sum: float = 0.0
+    exclusions: Sequence[Exclusion] = ()
 
     def metadata(self) -> dict[str, Any]:
         """Return the scalar fields as a JSON-serializable dict for checkpoints.
@@ -107,6 +112,20 @@ class AsyncFragment:
         self.feedback = None if self.codec is None else self.codec.feedback
         self.tokens = 0.0
         self.steps = 0
+        self.history = UpdateHistory()
+        self.push_weight = 0.0
+        """The server's weight for the latest push. The residual is missing from the global weights in proportion."""
+
+    def metadata(self) -> dict[str, Any]:
+        """Return the fields that a checkpoint stores as JSON."""
+        own = {"tokens": self.tokens, "steps": self.steps, "push_weight": self.push_weight}
+        return own | self.history.metadata()
+
+    def discard_local_progress(self, masters: Sequence[torch.Tensor]) -> None:
+        """Set `masters` to the last global weights that this cluster has received."""
+        self.vector.distribute(self.base, masters)
+        self.tokens = 0.0
+        self.steps = 0
 
     def capture(self, masters: Sequence[torch.Tensor], delta: torch.Tensor) -> tuple[torch.Tensor, float]:
         """Write the pseudo-gradient to `delta`. Return a copy of the local weights, and the squared norm of `delta`."""
@@ -146,8 +165,8 @@ class AsyncFragment:
         Args:
             counts: the number of training sequences from each cluster that `weights` include. An increase for this
                 cluster shows that the server applied `pushed`.
-            pushed: the last update sent to the server, if its reply has not been applied. If it was computed from
-                non-finite weights, no local progress is kept.
+            pushed: the last update sent to the server, if its reply has not been applied. If it was implausible,
+                no local progress is kept.
         """
         start, cluster = self.base, self.vector.fabric.cluster
         if pushed is not None:
@@ -158,6 +177,7 @@ class AsyncFragment:
             else:
                 self.tokens += pushed.tokens
                 self.steps += pushed.steps
+                self.history.rate_sum += pushed.rate_sum
         self._move(masters, start, weights, keep=pushed is None or pushed.healthy)
         self.base, self.counts, self.version = weights, counts, 0
 
@@ -195,10 +215,11 @@ class AsyncFragment:
         )
         return state
 
-    def averaged(self, delta: torch.Tensor, share: float) -> torch.Tensor:
+    def averaged(self, delta: torch.Tensor, share: float, residual_share: float = 0.0) -> torch.Tensor:
         """Return the global weights minus the sum of each cluster's `share` of its pseudo-gradient `delta`.
 
-        `delta` is overwritten. The exchange is as in `sum_over_fleet`.
+        Each cluster adds `residual_share` times its error-feedback residual. `delta` is overwritten. The exchange
+        is as in `sum_over_fleet`.
         """
         for chunk in self.vector.chunks:
             with staged(delta[chunk.span], self._device) as values:
@@ -206,6 +227,8 @@ class AsyncFragment:
                     values.mul_(share)
                 else:  # the values may not be finite
                     values.zero_()
+                if self.feedback is not None:
+                    values.add_(self.feedback.state[chunk.span].to(self._device), alpha=residual_share)
         self.sum_over_fleet(delta)
         weights = torch.empty_like(self.base)
         for chunk in self.vector.chunks:
@@ -240,13 +263,16 @@ class AsyncFragment:
         `outstanding` holds the update's metadata, and the restored update is returned. Otherwise, the result is None.
         """
         self.tokens, self.steps, self.counts = metadata["tokens"], metadata["steps"], counts
+        self.push_weight = metadata.get("push_weight", 0.0)
+        self.history = UpdateHistory.restore(metadata)
         self.base = read_interval(self.vector, OUTER, read)
         if self.feedback is not None:
             self.feedback.load(read_interval(self.vector, FEEDBACK, read))
         if outstanding is None:
             return None
         if not outstanding["healthy"]:
-            return PendingPush(captured=self.base, answer=None, **outstanding)
+            exclusions = [Exclusion(self.vector.fabric.cluster, Fault.UPDATE)]
+            return PendingPush(captured=self.base, answer=None, exclusions=exclusions, **outstanding)
         if self.feedback is not None:
             self.feedback.pending = read_interval(self.vector, LOST, read)
         return PendingPush(captured=read_interval(self.vector, PUSHED, read), answer=None, **outstanding)

@@ -90,6 +90,11 @@ class Push:
     read: int
     delta: torch.Tensor
 
+    @property
+    def weight(self) -> float:
+        """The push's weight in an outer step, before the discount for staleness."""
+        return self.tokens * self.tokens / max(self.steps, 1)
+
 
 @dataclass(frozen=True)
 class SyncerAnswer:
@@ -339,7 +344,7 @@ class Syncer:
             counts[push.cluster] = push.read
         behind = [self.versions[fragment] - push.version for push in pushes]
         self.max_staleness = max(self.max_staleness, *behind)
-        undiscounted = [push.tokens * push.tokens / max(push.steps, 1) for push in pushes]
+        undiscounted = [push.weight for push in pushes]
         if not sum(undiscounted):
             return
         rounds = [late // max(1, len(self._active)) for late in behind]

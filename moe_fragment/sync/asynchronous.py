@@ -36,16 +36,20 @@ from typing import Any
 import torch
 
 from moe_fragment.codecs import Codec
-from moe_fragment.fabric import FAILED, OK, Fabric, FleetError
+from moe_fragment.fabric import FAILED, Fabric, FleetError
+from moe_fragment.sync.async_final import average_remaining
 from moe_fragment.sync.async_push import AsyncFragment, PendingPush
 from moe_fragment.sync.async_reconcile import ReconciledState, reconcile
 from moe_fragment.sync.async_schedule import PushSchedule
 from moe_fragment.sync.async_server import SyncerClient, SyncerHost
 from moe_fragment.sync.async_syncer import Policy, Push, ServerState
-from moe_fragment.sync.error_feedback import relative_residual_norm
+from moe_fragment.sync.cluster_health import ClusterHealth, find_exclusions
+from moe_fragment.sync.error_feedback import discard_corrupt_residual, relative_residual_norm
+from moe_fragment.sync.magnitude import MAX_MAGNITUDE
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.state import Reader, StoredPiece
+from moe_fragment.sync.update_check import Exclusion, Fault
 
 _MAX_RENDEZVOUS_TRIES = 4
 
@@ -64,6 +68,7 @@ class AsynchronousSync:
         publish: copies updated master weights into the model.
         codec: compresses the updates sent to the server. The server replies with uncompressed fp32 weights.
         error_feedback: decay factor of the error-feedback residual; None disables error feedback.
+        health: the cluster's health. Each cluster checks its own updates before it sends them, against its history.
     """
 
     def __init__(
@@ -77,6 +82,7 @@ class AsynchronousSync:
         publish: Callable[[], None],
         codec: Codec,
         error_feedback: float | None = None,
+        health: ClusterHealth | None = None,
     ) -> None:
         self._fabric: Fabric = vectors[0].fabric
         self._policy = policy
@@ -84,6 +90,7 @@ class AsynchronousSync:
         self._by_pace = by_pace
         self._masters = masters
         self._publish = publish
+        self._health = health or ClusterHealth()
         # A custom optimizer need not be elementwise, so it must get the same vectors in any layout.
         options: dict[str, Any] = {"on_gateways": policy.outer.overrides_step, "loads": Counter()}
         self._fragments = [
@@ -215,8 +222,14 @@ class AsynchronousSync:
         """
         self._pushed = self._served = None
         for fragment in self._fragments:
-            fragment.tokens, fragment.steps = 0.0, 0
-            fragment.vector.distribute(fragment.base, self._masters())
+            fragment.discard_local_progress(self._masters())
+
+    def _restore_if_left_out(self, reports: Sequence[SyncReport]) -> None:
+        if any(self._fabric.cluster in report.poisoned for report in reports):
+            for fragment in self._fragments:
+                fragment.discard_local_progress(self._masters())
+            self._publish()
+            self._health.record_restore()
 
     def after_step(
         self, step: int, tokens: float, *, read: int | None = None, last: bool = False
@@ -242,6 +255,7 @@ class AsynchronousSync:
         for fragment in self._fragments:
             fragment.tokens += tokens
             fragment.steps += 1
+            fragment.history.rate_sum += self._health.learning_rate
         if last:
             return self._finish(step)
         reports = []
@@ -249,6 +263,7 @@ class AsynchronousSync:
             must_wait = self._policy.staleness is not None and bool(self._schedule.due)
             if must_wait or self._is_answered():
                 reports += self._apply_reply(step)
+                self._restore_if_left_out(reports)
         if self._pushed is None and self._schedule.due:
             self._push(self._schedule.due.popleft(), step, step if read is None else read)
         return reports
@@ -263,8 +278,18 @@ class AsynchronousSync:
         assert self._client is not None, "call begin() before the first step"
         delta = self._work[: fragment.vector.size]
         captured, square = fragment.capture(self._masters(), delta)
-        healthy = bool(fabric.cluster_min(int(math.isfinite(square))))
-        if not healthy:
+        discard_corrupt_residual(fragment.feedback)
+        update = fragment.history.measure(fabric, [square, 0.0], fragment.vector.size)
+        exclusions = find_exclusions(
+            {fabric.cluster: self._health.report(fragment.tokens, [update])},
+            [[fabric.cluster]],
+            has_peers=len(fabric.contributing) > 1,
+        )
+        self._health.record_verdict(fabric.cluster, exclusions)
+        healthy = not exclusions
+        if healthy:
+            fragment.history.accept([update])
+        else:
             delta.zero_()
         tokens = fragment.tokens if healthy else 0.0
         push = Push(
@@ -278,8 +303,21 @@ class AsynchronousSync:
             delta,
         )
         answer = self._client.push(push, self._pushes * fabric.clusters + fabric.cluster, healthy=healthy)
-        self._pushed = PendingPush(index, healthy, tokens, fragment.steps, captured, answer, square, step)
+        self._pushed = PendingPush(
+            index,
+            healthy,
+            tokens,
+            fragment.steps,
+            captured,
+            answer,
+            square,
+            step,
+            fragment.history.rate_sum,
+            exclusions,
+        )
         self._pushes += 1
+        fragment.push_weight = push.weight or fragment.push_weight
+        fragment.history.rate_sum = 0.0
         fragment.tokens, fragment.steps = 0.0, 0
 
     def _apply_reply(self, step: int) -> list[SyncReport]:
@@ -304,48 +342,40 @@ class AsynchronousSync:
         distance, norm, lost, changed, pace = fabric.cluster_sum(numbers).tolist()
         if self._by_pace and pace:
             self._schedule.scale(pace)
-        poisoned = [] if pushed.healthy else [fabric.cluster]
+        exclusions = pushed.exclusions
+        if not norm <= MAX_MAGNITUDE**2:
+            detail = "the parameter server has sent it corrupt global weights"
+            exclusions = [Exclusion(fabric.cluster, Fault.STATE, self._health.earlier, detail)]
+            self._health.record_fault(Fault.STATE)
         report = SyncReport(
             step,
             pushed.fragment,
             "merged",
             distance=math.sqrt(distance / norm) if norm else 0.0,
             error_feedback_norm=relative_residual_norm(fragment.feedback, lost, changed),
-            poisoned=poisoned,
             behind=behind,
             contributors=(fabric.cluster,) if pushed.tokens else (),
             captured=pushed.step,
         )
-        return [report]
+        return [report.without(exclusions)]
 
     def _finish(self, step: int) -> list[SyncReport]:
         """Run the final sync: average, without compression, all updates that the parameter server has not applied."""
         self.begin(step, last=True)
         reports = [self._finish_fragment(index, step) for index in range(len(self._fragments))]
+        self._restore_if_left_out(reports)
         self.ended = all(report.outcome != "failed" for report in reports)
         return reports
 
     def _finish_fragment(self, index: int, step: int) -> SyncReport:
-        fragment, fabric = self._fragments[index], self._fabric
-        with fabric.commit_scope(step) as scope:
-            delta = self._work[: fragment.vector.size]
-            healthy = fabric.cluster_min(int(math.isfinite(fragment.capture(self._masters(), delta)[1])))
-            tokens = fragment.tokens * healthy
-            rows = scope.vote(OK, [tokens, float(healthy)]).values_CV
-            weights = fragment.averaged(delta, tokens / sum(row[0] for row in rows) if tokens else 0.0)
-            verdict = scope.vote()
-        if verdict.outcome == FAILED:
-            return SyncReport(
-                step, index, "failed", reason=str(fabric.failure or "another cluster's transfer failed")
-            )
-        fragment.base, fragment.tokens, fragment.steps = weights, 0.0, 0
-        if self._served is not None:
-            self._served.weights[index] = weights
-        fragment.vector.distribute(weights, self._masters())
-        self._publish()
-        poisoned = [cluster for cluster in fabric.present if not rows[cluster][1]]
-        contributors = tuple(cluster for cluster in fabric.present if rows[cluster][0])
-        return SyncReport(step, index, "merged", poisoned=poisoned, contributors=contributors, captured=step)
+        fragment = self._fragments[index]
+        delta = self._work[: fragment.vector.size]
+        report = average_remaining(fragment, self._masters(), delta, self._health, index=index, step=step)
+        if report.outcome != "failed":
+            if self._served is not None:
+                self._served.weights[index] = fragment.base
+            self._publish()
+        return report
 
     def state(self) -> Iterator[StoredPiece]:
         """Yield the tensors that this rank saves in a checkpoint. Call `metadata` first. Not collective.
@@ -380,9 +410,7 @@ class AsynchronousSync:
         return {
             "pushes": self._pushes,
             "ended": self.ended,
-            "fragments": [
-                {"tokens": fragment.tokens, "steps": fragment.steps} for fragment in self._fragments
-            ],
+            "fragments": [fragment.metadata() for fragment in self._fragments],
             "outstanding": None if self._pushed is None else self._pushed.metadata(),
             "counts": [counts],
         }

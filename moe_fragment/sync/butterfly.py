@@ -6,31 +6,34 @@ update reaches all C clusters after log2 C syncs. Replicas stay close but not eq
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
+from dataclasses import replace
 
 import torch
 
-from moe_fragment.fabric import FAILED, OK
+from moe_fragment.fabric import FAILED, OK, VoteResult
 from moe_fragment.fabric.collectives import mixing_round
+from moe_fragment.sync.cluster_health import ClusterHealth, HealthReport, find_exclusions
 from moe_fragment.sync.norms import SquareNorms
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.sharded.device import compute_device
 from moe_fragment.sync.sharded.exact_sum import ExactSum
 from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded.vector import ShardedVector
+from moe_fragment.sync.update_check import Exclusion, Fault, UpdateHistory
 
 
 class MixingSync:
     """Periodically averages this cluster's trunk with that of one partner cluster.
 
-    All methods are collective over the fleet. Averaging is skipped while any cluster has non-finite trunk weights, so
-    that NaNs do not spread.
+    All methods are collective over the fleet. Averaging is skipped while any cluster has implausible trunk weights, so
+    that they do not spread. Without global weights, a cluster's whole trunk is checked in place of its update.
 
     Args:
         every: the number of steps between syncs.
         masters: returns this rank's flattened fp32 master weights.
         publish: copies the master weights into the model.
+        health: the cluster's health.
     """
 
     def __init__(
@@ -40,6 +43,7 @@ class MixingSync:
         every: int,
         masters: Callable[[], list[torch.Tensor]],
         publish: Callable[[], None],
+        health: ClusterHealth | None = None,
     ) -> None:
         self._vector = ShardedVector(vector, compute_device(masters()))
         self._windows = ExactSum(self._vector, everywhere=True)
@@ -47,6 +51,8 @@ class MixingSync:
         self._every = every
         self._masters = masters
         self._publish = publish
+        self._health = health or ClusterHealth()
+        self._history = UpdateHistory()
         self.again = False
         """Whether the last sync failed and must be retried after the next step."""
 
@@ -56,6 +62,7 @@ class MixingSync:
         Raises:
             FleetError: the rendezvous failed.
         """
+        self._history.rate_sum += self._health.learning_rate
         if step % self._every and not self.again:
             return []
         fabric, masters = self._fabric, self._masters()
@@ -63,12 +70,11 @@ class MixingSync:
             mixed, norms = self._vector.collect(masters, pinned=False), SquareNorms(1, self._vector.device)
             for chunk in self._vector.chunks:
                 norms.add(0, mixed[chunk.span].to(self._vector.device))
-            square = float(fabric.cluster_sum(torch.tensor(norms.totals(), dtype=torch.float64)))
-            verdict = scope.vote(OK, [float(math.isfinite(square))])
-            poisoned = [cluster for cluster in verdict.present if not verdict.values_CV[cluster][0]]
-            if verdict.outcome == OK and poisoned:
+            trunk = self._history.measure(fabric, [*norms.totals(), 0.0], self._vector.size)
+            verdict = scope.vote(OK, self._health.report(1.0, [trunk]).values())
+            if verdict.outcome == OK and (exclusions := self._check(verdict)):
                 self.again = False
-                return [SyncReport(step, 0, "empty", poisoned=poisoned, captured=step)]
+                return [SyncReport(step, 0, "empty", captured=step).without(exclusions)]
             if verdict.outcome == OK:
                 arguments = ("trunk", scope.present, step // self._every)
                 self._windows.reduce(
@@ -81,4 +87,18 @@ class MixingSync:
             return [SyncReport(step, 0, "failed", reason=reason)]
         self._vector.distribute(mixed, masters)
         self._publish()
+        self._history.rate_sum = 0.0
         return [SyncReport(step, 0, "merged", contributors=verdict.present, captured=step)]
+
+    def _check(self, verdict: VoteResult) -> list[Exclusion]:
+        reports = {cluster: HealthReport.parse(verdict.values_CV[cluster]) for cluster in verdict.present}
+        exclusions = [
+            replace(each, detail="its trunk is implausible or not finite")
+            if each.fault == Fault.UPDATE
+            else each
+            for each in find_exclusions(reports, [verdict.present])
+        ]
+        self._health.record_verdict(self._fabric.cluster, exclusions)
+        if not exclusions:
+            self._history.accept([report.updates[0] for report in reports.values()])
+        return exclusions

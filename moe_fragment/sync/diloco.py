@@ -9,9 +9,10 @@ the global weights. Finally, the local weights are interpolated towards the glob
 2).
 
 The clusters check in with each other twice per outer step. Before the transfer, they confirm which clusters are
-present. Each reports its token count, its pseudo-gradient's norm and whether that norm is finite. After the transfer,
-they confirm that the data arrived everywhere, so that either all clusters apply the update or none does. A failed outer
-step changes no weights, momentum or error-feedback residual. It is retried after the next training step.
+present. Each reports its token count, its health and its pseudo-gradient's norm. A cluster whose pseudo-gradient is
+implausible is left out, and returns to the global weights (see `update_check`). After the transfer, the clusters
+confirm that the data arrived everywhere, so that either all apply the update or none does. A failed outer step changes
+no weights, momentum or error-feedback residual. It is retried after the next training step.
 
 Encoding, transfer, decoding and the checksum can overlap with training, in a background thread and on a separate rail.
 The sync schedule depends only on the fleet's step number. Only one fragment is transferred at a time, and other
@@ -23,7 +24,6 @@ only after the vote.
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
@@ -31,12 +31,14 @@ from typing import Any
 import torch
 
 from moe_fragment.codecs import Codec
-from moe_fragment.fabric import FAILED, OK, CommitScope, Fabric, FleetError
+from moe_fragment.fabric import FAILED, OK, CommitScope, Fabric, FleetError, VoteResult
 from moe_fragment.settings.fragments import check_overlap
+from moe_fragment.sync.cluster_health import ClusterHealth, HealthReport, find_exclusions
 from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
-from moe_fragment.sync.divergence_guard import Divergence, Guard
-from moe_fragment.sync.error_feedback import relative_residual_norm, settle_residual
+from moe_fragment.sync.divergence_guard import Guard
+from moe_fragment.sync.error_feedback import discard_corrupt_residual, settle_residual
 from moe_fragment.sync.outer_average import AVERAGE, OuterAverage
+from moe_fragment.sync.outer_result import OuterResult
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.sharded.compressed_mean import CompressedMean
 from moe_fragment.sync.sharded.device import compute_device
@@ -44,6 +46,7 @@ from moe_fragment.sync.sharded.exact_sum import ExactSum
 from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded.vector import ShardedVector
 from moe_fragment.sync.state import Reader, StoredPiece
+from moe_fragment.sync.update_check import Fault, UpdateHistory, UpdateNorms
 
 
 class ParameterSync:
@@ -61,6 +64,7 @@ class ParameterSync:
         guard: optional limits on the divergence between replicas.
         among: indices of the clusters that hold a replica; None means all.
         gradients: returns the running means of the gradients, in the layout of `masters`. Only some codecs need them.
+        health: the cluster's health, which all its groups of parameters share.
     """
 
     def __init__(
@@ -75,6 +79,7 @@ class ParameterSync:
         guard: Guard | None = None,
         among: tuple[int, ...] | None = None,
         gradients: Callable[[], list[torch.Tensor]] | None = None,
+        health: ClusterHealth | None = None,
     ) -> None:
         check_overlap(rounds.overlap, rounds.every, len(vectors))
         self._fabric: Fabric = vectors[0].fabric
@@ -84,6 +89,7 @@ class ParameterSync:
         self._codec = None if codec is None or codec.lossless else codec
         self._gradients = gradients if codec is not None and codec.values.uses_gradient else None
         self._guard = guard
+        self._health = health or ClusterHealth()
         self.among = among if among is not None else self._fabric.all_clusters
         self.every = rounds.every
         """The current sync interval H in steps, which the divergence guard may have shortened."""
@@ -98,6 +104,7 @@ class ParameterSync:
                 if self._codec is None
                 else CompressedMean(vector, device, self._codec, error_feedback, **options),
                 masters(),
+                everywhere=everywhere,
             )
             for vector in vectors
         ]
@@ -107,6 +114,8 @@ class ParameterSync:
         self.before_meeting: Callable[[], None] = lambda: None
         """Hook that runs before an outer step can change the global weights."""
         self._pending: InFlight | None = None
+        self._measured: dict[int, UpdateNorms] = {}
+        """The index of the fragment whose current pseudo-gradient is already in the work buffer, with its norms."""
         self._masters_changed = False
 
     @property
@@ -130,25 +139,49 @@ class ParameterSync:
         Raises:
             FleetError: the rendezvous failed, or the clusters' global weights differ.
         """
+        self.advance(step, tokens, last=last)
+        reports = self.run_due(step, last=last)
+        if any(self._fabric.cluster in report.poisoned for report in reports):
+            self.discard_local_progress()
+            self._health.record_restore()
+        return reports
+
+    def advance(self, step: int, tokens: float, *, last: bool) -> None:
+        """Do the first half of `after_step`: count the step, and queue the fragments that are due. Not collective."""
+        self._measured = {}
         for index, fragment in enumerate(self.fragments):
             fragment.tokens += tokens
+            fragment.history.rate_sum += self._health.learning_rate
             fragment.ended = fragment.ended and last
             offset = (index + 1) * self.every // len(self.fragments) - self._rounds.overlap
             if (step - offset) % self.every == 0 and not fragment.owed_since:
                 fragment.owed_since = step
+
+    def run_due(self, step: int, *, last: bool, later: Sequence[ParameterSync] = ()) -> list[SyncReport]:
+        """Run the outer steps that `advance` has queued. A cluster that was left out must then discard its progress.
+
+        `later` are the groups that sync after this one. Their updates are checked too, so that a cluster that is bad in
+        one group is left out of all.
+        """
         reports = []
         if self._pending is not None and (step >= self._pending.due or last):
             reports.append(self._finish(step))
         while self._pending is None and not last and (due := self._next_due(step)) is not None:
-            reports += self._start(due, step)
+            reports += self._start(due, step, later)
         if last:
             for index, fragment in enumerate(self.fragments):
                 if not fragment.ended:
-                    reports += self._start(index, step, last=True)
+                    reports += self._start(index, step, later, last=True)
         if self._masters_changed:
             self._publish()
             self._masters_changed = False
         return reports
+
+    def discard_local_progress(self) -> None:
+        """Set the local weights of all fragments to the global weights. Collective over the cluster."""
+        for fragment in self.fragments:
+            fragment.discard_local_progress(self._masters())
+        self._publish()
 
     def _next_due(self, step: int) -> int | None:
         """Return the index of the fragment whose outer step is most overdue, if any."""
@@ -159,53 +192,50 @@ class ParameterSync:
         ]
         return min(due)[1] if due else None
 
-    def _start(self, index: int, step: int, *, last: bool = False) -> list[SyncReport]:
+    def measure_next(self, step: int, *, last: bool) -> UpdateNorms:
+        """Compute the pseudo-gradient that `run_due` will send first, and return its norms; zeros if there is none.
+
+        Collective over the cluster.
+        """
+        unfinished = (index for index, fragment in enumerate(self.fragments) if not fragment.ended)
+        index = next(unfinished, None) if last else self._next_due(step)
+        return UpdateNorms() if index is None or self.in_flight else self._measure(index)
+
+    def _measure(self, index: int) -> UpdateNorms:
+        """Put a fragment's pseudo-gradient into the work buffer unless it is there, and return its norms."""
+        if index not in self._measured:
+            fragment = self.fragments[index]
+            squares = fragment.pseudo_gradient(self._masters(), self._work[: fragment.vector.size])
+            self._measured = {index: fragment.history.measure(self._fabric, squares, fragment.vector.size)}
+        return self._measured[index]
+
+    def _start(
+        self, index: int, step: int, later: Sequence[ParameterSync], *, last: bool = False
+    ) -> list[SyncReport]:
         """Start a DiLoCo outer step for the model fragment `index`.
 
         The clusters first exchange their token counts and the norms of their pseudo-gradients and global weights. Then
         they send the pseudo-gradients. If that transfer does not overlap with training, this call also finishes the
         outer step. `last` marks the final sync of the run, which never overlaps.
         """
-        fragment, fabric = self.fragments[index], self._fabric
+        fragment = self.fragments[index]
+        fabric = self._fabric
         self.before_meeting()
         with fabric.commit_scope(step) as scope:
-            delta = self._work[: fragment.vector.size]
-            sums = torch.tensor(fragment.pseudo_gradient(self._masters(), delta), dtype=torch.float64)
-            square, outer_square = fabric.cluster_sum(sums).tolist()
-            healthy = math.isfinite(square)
-            verdict = scope.vote(
-                OK, [fragment.tokens, float(healthy), square if healthy else 0.0, outer_square]
-            )
+            updates = [self._measure(index), *(sync.measure_next(step, last=last) for sync in later)]
+            self._measured = {}
+            verdict = scope.vote(OK, self._health.report(fragment.tokens, updates).values())
             if verdict.outcome == FAILED:
                 return [self._failed(index, step)]
-            rows = verdict.values_CV
-            by_tokens = self._rounds.weights == "tokens"
-            among = [cluster for cluster in self.among if cluster in verdict.present]
-            weights = {
-                cluster: (rows[cluster][0] if by_tokens else 1.0)
-                * rows[cluster][1]
-                * (cluster in fabric.contributing)
-                for cluster in among
-            }
-            poisoned = [cluster for cluster in verdict.present if not rows[cluster][1]]
-            partial = last and not fragment.owed_since
-            if not any(weights.values()):
-                fragment.owed_since, fragment.ended = 0, last
-                return [SyncReport(step, index, "empty", poisoned=poisoned, captured=step)]
-            pending = InFlight(
-                index,
-                captured=step,
-                due=step + (0 if last else self._rounds.overlap),
-                tokens=fragment.tokens,
-                weights=weights,
-                squares=[row[2] for row in rows],
-                outer_square=next(rows[cluster][3] for cluster in among if cluster in fabric.contributing),
-                poisoned=poisoned,
-                last=last,
-                partial=partial,
-                mean=delta,
-            )
-            fragment.tokens, fragment.owed_since = 0.0, 0
+            pending = self._plan(index, step, verdict, later, last=last)
+            has_residuals = last and fragment.feedback is not None and fragment.merges > 0
+            if not any(pending.weights.values()) and not has_residuals:
+                fragment.owed_since = 0
+                fragment.ended = last
+                return [SyncReport(step, index, "empty", captured=step).without(pending.exclusions)]
+            fragment.tokens = 0.0
+            fragment.history.rate_sum = 0.0
+            fragment.owed_since = 0
             seed = (step * len(self.fragments) + index) * fabric.clusters + fabric.cluster
             gradients = None if self._gradients is None else self._gradients()
             OuterAverage(fragment, pending, self._rounds).start(seed, gradients)
@@ -213,6 +243,45 @@ class ParameterSync:
             if pending.due <= step:
                 return [self._vote_and_apply(step, scope, arrived=self._wait_for_mean())]
         return []
+
+    def _plan(
+        self, index: int, step: int, verdict: VoteResult, later: Sequence[ParameterSync], *, last: bool
+    ) -> InFlight:
+        """Check the clusters' updates in the first vote of an outer step, and weight the plausible ones."""
+        fragment = self.fragments[index]
+        fabric = self._fabric
+        reports = {
+            cluster: HealthReport.parse(verdict.values_CV[cluster])
+            for cluster in verdict.present
+            if cluster in fabric.contributing
+        }
+        exclusions = find_exclusions(reports, [sync.among for sync in (self, *later)])
+        self._health.record_verdict(fabric.cluster, exclusions)
+        poisoned = [exclusion.cluster for exclusion in exclusions]
+        accepted = {
+            cluster: report.updates[0]
+            for cluster, report in reports.items()
+            if cluster in self.among and cluster not in poisoned
+        }
+        fragment.history.accept(accepted.values())
+        weights = {cluster: 0.0 for cluster in self.among if cluster in verdict.present}
+        for cluster in accepted:
+            weights[cluster] = reports[cluster].tokens if self._rounds.weights == "tokens" else 1.0
+        return InFlight(
+            index,
+            captured=step,
+            due=step + (0 if last else self._rounds.overlap),
+            tokens=fragment.tokens,
+            weights=weights,
+            squares=[accepted.get(cluster, UpdateNorms()).square for cluster in fabric.all_clusters],
+            outer_square=next((update.weights_square for update in accepted.values()), 0.0),
+            poisoned=poisoned,
+            last=last,
+            partial=last and not (fragment.owed_since and any(weights.values())),
+            rate_sum=fragment.history.rate_sum,
+            mean=self._work[: fragment.vector.size],
+            exclusions=exclusions,
+        )
 
     def _finish(self, step: int) -> SyncReport:
         """Wait for the background transfer of pseudo-gradients and complete its outer step."""
@@ -236,46 +305,27 @@ class ParameterSync:
         numbers = [*fabric.cluster_sum(square).tolist(), *pending.lost, total >> 32, total & 0xFFFFFFFF]
         verdict = scope.vote(OK if arrived else FAILED, [float(number) for number in numbers])
         if verdict.outcome == FAILED:
-            fragment.tokens += pending.tokens
+            fragment.keep_unmerged(pending)
+            discard_corrupt_residual(fragment.feedback)
             if not pending.partial:
                 fragment.owed_since = pending.captured
             return self._failed(pending.fragment, step)
-        rows = verdict.values_CV
-        self._check_equal(
-            {cluster: rows[cluster][4:] for cluster in self.among if cluster in verdict.present}, step
-        )
-        return self._apply(fragment, pending, rows, step)
+        result = OuterResult(fabric, self.among, pending, verdict)
+        if names := result.find_mismatch():
+            self._health.record_fault(Fault.STATE)
+            raise FleetError(
+                f"after step {step} clusters {names} hold different global weights; "
+                "restart all clusters from their last common checkpoint"
+            )
+        return self._apply(fragment, pending, result, step)
 
     def _apply(
-        self, fragment: DiLoCoFragment, pending: InFlight, rows: list[list[float]], step: int
+        self, fragment: DiLoCoFragment, pending: InFlight, result: OuterResult, step: int
     ) -> SyncReport:
-        """Apply an outer step to `fragment`, unless the clusters' weights have diverged too far.
-
-        Args:
-            pending: the state recorded when this outer step started.
-            rows: one list of statistics per cluster, used to compute the divergence and the compression error.
-        """
+        """Apply the outer step `pending` to `fragment`, unless the clusters' weights have diverged too far."""
         fragment.ended = pending.last
-        squares = pending.squares if self._codec is None else [row[3] for row in rows]
-        present = self._fabric.filter_present(self.among)
-        divergence = Divergence.of(
-            pending.weights, squares, rows[present[0]][0] if present else 0.0, pending.outer_square
-        )
-        lost, codec_input = sum(row[1] for row in rows), sum(row[2] for row in rows)
-        changed = sum(pending.squares[cluster] for cluster, weight in pending.weights.items() if weight)
-        report = SyncReport(
-            step,
-            pending.fragment,
-            "merged",
-            distance=divergence.distance,
-            cosine=divergence.cosine,
-            codec_error=math.sqrt(lost / codec_input) if codec_input else None,
-            error_feedback_norm=relative_residual_norm(fragment.feedback, lost, changed),
-            poisoned=pending.poisoned,
-            change=math.sqrt(pending.squares[self._fabric.cluster] / (pending.outer_square or math.inf)),
-            contributors=tuple(cluster for cluster, weight in sorted(pending.weights.items()) if weight),
-            captured=pending.captured,
-        )
+        divergence = result.divergence(is_compressed=self._codec is not None)
+        report = result.report(step, fragment, divergence)
         if self._guard is not None:
             floor = self._rounds.overlap * len(self.fragments) + 1
             decision = self._guard.judge(divergence, self.every, floor)
@@ -283,7 +333,7 @@ class ParameterSync:
                 self.every, self._shortened_at = decision.every, step
             report = report.judged(decision)
             if decision.refuses:
-                fragment.tokens += pending.tokens
+                fragment.keep_unmerged(pending)
                 settle_residual(fragment.feedback, False)
                 return report
         if pending.partial:
@@ -291,10 +341,10 @@ class ParameterSync:
         else:
             fragment.velocity = fragment.step(self._rounds.outer, fragment.velocity, pending.mean)
         fragment.merges += 1
+        fragment.share = pending.share_of(self._fabric.cluster) or fragment.share
         settle_residual(fragment.feedback, True)
         if self._fabric.cluster in self.among:
-            keep_local = self._fabric.cluster not in pending.poisoned and not pending.last
-            fragment.update_local_weights(self._masters(), self._rounds.mix if keep_local else 0.0)
+            fragment.update_local_weights(self._masters(), 0.0 if pending.last else self._rounds.mix)
             self._masters_changed = True
         return report
 
@@ -312,24 +362,6 @@ class ParameterSync:
         settle_residual(fragment.feedback, False)
         fragment.not_before = step + 1
         return SyncReport(step, index, "failed", reason=reason)
-
-    def _check_equal(self, digests: Mapping[int, list[float]], step: int) -> None:
-        """Raise `FleetError` if the clusters hold different global weights.
-
-        `digests` maps each cluster's index to a checksum of its weights. Clusters that are rejoining the fleet are
-        skipped until their weights are up to date.
-        """
-        names, up_to_date = (
-            self._fabric.names,
-            [cluster for cluster in digests if cluster in self._fabric.contributing],
-        )
-        first = min(up_to_date, default=0)
-        for cluster in up_to_date:
-            if digests[cluster] != digests[first]:
-                raise FleetError(
-                    f"after step {step} clusters {names[first]} and {names[cluster]} hold different global weights; "
-                    f"restart all clusters from their last common checkpoint"
-                )
 
     def state(self, *, copy: bool = True) -> Iterator[StoredPiece]:
         """Yield this rank's DiLoCo tensors for a checkpoint, such as global weights and outer momentum.
@@ -364,10 +396,7 @@ class ParameterSync:
         return {
             **self.schedule(),
             "configured": self._rounds.every,
-            "own": [
-                {"tokens": fragment.tokens, "moved": fragment.velocity is not None}
-                for fragment in self.fragments
-            ],
+            "own": [fragment.metadata() for fragment in self.fragments],
             "in_flight": None if self._pending is None else self._pending.metadata(),
         }
 
@@ -383,6 +412,7 @@ class ParameterSync:
             self.fragments, numbers["fragments"], numbers["own"], strict=True
         ):
             fragment.adopt_schedule(schedule, moved=local["moved"])
+            fragment.history = UpdateHistory.restore(local)
 
     def _restore_interval(self, numbers: Mapping[str, Any]) -> None:
         if numbers["configured"] == self._rounds.every:

@@ -31,6 +31,7 @@ from moe_fragment.sync.state import (
     read_interval,
     split_interval,
 )
+from moe_fragment.sync.update_check import Exclusion, Fault, UpdateHistory
 
 
 @dataclass(frozen=True)
@@ -69,14 +70,22 @@ class DiLoCoFragment:
 
     A fragment is a subset of the parameters that is synced together. Each rank stores the state of its own shard in
     host memory, and updates it in chunks on its device. `reducer` combines the clusters' pseudo-gradients.
+    `everywhere` says whether all clusters hold these parameters.
     """
 
-    def __init__(self, reducer: CompressedMean | ExactSum, masters: Sequence[torch.Tensor]) -> None:
+    def __init__(
+        self, reducer: CompressedMean | ExactSum, masters: Sequence[torch.Tensor], *, everywhere: bool = True
+    ) -> None:
+        self.everywhere = everywhere
         self.reducer, self.vector, self._device = reducer, reducer.vector, reducer.vector.device
         self.outer = self.vector.collect(masters)
         self.velocity: torch.Tensor | None = None
         self.feedback = reducer.feedback if isinstance(reducer, CompressedMean) else None
         self.tokens = 0.0
+        self.history = UpdateHistory()
+        self.share: float | None = None
+        """This cluster's part of the mean in its latest outer step. The residual is missing from the global weights
+        with this weight."""
         self.owed_since = 0
         """The step since which this fragment has been waiting to start an outer step; 0 if it is not waiting."""
         self.not_before = 0
@@ -180,6 +189,21 @@ class DiLoCoFragment:
         names = ("owed_since", "not_before", "merges", "ended")
         return {name: getattr(self, name) for name in names}
 
+    def metadata(self) -> dict[str, Any]:
+        """Return the fields that may differ between clusters, for a checkpoint."""
+        own = {"tokens": self.tokens, "moved": self.velocity is not None, "share": self.share}
+        return own | self.history.metadata()
+
+    def keep_unmerged(self, pending: InFlight) -> None:
+        """Count the training behind `pending`, which was not merged, towards the next outer step."""
+        self.tokens += pending.tokens
+        self.history.rate_sum += pending.rate_sum
+
+    def discard_local_progress(self, masters: Sequence[torch.Tensor]) -> None:
+        """Set `masters` to the global weights. Collective over the cluster."""
+        self.vector.distribute(self.outer, masters)
+        self.tokens = 0.0
+
     def adopt_schedule(self, schedule: Mapping[str, Any], *, moved: bool) -> None:
         """Take over another cluster's sync schedule for this fragment. Called when this cluster rejoins the fleet.
 
@@ -205,7 +229,7 @@ class DiLoCoFragment:
         Args:
             read: reads the saved tensors.
             schedule: the saved fields that determine when the fragment is synced.
-            local: this cluster's saved token count, and whether outer momentum was saved.
+            local: the saved result of `metadata`.
             pending: the outer step that was unfinished at save time, if any. The saved mean pseudo-gradient is loaded
                 into `pending.mean`.
             contributed: whether this cluster sent a pseudo-gradient for `pending`. If so, the compression error of that
@@ -214,6 +238,8 @@ class DiLoCoFragment:
         for name, value in schedule.items():
             setattr(self, name, value)
         self.tokens = local["tokens"]
+        self.share = local.get("share")
+        self.history = UpdateHistory.restore(local)
         read_interval(self.vector, OUTER, read, out=self.outer)
         self.velocity = None
         if local["moved"]:
@@ -241,13 +267,15 @@ class InFlight:
     squares: list[float]
     outer_square: float
     poisoned: list[int]
-    """Clusters whose pseudo-gradient was rejected because it was not finite."""
+    """Clusters whose pseudo-gradient was left out."""
     last: bool
     """Whether this is the fragment's final outer step, which replaces the local weights entirely."""
     partial: bool
     """Whether the run ended between scheduled syncs, so that weights are averaged without the outer optimizer."""
     lost: tuple[float, ...] = (0.0, 0.0, 0.0)
     """This cluster's squared norms of the compression error, the codec's input and its decoded output."""
+    rate_sum: float = 0.0
+    """See `UpdateHistory.rate_sum`."""
     transfer: Transfer[None] | None = None
     """The background job that computes `lost` and the fields below. Wait for it before reading them."""
     mean: torch.Tensor = field(kw_only=True)
@@ -256,8 +284,18 @@ class InFlight:
     """The squared L2 norm of `mean`, once it has been computed."""
     checksum: int = 0
     """This rank's part of the updated global weights' checksum, or 0 if this outer step is not checked."""
+    exclusions: Sequence[Exclusion] = ()
+    """Why the clusters in `poisoned` were left out. A checkpoint does not record that."""
+
+    def __post_init__(self) -> None:
+        self.exclusions = self.exclusions or [Exclusion(cluster, Fault.UPDATE) for cluster in self.poisoned]
+
+    def share_of(self, cluster: int) -> float:
+        """Return the weight of a cluster's pseudo-gradient in the mean, from 0 to 1."""
+        weight = self.weights.get(cluster, 0.0)
+        return weight / sum(self.weights.values()) if weight else 0.0
 
     def metadata(self) -> dict[str, Any]:
         """Return the fields that a checkpoint stores as JSON."""
-        unsaved = ("transfer", "mean", "mean_square", "checksum")
+        unsaved = ("transfer", "mean", "mean_square", "checksum", "exclusions")
         return {name: value for name, value in vars(self).items() if name not in unsaved}

@@ -9,6 +9,7 @@ import torch
 
 from moe_fragment.codecs import Codec, ErrorFeedback
 from moe_fragment.codecs.chunks import chunk_buffer, chunks
+from moe_fragment.sync.magnitude import is_exploded
 from moe_fragment.sync.norms import SquareNorms
 
 
@@ -92,3 +93,9 @@ def settle_residual(feedback: ErrorFeedback | None, applied: bool) -> None:
         feedback.commit()
     else:
         feedback.discard()
+
+
+def discard_corrupt_residual(feedback: ErrorFeedback | None) -> None:
+    """Reset this rank's residual if it has been corrupted in memory, because it would spoil every further update."""
+    if feedback is not None and is_exploded(feedback.state):
+        feedback.state.zero_()

@@ -13,10 +13,12 @@ from functools import partial
 
 import torch
 
+from moe_fragment.codecs import ErrorFeedback
 from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.fabric.side_rail import RunCollective
 from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
+from moe_fragment.sync.magnitude import MAX_MAGNITUDE
 from moe_fragment.sync.outer_optimizer import OuterSGD
 from moe_fragment.sync.sharded.codec import ChunkReader, state_reader
 from moe_fragment.sync.sharded.compressed_mean import CompressedMean
@@ -64,14 +66,18 @@ class OuterAverage:
             pending.transfer.wait()
             pending.transfer = None
         # The norm is missing if the mean came from a checkpoint. Squares of finite fp32 values cannot overflow fp64.
-        return math.isfinite(self._measure() if pending.mean_square is None else pending.mean_square)
+        square = self._measure() if pending.mean_square is None else pending.mean_square
+        return square <= MAX_MAGNITUDE**2  # False for NaN
 
     def _average(
         self, group: ClusterGroup, run: RunCollective, seed: int, gradient: ChunkReader | None
     ) -> None:
         reducer = self._fragment.reducer
         if isinstance(reducer, ExactSum):
-            arrived = self._exact(reducer, group, run)
+            self._scale()
+            arrived = self._sum(reducer, group, run)
+        elif self._pending.last and reducer.feedback is not None:
+            arrived = self._flush(reducer.feedback, group, run)
         else:
             arrived = self._compressed(reducer, group, run, seed, gradient)
         if arrived:
@@ -80,16 +86,41 @@ class OuterAverage:
             self._pending.mean.fill_(torch.nan)
             self._pending.mean_square = math.nan
 
-    def _exact(self, reducer: ExactSum, group: ClusterGroup, run: RunCollective) -> bool:
-        mean, weights = self._pending.mean, self._pending.weights
-        if self._weight:
-            for chunk in self._vector.chunks:
-                with staged(mean[chunk.span], self._vector.device) as values:
-                    values.mul_(self._weight / sum(weights.values()))
-        else:
+    def _scale(self) -> None:
+        """Turn the pseudo-gradient into this cluster's term of the mean."""
+        mean = self._pending.mean
+        if not self._weight:  # the values may not be finite
             mean.zero_()
+            return
+        for chunk in self._vector.chunks:
+            with staged(mean[chunk.span], self._vector.device) as values:
+                values.mul_(self._pending.share_of(self._fabric.cluster))
+
+    def _sum(self, reducer: ExactSum, group: ClusterGroup, run: RunCollective) -> bool:
+        among = tuple(self._pending.weights)
         collective = butterfly if self._rounds.butterfly else all_reduce
-        return reducer.reduce(group, mean, lambda window: run(collective, window, "trunk", tuple(weights))[0])
+        return reducer.reduce(
+            group, self._pending.mean, lambda window: run(collective, window, "trunk", among)[0]
+        )
+
+    def _flush(self, feedback: ErrorFeedback, group: ClusterGroup, run: RunCollective) -> bool:
+        """Average the run's last pseudo-gradients and the residuals without compression, so that nothing is left.
+
+        A residual keeps the weight of the update that it was part of, even if its cluster has not trained since.
+        """
+        fragment = self._fragment
+        pending = self._pending
+        residual_share = fragment.share or 1 / max(1, len(pending.weights))
+        self._scale()
+        for chunk in self._vector.chunks:
+            with staged(pending.mean[chunk.span], self._vector.device) as values:
+                values.add_(feedback.state[chunk.span].to(values.device), alpha=residual_share)
+        feedback.begin().zero_()
+        own_square = torch.tensor([fragment.square_norm(pending.mean)], dtype=torch.float64)
+        sent_square = float(group.cluster_sum(own_square))
+        if share := pending.share_of(self._fabric.cluster):
+            pending.lost = (0.0, sent_square / share**2, sent_square / share**2)
+        return self._sum(ExactSum(self._vector, everywhere=fragment.everywhere), group, run)
 
     def _compressed(
         self,

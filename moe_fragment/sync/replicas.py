@@ -6,13 +6,14 @@ The layout records which clusters hold a copy of each parameter, and which part 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 import torch
 
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync.canonical import CanonicalVector, FlatRun, clip
+from moe_fragment.sync.cluster_health import ClusterHealth
 from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded_state import Shard, ShardedState
 
@@ -48,6 +49,8 @@ class ReplicaLayout:
 
     A cluster that does not hold a group's parameters has an empty entry, because it still votes in that group's syncs.
     """
+    health: ClusterHealth = field(default_factory=ClusterHealth)
+    """What is known to be wrong with this cluster's replicas."""
 
     def vector(self, sizes: Mapping[str, int]) -> RailVector:
         """Return a `RailVector` that gathers sharded parameters from the cluster's ranks onto its gateways.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Literal
 
 from moe_fragment.sync.divergence_guard import GuardDecision
+from moe_fragment.sync.update_check import Exclusion
 
 
 @dataclass(frozen=True)
@@ -32,6 +34,7 @@ class SyncReport:
         contributors: the clusters whose update is in the merged result. Empty unless `outcome` is `merged`.
         captured: the training step after which the updates were taken. It precedes `step` if the sync overlapped with
             training. None if `outcome` is `failed`.
+        exclusions: what was wrong with each cluster in `poisoned`.
     """
 
     step: int
@@ -48,6 +51,11 @@ class SyncReport:
     behind: int | None = None
     contributors: tuple[int, ...] = ()
     captured: int | None = None
+    exclusions: tuple[Exclusion, ...] = ()
+
+    def without(self, exclusions: Sequence[Exclusion]) -> SyncReport:
+        """Return a copy of this report that lists the clusters that were left out."""
+        return replace(self, poisoned=[each.cluster for each in exclusions], exclusions=tuple(exclusions))
 
     def judged(self, judgement: GuardDecision) -> SyncReport:
         """Return a copy of this report with the result of the check for diverging replicas.

@@ -45,5 +45,6 @@ def with_new_expert_groups(state: Mapping[str, Any], groups: int) -> dict[str, A
     if not state["rounds"]:
         return {**state}
     trunk = state["rounds"][0]
-    group = {**trunk, "own": [{**fragment, "moved": False} for fragment in trunk["own"]], "in_flight": None}
+    own = [{**fragment, "moved": False, "accepted": []} for fragment in trunk["own"]]
+    group = {**trunk, "own": own, "in_flight": None}
     return {**state, "rounds": [trunk, *[group] * groups]}

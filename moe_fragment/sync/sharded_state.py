@@ -131,6 +131,11 @@ class ShardedState(ABC):
     def learning_rate(self) -> float:
         """The current learning rate of the optimizer's first parameter group."""
 
+    @property
+    def largest_learning_rate(self) -> float:
+        """The largest current learning rate of any parameter group."""
+        return self.learning_rate
+
     @abstractmethod
     def set_learning_rate(self, rate: float) -> None:
         """Set the learning rate of all parameter groups."""
@@ -153,6 +158,11 @@ class ShardedState(ABC):
 
         Pass an empty `moments` to reset the state.
         """
+
+    def reset_moments(self) -> None:
+        """Reset the optimizer state of all of this rank's buffers."""
+        for flat in range(len(self.masters())):
+            self.set_moments(flat, {})
 
     def is_orthogonalized(self, name: str) -> bool:
         """Return whether Muon orthogonalizes this parameter's update, which then depends on the whole matrix."""

@@ -128,6 +128,7 @@ class DiLoCoStrategy(SyncStrategy):
                 else None,
                 gradients=layout.shards.mean_gradients,
                 among=group.among,
+                health=layout.health,
             )
             for group in layout.groups
         ]
@@ -143,9 +144,19 @@ class DiLoCoStrategy(SyncStrategy):
     def _outer_steps(
         self, step: int, tokens: float, consumed: int | None, last: bool
     ) -> Iterator[SyncReport]:
-        for group, sync in zip(self.layout.groups, self.syncs, strict=True):
-            for report in sync.after_step(step, tokens, last=last):
+        layout = self.layout
+        is_left_out = False
+        for sync in self.syncs:
+            sync.advance(step, tokens, last=last)
+        for group, sync in zip(layout.groups, self.syncs, strict=True):
+            for report in sync.run_due(step, last=last, later=() if group.experts else self.syncs[1:]):
+                is_left_out = is_left_out or layout.fabric.cluster in report.poisoned
                 yield replace(report, experts=group.experts)
+        if is_left_out:
+            for sync in self.syncs:
+                sync.discard_local_progress()
+            layout.shards.reset_moments()
+            layout.health.record_restore()
 
     def fingerprint(self) -> dict[str, Any]:
         schedules = [sync.schedule() for sync in self.syncs]
@@ -177,7 +188,11 @@ class GossipStrategy(SyncStrategy):
             )
         self.layout, shards, trunk = layout, layout.shards, layout.vector(layout.groups[0].sizes)
         self._sync = MixingSync(
-            trunk, every=config.every, masters=shards.masters, publish=shards.publish_masters
+            trunk,
+            every=config.every,
+            masters=shards.masters,
+            publish=shards.publish_masters,
+            health=layout.health,
         )
 
     def _outer_steps(
@@ -226,6 +241,7 @@ class AsyncStrategy(SyncStrategy):
             publish=layout.shards.publish_masters,
             codec=_codec(config, layout),
             error_feedback=config.error_feedback,
+            health=layout.health,
         )
 
     @property
@@ -241,7 +257,10 @@ class AsyncStrategy(SyncStrategy):
     def _outer_steps(
         self, step: int, tokens: float, consumed: int | None, last: bool
     ) -> Iterator[SyncReport]:
-        yield from self.client.after_step(step, tokens, read=consumed, last=last)
+        reports = self.client.after_step(step, tokens, read=consumed, last=last)
+        if any(self.layout.fabric.cluster in report.poisoned for report in reports):
+            self.layout.shards.reset_moments()
+        yield from reports
 
     def close(self) -> None:
         self.client.close()

@@ -453,7 +453,7 @@ def test_resume_from_per_gateway_counts_loses_no_push() -> None:
 
     ((flat, fragments),) = together(fabrics(1), run)
     assert flat.tolist() == [3.0] * 32
-    assert fragments == [{"tokens": 20, "steps": 2}]
+    assert [(fragment["tokens"], fragment["steps"]) for fragment in fragments] == [(20, 2)]
 
 
 def test_resume_with_an_empty_fragment() -> None:

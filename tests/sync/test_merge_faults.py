@@ -77,9 +77,9 @@ def test_outer_step_is_empty_if_no_replica_is_finite() -> None:
         sync = synced(fabric, copy, Rounds(every=1, outer=AVERAGE))
         copy.flat += torch.inf
         reports = sync.after_step(1, 10)
-        return [report.outcome for report in reports], copy.published
+        return [(report.outcome, report.poisoned) for report in reports], copy.flat.count_nonzero()
 
-    assert together(fabrics(2), run) == [(["empty"], 0)] * 2
+    assert together(fabrics(2), run) == [([("empty", [0, 1])], 0)] * 2
 
 
 def test_guard_warns_shortens_and_refuses() -> None:
