@@ -94,6 +94,10 @@ class TorchOptimizerState(ShardedState):
     def learning_rate(self) -> float:
         return float(self._optimizer.param_groups[0]["lr"])
 
+    @property
+    def largest_learning_rate(self) -> float:
+        return max(float(group["lr"]) for group in self._optimizer.param_groups)
+
     def set_learning_rate(self, rate: float) -> None:
         for group in self._optimizer.param_groups:
             group["lr"] = rate

@@ -51,6 +51,7 @@ def _describe(fields: Mapping[str, Any]) -> Contents:
     is_asynchronous = fields["sync"].get("pushed") is not None
     # Releases without run IDs did not record that asynchronous clusters save on their own timers.
     is_saved_alone = fields.get("saved_alone", is_asynchronous and not is_synced and not identity.run)
+    health = fields.get("health", {})
     summary = {
         "cluster": fields["cluster"],
         "step": fields["step"],
@@ -70,5 +71,7 @@ def _describe(fields: Mapping[str, Any]) -> Contents:
         "is_asynchronous": is_asynchronous,
         "is_pipeline": bool(pipeline_layers),
         "has_user_state": bool(fields.get("user_state")),
+        "corruption": health.get("corruption", ""),
+        "divergence": health.get("divergence", ""),
     }
     return _CONTENTS.validate_python(summary)

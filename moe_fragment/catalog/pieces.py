@@ -55,6 +55,10 @@ class Contents:
     is_asynchronous: bool = False
     is_pipeline: bool = False
     has_user_state: bool = False
+    corruption: str = ""
+    """Why the weights were certainly wrong when they were saved; empty if they were not."""
+    divergence: str = ""
+    """Why training seemed to have diverged at this step; empty if it did not."""
 
     @property
     def participants(self) -> list[str]:
@@ -78,7 +82,11 @@ class Piece(Contents):
     is_set_aside: bool = False
     """Whether a start has moved the piece out of the way. It can be restored all the same."""
     damage: str = ""
-    """What is wrong with the piece; empty if nothing is known."""
+    """What is wrong with the piece; empty if nothing is known. A `corruption` counts as damage."""
+
+    def __post_init__(self) -> None:
+        if self.corruption and not self.damage:
+            object.__setattr__(self, "damage", f"step {self.step} is corrupt ({self.corruption})")
 
     @property
     def key(self) -> str:

@@ -122,6 +122,14 @@ def newest_state(states: Iterable[State]) -> State | None:
     return last_resort
 
 
+def newest_healthy_state(catalog: Catalog, state: State) -> State | None:
+    """Return `state`, or if it has diverged, the newest state before it that has not."""
+    if not state.divergence:
+        return state
+    earlier = find_states(catalog, lambda piece: bool(piece.step) and _precedes(piece, state))
+    return newest_state(candidate for candidate in earlier if not candidate.divergence)
+
+
 def next_identity(catalog: Catalog, fleet: Fleet, policy: Policy, plan: Plan, start_id: str) -> Identity:
     """Return the identity of a start that follows `plan`. A run without an ID takes the random `start_id`."""
     latest = catalog.latest

@@ -7,6 +7,7 @@ A cluster deletes only from its own locations, and may not see the others. It ke
 3. Its last steps with each cluster that is now absent, to which a rollback would return.
 4. Checkpoints off the current history, until the run has saved a later step on all clusters. Those that the last two
    rollbacks gave up stay regardless.
+5. Its newest healthy checkpoint, and what the newest healthy step needs of it, if the later ones have diverged.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from dataclasses import dataclass
 from moe_fragment.catalog.identity import Identity
 from moe_fragment.catalog.parts import Parts
 from moe_fragment.catalog.pieces import Catalog, Kind, Piece
-from moe_fragment.catalog.restore import newest_state
+from moe_fragment.catalog.restore import newest_healthy_state, newest_state
 from moe_fragment.catalog.states import State, find_states
 
 _KEPT_ROLLBACKS = 2
@@ -51,16 +52,20 @@ def deletable(catalog: Catalog, policy: Retention) -> list[Piece]:
     kept = [*abandoned, *_kept_checkpoints(current, policy)]
     for state in states:
         kept += _needed_by(state)
+    if states and (healthy := newest_healthy_state(catalog, states[0])):
+        kept += _needed_by(healthy)
     # An abandoned history has more steps than the current one if a start could not see it.
     has_branches = not all(identity.includes(piece.identity, piece.step) for piece in catalog.pieces)
     if (has_branches or not states) and (newest := newest_state(find_states(catalog))):
         kept += _needed_by(newest)
     keys = {piece.key for piece in kept}
     unneeded = [piece for piece in own if piece.key not in keys]
+    damaged = [piece for piece in catalog.damaged if piece.has_trunk and piece.cluster == policy.cluster]
+    last_corrupt = max((piece.step for piece in damaged if piece.corruption), default=0)
     unneeded += [
         piece
-        for piece in catalog.damaged
-        if piece.has_trunk and piece.cluster == policy.cluster and piece.step < confirmed
+        for piece in damaged
+        if piece.step < confirmed or (piece.corruption and piece.step < last_corrupt)
     ]
     if states:
         copies = [piece for piece in catalog.pieces if piece.host == policy.cluster and piece.key not in keys]
@@ -112,6 +117,7 @@ def _kept_checkpoints(current: list[Piece], policy: Retention) -> Iterator[Piece
     in_place = [piece for piece in newest_first if not piece.is_set_aside]
     yield from newest_first[: policy.keep]
     yield from in_place[: policy.keep]
+    yield from [piece for piece in newest_first if not piece.divergence][:1]
     for step in (policy.confirmed, *policy.pending, policy.identity.rollback_step or -1):
         yield from [piece for piece in newest_first if piece.step <= step][:1]
     for name in in_place[0].absent if in_place else ():

@@ -67,6 +67,16 @@ class State:
         return [*{piece.key: piece for piece in pieces}.values()]
 
     @property
+    def divergence(self) -> str:
+        """Why the model seems to have diverged, or an empty string. One healthy cluster vouches for what it holds."""
+        healthy = [piece for piece in self.members.values() if not piece.divergence]
+        if not healthy:
+            return self.trunk.divergence
+        _, doubtful = cover(self.model, healthy)
+        suspects = (source.piece for source in self.sources if source.parts & doubtful)
+        return next((piece.divergence for piece in suspects if piece.divergence), "")
+
+    @property
     def stale(self) -> dict[str, int]:
         """The step of each cluster's experts, if they are not from this step; 0 for initial weights."""
         stale = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from moe_fragment.catalog.pieces import Catalog
-from moe_fragment.catalog.restore import Plan
+from moe_fragment.catalog.restore import Plan, newest_healthy_state
 from moe_fragment.catalog.states import State, find_states
 
 
@@ -20,6 +20,17 @@ def stale_warnings(state: State) -> list[str]:
                 f"model, because {cluster} {cause} step {state.step:,}."
             )
     return warnings
+
+
+def describe_divergence(catalog: Catalog, state: State, option: str) -> str:
+    """Say why `state` is not healthy, or return an empty string. `option` is how the user requests another step."""
+    if not state.divergence:
+        return ""
+    healthy = newest_healthy_state(catalog, state)
+    advice = "The run has no earlier healthy checkpoint"
+    if healthy is not None:
+        advice = f"Pass {option}{healthy.step} for the last healthy checkpoint"
+    return f"step {state.step} seems to have diverged: {state.divergence}. {advice}"
 
 
 def later_step_warnings(catalog: Catalog, plan: Plan, logged_step: int, advice: str) -> list[str]:

@@ -20,7 +20,9 @@ from moe_fragment.checkpoint.background import BackgroundWriter
 from moe_fragment.checkpoint.canonical_state import WEIGHT, step_counts
 from moe_fragment.checkpoint.compatibility import check_compatible
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, Manifest, save
+from moe_fragment.checkpoint.health import EXPLODED, CheckpointHealth, LossTrend, find_exploded, judge_state
 from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.checkpoint.rank_file import Tensors
 from moe_fragment.checkpoint.retention import ProtectedSteps
 from moe_fragment.checkpoint.snapshot import rank_tensors, restore_rank, sync_reader
 from moe_fragment.checkpoint.train_state import TrainState
@@ -28,8 +30,10 @@ from moe_fragment.checkpoint.user_state import Stateful, collect_user_state, rea
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.peft_support import peft_configs
 from moe_fragment.models.pretrained.loading import GENERATION
-from moe_fragment.run_directory import RunLock
+from moe_fragment.run_directory import MANIFEST, DamagedError, RunLock
 from moe_fragment.schema import ConfigError
+from moe_fragment.sync.buffer_ranges import BufferRanges
+from moe_fragment.sync.magnitude import is_exploded
 
 log = logging.getLogger(__name__)
 
@@ -52,6 +56,9 @@ class Checkpointer:
         self._has_tokenizer = self._has_warned = False
         self._user_loaders: dict[str, Callable[[Stateful], int]] = {}
         self._name, self._keep = fabric.names[fabric.cluster], keep
+        self.loss_trend = LossTrend(self._name)
+        self.saved_health = CheckpointHealth()
+        """The health of the last checkpoint. For a background save, it is valid once that is complete."""
         self._registered: dict[str, Stateful] = {}
         self._lock: RunLock | None = None
 
@@ -111,9 +118,9 @@ class Checkpointer:
         rank, (manifest, tensors) = self.fabric.local_rank, self._collect(progress)
         manifest = replace(manifest, saved_alone=alone)
         write = partial(
-            save,
-            self.directory,
+            self._inspect_and_save,
             manifest,
+            judge_state(self.state.sync.layout.health, self.loss_trend),
             rank=rank,
             keep=self._keep if scheduled else None,
             confirmed=common or 0,
@@ -126,6 +133,22 @@ class Checkpointer:
             self.protected.add(progress.step, background=background)
         else:
             self.protected.add_uncertain(progress.step)
+
+    def _inspect_and_save(
+        self,
+        manifest: Manifest,
+        health: CheckpointHealth,
+        tensors: Tensors,
+        *,
+        gather: Callable[[Any], list[Any]],
+        **options: Any,
+    ) -> Path:
+        """Complete `health` from the tensors, and write the checkpoint. This may run in the background."""
+        exploded = next(filter(None, gather(find_exploded(tensors))), "")
+        self.saved_health = replace(health, corruption=exploded or health.corruption)
+        return save(
+            self.directory, replace(manifest, health=self.saved_health), tensors, gather=gather, **options
+        )
 
     def save_temporary(self, directory: Path) -> Path:
         """Write the current weights as step 0 below another directory. Collective over the cluster."""
@@ -220,6 +243,7 @@ class Checkpointer:
             message = f"the optimizer changed from {manifest.optimizer} to {optimizer}; its state is reset"
             events.append(("optimizer_changed", message))
         restore_rank(checkpoint, state.shards, state.model, rank)
+        self._restore_health(checkpoint)
         try:
             read = sync_reader(checkpoint, residuals=residuals)
             state.sync.load_state_dict(manifest.sync, read, checkpoint.holds)
@@ -233,6 +257,17 @@ class Checkpointer:
         }
         self.protected = ProtectedSteps(lockstep=state.lockstep)
         return manifest.progress(), events
+
+    def _restore_health(self, checkpoint: Checkpoint) -> None:
+        """Continue the loss trend of a loaded checkpoint. If it has no record of its health, check its weights."""
+        manifest = checkpoint.manifest
+        shards = self.state.shards
+        self.loss_trend = LossTrend(self._name)
+        if manifest.health is None:
+            if any(map(is_exploded, BufferRanges(shards.shards).views(shards.masters()))):
+                raise DamagedError(f"{checkpoint.path / MANIFEST}: the weights have {EXPLODED}")
+        elif manifest.health.loss.cluster == self._name and manifest.data == self.state.data_fingerprint:
+            self.loss_trend = copy.deepcopy(manifest.health.loss)
 
     def load_registered(self) -> None:
         """Give the registered objects the state that `load` has read. Raise `CheckpointError` if one rejects it."""

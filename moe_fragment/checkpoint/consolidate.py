@@ -10,6 +10,9 @@ import torch
 
 from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
+from moe_fragment.checkpoint.health import EXPLODED
+from moe_fragment.run_directory import MANIFEST, DamagedError
+from moe_fragment.sync.magnitude import is_exploded
 from moe_fragment.sync.sharded_state import expert_name
 from moe_fragment.sync.state import OUTER, SERVED
 
@@ -25,7 +28,10 @@ class _Replica:
 
     def read(self, name: str) -> torch.Tensor:
         manifest = self.checkpoint.manifest
-        return self.checkpoint.read(self.kind, name, 0, manifest.sizes[name]).view(manifest.shapes[name])
+        values = self.checkpoint.read(self.kind, name, 0, manifest.sizes[name])
+        if is_exploded(values):
+            raise DamagedError(f"{self.checkpoint.path / MANIFEST}: {name} has {EXPLODED}")
+        return values.view(manifest.shapes[name])
 
 
 class ConsolidatedModel:

@@ -26,6 +26,7 @@ from moe_fragment.catalog.identity import Identity
 from moe_fragment.catalog.manifests import IDENTITY
 from moe_fragment.catalog.retention import Retention
 from moe_fragment.catalog.run import publish_listing
+from moe_fragment.checkpoint.health import CheckpointHealth
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.rank_file import CHUNK_BYTES, RankFile, Tensors, write_rank_file
 from moe_fragment.checkpoint.retention import fsync_path, keep_only, promote_checkpoint, prune
@@ -129,6 +130,8 @@ class Manifest:
     """Whether the other clusters were not expected to save this step. The key is omitted if False."""
     masked: bool = False
     """Whether the absent clusters' experts were masked. The key is omitted if False."""
+    health: CheckpointHealth | None = None
+    """What was wrong with the state, if anything. The key is omitted in checkpoints of releases that did not check."""
 
     def progress(self) -> Progress:
         """Return a copy of the training progress that this checkpoint recorded."""
@@ -151,6 +154,8 @@ class Manifest:
         fields = {key: value for key, value in vars(self).items() if value or key not in _OPTIONAL_KEYS}
         if self.identity is not None:
             fields["identity"] = IDENTITY.dump_python(self.identity, mode="json")
+        if self.health is not None:
+            fields["health"] = asdict(self.health)
         return {**fields, "placement": self.placement.to_dict(), "base": base}
 
     @staticmethod
@@ -167,7 +172,15 @@ class Manifest:
         raise CheckpointError(f"{where}: invalid checkpoint manifest: {reason}")
 
 
-_OPTIONAL_KEYS = ("user_state", "data_split", "topology_changes", "identity", "saved_alone", "masked")
+_OPTIONAL_KEYS = (
+    "user_state",
+    "data_split",
+    "topology_changes",
+    "identity",
+    "saved_alone",
+    "masked",
+    "health",
+)
 _FIELDS = TypeAdapter(Manifest)
 
 

@@ -17,7 +17,7 @@ from typing import Any, Literal
 import torch
 
 from moe_fragment.catalog.restore import Plan
-from moe_fragment.catalog.warnings import later_step_warnings, stale_warnings
+from moe_fragment.catalog.warnings import describe_divergence, later_step_warnings, stale_warnings
 from moe_fragment.checkpoint.consolidate import ConsolidatedModel
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
 from moe_fragment.export.checkpoints import StoredRun, open_checkpoints, whole_state
@@ -44,7 +44,8 @@ def export(
     Args:
         run: the run directory, with one directory per cluster, or the run's address in remote storage.
         out: the directory to write; it must be empty or absent.
-        step: the step of the checkpoint to export. Default: the step from which the run would resume.
+        step: the step of the checkpoint to export. Default: the step from which the run would resume. A step
+            at which training had diverged is exported only on request.
         dtype: the dtype of the written weights. "auto" uses the dtype of the pretrained base model. For an adapter or
             a model trained from scratch, "auto" means fp32.
         adapter: write only the LoRA adapter, in peft's format, with a subdirectory in the layout of each inference
@@ -67,7 +68,12 @@ def export(
         if address is None
         else downloaded_run(address, out) as stored
     ):
-        return stored.read(step, partial(_write, stored, out=out, cast=cast, adapter=adapter, base=base))
+        return stored.read(
+            step,
+            partial(
+                _write, stored, is_requested=step is not None, out=out, cast=cast, adapter=adapter, base=base
+            ),
+        )
 
 
 def _write(
@@ -75,6 +81,7 @@ def _write(
     plan: Plan,
     checkpoints: dict[str, Checkpoint],
     *,
+    is_requested: bool,
     out: Path,
     cast: torch.dtype | None,
     adapter: bool,
@@ -83,6 +90,11 @@ def _write(
     assert plan.state is not None
     _check_empty(out)
     run = stored.directory
+    warnings = stale_warnings(plan.state)
+    if divergence := describe_divergence(stored.catalog, plan.state, "--step "):
+        if not is_requested:
+            raise CheckpointError(f"{run}: {divergence}. To export it anyway, pass --step {plan.state.step}")
+        warnings.append(f"Training seems to have diverged at this step: {plan.state.divergence}.")
     first = next(iter(checkpoints.values()))
     manifest = first.manifest
     if adapter and not manifest.peft and (manifest.base is None or manifest.base.lora is None):
@@ -98,7 +110,7 @@ def _write(
         adapter=adapter,
         base=base,
         lacks_experts=bool(plan.state.missing),
-        warnings=[*run_warnings(run, manifest.step), *stale_warnings(plan.state), *_unsynced_warnings(first)],
+        warnings=[*run_warnings(run, manifest.step), *warnings, *_unsynced_warnings(first)],
     )
     # These are not for the card's readers.
     exported.warnings.extend(

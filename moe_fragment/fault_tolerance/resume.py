@@ -8,6 +8,7 @@ from pathlib import Path
 from moe_fragment.catalog.first_saves import FirstSaves, write_first_saves
 from moe_fragment.catalog.pieces import Catalog, Piece
 from moe_fragment.catalog.restore import Plan, Policy, describe_damage, next_identity, plan_restore
+from moe_fragment.catalog.warnings import describe_divergence
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.restore import Restorer
@@ -56,6 +57,8 @@ class Resume(Restorer):
             if has_trained:
                 raise NoCommonCheckpointError("no checkpoint was completed by all clusters")
             return self._start_fresh()
+        if divergence := describe_divergence(catalog, plan.state, "train.resume_step="):
+            self._events.append(("resumed_unhealthy", f"warning: the run resumes although {divergence}"))
         return self._start_from(plan.state.step, self._prepare_checkpoint(plan, self._find_change(plan)))
 
     def _claim_storage(self) -> dict[str, object]:

@@ -16,6 +16,7 @@ from moe_fragment.codecs.weight_quantization import quantize_rows
 from moe_fragment.experts.replicas import ReplicaSpec
 from moe_fragment.replicas.transport import Snapshot
 from moe_fragment.sync.batched_copies import concatenate, to_host
+from moe_fragment.sync.magnitude import MAX_MAGNITUDE
 
 _STACK_BYTES = 1 << 24
 """The most bytes of snapshots that are copied to the device and decoded together, unless one snapshot is larger."""
@@ -26,7 +27,7 @@ def encode_finite(
 ) -> dict[str, torch.Tensor]:
     """Return the result of `ReplicaSpec.encode` for each expert parameter, as a new CPU tensor.
 
-    A parameter that is not finite is left out, because a faulty cluster must not spread NaN to its peers.
+    A parameter that is not finite or impossibly large is left out, because a faulty cluster must not spread it.
 
     Args:
         pieces: the consecutive 1-D pieces of each parameter, by `<parameter>#<expert>`. The first is on the device that
@@ -38,7 +39,7 @@ def encode_finite(
     on_host = to_host(chain.from_iterable(results))
     encoded = {}
     for _, names in batches:
-        is_finite_N = next(on_host).isfinite().tolist()
+        is_finite_N = (next(on_host).abs() < MAX_MAGNITUDE).tolist()
         payloads = next(on_host)
         for name, is_finite, payload in zip(names, is_finite_N, payloads, strict=True):
             if is_finite:

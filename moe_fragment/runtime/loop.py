@@ -20,9 +20,10 @@ from moe_fragment.checkpoint.train_state import TrainState
 from moe_fragment.fabric import FAILED, OK, FleetError
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.watchdog import Watchdog
-from moe_fragment.observe import STEP_DISCARDED, STEP_SKIPPED
+from moe_fragment.observe import STEP_DISCARDED
 from moe_fragment.runtime.batch_balancing import BatchBalancer
 from moe_fragment.runtime.between_steps import BetweenSteps, ModelUnavailableError
+from moe_fragment.runtime.containment import Containment
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.final_vote import confirm_last_step
 from moe_fragment.runtime.hooks import HookDispatcher
@@ -77,7 +78,6 @@ class TrainLoop:
         self.save_requested = False
         self.has_open_step = False
         self._is_running = False
-        self._skipped_in_a_row = 0
         self._lr = LearningRateControl(lr_schedule, executor.shards)
         self.balancer = BatchBalancer(self._config, self._topology, self._rank, self._fabric, progress)
 
@@ -85,8 +85,9 @@ class TrainLoop:
             context.directory, self._fabric, state, keep=self._config.train.keep_checkpoints
         )
         self.uploads = Uploads(context, progress, watchdog)
-        self._saves = SaveTracker(context, hooks, self.checkpointer.writer, backup, self.uploads)
+        self._saves = SaveTracker(context, hooks, self.checkpointer, backup, self.uploads)
         self.saver = Saver(context, progress, self.checkpointer, self._saves)
+        self._containment = Containment(context, progress, hooks, executor, self.saver)
         self._changes = TopologyChanges(context, progress, self.saver, data)
         self.stops = StopControl(context, progress, hooks, executor, self.saver, self._changes, watchdog)
 
@@ -289,7 +290,7 @@ class TrainLoop:
         for callback in self._hooks.callbacks:
             if callback is not self.logger:
                 callback.post_step(step)
-        self._check_skipped(report)
+        self._containment.after_step(report, step.syncs)
         self._check_outer_steps(step.syncs)
 
     def _pass_step(self) -> None:
@@ -302,6 +303,7 @@ class TrainLoop:
         readers = self._fabric.contributing
         _, syncs = self.outer.after_step(StepReport(OK, math.nan, 0, 0.0))
         self._update_progress(readers, syncs)
+        self._containment.after_syncs(syncs)
         self._check_outer_steps(syncs)
 
     def _update_progress(self, readers: Sequence[int], syncs: Sequence[SyncReport]) -> None:
@@ -332,16 +334,6 @@ class TrainLoop:
     def _check_outer_steps(self, syncs: Sequence[SyncReport]) -> None:
         if self.progress.step < self._config.train.steps:  # the final outer step has its own retry loop
             self._merge_failures.check(syncs)
-
-    def _check_skipped(self, report: StepReport) -> None:
-        self._skipped_in_a_row = 0 if report.outcome == OK else self._skipped_in_a_row + 1
-        if self._skipped_in_a_row:
-            self._hooks.log_event(STEP_SKIPPED, f"step {self.progress.step} was skipped: {report.reason}")
-        if self._skipped_in_a_row >= self._config.train.max_skipped_steps:
-            raise FleetError(
-                f"{self._skipped_in_a_row} steps in a row were skipped (train.max_skipped_steps), "
-                f"the last one because: {report.reason}"
-            )
 
     def _evaluate(self) -> None:
         config = self._config

@@ -38,12 +38,18 @@ from moe_fragment.fabric import FAILED, OK, OVERFLOW, Fabric, WaitClock
 from moe_fragment.fault_tolerance.rejoin import build_catch_up
 from moe_fragment.models.load_balancing import RouterBalance
 from moe_fragment.models.loss import Batch
+from moe_fragment.runtime.gradient_check import VOTE_VALUES, GradientCheck, blamed_clusters
 from moe_fragment.runtime.traffic_budget import TrafficBudget
 from moe_fragment.sync import SyncConfig
 from moe_fragment.sync.buffer_ranges import BufferRanges, squared_norms
+from moe_fragment.sync.magnitude import is_exploded
 from moe_fragment.sync.replicas import expert_holders
 from moe_fragment.sync.sharded_state import is_expert
 from moe_fragment.sync.strategies import build_sync_strategy
+from moe_fragment.sync.update_check import Exclusion
+
+_HEALTH_INDEX = 5
+"""Where a step's vote has the cluster's health. The values of the traffic budget follow."""
 
 
 @dataclass(frozen=True)
@@ -76,6 +82,8 @@ class StepReport:
     """Pipeline timings of this rank, if any. Idle time between micro-batches counts towards `local_wait_s`."""
     contributors: tuple[int, ...] = ()
     """Indices of the clusters that contributed data to this step."""
+    exclusions: tuple[Exclusion, ...] = ()
+    """The clusters that are to blame for a skipped step, and must leave the fleet."""
 
     def plus(self, sync_s: float, clock: WaitClock) -> StepReport:
         """Return a copy of this report with the time spent in outer steps added.
@@ -154,6 +162,10 @@ class StepExecutor:
             self._overlapped_reduce = OverlappedReducer(engine, self.sync.buckets, self.sync.send_bucket)
         self.lockstep = exchange_tokens or self.sync.reduces_gradients
         """Whether all clusters take each step together, and vote on whether to apply it."""
+        self._health = self.sync.layout.health
+        self._gradient_check = GradientCheck(self._health)
+        self._own_square = 0.0
+        """The squared norm of this cluster's replicated gradients before any sum over clusters, when last measured."""
         self.catch_up = build_catch_up(self.sync)
         self.budget: TrafficBudget | None = None
         """The limit on cross-cluster dispatch traffic, or None if there is no limit."""
@@ -231,8 +243,10 @@ class StepExecutor:
             )
             sums = self.fabric.cluster_sum(rank_sums).tolist()
             contributors = self.fabric.contributing
-            values = [sums[0], sums[1], trunk, *sums[2:]]
-            vote = self.catch_up.vote(scope, OK if all(map(math.isfinite, values)) else OVERFLOW, values)
+            health = self._gradient_check.vote_values(sums[1], self._own_square)
+            values = [sums[0], sums[1], trunk, sums[2], sums[3], *health, *sums[4:]]
+            vote = self.catch_up.vote(scope, OK if self._is_usable(values, trunk) else OVERFLOW, values)
+        exclusions = blamed_clusters(vote, _HEALTH_INDEX) if self.lockstep else ()
         local = vote.values_CV[self.fabric.cluster]
         terms = sum(row[0] for row in vote.values_CV)
         cluster_terms = local[0]
@@ -249,8 +263,11 @@ class StepExecutor:
         outcome, reason = vote.outcome, ""
         if outcome == OK and not math.isfinite(norm):
             outcome = OVERFLOW
+        if outcome != FAILED:
+            self._health.record_step(self.shards.largest_learning_rate, is_finite=outcome == OK)
         if outcome == OVERFLOW:
-            reason = "non-finite loss or gradient"
+            is_finite = math.isfinite(norm) and all(math.isfinite(sum(row[:4])) for row in vote.values_CV)
+            reason = "implausible gradient" if is_finite else "non-finite loss or gradient"
         elif outcome == FAILED:
             reason = self.fabric.failure_reason() or "another cluster's exchange failed"
         elif not terms:
@@ -261,8 +278,10 @@ class StepExecutor:
             self.shards.set_gradients(flats)
             self.shards.step()
             self.balance.update(load_LE)
+            if self.sync.reduces_gradients:
+                self._gradient_check.accept(trunk)
             if self.budget is not None:
-                self.budget.update(vote, first=5)
+                self.budget.update(vote, first=_HEALTH_INDEX + VOTE_VALUES)
         else:
             self.shards.discard_step()
         self.sync.finish_step(outcome == OK)
@@ -286,7 +305,15 @@ class StepExecutor:
             local_wait_s=clock.local_s + (stage.until_s - stage.busy_s if stage is not None else 0.0),
             stage=stage,
             contributors=contributors,
+            exclusions=exclusions,
         )
+
+    def _is_usable(self, values: Sequence[float], trunk_square: float) -> bool:
+        """Return whether this cluster votes to apply the step, given the `values` of its vote."""
+        check = self._gradient_check
+        if self.lockstep and check.is_corrupt:
+            return False
+        return all(map(math.isfinite, values)) and check.is_plausible(trunk_square)
 
     def _update_membership(self) -> None:
         self.engine.fragmented.set_present_clusters(
@@ -343,7 +370,11 @@ class StepExecutor:
             self.sync.reduce(flats, step=number, overlap=complete_experts)
             replicated, pinned = squared_norms(flats, self._replicated, self._pinned)
             local = torch.tensor([replicated], dtype=torch.float64)
-            return flats, float(self.fabric.cluster_sum(local)), pinned
+            self._own_square = float(self.fabric.cluster_sum(local))
+            return flats, self._own_square, pinned
+        if self._gradient_check.needs_own_norm:
+            local = torch.tensor(squared_norms(flats, self._replicated), dtype=torch.float64)
+            self._own_square = float(self.fabric.cluster_sum(local))
         intervals = torch.zeros(len(self.fabric.gateways), dtype=torch.float64)
         square = self.sync.reduce(flats, step=number, overlap=during_transfer)
         if self.fabric.is_gateway:
@@ -352,6 +383,10 @@ class StepExecutor:
         if experts is None:
             (experts,) = squared_norms(flats, self._norm_shards)
         return flats, trunk, experts
+
+    def has_exploded_pinned_experts(self) -> bool:
+        """Return whether this rank has an impossible weight in an expert that not all clusters hold. Not collective."""
+        return any(map(is_exploded, self._pinned.views(self.shards.masters())))
 
     def _clip_factor(self, norm: float) -> float:
         return min(1.0, self._clip_norm / (norm + 1e-6)) if self._clip_norm > 0 else 1.0

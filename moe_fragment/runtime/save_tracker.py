@@ -6,9 +6,10 @@ import logging
 import sys
 import time
 
-from moe_fragment.checkpoint.background import BackgroundWriter
+from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
+from moe_fragment.observe.layout import UNHEALTHY_CHECKPOINT
 from moe_fragment.run_directory import checkpoint_path
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.hooks import HookDispatcher
@@ -27,7 +28,7 @@ class SaveTracker:
         self,
         context: RunContext,
         hooks: HookDispatcher,
-        writer: BackgroundWriter,
+        checkpointer: Checkpointer,
         backup: ExpertBackup | None,
         uploads: Uploads,
     ) -> None:
@@ -35,7 +36,8 @@ class SaveTracker:
         self._directory = context.directory
         self._fabric = context.fabric
         self._hooks = hooks
-        self._writer = writer
+        self._checkpointer = checkpointer
+        self._writer = checkpointer.writer
         self._backup = backup
         self._uploads = uploads
         self._paused_s = 0.0
@@ -91,9 +93,15 @@ class SaveTracker:
         self._hooks.log_event(
             "checkpoint", f"saved step {step}", step, took_s=self._paused_s, write_s=write_s
         )
+        health = self._checkpointer.saved_health
+        if health.problem:
+            message = f"the checkpoint of step {step} is not healthy: {health.problem}"
+            reasons = {"corruption": health.corruption, "divergence": health.divergence}
+            self._hooks.log_event(UNHEALTHY_CHECKPOINT, message, step, **reasons)
 
     def _announce(self, step: int, write_s: float) -> None:
-        self.back_up(step)
+        if not self._checkpointer.saved_health.corruption:  # a backup replaces the previous one
+            self.back_up(step)
         self._log(step, write_s)
         self._uploads.check()
         for callback in self._hooks.callbacks:

@@ -7,6 +7,7 @@ import time
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.schedule import CheckpointSchedule
+from moe_fragment.fabric import FleetError
 from moe_fragment.run_directory import CheckpointError, saved_steps
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.save_tracker import SaveTracker
@@ -72,6 +73,11 @@ class Saver:
         paused_s = time.monotonic() - started_s
         self.schedule.record_save(paused_s)
         self.tracker.track(self._progress.step, paused_s)
+        corruption = self.checkpointer.saved_health.corruption
+        if corruption and not background and self._progress.step == self._config.train.steps:
+            raise FleetError(
+                f"the final checkpoint is corrupt: {corruption}. Start the run again to resume from a healthy one"
+            )
 
     def write_checkpoint(self, *, scheduled: bool, background: bool = False) -> None:
         """Write this cluster's checkpoint files.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,15 @@ from moe_fragment.catalog.disk import read_identity
 from moe_fragment.catalog.identity import Identity
 from moe_fragment.catalog.pieces import Kind, Listing, Piece
 from moe_fragment.observe.follow import input_tokens, read_tail
-from moe_fragment.observe.layout import ABSENT, EVALUATIONS_FILE, EVENTS_FILE, GONE, METRICS_FILE, WAITING
+from moe_fragment.observe.layout import (
+    ABSENT,
+    EVALUATIONS_FILE,
+    EVENTS_FILE,
+    GONE,
+    METRICS_FILE,
+    UNHEALTHY_CHECKPOINT,
+    WAITING,
+)
 from moe_fragment.run_directory import final_path
 
 TAIL_BYTES = 1 << 18
@@ -98,6 +107,14 @@ class ClusterTail:
             step = event["step"]
             if event.get("kind") == "resumed":
                 pieces = [piece for piece in pieces if piece.step <= step]
+            elif event.get("kind") == UNHEALTHY_CHECKPOINT and pieces and pieces[-1].step == step:
+                fields = event.get("fields")
+                reasons = fields if isinstance(fields, dict) else {}
+                pieces[-1] = replace(
+                    pieces[-1],
+                    corruption=str(reasons.get("corruption", "")),
+                    divergence=str(reasons.get("divergence", "")),
+                )
             elif event.get("kind") == "checkpoint":
                 piece = Piece(
                     cluster=name,

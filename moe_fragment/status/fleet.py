@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.catalog.pieces import Catalog
-from moe_fragment.catalog.restore import plan_restore, restorable_states
+from moe_fragment.catalog.restore import newest_healthy_state, plan_restore, restorable_states
 from moe_fragment.catalog.states import State
 from moe_fragment.observe.follow import is_waiting
 from moe_fragment.observe.layout import SCHEMA_FILE, RunLogError, Schema
@@ -36,10 +36,12 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
     * `state`: `starting`, `training`, `waiting` (for a lost cluster), `uploading`, `stopped` or `finished`.
     * `step` (the latest that all present clusters have logged), `step_age_s`, `total_steps`, `time_left_s`.
     * `loss`, `tokens_per_s`, and `evaluation` with its `step` and `loss`.
-    * `checkpoint`: the `step` and `age_s` of the checkpoint that a resume or an export would choose. `unconfirmed`
-      lists the clusters whose directories are not here to show that. If the run cannot resume, `problem` says why.
+    * `checkpoint`: the `step` and `age_s` of the checkpoint that a resume or an export would choose, or if that has
+      diverged, of the last healthy one. `unconfirmed` lists the clusters whose directories are not here to show that.
+      If the run cannot resume, `problem` says why.
+    * `unhealthy`: the `step`, `cluster` and `reason` of each later checkpoint that has diverged or is corrupt.
     * `restorable`: the same for every step that can be requested. `stale_experts` maps a cluster to the older step of
-      its experts, and `rolled_back` says whether the run has given the step up.
+      its experts, `rolled_back` says whether the run has given the step up, and `diverged` whether it is unhealthy.
     * `remote_storage`: its `address`, whether it is `encrypted`, and the same for its newest `checkpoint`.
     * `clusters`: for each, `name`, `state` (as above, or `absent`), `present`, `step`, `step_age_s`, `loss`,
       `tokens_per_s` and `checkpoint_step`. A cluster without a log here has only what the other clusters know.
@@ -69,7 +71,14 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
     catalog = source.catalog(logs, schema.clusters)
     checkpoints = _describe_checkpoints(catalog, now)
     checkpoint = checkpoints["checkpoint"]
-    has_final = bool(total) and step == total and checkpoint is not None and checkpoint["step"] == total
+    diverged = [
+        entry for entry in checkpoints["restorable"] if entry["diverged"] and not entry["rolled_back"]
+    ]
+    has_final = (
+        bool(total)
+        and step == total
+        and any(entry and entry["step"] == total for entry in (checkpoint, *diverged))
+    )
     is_finished = has_final or all(
         is_script_finished(log.directory) or read_finished_elsewhere(log.directory) for log in present
     )
@@ -127,6 +136,7 @@ _EMPTY: dict[str, Any] = {
     ),
     **dict.fromkeys(("loss", "tokens_per_s", "evaluation", "checkpoint", "problem", "remote_storage")),
     "restorable": [],
+    "unhealthy": [],
     "clusters": [],
 }
 
@@ -138,17 +148,38 @@ def _describe_checkpoints(catalog: Catalog, now: float) -> dict[str, Any]:
     try:
         chosen = plan_restore(catalog).state
     except CheckpointError as error:
-        return {"checkpoint": None, "problem": str(error), "restorable": []}
+        return {
+            "checkpoint": None,
+            "problem": str(error),
+            "restorable": [],
+            "unhealthy": _unhealthy(catalog, 0),
+        }
     restorable = [
         describe(state)
         | {
             "stale_experts": state.stale,
             "rolled_back": not catalog.latest.includes(state.trunk.identity, state.step),
+            "diverged": bool(state.divergence),
         }
         for state in restorable_states(catalog)
         if state.step and not _is_remnant(state, chosen)
     ]
-    return {"checkpoint": chosen and describe(chosen), "restorable": restorable}
+    safe = chosen and newest_healthy_state(catalog, chosen)
+    unhealthy = _unhealthy(catalog, safe.step if safe else 0)
+    return {"checkpoint": safe and describe(safe), "restorable": restorable, "unhealthy": unhealthy}
+
+
+def _unhealthy(catalog: Catalog, safe_step: int) -> list[dict[str, Any]]:
+    reasons = {
+        (piece.step, piece.cluster): piece.corruption or piece.divergence
+        for piece in (*catalog.pieces, *catalog.damaged)
+        if piece.has_trunk and piece.step > safe_step and catalog.latest.includes(piece.identity, piece.step)
+    }
+    return [
+        {"step": step, "cluster": cluster, "reason": reason}
+        for (step, cluster), reason in sorted(reasons.items())
+        if reason
+    ]
 
 
 def _is_remnant(state: State, chosen: State | None) -> bool:

@@ -56,6 +56,8 @@ def _facts(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         label = "safe checkpoint" if remote["address"] == status["location"] else "uploaded"
         protection = "" if remote["encrypted"] else " (NOT ENCRYPTED)"
         yield label, f"{_checkpoint(remote['checkpoint'])}, in {remote['address']}{protection}"
+    for entry in status.get("unhealthy", [])[-1:]:
+        yield "NOT HEALTHY", f"step {entry['step']:,} on {entry['cluster']}: {entry['reason']}"
     if status.get("problem"):
         yield "cannot resume", status["problem"]
     for number, entry in enumerate(reversed(status.get("restorable", []))):
@@ -64,6 +66,8 @@ def _facts(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 def _restorable(entry: Mapping[str, Any]) -> str:
     notes = ["set aside"] if entry["rolled_back"] else []
+    if entry.get("diverged"):
+        notes.append("diverged")
     if entry["unconfirmed"]:
         notes.append(f"not confirmed for {' and '.join(entry['unconfirmed'])}")
     for cluster, step in entry["stale_experts"].items():

@@ -35,7 +35,7 @@ def encode(weights, specs):
     return encode_finite({name: values.tensor_split([11]) for name, values in weights.items()}, specs)
 
 
-@pytest.mark.parametrize("fault", [torch.nan, torch.inf, -torch.inf])
+@pytest.mark.parametrize("fault", [torch.nan, torch.inf, -torch.inf, 6.6e37])
 def test_only_finite_experts_are_encoded(specs, fault):
     weights = random_weights(specs)
     weights["gate_up_proj#5"][-1] = fault

@@ -268,6 +268,10 @@ class ZeroShards(ShardedState):
     def learning_rate(self) -> float:
         return float(self.zero.optimizer.param_groups[0]["lr"])
 
+    @property
+    def largest_learning_rate(self) -> float:
+        return max(float(group["lr"]) for group in self.zero.optimizer.param_groups)
+
     def set_learning_rate(self, rate: float) -> None:
         for optimizer in (self.zero.optimizer, *(extra.optimizer for extra in self._extras)):
             for group in optimizer.param_groups:

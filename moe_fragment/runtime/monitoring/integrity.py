@@ -4,7 +4,8 @@
 * Each batch is scored against a bigram model of the rank's earlier data, independently of the trained model.
 * During an evaluation, all ranks compute the loss of the same sequence, which costs one forward pass.
 
-These checks affect neither training nor its random number generators. Optimizer moments are not checksummed.
+A flip that gives a weight an impossible magnitude keeps the cluster's work out of the model. Otherwise, these checks
+affect neither training nor its random number generators. Optimizer moments are not checksummed.
 """
 
 from __future__ import annotations
@@ -22,8 +23,10 @@ from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fsdp_support import compute_dtype
-from moe_fragment.runtime.monitoring.weight_checksums import WeightChecksums, as_integers
+from moe_fragment.runtime.monitoring.weight_checksums import WeightChange, WeightChecksums, as_integers
 from moe_fragment.runtime.optimizer_step import StepExecutor
+from moe_fragment.sync.magnitude import is_exploded
+from moe_fragment.sync.update_check import Fault
 
 _BUCKETS = 65521
 """Number of hash buckets for token bigrams; a prime."""
@@ -82,6 +85,7 @@ class IntegrityMonitor:
     """Checks one rank for corrupted weights, unusual data and an unexpected learning rate."""
 
     def __init__(self, executor: StepExecutor, fabric: Fabric) -> None:
+        self._executor = executor
         self._shards = executor.shards
         self._engine = executor.engine
         self._fabric = fabric
@@ -92,6 +96,8 @@ class IntegrityMonitor:
         self._batches: Sequence[Batch] = ()
         self._checksums = WeightChecksums(self._shards)
         self._changes: list[dict[str, Any]] = []
+        self._fault = Fault.NONE
+        """The worst consequence of `_changes`."""
         self._rate = math.nan
         self._recomputed = math.nan
         self._shards.before_step = self._before_update
@@ -154,6 +160,8 @@ class IntegrityMonitor:
             return []
         local = self._changes
         self._changes = []
+        self._executor.sync.layout.health.record_fault(max(self._fabric.cluster_gather(self._fault)))
+        self._fault = Fault.NONE
         return [change for rank in self._fabric.cluster_gather(local) for change in rank]
 
     def recompute(self, batch: Batch) -> None:
@@ -193,3 +201,11 @@ class IntegrityMonitor:
         if bit is not None:
             bit %= 8 * change.tensor.element_size()
         self._changes.append({"rank": self._fabric.local_rank, "weights": change.name, "bit": bit})
+        self._fault = self._judge(change)
+
+    def _judge(self, change: WeightChange) -> Fault:
+        if not is_exploded(change.tensor):  # it is harmless, or a script has changed it on purpose
+            return Fault.NONE
+        if self._checksums.is_optimized(change.name) and not self._executor.has_exploded_pinned_experts():
+            return Fault.WEIGHT
+        return Fault.STATE

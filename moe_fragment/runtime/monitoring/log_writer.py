@@ -21,6 +21,7 @@ from moe_fragment.runtime.monitoring.metrics import Measurements, remote_fractio
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync import SyncReport
+from moe_fragment.sync.cluster_health import worst_by_cluster
 from moe_fragment.trackers import Trackers
 
 
@@ -123,13 +124,15 @@ class LogWriter:
     def syncs(self, syncs: Sequence[SyncReport], step: int) -> None:
         """Log the problems reported by the DiLoCo outer steps in `syncs`.
 
-        Examples are a failed outer step, or a cluster whose update was excluded because it contained NaN or infinity.
+        Examples are a failed outer step, or a cluster whose update was left out.
         """
+        for exclusion in worst_by_cluster(each for sync in syncs for each in sync.exclusions):
+            name = self._clusters[exclusion.cluster]
+            message = (
+                f"the outer step excluded cluster {name} and discarded its local steps: {exclusion.reason}"
+            )
+            self.event(SYNC_POISONED, message, step, cluster=name)
         for sync in syncs:
-            if sync.poisoned:
-                names = " and ".join(self._clusters[cluster] for cluster in sync.poisoned)
-                message = f"the outer step excluded the update of cluster {names}, which is not finite"
-                self.event(SYNC_POISONED, message, step)
             if sync.reason:
                 self.event(f"sync_{sync.outcome}", sync.reason, step)
 

@@ -112,6 +112,10 @@ class WeightChecksums:
                 return WeightChange(name, tensor, expected[name], actual[name])
         return None
 
+    def is_optimized(self, name: str) -> bool:
+        """Return whether the optimizer updates the tensor that `ShardedState.weight_tensors` calls `name`."""
+        return name in self._trainable or name.startswith(MASTER_WEIGHTS)
+
     def _is_trained(self, name: str) -> bool:
         # Some models keep the bias that load balancing updates in a parameter without a gradient.
-        return name in self._trainable or name.startswith(MASTER_WEIGHTS) or name.endswith(BIAS_NAMES)
+        return self.is_optimized(name) or name.endswith(BIAS_NAMES)

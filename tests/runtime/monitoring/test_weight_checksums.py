@@ -9,6 +9,8 @@ import torch
 
 from moe_fragment.runtime.monitoring import weight_checksums
 from moe_fragment.runtime.monitoring.integrity import IntegrityMonitor
+from moe_fragment.sync.cluster_health import ClusterHealth
+from moe_fragment.sync.update_check import Fault
 
 TRAINED = ["master weights 0", "adapter", "experts.adapter", "gate.e_score_correction_bias"]
 FROZEN = ["frozen", "transposed", "quantized", "odd bytes"]
@@ -34,10 +36,13 @@ class MonitoredRank:
         self.fabric = SimpleNamespace(
             cluster=0, contributing=(0,), local_rank=0, local_ranks=1, cluster_gather=lambda value: [value]
         )
+        self.health = ClusterHealth()
+        self.is_pinned = False
         executor = SimpleNamespace(
             shards=self.shards,
             engine=SimpleNamespace(module=torch.nn.Module()),
-            sync=SimpleNamespace(reduces_gradients=True),
+            sync=SimpleNamespace(reduces_gradients=True, layout=SimpleNamespace(health=self.health)),
+            has_exploded_pinned_experts=lambda: self.is_pinned,
         )
         self.monitor = IntegrityMonitor(executor, self.fabric)
         assert self.step() == []
@@ -77,6 +82,25 @@ def test_replaced_tensor_is_reported_despite_an_outer_step(name):
     rank.weights[name] = rank.weights[name] * 3
     assert rank.step(after_update=rank.publish) == [(name, None)]
     assert rank.step() == []
+
+
+@pytest.mark.parametrize(
+    ("name", "is_pinned", "fault"),
+    [
+        ("adapter", False, Fault.WEIGHT),
+        ("experts.adapter", True, Fault.STATE),
+        ("frozen", False, Fault.STATE),
+    ],
+)
+def test_only_an_impossible_weight_is_a_fault(name, is_pinned, fault):
+    rank = MonitoredRank()
+    rank.is_pinned = is_pinned
+    rank.weights[name][2, 3] = 500.0
+    assert rank.step()
+    assert rank.health.fault == Fault.NONE
+    rank.weights[name][2, 3] = -6.6e37
+    assert rank.step()
+    assert rank.health.fault == fault
 
 
 def test_frozen_weights_are_also_covered_during_updates_and_restores():
