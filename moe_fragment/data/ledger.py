@@ -1,0 +1,215 @@
+"""The fleet's record of which samples are in the model, and the assignment of the remaining ones to clusters.
+
+A sample is in the pool, pending, or merged. A step takes samples from the pool and makes them *pending* on a cluster.
+They are merged once all replicated weights contain that step. If the cluster is lost or its update is discarded before
+then, they return to the pool, and the remaining clusters train on them next.
+
+Every cluster keeps its own copy of the ledger. The copies stay equal without further messages, because each change
+depends only on the result of a vote or a rendezvous. Only a cluster itself knows which of its local steps it has
+skipped, so it sends a `LocalSteps` with the votes of each outer step.
+
+Site-local data has no pool. Each cluster then reads its own partition, and rereads what was not merged.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+
+from moe_fragment.data.sample_pool import Interval, SamplePool, count_samples
+
+PendingStep = tuple[int, list[Interval]]
+"""The number of a step, counted from 1, and one cluster's samples in it."""
+
+
+@dataclass
+class LocalSteps:
+    """What a cluster's own weights contain of its pending steps."""
+
+    last_applied: int = 0
+    """The last step that the optimizer applied. The samples of later steps are not in the weights."""
+    skipped: int = 0
+    """The number of samples in skipped steps before `last_applied` that the ledger has not counted yet."""
+    trailing: int = 0
+    """The number of samples in the skipped steps after `last_applied`."""
+
+    def record(self, step: int, samples: int, *, is_applied: bool) -> None:
+        """Record a step. If the cluster recovers from non-finite gradients on its own, their samples are given up."""
+        if is_applied:
+            self.last_applied = step
+            self.skipped += self.trailing
+            self.trailing = 0
+        else:
+            self.trailing += samples
+
+
+@dataclass(frozen=True)
+class OuterStepResult:
+    """What the fleet has agreed on in the outer steps that follow one training step."""
+
+    captured: Mapping[str, int]
+    """For each part of the weights that was merged, the last training step that its update contains."""
+    contributors: Collection[str]
+    """The clusters whose update is in all of those parts."""
+    discarded: Collection[str]
+    """The clusters that are absent or have been reset to the global weights."""
+    reports: Mapping[str, LocalSteps]
+    """What each cluster that voted has reported."""
+
+
+@dataclass
+class DataLedger:
+    """Assigns samples to clusters, so that the model is trained on each exactly once. Clusters are given by name."""
+
+    pool: SamplePool | None = None
+    """The unassigned samples, or None if clusters cannot read each other's data."""
+    read: dict[str, int] = field(default_factory=dict)
+    """Each cluster's number of merged and pending samples. Without a pool, this is its position in its partition."""
+    shares: dict[str, int] = field(default_factory=dict)
+    """The number of samples that each cluster reads in the next step, in topology order. 0 for an absent cluster."""
+    pending: dict[str, list[PendingStep]] = field(default_factory=dict)
+    captured: dict[str, int] = field(default_factory=dict)
+    """The last merged training step of each part of the weights that is synchronized separately."""
+    skipped: dict[str, int] = field(default_factory=dict)
+    """Each cluster's number of samples that were given up, because their gradients were not finite."""
+    end: int | None = None
+    """The run lasts until the pool has no sample below this index. None for a fixed number of steps."""
+    remaining_at_end: int | None = None
+    """The value of `remaining` after the latest final sync."""
+    suspects: list[str] = field(default_factory=list)
+    """The clusters that skipped their last steps before that sync. Other clusters get those samples next."""
+
+    @property
+    def remaining(self) -> int:
+        """The number of samples that must still be assigned before the run may end."""
+        if self.pool is None or self.end is None:
+            return 0
+        return self.pool.count_below(self.end)
+
+    @property
+    def remaining_steps(self) -> int:
+        """The number of steps that the remaining samples take at the current shares."""
+        return -(-self.remaining // max(1, sum(self.shares.values())))
+
+    def next_samples(self) -> dict[str, list[Interval]]:
+        """Return each cluster's samples in the next step. This changes nothing, so a failed step can be retried."""
+        samples = {}
+        skip = 0
+        for name in sorted(self.shares, key=self.suspects.__contains__):
+            share = self.shares[name]
+            if self.pool is None:
+                start = self.read.get(name, 0)
+                samples[name] = [[start, start + share]]
+            else:
+                samples[name] = self.pool.peek(share, skip=skip)
+            skip += share
+        return samples
+
+    def record_step(self, step: int) -> None:
+        """Make the result of `next_samples` pending. Call this after every step that is not retried."""
+        for name, intervals in self.next_samples().items():
+            if self.shares[name]:
+                self.pending.setdefault(name, []).append((step, intervals))
+                self.read[name] = self.read.get(name, 0) + self.shares[name]
+        if self.pool is not None:
+            self.pool.take(sum(self.shares.values()))
+
+    def record_gradient_step(self, step: int, readers: Collection[str]) -> None:
+        """Merge a step whose gradients all clusters have applied, and settle the skipped steps before it.
+
+        If a cluster has left since those, it may have caused them, so their samples are trained again.
+        """
+        has_lost_reader = any(name not in readers for name in self.pending)
+        for name, steps in [*self.pending.items()]:
+            earlier = [entry for entry in steps if entry[0] < step]
+            if has_lost_reader and (self.pool is not None or name not in readers):
+                self._return_samples(name, earlier)
+            else:
+                self._give_up(name, _count_pending(earlier))
+        self.pending = {}
+
+    def record_outer_step(self, result: OuterStepResult, *, is_final: bool = False) -> None:
+        """Merge the pending samples that all weights now contain, and return those that no cluster's weights do."""
+        self.captured |= result.captured
+        merged_step = min(self.captured.values(), default=0)
+        for name, report in result.reports.items():
+            self.release(name, after=report.last_applied)
+            if name in result.contributors or name not in result.discarded:
+                self._give_up(name, report.skipped)
+        for name in result.contributors:
+            self._keep_pending(
+                name, [entry for entry in self.pending.get(name, ()) if entry[0] > merged_step]
+            )
+        self.release_all(result.discarded)
+        if is_final:
+            self._stop_if_stalled(result.reports)
+
+    def restart(self, survivors: Mapping[str, LocalSteps]) -> None:
+        """Continue from a checkpoint. `survivors` are the clusters that have restored their own local weights.
+
+        Several skipped steps in a row point to a fault of the machines, which the restart may have cured.
+        """
+        self.release_all([name for name in self.pending if name not in survivors])
+        for name, local in survivors.items():
+            if sum(step > local.last_applied for step, _ in self.pending.get(name, ())) > 1:
+                self.release(name, after=local.last_applied)
+                local.trailing = 0
+
+    def admit(self, running: Collection[str]) -> None:
+        """Prepare for clusters that join the `running` ones. They start from the global weights."""
+        self.release_all([name for name in self.pending if name not in running])
+
+    def release(self, cluster: str, *, after: int = -1) -> None:
+        """Return the samples of a cluster's pending steps, or only of those that follow the step `after`."""
+        steps = self.pending.get(cluster, [])
+        self._return_samples(cluster, [entry for entry in steps if entry[0] > after])
+        self._keep_pending(cluster, [entry for entry in steps if entry[0] <= after])
+
+    def release_all(self, clusters: Iterable[str]) -> None:
+        """Return all pending samples of clusters that have lost their local progress."""
+        for name in clusters:
+            self.release(name)
+
+    def give_up_pending(self) -> None:
+        """Give up all pending samples. Under gradient sync, those at the end of a run belong to skipped steps."""
+        for name, steps in self.pending.items():
+            self._give_up(name, _count_pending(steps))
+        self.pending = {}
+
+    def checksum(self) -> int:
+        """Return a hash of the next assignment, with which clusters compare their copies."""
+        return zlib.crc32(repr((sorted(self.read.items()), self.next_samples())).encode())
+
+    def _stop_if_stalled(self, reports: Mapping[str, LocalSteps]) -> None:
+        """Give up the remaining samples if their steps were skipped before two final syncs in a row."""
+        remaining = self.remaining
+        self.suspects = [name for name, report in reports.items() if report.trailing and remaining]
+        if self.pool is not None and remaining == self.remaining_at_end:
+            for name in self.suspects:
+                samples = min(self.remaining, reports[name].trailing)
+                self.pool.take(samples)
+                self.read[name] = self.read.get(name, 0) + samples
+                self._give_up(name, samples)
+        self.remaining_at_end = self.remaining
+
+    def _return_samples(self, cluster: str, steps: list[PendingStep]) -> None:
+        if not steps:
+            return
+        self.read[cluster] -= _count_pending(steps)
+        if self.pool is not None:
+            self.pool.put(interval for _, intervals in steps for interval in intervals)
+
+    def _keep_pending(self, cluster: str, steps: list[PendingStep]) -> None:
+        if steps:
+            self.pending[cluster] = steps
+        else:
+            self.pending.pop(cluster, None)
+
+    def _give_up(self, cluster: str, samples: int) -> None:
+        if samples:
+            self.skipped[cluster] = self.skipped.get(cluster, 0) + samples
+
+
+def _count_pending(steps: Iterable[PendingStep]) -> int:
+    return sum(count_samples(intervals) for _, intervals in steps)
