@@ -246,13 +246,21 @@ def read_change_stop(run: Path) -> list[str] | None:
 
 
 def write_total_steps(cluster_directory: Path, steps: int) -> None:
-    """Record how many steps a script trains for, so that the launcher can report progress and completion."""
+    """Record the step at which the run ends, so that the launcher can report progress and completion."""
     _write_number(cluster_directory / _TOTAL_STEPS, steps)
 
 
 def read_total_steps(cluster_directory: Path) -> int:
-    """Return how many steps the running script trains for, or 0 if it has not recorded that yet."""
+    """Return the step at which a script or a run by epochs ends, or 0 if the ranks have not recorded that yet."""
     return _read_number(cluster_directory / _TOTAL_STEPS)
+
+
+def total_steps_written_at_ns(cluster_directory: Path) -> int:
+    """Return when `write_total_steps` was last called, or 0."""
+    try:
+        return (cluster_directory / _TOTAL_STEPS).stat().st_mtime_ns
+    except OSError:
+        return 0
 
 
 def mark_script_finished(cluster_directory: Path) -> None:

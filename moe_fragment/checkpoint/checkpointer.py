@@ -236,9 +236,6 @@ class Checkpointer:
         """
         manifest, state, rank, events = checkpoint.manifest, self.state, self.fabric.local_rank, []
         self.validate(checkpoint)
-        if manifest.data != state.data_fingerprint:
-            message = f"the data changed since step {manifest.step}; reading resumes at {manifest.consumed}"
-            events.append(("data_changed", message))
         if manifest.optimizer != (optimizer := state.shards.optimizer):
             message = f"the optimizer changed from {manifest.optimizer} to {optimizer}; its state is reset"
             events.append(("optimizer_changed", message))

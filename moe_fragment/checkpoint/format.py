@@ -11,6 +11,7 @@ write disjoint ranges, from which any other sharding can be assembled.
 from __future__ import annotations
 
 import contextlib
+import copy
 import math
 import shutil
 from bisect import bisect_left
@@ -30,6 +31,7 @@ from moe_fragment.checkpoint.health import CheckpointHealth
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.rank_file import CHUNK_BYTES, RankFile, Tensors, write_rank_file
 from moe_fragment.checkpoint.retention import fsync_path, keep_only, promote_checkpoint, prune
+from moe_fragment.data.data_state import DataState
 from moe_fragment.placement import Placement, PlacementError
 from moe_fragment.run_directory import (
     MANIFEST,
@@ -132,13 +134,30 @@ class Manifest:
     """Whether the absent clusters' experts were masked. The key is omitted if False."""
     health: CheckpointHealth | None = None
     """What was wrong with the state, if anything. The key is omitted in checkpoints of releases that did not check."""
+    data_state: dict[str, Any] = field(default_factory=dict)
+    """See `Progress.data_state`. The key is omitted in checkpoints of releases that did not record it."""
 
     def progress(self) -> Progress:
         """Return a copy of the training progress that this checkpoint recorded."""
         merged_by = self.consumed_by if self.merged_by is None else self.merged_by
         tables = (self.consumed_by, merged_by, self.paces, self.prices, self.debts)
         copies: list[Any] = [*(dict[str, Any](table) for table in tables), [*self.topology_changes]]
-        return Progress(self.step, self.consumed, *copies)
+        progress = Progress(self.step, self.consumed, *copies)
+        progress.data_state = copy.deepcopy(self.data_state) or self._convert_positions(merged_by)
+        return progress
+
+    def _convert_positions(self, merged_by: dict[str, int]) -> dict[str, Any]:
+        """Return the data state of a checkpoint that has only the clusters' data positions."""
+        read = self.consumed_by | {self.cluster: self.consumed}
+        return DataState.from_positions(
+            step=self.step,
+            clusters=self.placement.clusters,
+            read=read,
+            merged=read if merged_by == self.consumed_by else merged_by,
+            split=self.data_split,
+            fingerprint=self.data,
+            divisions=self.topology_changes,
+        ).to_json()
 
     @property
     def has_legacy_layout(self) -> bool:
@@ -180,6 +199,7 @@ _OPTIONAL_KEYS = (
     "saved_alone",
     "masked",
     "health",
+    "data_state",
 )
 _FIELDS = TypeAdapter(Manifest)
 

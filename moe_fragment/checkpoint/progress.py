@@ -17,7 +17,7 @@ class Progress:
     consumed_by: dict[str, int] = field(default_factory=dict)
     """The last known data position of every cluster, by name."""
     merged_by: dict[str, int] = field(default_factory=dict)
-    """Each cluster's count of consumed sequences at the last sync. A lost cluster rereads its data from there."""
+    """Each cluster's count of consumed sequences at the last sync."""
     paces: dict[str, float] = field(default_factory=dict)
     """Each cluster's measured compute time per sequence in seconds, used for batch balancing."""
     prices: dict[str, float] = field(default_factory=dict)
@@ -28,6 +28,18 @@ class Progress:
     """The changes of the cluster list, oldest first. Each has its `step`, the lists `before` and `after`, the clusters
     whose checkpoint it replaced (`replaced_on`), the data `positions` of all present and former clusters, and the
     `data_split` that applied until then."""
+    data_state: dict[str, Any] = field(default_factory=dict)
+    """Which samples the weights were trained on, as the JSON of a `DataState`."""
+
+    @property
+    def last_step(self) -> int:
+        """The step at which the run ends. A run by epochs gets longer if a cluster is absent."""
+        return int(self.data_state.get("last_step", 0))
+
+    @property
+    def full_steps(self) -> int:
+        """The data read so far, in full batches. It equals `step`, unless failures have lengthened the run."""
+        return int(self.data_state.get("full_steps", self.step))
 
     def restore(self, saved: Progress) -> None:
         """Take over all values of `saved` in place, so that every holder of this object sees a resume or rollback."""

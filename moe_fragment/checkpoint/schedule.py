@@ -28,6 +28,8 @@ class CheckpointSchedule:
         self, train: TrainConfig, fabric: Fabric, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._train, self._fabric, self._clock = train, fabric, clock
+        self.last_step = train.steps
+        """The step at which the run ends. The training loop keeps it current."""
         self._started_s = clock()
         self._present: frozenset[int] = frozenset()
         """The clusters that were in the fleet at the last call of `is_due_after_loss`."""
@@ -49,7 +51,7 @@ class CheckpointSchedule:
     def is_fixed(self, step: int) -> bool:
         """Return whether a checkpoint follows training step `step` regardless of the time."""
         every = self._train.checkpoint_every
-        return step == self._train.steps or bool(every and step % every == 0)
+        return step == self.last_step or bool(every and step % every == 0)
 
     def is_due(self, step: int, *, asynchronous: bool = False) -> bool:
         """Return whether to save a checkpoint after training step `step`. Steps are counted from 1.

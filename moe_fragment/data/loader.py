@@ -22,6 +22,7 @@ import torch
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 from torch.utils.data._utils.pin_memory import pin_memory
 
+from moe_fragment.data.sources import StepSamples
 from moe_fragment.schema import ConfigError
 
 _Ranges = tuple[tuple[int, int], ...]
@@ -43,6 +44,7 @@ class SeekableLoader:
         batch_size: Batch size of `loader`.
         fingerprint: Hash of the dataset's length and of the sample order, but not of the contents.
         split: How the samples are divided among the clusters.
+        is_shared: Whether all clusters have this data.
 
     Raises:
         ConfigError: If the dataset is empty or the loader's batches cannot be sharded by sample.
@@ -58,11 +60,12 @@ class SeekableLoader:
             )
         batch_sampler = _default_batch_sampler(loader)
         self._loader, self._seed = loader, seed
-        self._share, self._stride, self._offset = (
-            (shares[cluster], sum(shares), sum(shares[:cluster])) if shard else (1, 1, 0)
-        )
-        self.split: dict[str, Any] = {"shares": [*shares] if shard else []}
-        self._cluster, self._start, self._skipped = cluster, 0, 0
+        self._cluster = cluster
+        self._start = 0
+        self._skipped = 0
+        self.is_shared = shard
+        self.split: dict[str, Any] = {}
+        self.use_split({"shares": [*shares] if shard else []})
         self._order = (
             _StreamOrder(loader, seed)
             if isinstance(loader.dataset, IterableDataset)
@@ -71,7 +74,10 @@ class SeekableLoader:
         self.batch_size: int = batch_sampler.batch_size
         self.fingerprint: str = hashlib.sha256(self._order.description.encode()).hexdigest()[:16]
         self._batches: Iterator[Any] = iter(())
-        self._last_request: tuple[int, int, _Ranges] | None = None
+        self._last_request: tuple[list[int], _Ranges] | None = None
+        self._planned: Iterator[list[int]] | None = None
+        """The positions of the steps that `_batches` loads next."""
+        self._spans: _Ranges = ()
         self._last_batches: list[Any] = []
 
     def read(self, start: int, count: int, ranges: Sequence[tuple[int, int]]) -> list[Any]:
@@ -99,21 +105,69 @@ class SeekableLoader:
                 f"cannot read {count} samples for a cluster whose share of the data is 0; give the cluster a positive "
                 "entry in `shares`"
             )
-        if self._last_request == (start, count, spans):
+        steps = (
+            [self._global_position(step_start + index) for index in range(count)]
+            for step_start in itertools.count(start, count)
+        )
+        return self._read_steps(steps, spans, _derive_seed(self._seed, self._offset, start + spans[0][0]))
+
+    def read_shared(self, samples: StepSamples, ranges: Sequence[tuple[int, int]]) -> list[Any]:
+        """Like `read`, for any samples of the loader. Workers prefetch the same samples of the next global batches."""
+        spans = tuple((first, end) for first, end in ranges if first != end)
+        if not spans:
+            return []
+        steps = (
+            [self._skipped + shift + index for index in samples.own]
+            for shift in itertools.count(0, samples.stride)
+        )
+        partition, position = samples.order.locate(samples.own[0])
+        seed = _derive_seed(self._seed, samples.order.offset(partition), position + spans[0][0])
+        return self._read_steps(steps, spans, seed)
+
+    def _read_steps(self, steps: Iterator[list[int]], spans: _Ranges, worker_seed: int) -> list[Any]:
+        """Return the batches of the first of `steps`, each of which lists the positions of the cluster's samples."""
+        current = next(steps)
+        if self._last_request == (current, spans):
             return copy.deepcopy(self._last_batches)
+        self._last_request = None
+        is_prefetched = self._planned is not None and (next(self._planned), self._spans) == (current, spans)
+        planned = self._planned
         # If loading raises, the iterator is left in the middle of a step and the next call must seek.
-        previous, self._last_request = self._last_request, None
-        if previous != (start - count, count, spans):
-            positions = (
-                [self._global_position(step_start + index) for index in range(first, end)]
-                for step_start in itertools.count(start, count)
-                for first, end in spans
-            )
+        self._planned = None
+        if not is_prefetched:
+            loaded, planned = itertools.tee(itertools.chain([current], steps))
+            next(planned)
             self._batches = iter(())  # Stops the old workers before new ones start.
-            self._batches = self._load(positions, _derive_seed(self._seed, self._offset, start + spans[0][0]))
+            self._batches = self._load(
+                (step[first:end] for step in loaded for first, end in spans), worker_seed
+            )
         batches = [next(self._batches) for _ in spans]
-        self._last_request, self._last_batches = (start, count, spans), copy.deepcopy(batches)
+        self._planned = planned
+        self._spans = spans
+        self._last_request = (current, spans)
+        self._last_batches = copy.deepcopy(batches)
         return batches
+
+    def fingerprint_with(self, split: Mapping[str, Any]) -> str:
+        """Return `fingerprint`, which does not depend on the division."""
+        return self.fingerprint
+
+    def accepts_split(self, split: Mapping[str, Any]) -> bool:
+        """Return whether `split` divides the data if and only if this loader does."""
+        return "shares" in split and bool(split["shares"]) == self.is_shared
+
+    def use_split(self, split: Mapping[str, Any]) -> None:
+        """Divide the samples by the shares of `split`."""
+        self.split = dict(split)
+        shares = split["shares"] or [1]
+        cluster = self._cluster if self.is_shared else 0
+        self._share = sum(shares[cluster : cluster + 1])  # a cluster that was added later has no partition
+        self._stride = sum(shares)
+        self._offset = sum(shares[:cluster])
+
+    def partition_widths(self, split: Mapping[str, Any]) -> list[int]:
+        """Return the batch shares of `split`."""
+        return [*split["shares"]]
 
     def continue_after(self, changes: Sequence[Mapping[str, Any]]) -> None:
         """Skip the samples that the fleet had already read when clusters were added or removed.
@@ -124,18 +178,22 @@ class SeekableLoader:
         if not self.split["shares"]:
             return
         starts: Mapping[str, int] = {}
-        self._skipped, self._last_request = 0, None
+        self._skipped = 0
         for change in changes:
             shares = dict(zip(change["before"], change["data_split"]["shares"], strict=False))
             read = {name: change["positions"][name] - starts.get(name, 0) for name in shares}
             blocks = max((-(-read[name] // share) for name, share in shares.items() if share), default=0)
             self._skipped += blocks * sum(shares.values())
             starts = change["positions"]
-        self._start = starts[changes[-1]["after"][self._cluster]]
+        if self._share:
+            self._start = starts[changes[-1]["after"][self._cluster]]
 
     def close(self) -> None:
         """Stop the worker processes. A later `read` starts them again."""
-        self._batches, self._last_request, self._last_batches = iter(()), None, []
+        self._batches = iter(())
+        self._planned = None
+        self._last_request = None
+        self._last_batches = []
         if isinstance(self._order, _StreamOrder):
             self._order.rewind()
 

@@ -84,12 +84,11 @@ class ClusterData:
         self.domains = tuple(config.domains)
         self.readers = readers or config.readers(clusters)
         self.add_bos = add_bos and bool(bos_prefix(self.tokenizer))
-        self._clusters, self._mixtures, self._users = (
-            clusters,
-            config.mixtures(clusters),
-            config.users(clusters),
+        self._clusters = clusters
+        self._users = config.users(clusters)
+        self.split = Split(
+            config.mixtures(clusters), _unequal(rates or {}), _unequal(rates_after_change or {})
         )
-        self.split = Split(self._mixtures, _unequal(rates or {}), _unequal(rates_after_change or {}))
         self._changes: Sequence[Mapping[str, Any]] = ()
         self._tokenizer_hash = tokenizer_fingerprint(self.tokenizer)
         cluster = clusters[cluster_index]
@@ -141,12 +140,16 @@ class ClusterData:
     @property
     def fingerprint(self) -> str:
         """Hash of everything that determines the samples of the fleet. Checkpoints store it."""
+        return self.fingerprint_with(self.split)
+
+    def fingerprint_with(self, split: Split) -> str:
+        """Return the fingerprint that this data has if it is divided as in `split`."""
         fields = {"sequence_length", "eval_fraction", "eval_sequences", "seed"}
         settings = self.config.model_dump(include=fields | {"packing"} if self.config.packing else fields)
-        if self.split.rates:
-            settings["rates"] = self.split.rates
+        if split.rates:
+            settings["rates"] = split.rates
         hashes = {name: record.fingerprint for name, record in self.records.items()}
-        digest = stable_hash(hashes, self._tokenizer_hash, list(self._mixtures.items()), settings)
+        digest = stable_hash(hashes, self._tokenizer_hash, list(split.mixtures.items()), settings)
         return BOS_MARK + digest if self.add_bos else digest
 
     def use_default_template(self) -> None:
@@ -166,7 +169,8 @@ class ClusterData:
     def _select_cluster(self, cluster: str) -> None:
         self.cluster = cluster
         self._start = self._changes[-1]["positions"][cluster] if self._changes else 0
-        sizes = {name: domain.train for name, domain in self.opened.items() if cluster in self._users[name]}
+        weights = self.split.mixtures[cluster]
+        sizes = {name: domain.train for name, domain in self.opened.items() if weights[name]}
         self._large = {
             name: FeistelOrder(self.split, cluster, name, size, self.config.seed, self._changes)
             for name, size in sizes.items()
@@ -175,6 +179,17 @@ class ClusterData:
         sizes = {name: size for name, size in sizes.items() if name not in self._large}
         unread = unread_sequences(self._changes, sizes, self.config.seed)
         self._order = SampleOrder(self.split, cluster, sizes, self.config.seed, unread, len(self._changes))
+
+    def divided(self, split: Split, changes: Sequence[Mapping[str, Any]], partition: str) -> ClusterData:
+        """Return a copy that produces the sequences of the cluster `partition` under another division of the data.
+
+        `changes` is the argument of `continue_after`.
+        """
+        other = copy.copy(self)
+        other.split = split
+        other._changes = changes
+        other._select_cluster(partition)
+        return other
 
     def continue_after(self, changes: Sequence[Mapping[str, Any]]) -> None:
         """Skip the sequences that the fleet had already read when clusters were added or removed.

@@ -13,6 +13,7 @@ from huggingface_hub import metadata_load
 
 from moe_fragment._version import __version__
 from moe_fragment.checkpoint.format import Manifest
+from moe_fragment.data.data_state import DataState
 from moe_fragment.data.tokenizer import has_custom_code
 from moe_fragment.export.files import BASE_CARD
 from moe_fragment.export.result import Exported
@@ -144,6 +145,10 @@ def _usage(exported: Exported, base: Pretrained | None) -> str:
 
 def _training(manifest: Manifest, cluster_directory: Path) -> dict[str, Any]:
     settings: dict[str, Any] = {"steps": manifest.step, "clusters": len(manifest.placement.clusters)}
+    if manifest.data_state:
+        state = DataState.from_json(manifest.data_state)
+        if manifest.step == state.last_step and (untrained := state.describe_untrained()):
+            settings["untrained samples"] = untrained[0]
     if record := manifest.base:
         settings |= {
             "base model": record.name if record.revision else Path(record.name).name,

@@ -47,6 +47,9 @@ class CommitVoter:
         self.sequence_time_s: float | None = None
         """This cluster's compute time per sequence. If set, it is the last number of each vote."""
         self.sequence_times_s: tuple[float, ...] = ()
+        self.attachment: tuple[float, ...] = ()
+        self.attachments: dict[int, list[float]] = {}
+        self.last_voters: tuple[int, ...] = ()
         self._roster = roster
         self._group = group
         self._gateway = gateway
@@ -80,7 +83,17 @@ class CommitVoter:
             if self.sequence_time_s is not None:
                 self.sequence_times_s = tuple(row[-1] for row in rows)
                 rows = [row[:-1] for row in rows]
+            rows = self._detach(rows)
         return self._tally(rows, quorum_id)
+
+    def _detach(self, rows: list[list[float]]) -> list[list[float]]:
+        """Record who has voted and what they have attached, and return the votes without the attachments."""
+        size = len(rows[0]) - len(self.attachment)
+        self.last_voters = tuple(
+            cluster for cluster, row in enumerate(rows) if outcome_of(int(row[0])) != ABSENT
+        )
+        self.attachments.update({cluster: rows[cluster][size:] for cluster in self.last_voters})
+        return [row[:size] for row in rows]
 
     def _tally(self, rows: list[list[float]], quorum_id: int) -> VoteResult:
         """Act on the votes that were cast in the quorum `quorum_id`, and return their result."""
@@ -125,7 +138,7 @@ class CommitVoter:
         clusters = self._roster.clusters
         code = self._flags.encode(outcome)
         more = [] if self.sequence_time_s is None else [self.sequence_time_s]
-        row = torch.tensor([float(code), *values, *more], dtype=torch.float64)
+        row = torch.tensor([float(code), *values, *self.attachment, *more], dtype=torch.float64)
         if rail is None:
             return [row.tolist()] * clusters
         if self._failure.error is not None:

@@ -6,8 +6,8 @@ The catalog's plan says where each parameter comes from.
 
 Under DiLoCo, the restored cluster starts from the global weights. Its count of tokens since the last outer step is
 reset, and so is the codec's error-feedback residual. The exception is a cluster that has its own checkpoint of the same
-step: it keeps its local progress and residual. Every restored cluster keeps its own RNG seed, and its data loader skips
-to the position for the restored step.
+step: it keeps its local progress and residual. Every restored cluster keeps its own RNG seed. The samples of
+dropped local steps are trained again.
 
 When experts move, one cluster's old checkpoint may hold experts that another cluster needs. Old checkpoints are
 therefore deleted only after all clusters have loaded their new ones and agreed to start (`transaction.py`).
@@ -254,7 +254,11 @@ class PeerRestore:
             consumed = first.progress().position_of(
                 names[this], share=batches[this], own_share=batches[donor]
             )
-        sync = first.sync if self._keeps_inner_steps(donation) else without_local_progress(first.sync)
+        sync = first.sync
+        data_state = first.progress().data_state
+        if not self._keeps_inner_steps(donation):
+            sync = without_local_progress(sync)
+            data_state["local"] = None
         if _replicated(first.placement) != _replicated(state.placement):
             sync = with_new_expert_groups(sync, len(state.sync.layout.groups) - 1)
         # Parameters that a different optimizer saved start with fresh moments.
@@ -271,6 +275,7 @@ class PeerRestore:
             shapes={name: shape for part in parts for name, shape in part.shapes.items()},
             sync=sync,
             data_split=self._checkpointer.data_split,
+            data_state=data_state,
             absent=[name for name in names if name not in layers] if layers else first.absent,
             chain=layers,
             identity=self._checkpointer.identity,

@@ -67,6 +67,8 @@ class Rejoin(Restorer):
         """Whether a rejoining cluster's checkpoint may be newer than the step it joins at (asynchronous sync only)."""
         self.newcomers: Sequence[int] = ()
         """The clusters that were admitted together with this one, including itself."""
+        self.members: Sequence[int] = ()
+        """All clusters of the quorum that admitted this one."""
         self.rollback_reason = ""
         """Why the fleet must restart from its last common checkpoint, or an empty string. Equal on all clusters."""
 
@@ -79,6 +81,7 @@ class Rejoin(Restorer):
             loaded = self._preload()
         step, newcomers = self._fabric.join()
         self.newcomers = newcomers
+        self.members = self._fabric.present
         self._introduce(newcomers)
         is_current = loaded is not None and self._has_newest_experts(loaded, step)
         loaded_step = loaded.step if loaded is not None and is_current else None

@@ -39,7 +39,6 @@ from moe_fragment.run_directory import (
     partial_path,
     read_manifest,
 )
-from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.sync.state import OUTER
 
@@ -53,6 +52,9 @@ class StartListener(Protocol):
 
     def check_start(self, resumed_step: int | None) -> None:
         """Validate the run before training starts. Raising an error here aborts the start on all clusters."""
+
+    def check_progress(self, progress: Progress) -> None:
+        """Like `check_start`, for the length and data of the run whose checkpoint has been loaded."""
 
     def post_start(self, resumed_step: int | None) -> None:
         """Open the run log, after all clusters have accepted the start."""
@@ -271,11 +273,8 @@ class Restorer:
             self._checkpointer.load_registered()
             self._events += events
         self._listener.check_start(step)
-        if step is not None and step > self._config.train.steps:
-            raise ConfigError(
-                f"train.steps: expected at least {step}, which run {self._config.name} has already reached, got "
-                f"{self._config.train.steps}; raise train.steps, or use a new run name"
-            )
+        if step is not None:
+            self._listener.check_progress(self._progress)
 
     def _log_peer_restores(self, step: int) -> None:
         """Log which other clusters restored their experts from a checkpoint older than `step`.

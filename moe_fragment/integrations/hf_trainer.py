@@ -236,6 +236,7 @@ class FleetTrainerMixin(Trainer):
             model,
             optimizer,
             steps=max_steps,
+            finish_data=self.args.max_steps <= 0,
             data=loader if rollouts is None else rollouts,
             shard_data=self._shard_data,
             data_seed=self._data_seed(),
@@ -257,8 +258,10 @@ class FleetTrainerMixin(Trainer):
         return model, loader
 
     def _set_step(self, step: int) -> None:
+        progress = self.fleet.progress
         self.state.global_step = step
-        self.state.epoch = step / self._steps_per_epoch
+        self.state.max_steps = progress.last_step
+        self.state.epoch = progress.full_steps / self._steps_per_epoch
 
     def _fire(self, event: str) -> None:
         self.control = getattr(self.callback_handler, event)(self.args, self.state, self.control)

@@ -82,7 +82,7 @@ class ProgressLine:
             exchange_every: interval, in steps, at which tokens are sent to other clusters. `tokens_per_s` and
                 `remote_fraction` are averages over this interval.
         """
-        self._steps = self._steps or self._total()
+        self._steps = self._total() or self._steps
         figures = [
             *(f"without {name} since {first}" for name, first in (missing or {}).items()),
             # A cluster reads no data while it is catching up, for example.
@@ -113,6 +113,7 @@ class ProgressLine:
         room -= len(f"{self._name} 100%|| {self._steps}/{self._steps}, 00:00 left")
         while figures and len(", ".join(["", *figures])) > room:
             figures.pop()
+        self._bar.total = self._steps
         self._bar.set_postfix_str(", ".join(figures), refresh=False)
         self._bar.update(step - self._bar.n)
 

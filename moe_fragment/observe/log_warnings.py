@@ -1,4 +1,4 @@
-"""Derives warnings from a run log about experts that missed training, for example during a cluster outage."""
+"""Derives warnings from a run log about experts and data that missed training, for example during an outage."""
 
 from __future__ import annotations
 
@@ -6,11 +6,12 @@ from collections.abc import Iterator
 
 from moe_fragment.observe import outages
 from moe_fragment.observe.expert_age import recovery_advice, staleness_warnings
+from moe_fragment.observe.layout import UNTRAINED
 from moe_fragment.observe.merged_log import MergedLog
 
 
 def log_warnings(log: MergedLog, step: int | None = None) -> list[str]:
-    """Return warnings about experts that missed training steps, up to `step`.
+    """Return warnings about experts that missed training steps, and about untrained data, up to `step`.
 
     An expert misses steps if it is reinitialized or restored from an older checkpoint. It also misses steps while the
     router is not allowed to select it, for example because its cluster is down.
@@ -29,7 +30,17 @@ def log_warnings(log: MergedLog, step: int | None = None) -> list[str]:
             f"Experts were masked in {len(masked):,} of {last:,} steps, from step {masked[0]:,} to {masked[-1]:,}. "
             "Such steps harm a trained model; frozen replicas avoid them (experts.exchange, experts.on_cluster_loss)."
         )
+    if untrained := untrained_data(log, last):
+        warnings.append(untrained[1])
     return [*warnings, *(_ongoing_outages(log, last) if step is None else ())]
+
+
+def untrained_data(log: MergedLog, step: int) -> tuple[int, str] | None:
+    """If the run ended at `step` without training on all planned samples, return their number and the causes."""
+    events = log.events[(log.events["kind"] == UNTRAINED) & (log.events["step"] == step)]
+    if events.empty:
+        return None
+    return int(events["fields"].iloc[-1].get("samples", 0)), str(events["message"].iloc[-1])
 
 
 def _ongoing_outages(log: MergedLog, last: int) -> Iterator[str]:

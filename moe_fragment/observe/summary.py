@@ -21,7 +21,7 @@ from moe_fragment.observe.layout import (
     SYNC_REFUSED,
     RunLogError,
 )
-from moe_fragment.observe.log_warnings import log_warnings
+from moe_fragment.observe.log_warnings import log_warnings, untrained_data
 from moe_fragment.observe.merged_log import MergedLog
 from moe_fragment.observe.outages import absent_experts, coordinator_outages, masked_steps, waits
 
@@ -51,12 +51,13 @@ def summarise(log: MergedLog) -> dict[str, Any]:
     * `absences`: one dict per outage, with `cluster`, `first_step` and `last_step`. Its `back` tells whether the
       cluster rejoined, and `experts_step` is the step from which the cluster's experts were restored.
     * `discarded_steps`, `skipped_steps`: the numbers of steps that were discarded or skipped.
+    * `untrained_samples`: the number of planned samples on which a finished run has not trained.
     * `masked_steps`: the number of steps in which some experts were unavailable to the router.
     * `replica_steps`: the number of steps in which read-only copies stood in for a lost cluster's experts.
     * `replica_bytes`, `replica_age`: the peak size and age in steps of any cluster's read-only expert copies.
     * `replica_exchange`: whether the run used `experts.exchange: replicas`.
     * `waits`, `coordinator_outages`: see `observe.outages`.
-    * `warnings`: messages about untrained, stale or unavailable experts.
+    * `warnings`: messages about untrained, stale or unavailable experts, and about untrained data.
 
     Raises:
         RunLogError: if no step has been recorded yet.
@@ -75,6 +76,7 @@ def summarise(log: MergedLog) -> dict[str, Any]:
     tokens = int(steps["tokens"].sum())
     # Older logs count only tokens with a loss.
     input_tokens = int(steps.get("input_tokens", steps["tokens"]).fillna(steps["tokens"]).sum())
+    untrained = untrained_data(log, int(log.step_numbers[-1]))
     sent_K = log.wan_bytes()[..., 0].sum(axis=(0, 1, 2))
     return {
         "run": log.name,
@@ -111,6 +113,7 @@ def summarise(log: MergedLog) -> dict[str, Any]:
         "events": len(log.events),
         "discarded_steps": _fleet_count(log.events, STEP_DISCARDED, absences),
         "skipped_steps": _fleet_count(log.events, STEP_SKIPPED, absences),
+        "untrained_samples": untrained[0] if untrained else 0,
         "masked_steps": len(masked_steps(log)),
         "replica_steps": int(absent.loc[absent["replicas"], "step"].nunique()),
         **{

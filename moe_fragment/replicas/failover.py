@@ -120,7 +120,7 @@ class ReplicaFailover(ReplicaPolicy):
         """The assignment and the sources of the replicas in memory."""
         self._count = self._calls = 0
 
-    def after_step(self, step: int) -> None:
+    def after_step(self, step: int, *, is_last: bool = False) -> None:
         self._store.record_peak_memory()
 
     def admit(self, step: int, newcomers: Sequence[int]) -> None:

@@ -46,8 +46,8 @@ class ReplicaPolicy:
         continue with these clusters, `self.problem` is set to the reason.
         """
 
-    def after_step(self, step: int) -> None:
-        """Send and install the replica updates that are due after `step`, counted from 1."""
+    def after_step(self, step: int, *, is_last: bool = False) -> None:
+        """Send and install the replica updates that are due after `step`, counted from 1, unless it ends the run."""
 
     def scalars(self, step: int) -> dict[str, float]:
         """Return the metrics to log for `step`. Not collective."""

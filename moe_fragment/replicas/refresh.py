@@ -168,9 +168,9 @@ class ReplicaRefresh(ReplicaPolicy):
                 self._publish(step, snapshots, newcomers)
         self._channel.finish_initial_transfer(step, newcomers)
 
-    def after_step(self, step: int) -> None:
+    def after_step(self, step: int, *, is_last: bool = False) -> None:
         fabric, timeouts = self._fabric, self._config.fabric
-        if not self._sources.trains_experts or step == self._config.train.steps:
+        if not self._sources.trains_experts or is_last:
             return
         self._publish(step, self._snapshot(self._by_phase[step % self._interval], step), fabric.present)
         for peer in self._channel.broken:

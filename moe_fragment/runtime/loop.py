@@ -25,6 +25,7 @@ from moe_fragment.runtime.batch_balancing import BatchBalancer
 from moe_fragment.runtime.between_steps import BetweenSteps, ModelUnavailableError
 from moe_fragment.runtime.containment import Containment
 from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.data_assignment import DataAssignment
 from moe_fragment.runtime.final_vote import confirm_last_step
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.lr_control import LearningRateControl
@@ -34,6 +35,7 @@ from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport, StepTo
 from moe_fragment.runtime.outer_steps import OuterSteps
 from moe_fragment.runtime.recovery_policy import ContinuePolicy, RecoveryPolicy, RollbackPolicy
 from moe_fragment.runtime.remote_storage import Uploads
+from moe_fragment.runtime.run_length import RunLength
 from moe_fragment.runtime.save_tracker import SaveTracker
 from moe_fragment.runtime.saver import Saver
 from moe_fragment.runtime.setup import build_replica_policy
@@ -64,13 +66,13 @@ class TrainLoop:
         lr_schedule: Any,
         backup: ExpertBackup | None,
         watchdog: Watchdog,
+        finishes_data: bool = False,
     ) -> None:
         self._config = context.config
         self._topology = context.topology
         self._rank = context.rank
         self._fabric = context.fabric
         self._hooks = hooks
-        self._data = data
         self._watchdog = watchdog
         self.progress = progress
         self.executor = executor
@@ -80,6 +82,8 @@ class TrainLoop:
         self._is_running = False
         self._lr = LearningRateControl(lr_schedule, executor.shards)
         self.balancer = BatchBalancer(self._config, self._topology, self._rank, self._fabric, progress)
+        length = RunLength(context, progress, hooks, data, finishes_data=finishes_data)
+        self.data = DataAssignment(context, progress, executor, self.balancer, length, data)
 
         self.checkpointer = Checkpointer(
             context.directory, self._fabric, state, keep=self._config.train.keep_checkpoints
@@ -94,8 +98,8 @@ class TrainLoop:
         self._merge_failures = OuterStepFailures(self._config.fabric.max_retries)
         self._membership = MembershipTracker(context, progress, hooks, state, self._merge_failures)
         self.replicas = build_replica_policy(context, hooks, self.checkpointer, self._membership.report)
-        listener = StartReporter(hooks, self.checkpointer, self.uploads)
-        shared = (context, progress, hooks, self.saver, self.stops, self._membership, listener)
+        listener = StartReporter(hooks, self.checkpointer, self.uploads, length)
+        shared = (context, progress, hooks, self.saver, self.stops, self._membership, listener, self.data)
         self.policy: RecoveryPolicy
         if self._config.mode.needs_all_clusters:
             self.policy = RollbackPolicy(*shared)
@@ -104,7 +108,7 @@ class TrainLoop:
 
         self.logger = RunLogger(context, progress, hooks, executor, self.replicas)
         self.outer = OuterSteps(
-            context, progress, hooks, executor, self.replicas, self.balancer, self.policy.admit
+            context, progress, hooks, executor, self.replicas, self.data, self.policy.admit
         )
         self.between_steps = BetweenSteps(
             context, progress, self.saver, self.replicas, self.outer.wait_for_peers
@@ -121,7 +125,7 @@ class TrainLoop:
         fabric = self._fabric
         cleanup.callback(self.checkpointer.close)
         cleanup.callback(self.replicas.close)
-        self.progress.restore(self.policy.start())
+        self.policy.start()
         self.replicas.start(self.progress, self.policy.newcomers)
         self.saver.start()
         if config.experts.is_limited and len(fabric.names) > 1:
@@ -176,24 +180,30 @@ class TrainLoop:
     def _remaining_steps(self) -> Iterator[Step]:
         train = self._config.train
         schedule = self.saver.schedule
-        if self.progress.step == train.steps and not self.executor.sync.ended:
-            self.outer.final_sync(0.0)
-            confirm_last_step(self._config, self._fabric, self.progress.step)
-            self._evaluate()
-            self.saver.save()
-        while self.progress.step < train.steps:
+        if self._is_last_step() and not self.executor.sync.ended:
+            self.outer.final_sync()
+            if self._is_last_step():  # unless a lost cluster's samples have extended the run
+                confirm_last_step(self._config, self._fabric, self.progress.step)
+                self.data.report_untrained()
+                self._evaluate()
+                self.saver.save()
+        while not self._is_last_step():
             self.stops.stop_for_change(can_train=True)
             self.policy.admit_or_restart()
+            self.data.before_step()
+            schedule.last_step = self.progress.last_step
             # Waiting before the step lets its commit vote prove that all clusters have the previous checkpoint.
             self._saves.finish(wait=schedule.is_fixed(self.progress.step + 1))
             schedule.before_step(is_saving=self.checkpointer.writer.pending is not None)
             yield from self.attempts()
-            is_last = self.progress.step == train.steps
+            is_last = self._is_last_step()
             if is_last:
                 self._finish_catch_up()
                 confirm_last_step(self._config, self._fabric, self.progress.step)
+                self.data.report_untrained()
             if is_last or (train.eval_every and self.progress.step % train.eval_every == 0):
                 self._evaluate()
+            schedule.last_step = self.progress.last_step
             is_due = schedule.is_due(self.progress.step, asynchronous=self._config.sync.is_asynchronous)
             if is_due:
                 self.checkpointer.confirm_idle(self.progress.step)
@@ -205,6 +215,9 @@ class TrainLoop:
             if not is_last:
                 self.stops.after_step()
         self.stops.stop_for_change(can_train=False)
+
+    def _is_last_step(self) -> bool:
+        return 0 < self.progress.last_step <= self.progress.step
 
     def attempts(self) -> Iterator[Step]:
         """Yield the next training step for the caller to run, and yield it again if it fails.
@@ -242,32 +255,18 @@ class TrainLoop:
         )
 
     def _open_step(self, index: int, scope: ExitStack) -> tuple[Step, StepTotals]:
-        learning_rate = self._lr.seek(index)
+        learning_rate = self._lr.seek(self.data.schedule_index(can_rewind=self._lr.can_rewind))
         after_vote = scope.enter_context(ExitStack())
         totals = scope.enter_context(self.executor.open_step(index))
-        start, count = self._step_samples()
-        ranges = self._rank.micro_batch_ranges(count, self._config.train.accumulation)
-        step = Step(
-            index, learning_rate, self.executor, totals, ranges, partial(self._read, start, count), scope
-        )
+        self.data.before_step()
+        ranges = self._rank.micro_batch_ranges(self.data.count, self._config.train.accumulation)
+        step = Step(index, learning_rate, self.executor, totals, ranges, self._read, scope)
         after_vote.callback(lambda: self._finish_step(step, totals.report))
         self.has_open_step = True
         return step, totals
 
-    def _step_samples(self) -> tuple[int, int]:
-        """Return the position of this cluster's first sample in the current step, and its number of samples."""
-        progress = self.progress
-        if self._config.mode.splits_batch:
-            return progress.consumed, self.balancer.shares(self._fabric.contributing)[
-                self._rank.cluster_index
-            ]
-        return sum(progress.consumed_by.values()), self._config.train.batch
-
-    def _read(self, start: int, count: int, ranges: Ranges) -> list[Any]:
-        if self._data is None:
-            raise RuntimeError("the step has no batches to read; pass data= to FleetManager.prepare()")
-        count = max(count, *(end for _, end in ranges))  # a placeholder batch may exceed a share of 0
-        return self.logger.integrity.read(partial(self._data.read, start, count, ranges))
+    def _read(self, ranges: Ranges) -> list[Any]:
+        return self.logger.integrity.read(partial(self.data.read, ranges))
 
     def _finish_step(self, step: Step, report: StepReport | None) -> None:
         self.has_open_step = False
@@ -277,7 +276,7 @@ class TrainLoop:
         if report.outcome == FAILED:
             return
         self.progress.step += 1
-        self.progress.consumed += self.balancer.shares(report.contributors)[self._rank.cluster_index]
+        self.data.record_step(report)
         try:
             step.report, step.syncs = self.outer.after_step(self.policy.cluster_report(report))
         except FleetError:  # the step will be saved and never repeated, so it must reach the log
@@ -285,7 +284,7 @@ class TrainLoop:
             raise
         self.logger.post_step(step)
         self.balancer.record(step.metrics["compute_s"])
-        self._update_progress(report.contributors, step.syncs)
+        self._after_syncs(step.syncs)
         # Callbacks may save a checkpoint, so the progress must be up to date.
         for callback in self._hooks.callbacks:
             if callback is not self.logger:
@@ -299,46 +298,34 @@ class TrainLoop:
         Under DiLoCo, a rejoining cluster does this to keep up with the fleet until it has received the trunk.
         """
         self.progress.step += 1
+        self.data.record_step(None)
         self.executor.catch_up.wait_for_donor(self.progress.step)
-        readers = self._fabric.contributing
         _, syncs = self.outer.after_step(StepReport(OK, math.nan, 0, 0.0))
-        self._update_progress(readers, syncs)
+        self._after_syncs(syncs)
         self._containment.after_syncs(syncs)
         self._check_outer_steps(syncs)
 
-    def _update_progress(self, readers: Sequence[int], syncs: Sequence[SyncReport]) -> None:
-        """Advance the clusters' data positions after a training step.
-
-        `readers` are the clusters that read a batch in this step. If `syncs` reports a successful outer step, a
-        snapshot of the positions is kept. A cluster that fails later rereads its data from that snapshot.
-        """
-        config = self._config
-        fabric = self._fabric
-        progress = self.progress
-        self._membership.record_lost_clusters(progress.step - 1)
-        consumed = progress.consumed_by
-        shares = self.balancer.shares(readers)
-        nominal = config.batches(self._topology)
-        for cluster in fabric.filter_present(readers) if config.mode.splits_batch else fabric.all_clusters:
-            name = fabric.names[cluster]
-            consumed[name] = consumed.get(name, (progress.step - 1) * nominal[cluster]) + shares[cluster]
-        if config.sync.is_gradient or any(sync.outcome == "merged" for sync in syncs):
-            progress.merged_by = dict(consumed)
-            if not config.sync.is_asynchronous:
-                self.checkpointer.confirm_step(progress.step)
-        if change := self.balancer.rebalance():
+    def _after_syncs(self, syncs: Sequence[SyncReport]) -> None:
+        """Log the clusters that a step or its outer steps have lost, and update what depends on their results."""
+        sync = self._config.sync
+        step = self.progress.step
+        self._membership.record_lost_clusters(step - 1)
+        is_merged = sync.is_gradient or any(report.outcome == "merged" for report in syncs)
+        if is_merged and not sync.is_asynchronous:
+            self.checkpointer.confirm_step(step)
+        if change := self.data.rebalance():
             self._hooks.log_event("shares", change)
         if self.executor.budget is not None and (warning := self.executor.budget.new_warning()):
             self._hooks.log_event("budget", warning)
 
     def _check_outer_steps(self, syncs: Sequence[SyncReport]) -> None:
-        if self.progress.step < self._config.train.steps:  # the final outer step has its own retry loop
+        if not self._is_last_step():  # the final outer step has its own retry loop
             self._merge_failures.check(syncs)
 
     def _evaluate(self) -> None:
         config = self._config
         backend = self.executor.engine
-        if self.progress.step == config.train.steps or config.sync.is_asynchronous:  # their only rendezvous
+        if self._is_last_step() or config.sync.is_asynchronous:  # their only rendezvous
             self.outer.average_router_biases()
         self.replicas.update(self.progress)
         if self.skips_evaluation():
@@ -388,4 +375,4 @@ class TrainLoop:
     @property
     def is_finished(self) -> bool:
         """Whether the run's last step is trained and saved. A script that leaves its loop early may be resumed."""
-        return self._is_running and self.progress.step == self._config.train.steps and self.saver.is_saved
+        return self._is_running and self._is_last_step() and self.saver.is_saved

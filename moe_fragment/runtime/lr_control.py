@@ -31,6 +31,11 @@ class LearningRateControl:
         """Return the step counter of a torch or DeepSpeed scheduler."""
         return getattr(self._schedule, "last_epoch", getattr(self._schedule, "last_batch_iteration", None))
 
+    @property
+    def can_rewind(self) -> bool:
+        """Whether `seek` can return to an earlier step."""
+        return callable(self._schedule)
+
     def seek(self, step: int) -> float:
         """Set and return the learning rate of the step with this zero-based index."""
         if callable(self._schedule):

@@ -37,7 +37,6 @@ from moe_fragment.run_directory import (
     make_directory,
     read_failed_over,
     request_restart,
-    write_total_steps,
 )
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.data_source import open_loader
@@ -270,6 +269,7 @@ class FleetManager:
         optimizer: Any = None,
         *,
         steps: int,
+        finish_data: bool = False,
         data: DataLoader[Any] | BatchSource | None = None,
         shard_data: bool = True,
         data_seed: int | None = None,
@@ -291,6 +291,8 @@ class FleetManager:
             optimizer: an `OptimizerConfig` for a model from `build`, which defaults to AdamW. Otherwise the model's
                 torch optimizer, or None for a DeepSpeed engine.
             steps: number of optimizer steps in the whole run.
+            finish_data: whether `steps` stands for a number of epochs. The run then takes further steps until it has
+                trained on the samples of `steps` full batches, and `lr_scheduler` advances with the samples.
             data: the source of `Step.batches`. The `batch_size` of a `DataLoader` is the micro-batch size of one rank.
             shard_data: whether all clusters have the same `DataLoader` and divide it. Pass False for site-local data.
             data_seed: seed of a `DataLoader` that shuffles. Default: `train.seed`.
@@ -318,7 +320,12 @@ class FleetManager:
         _check_callbacks(callbacks)
         with self.local_work(loading=True):
             schedule = Schedule(
-                steps, global_batch_size, gradient_accumulation_steps, sequence_length, max_grad_norm
+                steps,
+                global_batch_size,
+                gradient_accumulation_steps,
+                sequence_length,
+                max_grad_norm,
+                finish_data,
             )
             backend = self._create_backend(model, optimizer, schedule, data)
             if isinstance(data, DataLoader):
@@ -352,6 +359,7 @@ class FleetManager:
             lr_schedule=lr_scheduler or backend.lr_scheduler,
             backup=self._backup,
             watchdog=self.world.watchdog,
+            finishes_data=finish_data,
         )
         for name, stateful in (state or {}).items():
             self._loop.checkpointer.register(name, stateful)
@@ -363,7 +371,6 @@ class FleetManager:
         self._enable_model_access(context, backend.module if isinstance(model, Backend) else model)
         if self.rank.is_first and self.config.script is not None:
             self._cleanup.callback(self._loop.warn_if_unsaved)
-            write_total_steps(self.directory, steps)
         if not self.config.train.only_measure:
             announce_phase("taking the first step")
 
@@ -428,7 +435,7 @@ class FleetManager:
 
     @property
     def progress(self) -> Progress:
-        """The number of completed steps (`step`) and of samples that this cluster has read (`consumed`)."""
+        """The completed steps (`step`), the run's length (`last_step`), and this cluster's samples (`consumed`)."""
         return self._loop.progress
 
     @property
@@ -535,7 +542,7 @@ class FleetManager:
 
     def batch_shares(self) -> tuple[int, ...]:
         """Return the number of samples that each cluster reads in the current step. Not collective."""
-        return self._loop.balancer.shares(self.fabric.contributing)
+        return self._loop.data.shares
 
     def stop_requested(self) -> bool:
         """Return whether the launcher has asked the fleet to stop.

@@ -13,7 +13,7 @@ from moe_fragment.sync.health import OuterStepFailures
 
 
 class MembershipTracker:
-    """Logs changes of the fleet's membership, and rewinds the data positions of lost clusters. Not collective."""
+    """Logs changes of the fleet's membership. Not collective."""
 
     def __init__(
         self,
@@ -40,10 +40,10 @@ class MembershipTracker:
         self._hooks.log_event(kind, message)
 
     def record_lost_clusters(self, step: int, consequence: str = "training continues without it") -> None:
-        """Log each cluster that was lost since the last call, and rewind its data position.
+        """Log each cluster that was lost since the last call.
 
-        The position goes back to the last completed outer step, because the cluster's later updates were never synced.
-        The text `consequence` is appended to the log message.
+        An asynchronous cluster's data position goes back to its last merged push. The text `consequence` is appended
+        to the log message.
         """
         if self._fabric.present == self._present:
             return
@@ -53,9 +53,8 @@ class MembershipTracker:
             if cluster not in self._fabric.present:
                 name = self._fabric.names[cluster]
                 self.report_lost(name, consequence, step)
-                progress.consumed_by[name] = (
-                    progress.merged_by.get(name, 0) if pushed is None else pushed[cluster]
-                )
+                if pushed is not None:
+                    progress.consumed_by[name] = pushed[cluster]
         self._present = self._fabric.present
         self._merge_failures.reset()
 

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import OK, FleetError
 from moe_fragment.replicas.policy import ReplicaPolicy
-from moe_fragment.runtime.batch_balancing import BatchBalancer
 from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.data_assignment import DataAssignment
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport
 from moe_fragment.sync import SyncReport
@@ -29,7 +30,7 @@ class OuterSteps:
         hooks: HookDispatcher,
         executor: StepExecutor,
         replicas: ReplicaPolicy,
-        balancer: BatchBalancer,
+        data: DataAssignment,
         admit: Callable[[], object],
     ) -> None:
         self._config = context.config
@@ -38,8 +39,10 @@ class OuterSteps:
         self._hooks = hooks
         self._executor = executor
         self._replicas = replicas
-        self._balancer = balancer
+        self._data = data
         self._admit = admit
+        self._reports: list[SyncReport] = []
+        """The outer steps since the last training step."""
 
     def after_step(self, report: StepReport) -> tuple[StepReport, list[SyncReport]]:
         """Run the outer steps that are due, and add their time to the step's report."""
@@ -47,21 +50,38 @@ class OuterSteps:
         step = self._progress.step
         executor = self._executor
         self._fabric.clock.reset()
-        self._replicas.after_step(step)
+        is_last = step == self._progress.last_step
+        self._replicas.after_step(step, is_last=is_last)
         tokens = report.cluster_tokens * (report.outcome == OK)
-        if step == self._config.train.steps:
-            syncs = self.final_sync(tokens)
-        else:
-            syncs = executor.sync.after_step(
-                step, tokens, consumed=self._progress.consumed, on_reports=self._report_syncs
-            )
-            merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
-            if executor.balance.drifts and merged and not self._config.sync.is_asynchronous:
-                self._merge_biases(step)  # on failure, the next outer step tries again
-        executor.catch_up.after_step(step, synced=bool(syncs))
+        with self._recording_data(is_final=is_last):
+            if is_last:
+                syncs = self._sync_everything(tokens)
+            else:
+                syncs = executor.sync.after_step(
+                    step, tokens, consumed=self._progress.consumed, on_reports=self._report_syncs
+                )
+                merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
+                if executor.balance.drifts and merged and not self._config.sync.is_asynchronous:
+                    self._merge_biases(step)  # on failure, the next outer step tries again
+            executor.catch_up.after_step(step, synced=bool(syncs))
         return report.plus(time.monotonic() - started_s, self._fabric.clock.reset()), syncs
 
-    def final_sync(self, tokens: float) -> list[SyncReport]:
+    def final_sync(self) -> None:
+        """Run the last outer step for a checkpoint that was saved before it."""
+        with self._recording_data(is_final=True):
+            self._sync_everything(0.0)
+
+    @contextmanager
+    def _recording_data(self, *, is_final: bool) -> Iterator[None]:
+        """Record which samples the block's outer steps merge, also if it fails and a checkpoint is saved."""
+        self._reports = []
+        self._data.before_syncs()
+        try:
+            yield
+        finally:
+            self._data.record_syncs(self._reports, is_final=is_final)
+
+    def _sync_everything(self, tokens: float) -> list[SyncReport]:
         """Run the last outer step of training, retrying on failure.
 
         This outer step covers all parameters that are synchronized across clusters. `tokens` is the number of tokens
@@ -83,6 +103,7 @@ class OuterSteps:
         )
 
     def _report_syncs(self, reports: Sequence[SyncReport]) -> None:
+        self._reports += reports
         for callback in self._hooks.callbacks if reports else ():
             callback.post_sync(reports)
 
@@ -103,7 +124,7 @@ class OuterSteps:
     def _merge_biases(self, step: int) -> bool:
         """Average the router biases once, weighting the clusters by `sync.weights`. Return whether that succeeded."""
         # A cluster without data counts too, because it may be the only one that holds an expert.
-        sequences = max(1, self._balancer.shares(self._fabric.contributing)[self._fabric.cluster])
+        sequences = max(1, self._data.shares[self._fabric.cluster])
         return self._executor.balance.merge(step, sequences if self._config.sync.weights == "tokens" else 1)
 
     def average_router_biases(self) -> None:

@@ -17,6 +17,7 @@ from moe_fragment.observe.layout import WAITING
 from moe_fragment.replicas.policy import ReplicaPolicy
 from moe_fragment.run_directory import read_failed_over, write_failed_over
 from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.data_assignment import DataAssignment
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.membership import MembershipTracker
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport
@@ -44,6 +45,7 @@ class RecoveryPolicy(ABC):
         stops: StopControl,
         membership: MembershipTracker,
         listener: StartListener,
+        data: DataAssignment,
     ) -> None:
         self._config = context.config
         self._rank = context.rank
@@ -55,12 +57,13 @@ class RecoveryPolicy(ABC):
         self._stops = stops
         self._membership = membership
         self._listener = listener
+        self._data = data
         self._checkpointer = saver.checkpointer
         self._state = saver.checkpointer.state
 
     @abstractmethod
-    def start(self) -> Progress:
-        """Set up the training state, and return the step count and data positions to start from.
+    def start(self) -> None:
+        """Set up the training state, including the step count and the data positions.
 
         The cluster starts a new run, resumes from a checkpoint, or rejoins a fleet that is already training.
         """
@@ -127,21 +130,24 @@ class ContinuePolicy(RecoveryPolicy):
         stops: StopControl,
         membership: MembershipTracker,
         listener: StartListener,
+        data: DataAssignment,
         executor: StepExecutor,
         replicas: ReplicaPolicy,
     ) -> None:
-        super().__init__(context, progress, hooks, saver, stops, membership, listener)
+        super().__init__(context, progress, hooks, saver, stops, membership, listener, data)
         self._executor = executor
         self._replicas = replicas
 
-    def start(self) -> Progress:
+    def start(self) -> None:
         config = self._config
         self._rejoin = Rejoin(config, self._checkpointer, self._listener, self._executor.catch_up)
         if not self._fabric.is_late_joiner:
-            return Resume(config, self._checkpointer, self._listener).run()
-        progress = self._rejoin.join()
+            self._progress.restore(Resume(config, self._checkpointer, self._listener).run())
+            self._data.resume()
+            return
+        self._progress.restore(self._rejoin.join())
         self.newcomers = self._rejoin.newcomers
-        return progress
+        self._data.join(self._rejoin.members, self.newcomers)
 
     def wait_for_experts(self) -> None:
         fabric = self._fabric
@@ -203,6 +209,7 @@ class ContinuePolicy(RecoveryPolicy):
         names = [self._fabric.names[cluster] for cluster in joining]
         subject = f"cluster {' and '.join(names)}"
         self._membership.record_joining(joining)
+        self._data.admit(self._fabric.present, joining)
         try:
             self._rejoin.admit(step, joining, self._progress)
         except FleetError as error:
@@ -224,9 +231,12 @@ class RollbackPolicy(RecoveryPolicy):
     without it.
     """
 
-    def start(self) -> Progress:
+    def start(self) -> None:
         self._saver.has_valid_state = False
-        return Progress(self._fabric.join()[0]) if self._fabric.is_late_joiner else self._restore()
+        if self._fabric.is_late_joiner:
+            self._progress.step = self._fabric.join()[0]
+        else:
+            self._restore()
 
     def run(self, steps: Callable[[], Iterator[Step]]) -> Iterator[Step]:
         while True:
@@ -290,7 +300,7 @@ class RollbackPolicy(RecoveryPolicy):
             self._stops.stop_if_requested()
             self.admit_or_restart()
         try:
-            self._progress.restore(self._restore())
+            self._restore()
         except NoCommonCheckpointError as error:
             self._stops.restart(str(error))
         except FleetError:
@@ -305,24 +315,17 @@ class RollbackPolicy(RecoveryPolicy):
             self._membership.report_change(joined=lost)
             self._saver.tracker.back_up(self._progress.step)
 
-    def _restore(self) -> Progress:
+    def _restore(self) -> None:
         """Load the latest checkpoint that every stage of the cross-cluster pipeline has saved."""
         state = self._state
         progress = Resume(self._config, self._checkpointer, self._listener).run(
             has_trained=self._progress.step > 0
         )
-        # Layers from an older backup come with an older data position.
-        positions = self._fabric.gather("read", progress.consumed_by)
-        progress.consumed_by = {
-            name: max(other.get(name, 0) for other in positions)
-            for position in positions
-            for name in position
-        }
-        progress.consumed = progress.consumed_by.get(self._rank.cluster, progress.consumed)
+        self._progress.restore(progress)
+        self._data.resume()
         if self._rank.is_first:
             idle = [name for name in self._fabric.names if name not in state.info.pipeline_layers]
             if idle != [*read_failed_over(self._directory)]:
                 write_failed_over(self._directory, idle)
         self._saver.has_valid_state = True
         self._membership.reset()
-        return progress

@@ -24,6 +24,7 @@ class Schedule:
     gradient_accumulation_steps: int | None
     sequence_length: int
     max_grad_norm: float | None
+    finish_data: bool = False
 
     def with_defaults_of(self, backend: Backend) -> Schedule:
         """Return a copy with the settings of a script's own engine."""
@@ -41,6 +42,7 @@ def agree_on_schedule(
     """Validate a schedule, and return a copy of `config` with it and the optimizer; collective over the fleet."""
     values = asdict(schedule)
     max_grad_norm = values.pop("max_grad_norm") or 0.0
+    del values["finish_data"]
     if schedule.gradient_accumulation_steps is None:
         values["gradient_accumulation_steps"] = 1
     for name, count in values.items():
@@ -53,6 +55,7 @@ def agree_on_schedule(
     if schedule.global_batch_size is None:
         values["global_batch_size"] = default_batch_size(config, data, values["gradient_accumulation_steps"])
     values["max_grad_norm"] = max_grad_norm
+    values["finish_data"] = bool(schedule.finish_data)
     if optimizer is not None:
         values["optimizer"] = optimizer.model_dump(mode="json")
         config = config.model_copy(update={"train": config.train.model_copy(update=optimizer.train_fields())})

@@ -5,36 +5,19 @@ All clusters stop at the same step. After the restart, the unread data is divide
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Protocol, runtime_checkable
-
 from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.data.sources import DividedSource
 from moe_fragment.fault_tolerance.handover import hand_over
 from moe_fragment.run_directory import read_failed_over, write_change_stop, write_failed_over
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.saver import Saver
 
 
-@runtime_checkable
-class DividedSource(Protocol):
-    """A `BatchSource` that gives each cluster a different part of one shared dataset."""
-
-    split: dict[str, Any]
-    """A JSON description of the division, which is saved in checkpoints."""
-
-    def continue_after(self, changes: Sequence[Mapping[str, Any]]) -> None:
-        """Skip the samples that were already read before clusters were added or removed.
-
-        `changes` has one record for each time that the run's set of clusters changed, as saved in
-        `Progress.topology_changes`. There must be at least one record.
-        """
-
-
 class TopologyChanges:
     """Handles the training loop's work when clusters are added to or removed from a run.
 
-    Such a change needs a restart. This class saves a checkpoint before the stop, and adjusts the data order after the
-    restart. Loading the checkpoint onto the new set of clusters is left to `Resume`.
+    Such a change needs a restart. This class saves a checkpoint before the stop. Loading that
+    checkpoint onto the new set of clusters is left to `Resume`.
     """
 
     def __init__(self, context: RunContext, progress: Progress, saver: Saver, data: object) -> None:
@@ -44,20 +27,15 @@ class TopologyChanges:
         self._fabric = context.fabric
         self._progress = progress
         self._saver = saver
-        self._data = data if isinstance(data, DividedSource) else None
-        saver.checkpointer.data_split = self._data.split if self._data is not None else {}
+        saver.checkpointer.data_split = data.split if isinstance(data, DividedSource) else {}
 
     def start(self) -> None:
-        """Account for clusters that were added or removed earlier in the run.
+        """Clear the entries about removed clusters from the status files in the run directory.
 
-        The data source skips the samples that were read before the change. Outdated entries are cleared from the status
-        files in the run directory. Call this after restoring the training progress. Not collective.
+        Call this after restoring the training progress. Not collective.
         """
         changes = self._progress.topology_changes
         directory = self._directory
-        if changes and self._data is not None:
-            with self._fabric.busy(self._config.fabric.load_timeout_s, loading=True):  # sorts each dataset
-                self._data.continue_after(changes)
         if self._rank.is_first:
             write_change_stop(directory, None)
             if changes and (failed_over := read_failed_over(directory)):

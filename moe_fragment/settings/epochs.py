@@ -16,6 +16,7 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from moe_fragment.run_directory import read_total_steps, total_steps_written_at_ns
 from moe_fragment.schema import ConfigError, load_yaml
 from moe_fragment.settings.data import DomainRecord
 from moe_fragment.settings.recipe import Recipe
@@ -101,16 +102,23 @@ def files_changed(recipe: Recipe, cluster: str) -> bool:
 def total_steps(recipe: Recipe, cluster: str | None = None) -> int:
     """Return the total number of training steps, or 0 if it is not known yet.
 
-    With `train.epochs`, the ranks compute the number at startup and write it to each cluster's `data.json`. `cluster`
-    selects whose file is read. The default is the newest file, because a cluster that has left the run may have a stale
-    file.
+    With `train.epochs`, the ranks compute the number at startup and write it to each cluster's `data.json`. They update
+    `total_steps` beside it whenever a failure changes the number. `cluster` selects whose files are read. The default
+    is the newest, because a cluster that has left the run may have stale files.
     """
     if recipe.train.steps:
         return recipe.train.steps
     settings = step_settings(recipe)
     directories = [recipe.run_directory / name for name in ([cluster] if cluster else recipe.fleet().names)]
-    records = map(DataRecord.read, sorted(directories, key=recorded_at_ns, reverse=True))
-    return next((record.steps for record in records if record.settings == settings), 0)
+    for directory in sorted(directories, key=_updated_at_ns, reverse=True):
+        record = DataRecord.read(directory)
+        if record.settings == settings:
+            return read_total_steps(directory) or record.steps
+    return 0
+
+
+def _updated_at_ns(directory: Path) -> int:
+    return max(recorded_at_ns(directory), total_steps_written_at_ns(directory))
 
 
 def recorded_steps(directories: Iterable[Path]) -> int:

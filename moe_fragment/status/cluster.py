@@ -18,6 +18,7 @@ from moe_fragment.observe.layout import (
     GONE,
     METRICS_FILE,
     UNHEALTHY_CHECKPOINT,
+    UNTRAINED,
     WAITING,
 )
 from moe_fragment.run_directory import final_path
@@ -98,6 +99,11 @@ class ClusterTail:
         return next(
             (row for row in reversed(rows) if "resume_step" not in row and row["step"] <= self.step), None
         )
+
+    def untrained(self) -> Row | None:
+        """Return the event that counts the planned samples which the finished run has not trained on, if any."""
+        events = (event for event in reversed(self.events) if event.get("kind") == UNTRAINED)
+        return next((event for event in events if event["step"] == self.step), None)
 
     def logged_listing(self, clusters: Sequence[str]) -> Listing:
         """List the last two checkpoints that the cluster has logged, for a copy of logs that came without a listing."""

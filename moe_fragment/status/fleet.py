@@ -36,6 +36,7 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
     * `state`: `starting`, `training`, `waiting` (for a lost cluster), `uploading`, `stopped` or `finished`.
     * `step` (the latest that all present clusters have logged), `step_age_s`, `total_steps`, `time_left_s`.
     * `loss`, `tokens_per_s`, and `evaluation` with its `step` and `loss`.
+    * `untrained`: the number of planned `samples` that a finished run has not trained on, and a `message`.
     * `checkpoint`: the `step` and `age_s` of the checkpoint that a resume or an export would choose, or if that has
       diverged, of the last healthy one. `unconfirmed` lists the clusters whose directories are not here to show that.
       If the run cannot resume, `problem` says why.
@@ -91,6 +92,7 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
     # A cluster on a new disk lacks earlier evaluations, and an absent one may have some that were rolled back.
     evaluations = filter(None, (log.evaluation() for log in (newest, *present)))
     evaluation = max(evaluations, key=lambda row: row["step"], default=None)
+    untrained = newest.untrained()
 
     def describe(name: str) -> dict[str, Any]:
         log, own = logs.get(name), states.get(name, state)
@@ -124,6 +126,8 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
         "loss": _loss(present, step),
         "tokens_per_s": sum(log.tokens_per_s or 0.0 for log in present) or None,
         "evaluation": evaluation and {"step": evaluation["step"], "loss": evaluation.get("loss")},
+        "untrained": untrained
+        and {"samples": untrained["fields"].get("samples"), "message": untrained["message"]},
         **checkpoints,
         "remote_storage": remote,
         "clusters": [describe(name) for name in schema.clusters],
@@ -134,7 +138,9 @@ _EMPTY: dict[str, Any] = {
     **dict.fromkeys(
         ("run", "location", "emulated", "state", "step", "step_age_s", "total_steps", "time_left_s")
     ),
-    **dict.fromkeys(("loss", "tokens_per_s", "evaluation", "checkpoint", "problem", "remote_storage")),
+    **dict.fromkeys(
+        ("loss", "tokens_per_s", "evaluation", "untrained", "checkpoint", "problem", "remote_storage")
+    ),
     "restorable": [],
     "unhealthy": [],
     "clusters": [],

@@ -44,6 +44,8 @@ def _facts(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if evaluation := status["evaluation"]:
         loss += f" (evaluation at step {evaluation['step']:,}: {_number(evaluation['loss'], '.4f')})"
     yield "loss", loss
+    if untrained := status.get("untrained"):
+        yield "data", str(untrained["message"])
     if status["tokens_per_s"]:
         suffix = " (emulated links)" if status["emulated"] else ""
         yield "throughput", f"{status['tokens_per_s']:,.0f} tokens/s{suffix}"

@@ -2,27 +2,96 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from dataclasses import asdict
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, replace
+from fractions import Fraction
+from typing import Any
 
 import torch
 
 from moe_fragment import ConfigError, FleetError, FleetManager, Recipe
 from moe_fragment.data.batch import Batch
 from moe_fragment.data.mixture import FEISTEL_MARK, ClusterData
+from moe_fragment.data.sample_order import Split
+from moe_fragment.data.sources import StepSamples
 
 
 class RecipeBatches:
     """Reads this rank's micro-batches from the datasets that a recipe specifies.
 
-    Implements the `BatchSource` protocol for the built-in trainer.
+    Implements the `BatchSource` and `RestorableSource` protocols for the built-in trainer.
     """
 
     def __init__(self, recipe: Recipe, data: ClusterData, fleet: FleetManager) -> None:
-        self.fingerprint = data.fingerprint + (FEISTEL_MARK if data.uses_feistel else "")
-        self.split, self.continue_after = asdict(data.split), data.continue_after
-        self._recipe, self._data, self._fleet = recipe, data, fleet
-        self._mixtures = [] if recipe.mode.splits_batch else [data.of(name) for name in fleet.topology.names]
+        self._recipe = recipe
+        self._data = data
+        self._fleet = fleet
+        self._changes: Sequence[Mapping[str, Any]] = ()
+        self._partitions: dict[str, ClusterData] = {data.cluster: data}
+        self.split = asdict(data.split)
+        self.fingerprint = self.fingerprint_with(self.split)
+        self.is_shared = not data.is_site_local and not recipe.data.streamed
+
+    def fingerprint_with(self, split: Mapping[str, Any]) -> str:
+        """Return the fingerprint that the current data has if it is divided as in `split`."""
+        current = self._data.split
+        saved = Split(**split) if "mixtures" in split else current
+        if [*saved.mixtures] == [
+            *current.mixtures
+        ]:  # other weights are other data, but other clusters are not
+            saved = replace(saved, mixtures=current.mixtures)
+        return self._data.fingerprint_with(saved) + (FEISTEL_MARK if self._data.uses_feistel else "")
+
+    def accepts_split(self, split: Mapping[str, Any]) -> bool:
+        """Return whether `split` has the configured mixtures, or suits other clusters too.
+
+        It does if all clusters have one mixture, and the sizes of its partitions follow the batch shares.
+        """
+        saved = [[*weights.items()] for weights in split.get("mixtures", {}).values()]
+        current = [[*weights.items()] for weights in self._data.split.mixtures.values()]
+        if not saved or [*split["mixtures"]] == [*self._data.split.mixtures]:
+            return saved == current
+        is_proportional = split["rates"] == split["rates_after_change"]
+        return is_proportional and all(weights == current[0] for weights in (*saved, *current))
+
+    def use_split(self, split: Mapping[str, Any]) -> None:
+        """Divide the data as in `split`."""
+        if split != self.split:
+            self.split = dict(split)
+            self._partitions = {}
+
+    def continue_after(self, changes: Sequence[Mapping[str, Any]]) -> None:
+        """Skip the sequences that were read before the data was divided among other clusters."""
+        self._changes = changes
+        self._partitions = {}
+        if self._data.cluster in self.split["mixtures"]:
+            self._partition(self._data.cluster)  # sorts each dataset now, while the other clusters wait
+
+    def partition_widths(self, split: Mapping[str, Any]) -> list[int] | None:
+        """Return the batch shares for which `split` was made, if its rates show them."""
+        saved = Split(**split)
+        widths = dict.fromkeys(saved.mixtures, Fraction())
+        for domain in self._data.domains:
+            users = [name for name, weights in saved.mixtures.items() if weights[domain]]
+            if users and domain not in saved.rates_after_change:
+                return None
+            for name, rate in zip(users, saved.rates_after_change.get(domain, ()), strict=True):
+                widths[name] += Fraction(rate)
+        return [round(width) for width in widths.values()]
+
+    def read_shared(self, samples: StepSamples, ranges: Sequence[tuple[int, int]]) -> list[Batch]:
+        """Return one micro-batch for each half-open range of `samples.own`. An empty range gives a placeholder."""
+        indices = samples.own
+        if (peer := self._replayed_peer()) is not None:
+            indices = samples.by_cluster[peer]
+            ranges = self._fleet.rank.micro_batch_ranges(len(indices), len(ranges))
+        empty = self._partition(samples.order.locate(samples.own[0])[0]).sequences(0, 0)
+        batches = []
+        for first, end in ranges:
+            places = map(samples.order.locate, indices[first:end])
+            rows = [self._partition(name).sequences(position, 1) for name, position in places]
+            batches.append(self._data.collate(torch.cat([empty, *rows])))
+        return batches
 
     def read(self, start: int, count: int, ranges: Sequence[tuple[int, int]]) -> list[Batch]:
         """Return this rank's micro-batches for one step.
@@ -32,19 +101,34 @@ class RecipeBatches:
 
         If the cluster streams a dataset, all its ranks must call this method.
         """
-        fleet, data, replay = self._fleet, self._data, self._recipe.train.replay
-        if replay is not None and replay.elsewhere and fleet.progress.step + 1 == replay.step:
-            shares = fleet.batch_shares()
-            peer = (fleet.rank.cluster_index + 1) % len(shares)
-            data = data.of(fleet.topology.names[peer])
-            start = fleet.progress.position_of(data.cluster, share=shares[peer], own_share=count)
-            count, ranges = shares[peer], fleet.rank.micro_batch_ranges(shares[peer], len(ranges))
-        elif self._mixtures:
+        fleet = self._fleet
+        data = self._partition(self._data.cluster)
+        if (peer := self._replayed_peer()) is not None:
+            share = fleet.batch_shares()[fleet.topology.index(peer)]
+            data = self._partition(peer)
+            start = fleet.progress.position_of(peer, share=share, own_share=count)
+            count = share
+            ranges = fleet.rank.micro_batch_ranges(share, len(ranges))
+        elif not self._recipe.mode.splits_batch:
             return self._read_global_batch(len(ranges))
         if data.streams:
             sequences = self._read_cluster_batch(data, start, count)
             return [data.collate(sequences[first:end]) for first, end in ranges]
         return [data.collate(data.sequences(start + first, end - first)) for first, end in ranges]
+
+    def _partition(self, cluster: str) -> ClusterData:
+        if cluster not in self._partitions:
+            self._partitions[cluster] = self._data.divided(Split(**self.split), self._changes, cluster)
+        return self._partitions[cluster]
+
+    def _replayed_peer(self) -> str | None:
+        """Return the cluster whose batch a replay runs here in the current step, if any."""
+        fleet = self._fleet
+        replay = self._recipe.train.replay
+        if replay is None or not replay.elsewhere or fleet.progress.step + 1 != replay.step:
+            return None
+        names = fleet.topology.names
+        return names[(fleet.rank.cluster_index + 1) % len(names)]
 
     def _read_cluster_batch(self, data: ClusterData, start: int, count: int) -> torch.Tensor:
         """Return the same sequences on all ranks. Only the first rank downloads and tokenizes streamed data."""
@@ -68,9 +152,11 @@ class RecipeBatches:
         sequences = torch.cat(
             [
                 self._read_cluster_batch(
-                    mixture, progress.consumed_by.get(mixture.cluster, progress.step * share), share
+                    self._partition(name), progress.consumed_by.get(name, progress.step * share), share
                 )
-                for mixture, share in zip(self._mixtures, self._recipe.batches(fleet.topology), strict=True)
+                for name, share in zip(
+                    fleet.topology.names, self._recipe.batches(fleet.topology), strict=True
+                )
             ]
         )
         ranges = fleet.rank.micro_batch_ranges(len(sequences), micro_batches)

@@ -31,8 +31,8 @@ def replay(fleet: FleetManager, run_step: Callable[[], object]) -> None:
     """
     train = fleet.config.train
     assert train.replay is not None
-    last = train.replay.step - 1 if train.replay.stop_before else min(train.replay.step + 1, train.steps)
-    while fleet.progress.step < last and not fleet.stop_requested():
+    last = train.replay.step - 1 if train.replay.stop_before else train.replay.step + 1
+    while fleet.progress.step < min(last, fleet.progress.last_step) and not fleet.stop_requested():
         run_step()
     if train.replay.stop_before and fleet.progress.step == last:
         fleet.save_checkpoint()

@@ -8,6 +8,8 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from moe_fragment import Callback, Recipe
+from moe_fragment.checkpoint.format import Checkpoint, checkpoint_path
+from moe_fragment.data.data_state import DataState
 from moe_fragment.optim.lr_schedule import learning_rate
 from moe_fragment.schema import ConfigError, load_yaml
 from moe_fragment.settings.epochs import DataRecord, check_resumable
@@ -29,7 +31,9 @@ class ScheduleCheck(Callback):
         if not resumed_step:
             return
         if train.epochs and not fleet.fabric.is_late_joiner:
-            check_resumable(self._recipe, fleet.directory, resumed_step)
+            manifest = Checkpoint(checkpoint_path(fleet.directory, resumed_step)).manifest
+            state = DataState.from_json(manifest.progress().data_state)
+            check_resumable(self._recipe, fleet.directory, state.count_full_steps(resumed_step, train.batch))
         if fleet.rank.cluster_index == 0 and (
             warning := learning_rate_warning(fleet.directory, train, resumed_step)
         ):

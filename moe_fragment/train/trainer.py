@@ -64,6 +64,7 @@ class RecipeTrainer:
             model,
             OptimizerConfig.of(recipe.train),
             steps=recipe.train.steps,
+            finish_data=bool(recipe.train.epochs),
             data=RecipeBatches(recipe, self.data, fleet),
             global_batch_size=recipe.train.batch,
             gradient_accumulation_steps=recipe.train.accumulation,

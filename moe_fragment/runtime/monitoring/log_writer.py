@@ -105,8 +105,8 @@ class LogWriter:
         if trackers is not None:
             self._trackers = trackers(lambda reason: self.event("not_tracked", reason, self._step))
 
-    def show_progress(self, steps: int, name: str, *, emulated: bool) -> None:
-        """Start displaying a progress line for a run of `steps` steps.
+    def show_progress(self, steps: Callable[[], int], name: str, *, emulated: bool) -> None:
+        """Start displaying a progress line for a run whose current length `steps` returns.
 
         If `emulated`, also print a note that the links between clusters are emulated.
         """

@@ -79,7 +79,9 @@ class RunLogger(Hooks):
             **self._shape,
         )
         if self._rank.cluster_index == 0 and not config.train.is_diagnostic:
-            self._writer.show_progress(config.train.steps, config.name, emulated=self._fabric.emulated)
+            self._writer.show_progress(
+                lambda: self._progress.last_step, config.name, emulated=self._fabric.emulated
+            )
 
     def post_step(self, step: Step) -> None:
         names = self._topology.names

@@ -135,11 +135,14 @@ class Run:
         assert [*open_checkpoints(together(self.home))] == [*NAMES[:clusters]]
         torch.testing.assert_close(self.state(), expected, rtol=0, atol=0)
 
-    def check_complete(self) -> None:
-        assert len(self.sequences) == len(set(self.sequences)) == 12 * BATCH
+    def check_complete(self, *, unmerged: int = 0) -> None:
+        """`unmerged` sequences are read again, because a cluster left before all fragments contained them."""
+        assert len(self.sequences) == len(set(self.sequences)) + unmerged == 12 * BATCH
         summary = report(together(self.home))
         assert (summary["steps"], summary["tokens"]) == (12, 12 * BATCH * 200)
-        assert (summary["absences"], summary["warnings"]) == ([], [])
+        assert summary["absences"] == []
+        assert summary["untrained_samples"] == unmerged
+        assert len(summary["warnings"]) == bool(unmerged)
 
 
 @pytest.mark.parametrize(
@@ -157,7 +160,7 @@ def test_a_run_grows_and_shrinks(fleets: Fleets, tmp_path: Path, mode: str) -> N
     run.check_start(2, step, run.state())
     assert not [*tmp_path.glob("sites/*/run/*/handover/*")]
     run.train(2)
-    run.check_complete()
+    run.check_complete(unmerged=3 * 2 if mode == "streaming" else 0)  # cyd's steps 6 to 8
     log = RunLog(together(tmp_path))
     if "replicas" in mode:
         assert (log.steps["replica_bytes"] > 0).all()

@@ -1,0 +1,241 @@
+"""The part of a checkpoint that says which samples its weights were trained on.
+
+A run keeps the partitions of its first start, so that other rank counts or clusters change only who reads a sample.
+The data is divided again only if the new clusters cannot continue those partitions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from pydantic import TypeAdapter
+
+from moe_fragment.data.ledger import DataLedger, LocalSteps
+from moe_fragment.data.sample_pool import SharedOrder
+from moe_fragment.data.sources import DividedSource, RestorableSource
+
+
+@dataclass
+class DataState:
+    """The ledger, and what its indices refer to. All fields except `local` are equal on all clusters."""
+
+    partitions: list[str]
+    """The clusters among which the data was last divided."""
+    split: dict[str, Any]
+    """See `DividedSource.split`."""
+    fingerprint: str
+    """The data's fingerprint with `split`."""
+    divisions: list[dict[str, Any]] = field(default_factory=list)
+    """The argument of `DividedSource.continue_after`."""
+    order: SharedOrder | None = None
+    """Set if and only if the ledger has a pool."""
+    ledger: DataLedger = field(default_factory=DataLedger)
+    local: LocalSteps | None = None
+    """None if the cluster's weights were restored from a peer, so that they contain none of its pending steps."""
+    planned: dict[str, int] = field(default_factory=dict)
+    """The number of samples that each cluster would have read so far in a run without failures."""
+    planned_steps: int = 0
+    """The length of a run without failures. 0 in checkpoints of releases that did not record it."""
+    batch_size: int = 0
+    """The global batch size that `planned_steps` assumes."""
+    last_step: int = 0
+    """The step at which the run ends, unless the clusters change again."""
+    full_steps: int = 0
+    """See `Progress.full_steps`. It decreases if samples return to the pool."""
+    most_full_steps: int = 0
+    """The highest value of `full_steps` so far."""
+
+    @staticmethod
+    def from_json(fields: Mapping[str, Any]) -> DataState:
+        """Parse the result of `to_json`."""
+        return _FORMAT.validate_python(fields)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the state as JSON values. They share their lists with this object, so that the call is cheap."""
+        pool = self.ledger.pool
+        return vars(self) | {
+            "order": self.order and vars(self.order),
+            "ledger": vars(self.ledger) | {"pool": pool and vars(pool)},
+            "local": self.local and vars(self.local),
+        }
+
+    @staticmethod
+    def from_positions(
+        *,
+        step: int,
+        clusters: Sequence[str],
+        read: Mapping[str, int],
+        merged: Mapping[str, int],
+        split: Mapping[str, Any],
+        fingerprint: str,
+        divisions: Sequence[dict[str, Any]],
+    ) -> DataState:
+        """Convert the data positions of a checkpoint from a release without a ledger."""
+        ledger = DataLedger(read=dict(read))
+        for name, position in read.items():
+            if (start := merged.get(name, 0)) < position:
+                ledger.pending[name] = [(step, [[start, position]])]
+        return DataState(
+            partitions=[*clusters],
+            split=dict(split),
+            fingerprint=fingerprint,
+            divisions=[*divisions],
+            ledger=ledger,
+            local=LocalSteps(last_applied=step),
+            planned=dict(read),
+        )
+
+    def has_other_data(self, source: Any) -> bool:
+        """Return whether `source` holds other data than the source with which this state was saved."""
+        if isinstance(source, RestorableSource) and self.split:
+            return source.fingerprint_with(self.split) != self.fingerprint
+        return getattr(source, "fingerprint", "") != self.fingerprint
+
+    def attach(self, source: Any, shares: Mapping[str, int], step: int, *, can_share: bool) -> None:
+        """Make `source` continue the recorded order.
+
+        Args:
+            source: a `BatchSource`, or None.
+            shares: the configured batch share of every cluster.
+            step: the number of completed steps.
+            can_share: whether the sync strategy lets clusters read each other's partitions.
+        """
+        is_restorable = isinstance(source, RestorableSource)
+        is_shared = can_share and is_restorable and source.is_shared
+        configured = source.split if isinstance(source, DividedSource) else {}
+        self.split = self.split or configured
+        if is_restorable and source.accepts_split(self.split) and (is_shared or self.partitions == [*shares]):
+            if is_shared and self.order is None:
+                self._share(self._saved_widths(source, shares))
+            elif not is_shared:
+                self._stop_sharing()
+            self.fingerprint = source.fingerprint_with(self.split)
+            source.use_split(self.split)
+        else:
+            self._stop_sharing()
+            if self.partitions != [*shares]:
+                self._divide_again([*shares], step)
+            self.split = configured
+            self.fingerprint = getattr(source, "fingerprint", "")
+            if is_shared:
+                self._share(dict(shares))
+        if self.divisions and isinstance(source, DividedSource):
+            source.continue_after(self.divisions)
+
+    def plan(self, steps: int, batch_size: int, *, finishes_data: bool) -> None:
+        """Set the run's length. With `finishes_data`, it lasts until the samples of `steps` full batches are merged."""
+        ledger = self.ledger
+        saved_end = ledger.end
+        ledger.end = None
+        if finishes_data and self.order is not None:
+            ledger.end = steps * batch_size - sum(self.order.origins.values())
+            # Another batch size rounds the same epochs up differently, which must not reopen a finished run.
+            margin = max(batch_size, self.batch_size) if batch_size != self.batch_size else 0
+            if saved_end is not None and abs(ledger.end - saved_end) < margin:
+                ledger.end = saved_end
+        if batch_size != self.batch_size:
+            self.most_full_steps = 0
+        self.planned_steps = steps
+        self.batch_size = batch_size
+
+    def update(self, step: int) -> None:
+        """Recompute `last_step` and `full_steps` after `step` completed steps."""
+        if self.ledger.end is None:
+            self.last_step = self.planned_steps
+            self.full_steps = step
+        else:
+            self.last_step = step + self.ledger.remaining_steps
+            self.full_steps = min(sum(self.ledger.read.values()) // self.batch_size, self.planned_steps)
+        self.most_full_steps = max(self.most_full_steps, self.full_steps)
+
+    def schedule_index(self, *, can_rewind: bool) -> int:
+        """Return the index into the learning rate schedule for the next step.
+
+        A scheduler that cannot rewind waits until as many samples have been read again as were returned.
+        """
+        if self.ledger.end is None:
+            return self.full_steps
+        return min(self.full_steps if can_rewind else self.most_full_steps, self.planned_steps - 1)
+
+    def count_full_steps(self, step: int, batch_size: int) -> int:
+        """Return the step at which a run without failures has read as many of its samples as this one at `step`."""
+        if self.ledger.end is None or self.order is None:
+            return step
+        planned = self.ledger.end + sum(self.order.origins.values())
+        samples = min(sum(self.ledger.read.values()), planned)
+        if batch_size != self.batch_size:  # the last batch was filled up from the next epoch
+            samples -= self.batch_size - 1
+        return samples // batch_size
+
+    def describe_untrained(self) -> tuple[int, str] | None:
+        """Return the number of planned samples that the weights were not trained on, and the causes; or None."""
+        ledger = self.ledger
+        planned = sum(self.planned.values()) if ledger.end is None else self.planned_steps * self.batch_size
+        missed = {name: count - ledger.read.get(name, 0) for name, count in self.planned.items()}
+        causes = []
+        if self.order is None:
+            cause = "belong to the data of cluster {}, which no other cluster could take over"
+            causes = [(count, cause.format(name)) for name, count in missed.items()]
+        elif ledger.end is None:
+            count = sum(self.planned.values()) - sum(ledger.read.values())
+            causes = [(count, "did not fit into the fixed number of steps while clusters were absent")]
+        causes.append((sum(ledger.skipped.values()), "were in steps with a non-finite loss or gradient"))
+        causes = [(count, cause) for count, cause in causes if count > 0]
+        if not causes:
+            return None
+        total = sum(count for count, _ in causes)
+        details = "; ".join(f"{count:,} {cause}" for count, cause in causes)
+        return total, f"{total:,} of the {planned:,} planned samples were not trained on: {details}."
+
+    def _saved_widths(self, source: RestorableSource, shares: Mapping[str, int]) -> dict[str, int]:
+        if self.partitions == [*shares] and self.split == source.split:
+            return dict(shares)
+        widths = source.partition_widths(self.split) or [1] * len(self.partitions)
+        return dict(zip(self.partitions, widths, strict=True))
+
+    def _share(self, widths: dict[str, int]) -> None:
+        """Convert the clusters' positions in their own partitions to a pool."""
+        ledger = self.ledger
+        self.order = SharedOrder(widths, dict(self.divisions[-1]["positions"]) if self.divisions else {})
+        ledger.read = self.order.origins | ledger.read
+        ledger.pool = self.order.pool_after(ledger.read)
+        for name, steps in ledger.pending.items():
+            ledger.pending[name] = [
+                (step, [part for start, end in intervals for part in self.order.intervals(name, start, end)])
+                for step, intervals in steps
+            ]
+
+    def _stop_sharing(self) -> None:
+        """Convert the pool to one position per partition. Samples after a gap in a partition are read again."""
+        ledger = self.ledger
+        if self.order is None or ledger.pool is None:
+            return
+        ledger.read = self.order.origins | self.order.first_unread(ledger.pool)
+        ledger.pool = None
+        ledger.end = None
+        ledger.pending = {}
+        self.order = None
+        self.planned = dict(ledger.read)
+
+    def _divide_again(self, clusters: list[str], step: int) -> None:
+        """Record that the unread samples are divided among other clusters from now on."""
+        ledger = self.ledger
+        former = self.divisions[-1]["positions"] if self.divisions else {}
+        positions = dict.fromkeys([*self.partitions, *clusters], 0) | former | ledger.read
+        division = {
+            "step": step,
+            "before": self.partitions,
+            "after": clusters,
+            "positions": positions,
+            "data_split": self.split,
+        }
+        self.divisions = [*self.divisions, division]
+        self.partitions = clusters
+        self.planned = dict(positions)
+        ledger.read = dict(positions)
+        ledger.pending = {}  # a lost cluster must not rewind into the previous division
+
+
+_FORMAT = TypeAdapter(DataState)

@@ -1,0 +1,82 @@
+"""Exchanges what the data ledger needs to know about an outer step, as extra numbers in that step's votes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from moe_fragment.data.ledger import LocalSteps, OuterStepResult
+from moe_fragment.fabric import Fabric
+from moe_fragment.sync import SyncReport
+from moe_fragment.sync.protocol import SyncStrategy
+from moe_fragment.sync.strategies import DiLoCoStrategy
+
+
+class DataVotes:
+    """Attaches a cluster's `LocalSteps` to its votes, and reads those of all clusters. Not collective.
+
+    Attributes:
+        parts: the names of the parts of the weights that are merged separately.
+    """
+
+    def __init__(self, fabric: Fabric, sync: SyncStrategy, *, is_enabled: bool) -> None:
+        self._fabric = fabric
+        self._is_enabled = is_enabled
+        groups = sync.layout.groups
+        self._expert_holders = {cluster for group in groups if group.experts for cluster in group.among}
+        self.parts = [_part_name(0, experts=False)]
+        if isinstance(sync, DiLoCoStrategy):
+            kinds = sorted({group.experts for group in groups})
+            fragments = range(len(sync.syncs[0].fragments))
+            self.parts = [
+                _part_name(fragment, experts=experts) for experts in kinds for fragment in fragments
+            ]
+        self.attach(-1, 0, LocalSteps())
+
+    def attach(self, step: int, checksum: int, local: LocalSteps) -> None:
+        """Set the numbers to send from now on, and forget those that were received."""
+        if self._is_enabled:
+            self._fabric.attachment = (step, checksum, local.last_applied, local.skipped, local.trailing)
+            self._fabric.attachments.clear()
+
+    @property
+    def readers(self) -> list[int]:
+        """The clusters that took part in the last vote and have the current weights."""
+        fabric = self._fabric
+        return [cluster for cluster in fabric.last_voters if cluster not in fabric.catching_up]
+
+    def checksums(self, step: int) -> dict[str, int]:
+        """Return the checksum of each cluster that has voted after `step`. Empty if no vote has succeeded."""
+        return {name: numbers[0] for name, numbers in self._received(step).items()}
+
+    def result(self, step: int, syncs: Sequence[SyncReport]) -> OuterStepResult:
+        """Summarize the outer steps that followed `step`."""
+        fabric = self._fabric
+        captured = {}
+        contributors = set(fabric.all_clusters)
+        for part in self.parts:
+            reports = [sync for sync in syncs if _part_name(sync.fragment, experts=sync.experts) == part]
+            merged = [sync for sync in reports if sync.outcome == "merged"]
+            if merged and reports[-1].outcome != "failed":
+                captured[part] = merged[-1].captured or step
+                merged = [sync for sync in merged if sync.captured == merged[-1].captured]
+                holders = self._expert_holders if merged[0].experts else set(fabric.all_clusters)
+                contributors -= holders.difference(*(sync.contributors for sync in merged))
+        absent = set(fabric.all_clusters) - set(fabric.last_voters)
+        poisoned = {cluster for sync in syncs for cluster in sync.poisoned}
+        return OuterStepResult(
+            captured,
+            contributors=[fabric.names[cluster] for cluster in sorted(contributors - poisoned) if captured],
+            discarded=[fabric.names[cluster] for cluster in sorted(absent | poisoned)],
+            reports={name: LocalSteps(*numbers[1:]) for name, numbers in self._received(step).items()},
+        )
+
+    def _received(self, step: int) -> dict[str, list[int]]:
+        return {
+            self._fabric.names[cluster]: [*map(int, numbers[1:])]
+            for cluster, numbers in sorted(self._fabric.attachments.items())
+            if numbers[0] == step
+        }
+
+
+def _part_name(fragment: int, *, experts: bool) -> str:
+    return f"{'experts' if experts else 'trunk'} {fragment}"

@@ -1,0 +1,110 @@
+"""The length of a run: a fixed number of steps, or as many as its data takes."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.data.data_state import DataState
+from moe_fragment.observe.layout import RUN_LENGTH, UNTRAINED
+from moe_fragment.run_directory import read_total_steps, write_total_steps
+from moe_fragment.runtime.context import RunContext
+from moe_fragment.runtime.hooks import HookDispatcher
+from moe_fragment.schema import ConfigError, load_json
+
+
+class RunLength:
+    """Checks the run's length at a start, and tells the launcher and the log when it changes. Not collective.
+
+    Args:
+        finishes_data: whether the run takes further steps for the samples that failures have left untrained.
+    """
+
+    def __init__(
+        self,
+        context: RunContext,
+        progress: Progress,
+        hooks: HookDispatcher,
+        source: object,
+        *,
+        finishes_data: bool,
+    ) -> None:
+        self.finishes_data = finishes_data
+        self._config = context.config
+        self._rank = context.rank
+        self._directory = context.directory
+        self._progress = progress
+        self._hooks = hooks
+        self._source = source
+        self._recorded = 0
+        """The last step that the launcher has been told."""
+        self._announced = context.config.train.steps
+
+    def check_resumable(self, progress: Progress) -> None:
+        """Raise `ConfigError` if the run cannot continue from `progress` with its current length and data."""
+        train = self._config.train
+        state = DataState.from_json(progress.data_state)
+        reached = state.count_full_steps(progress.step, train.batch) if self.finishes_data else progress.step
+        if reached > train.steps:
+            raise ConfigError(
+                f"train.steps: expected at least {reached}, which run {self._config.name} has already reached, got "
+                f"{train.steps}; raise train.steps, or use a new run name"
+            )
+        is_unfinished = 0 < progress.step < (state.last_step or self._previous_steps())
+        if self.finishes_data and is_unfinished and state.has_other_data(self._source):
+            raise ConfigError(
+                f"data: the training data or its settings changed since step {progress.step}, so run "
+                f"{self._config.name} would skip some examples and repeat others. Restore the data to finish its "
+                "epochs, or choose another name for a new run. To resume anyway, set a number of steps instead"
+            )
+
+    def warn_of_other_data(self, state: DataState) -> None:
+        """Log that the data differs from that of the restored checkpoint, if so."""
+        if self._progress.step and state.has_other_data(self._source):
+            self._hooks.log_event(
+                "data_changed",
+                f"the data changed since step {self._progress.step}; reading resumes at {self._progress.consumed}, "
+                "so examples may be skipped or repeated",
+            )
+
+    def start(self, state: DataState) -> None:
+        """Apply the configured length to a new or restored state."""
+        train = self._config.train
+        # A run that an earlier release has finished must not continue for the samples that it had missed.
+        is_closed = self._progress.step == train.steps and state.ledger.end is None
+        state.plan(train.steps, train.batch, finishes_data=self.finishes_data and not is_closed)
+
+    def update(self, state: DataState) -> None:
+        """Recompute the last step, and tell the launcher before a checkpoint can depend on it."""
+        state.update(self._progress.step)
+        if state.last_step == self._recorded or self._config.train.is_diagnostic:
+            return
+        with suppress(ConfigError):  # saving reports a full disk, and the next step tries again
+            self._record(state)
+        if self._announced != state.last_step:
+            self._announced = state.last_step
+            message = (
+                f"the run now ends at step {state.last_step:,} instead of {state.planned_steps:,}, so that every "
+                "example is trained on"
+                if state.last_step != state.planned_steps
+                else f"the run ends at step {state.last_step:,} again"
+            )
+            self._hooks.log_event(RUN_LENGTH, message, last_step=state.last_step)
+
+    def report_untrained(self, state: DataState) -> None:
+        """Log how many of the planned samples the final model has not been trained on, if any."""
+        if untrained := state.describe_untrained():
+            samples, message = untrained
+            self._hooks.log_event(UNTRAINED, message, samples=samples)
+
+    def _record(self, state: DataState) -> None:
+        is_needed = self.finishes_data or self._config.script is not None
+        if self._rank.is_first and (is_needed or read_total_steps(self._directory)):
+            write_total_steps(self._directory, state.last_step)
+        self._recorded = state.last_step
+
+    def _previous_steps(self) -> int:
+        """Return the length that a release without a ledger has recorded for a recipe, or 0."""
+        with suppress(ValueError, KeyError, TypeError):
+            return int(load_json(self._directory / "data.json")["steps"])
+        return 0
