@@ -18,11 +18,12 @@ from typing import Any
 
 from benchmarks import fleet
 from benchmarks.fault_tolerance.spot_episodes import SCHEDULES, Episode
-from benchmarks.fault_tolerance.spot_platform import CLUSTERS, RUN, CampaignError, Platform
-from benchmarks.fault_tolerance.spot_run import CHECKPOINT_EVERY, MODES, SpotRun, write_recipe
+from benchmarks.fault_tolerance.spot_platform import CampaignError, Platform
+from benchmarks.fault_tolerance.spot_run import CHECKPOINT_EVERY, CLUSTERS, MODES, SpotRun, write_recipe
 from moe_fragment.coordination import SECRET, Coordinator
 from moe_fragment.launch.interruption import RETRY_NOTE
 from tests import seaweedfs
+from tests.fleet.spot import FLEET_SECRET, OBSERVER, RUN, Machine
 from tests.patience import scale_timeout
 from tests.s3 import BUCKET
 
@@ -41,7 +42,13 @@ def run_episodes(home: Path, mode: str, episodes: Sequence[Episode], steps: int,
     with contextlib.ExitStack() as stack:
         coordinator = Coordinator(len(CLUSTERS), host="127.0.0.1", heartbeat_timeout_s=scale_timeout(10.0))
         stack.callback(coordinator.close)
-        platform = Platform(home, write_recipe(home, mode, steps, storage, coordinator.address))
+        recipe = write_recipe(home, mode, steps, storage, coordinator.address)
+
+        def start(cluster: str) -> Machine:
+            directory = home / f"{len(platform.machines):02d}-{cluster}"
+            return Machine(directory, recipe, cluster, (), [OBSERVER], {})
+
+        platform = Platform(home, CLUSTERS, start)
         stack.callback(platform.close)
         run = SpotRun(home, platform, f"{storage}/{RUN}", steps, seed)
         try:
@@ -97,7 +104,7 @@ def main() -> None:
     if seaweedfs.MISSING:
         raise SystemExit(seaweedfs.MISSING)
     options.out.mkdir(parents=True, exist_ok=True)
-    os.environ[SECRET] = "the secret of a benchmark"
+    os.environ[SECRET] = FLEET_SECRET
     os.environ.update(DS_ACCELERATOR="cpu", OMP_NUM_THREADS="1", HF_HUB_OFFLINE="1")
     with seaweedfs.seaweedfs(os.environ.__setitem__):
         rows = [

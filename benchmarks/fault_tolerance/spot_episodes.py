@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from benchmarks.fault_tolerance.spot_platform import CLUSTERS
-from benchmarks.fault_tolerance.spot_run import CHECKPOINT_EVERY, SpotRun
+from benchmarks.fault_tolerance.spot_run import CHECKPOINT_EVERY, CLUSTERS, SpotRun
 from moe_fragment.launch.startup_phases import PHASES
 
 Episode = Callable[[SpotRun], None]
@@ -96,6 +95,7 @@ def gradual_outage(run: SpotRun) -> None:
 def absence_at_the_end(run: SpotRun) -> None:
     """Lose one machine near the end, and replace it only after the other clusters have finished."""
     cluster = _begin(run)[0]
+    assert run.steps is not None
     run.train_to(run.steps - run.rng.randint(CHECKPOINT_EVERY, 2 * CHECKPOINT_EVERY))
     run.reclaim(cluster)
     run.wait("the survivors to finish", lambda: not run.platform.running)
@@ -104,6 +104,7 @@ def absence_at_the_end(run: SpotRun) -> None:
 def outage_at_the_end(run: SpotRun) -> None:
     """Lose all machines during the last steps or the last upload."""
     clusters = _begin(run)
+    assert run.steps is not None
     run.train_to(run.steps - run.rng.randint(0, 3))
     run.reclaim(*(cluster for cluster in clusters if cluster in run.platform.running))
     run.resume()

@@ -16,13 +16,15 @@ from unittest import mock
 
 import yaml
 
-from benchmarks.fault_tolerance.spot_platform import CLUSTERS, RUN, CampaignError, Platform, command
+from benchmarks.fault_tolerance.spot_platform import CampaignError, Platform
 from moe_fragment.run_directory import MANIFEST, checkpoint_path, saved_steps
 from moe_fragment.status import fleet_status
 from tests.fleet.finetuning import finetune_recipe, save_base
+from tests.fleet.spot import OBSERVER, RUN, start_command
 from tests.patience import limits, scale_timeout
 from tests.train.runs import recipe_for
 
+CLUSTERS = ("ada", "bob", "cyd")
 MODES: dict[str, dict[str, dict[str, Any]]] = {
     "dispatch": {},
     "replicas": {"experts": {"exchange": "replicas"}, "sync": {"strategy": "diloco", "every": 5}},
@@ -34,7 +36,7 @@ _IDLE_S = 0.25
 _STARTUP_IDLE_S = 0.5
 """The idle time per step while a machine starts or leaves. It grows with the load, so that this takes few steps."""
 _POLL_S = 0.2
-_STATUS_S = 1.0
+_STATUS_S = 2.0
 _PATIENCE_S = 120.0
 """The longest wait without a new step. It is shorter than the join timeout, which therefore cannot hide a hang."""
 
@@ -71,9 +73,12 @@ def write_recipe(home: Path, mode: str, steps: int, storage: str, coordinator: s
 
 
 class SpotRun:
-    """Drives a run of `steps` steps whose folder in the bucket is `address`. Violations raise `CampaignError`."""
+    """Drives a run whose folder in the bucket is `address`. Violations raise `CampaignError`.
 
-    def __init__(self, home: Path, platform: Platform, address: str, steps: int, seed: str) -> None:
+    `steps` is the run's length, or None if that depends on the faults, as in a run by epochs.
+    """
+
+    def __init__(self, home: Path, platform: Platform, address: str, steps: int | None, seed: str) -> None:
         self._home = home
         self._address = address
         self._checked_at_s = 0.0
@@ -91,6 +96,10 @@ class SpotRun:
         """The latest step of a running machine."""
         return max((machine.step for machine in self.platform.running.values()), default=0)
 
+    def idle_s(self, *, is_steady: bool) -> float:
+        """Return the idle time per step. The fleet is steady unless a machine is starting or leaving."""
+        return _IDLE_S if is_steady else scale_timeout(_STARTUP_IDLE_S)
+
     def wait(self, what: str, is_ready: Callable[[], object]) -> None:
         """Run the platform and check the invariants until `is_ready()`."""
         step = self.step
@@ -99,7 +108,7 @@ class SpotRun:
             steps = [machine.step for machine in self.platform.running.values()]
             is_leaving = any(machine.is_reclaimed for machine in self.platform.running.values())
             is_steady = all(steps) and not is_leaving
-            self.platform.set_pace(_IDLE_S if is_steady else scale_timeout(_STARTUP_IDLE_S))
+            self.platform.set_pace(self.idle_s(is_steady=is_steady))
             self.platform.poll()
             if is_ready():
                 return
@@ -108,7 +117,7 @@ class SpotRun:
             if max(steps, default=0) != step:
                 step = max(steps, default=0)
                 progress_at_s = time.monotonic()
-            has_ended = len(self.platform.succeeded) == len(CLUSTERS)
+            has_ended = len(self.platform.succeeded) == len(self.platform.clusters)
             if has_ended or time.monotonic() - progress_at_s > scale_timeout(_PATIENCE_S):
                 raise CampaignError(f"waited in vain for {what}, at step {step}")
             time.sleep(_POLL_S)
@@ -124,7 +133,8 @@ class SpotRun:
         self.wait(
             "all clusters to train",
             lambda: (
-                sum(machine.step > 0 and not machine.is_reclaimed for machine in machines) == len(CLUSTERS)
+                sum(machine.step > 0 and not machine.is_reclaimed for machine in machines)
+                == len(self.platform.clusters)
             ),
         )
 
@@ -163,7 +173,9 @@ class SpotRun:
     def check_export(self) -> None:
         """Check that `export` and `status` name the same step. No machine may be running."""
         out = self._home / f"export-{len([*self._home.glob('export-*')])}"
-        export = command(self._home, "export", self._address, "--out", out, "--json")
+        export = start_command(
+            self._home, "export", self._address, "--out", out, "--json", preload=[OBSERVER]
+        )
         if export.wait():
             raise CampaignError(f"the export failed:\n{export.output}")
         self.check()
@@ -181,7 +193,7 @@ class SpotRun:
         newest = {machine.directory.name: machine for machine in machines}
         trained = max(machine.step for machine in newest.values())
         self.platform.unavailable.clear()
-        if expected < self.steps:
+        if self.steps is None or expected < self.steps:
             during_startup()
 
             def resumes() -> list[dict[str, Any]]:
@@ -198,10 +210,15 @@ class SpotRun:
     def finish(self) -> None:
         """Check that every cluster's `join` succeeds, and that the final step exports."""
         self.platform.unavailable.clear()
-        self.wait("all clusters to succeed", lambda: len(self.platform.succeeded) == len(CLUSTERS))
+        self.wait(
+            "all clusters to succeed", lambda: len(self.platform.succeeded) == len(self.platform.clusters)
+        )
         self.check_export()
-        if self.safe_step != self.steps:
-            raise CampaignError(f"the export is of step {self.safe_step}, not {self.steps}")
+        steps = self.steps or max(
+            machine.step for machine in self.platform.machines if machine.exit_code == 0
+        )
+        if self.safe_step != steps:
+            raise CampaignError(f"the export is of step {self.safe_step}, not {steps}")
         if not any(self._run_ids):
             raise CampaignError("no checkpoint has a run id")
 

@@ -14,7 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.coordination import check_store
 from moe_fragment.doctor import before_start
 from moe_fragment.launch.cluster_supervisor import KILL_S, MULTINODE_KILL_S, ClusterSupervisor
 from moe_fragment.launch.completion import has_finished, total_steps
@@ -34,6 +33,7 @@ from moe_fragment.launch.processes import (
 )
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.startup_phases import write_log
+from moe_fragment.launch.store_access import StoreAccess
 from moe_fragment.launch.topology_change import wait_for_previous_fleet
 from moe_fragment.run_directory import RunLock, saved_steps
 from moe_fragment.schema import ConfigError
@@ -140,7 +140,8 @@ def _supervise(
     cluster, directory = spec.name, config.run_directory / spec.name
     check_cluster_list(config)
     report: Callable[[str], None] = (lambda _: None) if quiet else write_log
-    _wait_for_store(config, report)
+    store = StoreAccess(config, cluster)
+    store.wait(report)
     wait_for_previous_fleet(config, cluster, address, report)
     if spec.is_on_platform:
         wait_for_unlock(directory)
@@ -161,6 +162,16 @@ def _supervise(
             variables = supervisor.instance.environment()
             return Launcher.run([*launcher(), *arguments], directory, cluster, spec.size, variables)
 
+    def run_cluster() -> bool:
+        """Run the cluster until it exits, and return whether to start it again."""
+        try:
+            return supervisor.run(start_cluster, shutdown)
+        except ConfigError:
+            if not store.is_denied():
+                raise
+            supervisor.was_interrupted = True  # the ranks have taken a temporary denial for invalid input
+            return True
+
     progress = None if quiet else ProgressLine(lambda: total_steps(config, cluster), config.name)
     with (
         stop_on_signals() as shutdown,
@@ -171,14 +182,14 @@ def _supervise(
         supervisor = ClusterSupervisor(config, cluster, address, progress, notice_s, multinode=bool(hosts))
         had_recipe_file = recipe_path.is_file()
         try:
-            while supervisor.run(start_cluster, shutdown):
+            while run_cluster():
                 shutdown.install()
                 if shutdown.number:  # the signal arrived while the ranks were failing
                     break
                 mark_not_training(directory)
                 if not supervisor.was_interrupted:
                     supervisor.wait_for_fleet_exit()
-                _wait_for_store(config, progress.note if progress else report)
+                store.wait(progress.note if progress else report)
             if supervisor.finished_run.step is not None:
                 supervisor.finished_run.conclude(progress.note if progress else report)
             elif supervisor.is_complete:
@@ -200,9 +211,3 @@ def _supervise(
                 raise ClusterLeftError(f"cluster {cluster} left before the run was complete; {saved}")
         elif shutdown.number == signal.SIGINT:
             raise KeyboardInterrupt
-
-
-def _wait_for_store(config: FleetConfig, report: Callable[[str], object]) -> None:
-    """Check the fleet's object store, if it has one, and wait out an outage for up to `fabric.join_timeout`."""
-    if config.object_store_path is not None:
-        check_store(config.object_store_path, config.fabric.join_timeout_s, report)

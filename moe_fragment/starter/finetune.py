@@ -36,6 +36,7 @@ from moe_fragment.train.preflight.data_lengths import read_sample, sampled_job
 from moe_fragment.train.preflight.planned_recipe import PLANNED_SECTIONS, plan_recipe, written_fields
 from moe_fragment.train.preflight.planner_inputs import fleet_from_recipe
 from moe_fragment.train.preflight.review import predict_recipe, review_recipe
+from moe_fragment.units import exact_duration
 
 _DEFAULT_LENGTH = 1024
 _WARMUP_FRACTION = 0.03
@@ -45,6 +46,9 @@ _MIN_CHECKPOINT_INTERVAL_S = 60.0
 _LOCAL_MEMORY_FRACTION = 0.6
 """The part of this machine's memory that CPU ranks may plan to fill with tensors."""
 _REMOTE_CPU_BYTES = 32e9
+_START_TIMEOUT_S = 300.0
+"""Available machines arrive within minutes of each other. A later join pauses the fleet for about as long."""
+_START_FIELDS = ("fabric.min_clusters_to_start", "fabric.start_timeout")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -166,7 +170,7 @@ def _build(fields: dict[str, Any], request: Request) -> Recipe:
 
 def _update(recipe: Recipe, request: Request, section: str, **values: Any) -> Recipe:
     fields = written_fields(recipe)
-    fields[section] |= values
+    fields[section] = fields.get(section, {}) | values
     return _build(fields, request)
 
 
@@ -205,6 +209,15 @@ def _plan(recipe: Recipe, request: Request) -> Proposal:
             alone = planned.alone
         row = predict_recipe(recipe, job, fleet)
         recipe = _update(recipe, request, "train", **_schedule(recipe, row))
+        if _can_start_with_any_cluster(recipe, row) and not request.sets(*_START_FIELDS):
+            start_timeout_s = min(_START_TIMEOUT_S, recipe.fabric.join_timeout_s)
+            recipe = _update(
+                recipe,
+                request,
+                "fabric",
+                min_clusters_to_start=recipe.min_clusters,
+                start_timeout=exact_duration(start_timeout_s),
+            )
         review = review_recipe(recipe, job) if request.overrides else None
         if review and review.is_fatal:
             raise ConfigError(review.message)
@@ -221,6 +234,22 @@ def _plan(recipe: Recipe, request: Request) -> Proposal:
         raise ConfigError(f"{failure}. Name GPUs with --cluster or --topology")
     needed = describe_missing_hardware(job, fleet, object_store=recipe.object_store_path is not None)
     raise ConfigError(f"{failure}. {needed}")
+
+
+def _can_start_with_any_cluster(recipe: Recipe, row: PlanRow) -> bool:
+    """Return whether clusters may be late, and those that have arrived can train the whole model on all the data.
+
+    Only a bucket tells them of an absent cluster's checkpoints. Without one, they could start a second history.
+    """
+    clusters = recipe.fleet().clusters
+    return (
+        recipe.min_clusters < len(clusters)
+        and any(cluster.start and cluster.start.scheduler for cluster in clusters)
+        and recipe.remote_storage_path is not None
+        and not recipe.mode.needs_all_clusters
+        and not any(row.candidate.pinned)
+        and all(len(readers) == len(clusters) for readers in recipe.data_readers().values())
+    )
 
 
 def _limit_cpu_memory(fleet: Fleet, topology: Topology) -> Fleet:

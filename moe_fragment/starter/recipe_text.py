@@ -67,6 +67,8 @@ _REASONS = {
     "cross_cluster_pipeline.rows": "activations cross the link unchanged",
     "cross_cluster_pipeline.cover": "further micro-batches in flight hide the latency",
     "fabric.object_store": "clusters communicate through the bucket, so no port is opened",
+    "fabric.min_clusters_to_start": "a late cluster joins the running fleet",
+    "fabric.start_timeout": "how long the first clusters wait for the others",
     **{
         f"fabric.{name}_timeout": "the default is too short for the predicted waits"
         for name in ("exchange", "quorum", "join", "load")

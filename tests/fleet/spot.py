@@ -15,22 +15,27 @@ import json
 import os
 import signal
 import time
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Self
 from unittest import mock
 
 import psutil
 import yaml
+from safetensors.torch import load_file
 
 from moe_fragment.commands.init import write_finetune
 from moe_fragment.coordination import SECRET
 from moe_fragment.launch.startup_phases import phase_of
 from tests.fleet.commands import RUN_S, Command, processes_in, until
 from tests.fleet.finetuning import save_base
+from tests.fleet.ledger import CONTROL_FILE, Ledger, read_records, weights_hash, weights_of
 from tests.warm import warm
 
 RUN = "tune"
+OBSERVER = "tests.fleet.spot_rank"
+"""The module to preload for `Machine.control` and `SpotFleet.examples_in`."""
 FLEET_SECRET = "the secret of a test fleet"
 _REGIONS = ("aws:us-west-2", "gcp:us-central1", "azure:eastus", "lambda:us-east-1")
 _SLOW_LINK = ("sync.codec=sign", "sync.error_feedback=1.0")
@@ -48,15 +53,34 @@ def write_examples(path: Path, count: int) -> None:
             file.write(json.dumps({"messages": turns}) + "\n")
 
 
+def start_command(home: Path, *words: object, preload: Sequence[str], **variables: str) -> Command:
+    """Start a `moe-fragment` command in `home` with the fleet's secret, from a server that has imported `preload`."""
+    environment = {**warm(*preload), SECRET: FLEET_SECRET, **variables}
+    return Command(home, "moe-fragment", *words, cold=True, **environment)
+
+
 class Machine:
     """One instance of a cluster. It works in the new directory `home`, which no other machine reads."""
 
-    def __init__(self, home: Path, cluster: str, command: Command, run: str = RUN) -> None:
+    def __init__(
+        self,
+        home: Path,
+        recipe: Path,
+        cluster: str,
+        overrides: Sequence[str],
+        preload: Sequence[str],
+        variables: Mapping[str, str],
+    ) -> None:
+        home.mkdir()
         self.home = home
         self.cluster = cluster
-        self.directory = home / "runs" / run / cluster
-        self.join = command
+        self.directory = home / "runs" / RUN / cluster
         self.started_at = time.time()
+        self.is_reclaimed = False
+        """Whether the platform has preempted or killed this machine."""
+        paths = (f"out={home / 'runs'}", f"data.cache_dir={home / 'cache'}")
+        words = ("join", recipe, cluster, *paths, *overrides)
+        self.join = start_command(home, *words, preload=preload, HOME=str(home), **variables)
 
     @property
     def exit_code(self) -> int | None:
@@ -84,6 +108,12 @@ class Machine:
         rows = self.rows("metrics")
         return int(rows[-1]["step"]) if rows else 0
 
+    @property
+    def weights(self) -> str:
+        """The `weights_hash` of this machine's model when `OBSERVER` last saw it."""
+        record = read_records(self.home)[-1]
+        return weights_of(record.get("after") or record["weights"])
+
     def rows(self, log: str) -> list[dict[str, Any]]:
         """Return what this machine has added to a log, without the rows that it restored from the bucket."""
         rows = []
@@ -105,6 +135,13 @@ class Machine:
         """Wait until this machine has trained `step`."""
         until(lambda: self.exit_code is not None or self.step >= step, RUN_S, lambda: self.output)
         assert self.step >= step, self.output
+
+    def control(self, **values: object) -> None:
+        """Change how `OBSERVER` disturbs this machine's ranks."""
+        path = self.home / CONTROL_FILE
+        staged = path.with_suffix(".new")
+        staged.write_text(json.dumps((json.loads(path.read_text()) if path.exists() else {}) | values))
+        staged.replace(path)
 
     def preempt(self) -> None:
         """Give the machine its preemption notice."""
@@ -166,18 +203,25 @@ class SpotFleet:
 
     def command(self, home: Path, *words: object, **variables: str) -> Command:
         """Start a `moe-fragment` command in `home`, with the fleet's secret."""
-        environment = {**warm(*self._preload), SECRET: FLEET_SECRET, **variables}
-        return Command(home, "moe-fragment", *words, cold=True, **environment)
+        return start_command(home, *words, preload=self._preload, **variables)
 
     def join(self, cluster: str, *overrides: str, **variables: str) -> Machine:
         """Start `cluster` on a new machine with an empty disk, with more overrides and environment variables."""
         home = self.home / f"{len(self.machines):02d}-{cluster}"
-        home.mkdir()
-        paths = (f"out={home / 'runs'}", f"data.cache_dir={home / 'cache'}")
-        words = ("join", self.recipe, cluster, *paths, *self.overrides, *overrides)
-        machine = Machine(home, cluster, self.command(home, *words, HOME=str(home), **variables))
+        machine = Machine(home, self.recipe, cluster, [*self.overrides, *overrides], self._preload, variables)
         self.machines.append(machine)
         return machine
+
+    def exported_weights(self) -> str:
+        """Export the run's adapter from the bucket, and return its `weights_hash`."""
+        out = self.home / f"export-{len([*self.home.glob('export-*')])}"
+        export = self.command(self.home, "export", self.address, "--adapter", "--out", out)
+        assert export.wait() == 0, export.output
+        return weights_hash(load_file(out / "adapter_model.safetensors").values())
+
+    def examples_in(self, weights: str) -> Counter[int]:
+        """Count how often each example was trained into the weights with this hash."""
+        return Ledger(machine.home for machine in self.machines).examples_in(weights)
 
     def edit_cluster(self, cluster: str, **fields: object) -> None:
         """Change a cluster in the topology file, as in `edit_cluster("gcp", processes=2)`."""

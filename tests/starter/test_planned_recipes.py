@@ -157,3 +157,18 @@ def test_several_nodes_need_a_volume(run):
     warnings = run(*INIT, TINY, "--cluster=kubernetes:16xH100", BUCKET).err
     assert "set clusters.kubernetes.start.kubernetes.volume" in warnings
     assert Recipe.load("tune").object_store_path is None
+
+
+@pytest.mark.parametrize(
+    ("options", "min_clusters"),
+    [
+        ((), 1),
+        (("fabric.min_clusters=2",), None),
+        pytest.param(("placement.policy=even",), None, marks=pytest.mark.slow),
+    ],
+)
+def test_spot_recipe_starts_without_late_clusters_if_it_can(run, options, min_clusters):
+    run(*INIT, TINY, *FLEETS["two-clouds"], *options)
+    fabric = Recipe.load("tune").fabric
+    assert fabric.min_clusters_to_start == min_clusters
+    assert fabric.start_timeout_s == (300.0 if min_clusters else None)

@@ -1,0 +1,155 @@
+"""Observes and disturbs the ranks of a `SpotFleet`, whose processes import this module first.
+
+Each rank appends to its own ledger file in the machine's directory; `tests.fleet.ledger` reads them. A record names
+states of the model by a hash of the trainable weights. Nothing here reads the product's record of its data.
+
+`Machine.control` sets these keys of `CONTROL_FILE`, which every training forward pass reads:
+
+* `idle_s`: sleep for so long.
+* `stall_after`: block once this many steps are trained on this machine, until the key is changed.
+* `corrupt`: overwrite a weight with a huge value after the next step, once for each new number.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+
+from moe_fragment.data.tokenizer import byte_tokenizer
+from moe_fragment.fabric import Fabric
+from moe_fragment.sync import SyncReport
+from moe_fragment.sync.strategies import DiLoCoStrategy
+from tests.fleet.ledger import CONTROL_FILE, LEDGER_FILE, weights_hash, weights_of
+
+_CORRUPT_VALUE = 6.6e37
+_MARKER = re.compile(r"<(\d{5})>")
+_TOKENIZER = byte_tokenizer()
+_CHARACTERS = {_TOKENIZER.encode(text, add_special_tokens=False)[0]: text for text in "<0123456789>"}
+
+
+def _control() -> dict[str, Any]:
+    path = Path(CONTROL_FILE)
+    return dict(json.loads(path.read_text())) if path.exists() else {}
+
+
+def _append(**record: Any) -> None:
+    with open(LEDGER_FILE.format(os.getpid()), "a") as file:
+        file.write(json.dumps({"time": time.time(), "rank": int(os.environ["RANK"]), **record}) + "\n")
+
+
+class _Observer:
+    """Follows the tokens and the weights of this rank."""
+
+    def __init__(self) -> None:
+        self._parameters: list[nn.Parameter] = []
+        self._steps = 0
+        self._corruption = 0.0
+        self._state = ""
+        self._before = ""
+        """The weights that the current step's forward passes have used, or empty between steps."""
+        self._examples: list[int] = []
+        self._text = ""
+        """The tokens of the running forward pass, one character each, until a gradient hook has taken them."""
+
+    def _hash(self) -> str:
+        """Name the current state of the model."""
+        weights = weights_hash(self._parameters)
+        if not self._state.startswith(weights):
+            self._state = weights
+        return self._state
+
+    def _advance(self, before: str, label: str) -> str:
+        """Name the state after an update. A learning rate of 0 leaves the weights unchanged, so a label is added."""
+        if self._hash() == before:
+            self._state = f"{weights_of(before)}+{label}"
+        return self._state
+
+    def after_module(self, module: nn.Module, inputs: tuple[Any, ...], output: Any) -> None:
+        """Read the tokens at the embedding, and their gradients at the first norm that has any."""
+        if not (module.training and torch.is_grad_enabled()):
+            return
+        if isinstance(module, nn.Embedding):
+            self._pace()
+            self._before = self._hash() if self._parameters else ""  # only local steps have a ledger
+            self._text = "".join(_CHARACTERS.get(token, " ") for token in inputs[0].flatten().tolist())
+        elif self._text and type(module).__name__.endswith("RMSNorm") and output.requires_grad:
+            markers = [*_MARKER.finditer(self._text)]
+            self._text = ""
+            output.register_hook(lambda gradient: self._note_examples(markers, gradient))
+
+    def _note_examples(self, markers: list[re.Match[str]], gradient: torch.Tensor) -> None:
+        """Count the examples that have a gradient. A rank without data runs a placeholder, which has none."""
+        gradient_TD = gradient.flatten(0, -2)
+        for marker in markers:
+            if gradient_TD[marker.start() : marker.end()].count_nonzero():
+                self._examples.append(int(marker[1]))
+
+    def _pace(self) -> None:
+        time.sleep(_control().get("idle_s", 0.0))
+        while _control().get("stall_after") == self._steps:
+            time.sleep(0.1)
+
+    def attach(self, strategy: DiLoCoStrategy) -> None:
+        """Find the model's trainable weights."""
+        model = strategy.layout.shards.engine.module
+        self._parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+
+    def before_sync(self, strategy: DiLoCoStrategy, step: int, tokens: float) -> None:
+        """Record the step that has just been trained, before another cluster can receive it."""
+        shards = strategy.layout.shards
+        fabric = strategy.layout.fabric
+        if self._before:
+            if tokens:  # otherwise the step was skipped, or had no data
+                after = self._advance(self._before, f"{fabric.cluster}.{step}")
+                _append(kind="step", before=self._before, after=after, examples=self._examples)
+            self._steps += 1
+            self._before = ""
+            self._examples = []
+            if self._should_corrupt(fabric):
+                before = self._hash()
+                shards.masters()[0][0] = _CORRUPT_VALUE
+                shards.publish_masters()
+                _append(kind="corruption", before=before, after=self._hash())
+        _append(kind="offer", cluster=fabric.cluster, step=step, weights=self._hash())
+
+    def _should_corrupt(self, fabric: Fabric) -> bool:
+        request = _control().get("corrupt") or self._corruption
+        is_due = bool(fabric.cluster_min(int(request != self._corruption)))
+        if is_due:
+            self._corruption = request
+        return is_due
+
+    def after_sync(self, step: int, reports: list[SyncReport]) -> None:
+        """Record whose weights an outer step has merged, and its result."""
+        if merged := [report for report in reports if report.outcome == "merged"]:
+            clusters = sorted({cluster for report in merged for cluster in report.contributors})
+            _append(kind="merge", step=step, clusters=clusters, after=self._advance(self._state, str(step)))
+
+
+_observer = _Observer()
+_init = DiLoCoStrategy.__init__
+_after_step = DiLoCoStrategy.after_step
+
+
+def _observed_init(self: DiLoCoStrategy, *arguments: Any, **options: Any) -> None:
+    _init(self, *arguments, **options)
+    _observer.attach(self)
+
+
+def _observed_after_step(self: DiLoCoStrategy, step: int, tokens: float, **options: Any) -> Any:
+    _observer.before_sync(self, step, tokens)
+    reports = _after_step(self, step, tokens, **options)
+    _observer.after_sync(step, reports)
+    return reports
+
+
+DiLoCoStrategy.__init__ = _observed_init  # type: ignore[method-assign]
+DiLoCoStrategy.after_step = _observed_after_step  # type: ignore[method-assign]
+nn.modules.module.register_module_forward_hook(_observer.after_module)
