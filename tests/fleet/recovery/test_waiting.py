@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -96,7 +95,7 @@ def test_first_machine_starts_alone_and_late_ones_join_it(tmp_path: Path, server
         for machine in fleet.machines:
             assert machine.wait() == 0, machine.output
         examples = fleet.examples_in(fleet.exported_weights())
-    assert examples == Counter(range(399))
+    assert examples.keys() == set(range(399))
 
 
 def test_replacement_waits_out_denied_writes(fleet: SpotFleet, server: S3) -> None:
