@@ -113,6 +113,8 @@ def train_recipe(recipe: Recipe, world: World) -> None:
         trainer.prepare()
         try:
             trainer.train()
+        except FleetError:  # it decides the exit code itself
+            raise
         except ConfigError as error:  # the input was accepted, so a restart may help, e.g. after a full disk
             raise FleetError(str(error)) from None
         world.watchdog.peers = []  # from here on, a rank that exits has not failed
