@@ -88,6 +88,17 @@ class SharedOrder:
             offset -= width
         raise AssertionError("the offset exceeds the global batch")
 
+    def spans(self, indices: Iterable[int]) -> list[tuple[str, int, int]]:
+        """Return the samples `indices` as runs of consecutive positions: (partition, first position, count)."""
+        spans: list[tuple[str, int, int]] = []
+        for name, position in map(self.locate, indices):
+            count = spans[-1][2] if spans else 0
+            if spans and spans[-1] == (name, position - count, count):
+                spans[-1] = (name, position - count, count + 1)
+            else:
+                spans.append((name, position, 1))
+        return spans
+
     def intervals(self, partition: str, start: int, end: int) -> list[Interval]:
         """Return the indices of the samples at the positions from `start` to `end` of a partition."""
         width = self.widths[partition]

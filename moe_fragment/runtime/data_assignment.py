@@ -193,6 +193,10 @@ class DataAssignment:
         """Return the index into the learning rate schedule for the next step."""
         return self._state.schedule_index(can_rewind=can_rewind)
 
+    def announce_length(self) -> None:
+        """Log a change of the run's length. Call this after logging the lost clusters that have caused it."""
+        self._length.announce(self._state)
+
     def report_untrained(self) -> None:
         """Log how many of the planned samples the final model has not been trained on, if any."""
         self._length.report_untrained(self._state)

@@ -181,7 +181,7 @@ class TrainLoop:
         train = self._config.train
         schedule = self.saver.schedule
         if self._is_last_step() and not self.executor.sync.ended:
-            self.outer.final_sync()
+            self._containment.after_syncs(self.outer.final_sync())
             if self._is_last_step():  # unless a lost cluster's samples have extended the run
                 confirm_last_step(self._config, self._fabric, self.progress.step)
                 self.data.report_untrained()
@@ -310,6 +310,7 @@ class TrainLoop:
         sync = self._config.sync
         step = self.progress.step
         self._membership.record_lost_clusters(step - 1)
+        self.data.announce_length()
         is_merged = sync.is_gradient or any(report.outcome == "merged" for report in syncs)
         if is_merged and not sync.is_asynchronous:
             self.checkpointer.confirm_step(step)

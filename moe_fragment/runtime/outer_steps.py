@@ -66,10 +66,10 @@ class OuterSteps:
             executor.catch_up.after_step(step, synced=bool(syncs))
         return report.plus(time.monotonic() - started_s, self._fabric.clock.reset()), syncs
 
-    def final_sync(self) -> None:
+    def final_sync(self) -> list[SyncReport]:
         """Run the last outer step for a checkpoint that was saved before it."""
         with self._recording_data(is_final=True):
-            self._sync_everything(0.0)
+            return self._sync_everything(0.0)
 
     @contextmanager
     def _recording_data(self, *, is_final: bool) -> Iterator[None]:

@@ -81,7 +81,10 @@ class RunLength:
             return
         with suppress(ConfigError):  # saving reports a full disk, and the next step tries again
             self._record(state)
-        if self._announced != state.last_step:
+
+    def announce(self, state: DataState) -> None:
+        """Log a change of the last step."""
+        if self._announced != state.last_step and not self._config.train.is_diagnostic:
             self._announced = state.last_step
             message = (
                 f"the run now ends at step {state.last_step:,} instead of {state.planned_steps:,}, so that every "

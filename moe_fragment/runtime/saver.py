@@ -74,7 +74,7 @@ class Saver:
         self.schedule.record_save(paused_s)
         self.tracker.track(self._progress.step, paused_s)
         corruption = self.checkpointer.saved_health.corruption
-        if corruption and not background and self._progress.step == self._config.train.steps:
+        if corruption and not background and self._progress.step == self._progress.last_step:
             raise FleetError(
                 f"the final checkpoint is corrupt: {corruption}. Start the run again to resume from a healthy one"
             )
@@ -84,7 +84,7 @@ class Saver:
 
         `scheduled` means that all clusters save this same step, which makes it safe to delete old checkpoints.
         """
-        is_timed = self._config.saves_independently and self._progress.step < self._config.train.steps
+        is_timed = self._config.saves_independently and self._progress.step < self._progress.last_step
         alone = is_timed or (self.has_left and not self.checkpointer.state.lockstep)
         with self._fabric.busy(self._config.fabric.join_timeout_s):  # peers with faster disks wait
             self.checkpointer.save(self._progress, scheduled=scheduled, background=background, alone=alone)

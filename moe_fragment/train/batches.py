@@ -13,6 +13,7 @@ from moe_fragment import ConfigError, FleetError, FleetManager, Recipe
 from moe_fragment.data.batch import Batch
 from moe_fragment.data.mixture import FEISTEL_MARK, ClusterData
 from moe_fragment.data.sample_order import Split
+from moe_fragment.data.sample_pool import SharedOrder
 from moe_fragment.data.sources import StepSamples
 
 
@@ -85,13 +86,13 @@ class RecipeBatches:
         if (peer := self._replayed_peer()) is not None:
             indices = samples.by_cluster[peer]
             ranges = self._fleet.rank.micro_batch_ranges(len(indices), len(ranges))
-        empty = self._partition(samples.order.locate(samples.own[0])[0]).sequences(0, 0)
-        batches = []
-        for first, end in ranges:
-            places = map(samples.order.locate, indices[first:end])
-            rows = [self._partition(name).sequences(position, 1) for name, position in places]
-            batches.append(self._data.collate(torch.cat([empty, *rows])))
-        return batches
+        return [
+            self._data.collate(self._sequences(samples.order, indices[first:end])) for first, end in ranges
+        ]
+
+    def _sequences(self, order: SharedOrder, indices: Sequence[int]) -> torch.Tensor:
+        parts = [self._partition(name).sequences(start, count) for name, start, count in order.spans(indices)]
+        return torch.cat(parts) if parts else self._data.sequences(0, 0)
 
     def read(self, start: int, count: int, ranges: Sequence[tuple[int, int]]) -> list[Batch]:
         """Return this rank's micro-batches for one step.
