@@ -2,11 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING
 
 from benchmarks.fault_tolerance.fault_fleets import Run
 from benchmarks.fault_tolerance.fault_rank import reads
+from moe_fragment.data.data_state import DataState
 from moe_fragment.run_directory import checkpoint_path, saved_steps
+
+if TYPE_CHECKING:
+    from moe_fragment.checkpoint.format import Manifest
 
 
 def examine(run: Run) -> list[str]:
@@ -52,7 +58,7 @@ def _steps(run: Run) -> Iterator[str]:
 
 
 def _checkpoints(run: Run) -> Iterator[str]:
-    """Check that the trunks are equal and that each cluster read its data exactly once."""
+    """Check that the trunks are equal and that each sequence was trained on exactly once."""
     import torch
 
     from moe_fragment.checkpoint.format import Checkpoint
@@ -67,8 +73,7 @@ def _checkpoints(run: Run) -> Iterator[str]:
     read = [checkpoint.manifest.consumed_by for checkpoint in saved]
     if any(one != read[0] for one in read) and not run.setting.is_asynchronous:
         yield f"clusters disagree on the data positions: {read}"
-    for name, checkpoint in zip(run.setting.names, saved, strict=True):
-        yield from _data(run, name, step, checkpoint.manifest.consumed)
+    yield from _data(run, step, [checkpoint.manifest for checkpoint in saved])
     has_global_weights = (
         run.setting.merges_every and not run.setting.is_asynchronous
     )  # asynchronous runs are trained to completion first, so their model weights are compared
@@ -85,23 +90,27 @@ def _checkpoints(run: Run) -> Iterator[str]:
             yield f"{name} differs between clusters after step {step}"
 
 
-def _data(run: Run, cluster: str, last: int, consumed: int) -> Iterator[str]:
-    """Check that a cluster's `effective_steps` read consecutive sequences up to its checkpoint's data position."""
-    read = reads(run.home, cluster)
-    if run.setting.is_asynchronous:
+def _data(run: Run, last: int, manifests: Sequence[Manifest]) -> Iterator[str]:
+    """Check that the `effective_steps` up to `last` read each sequence once, unless the checkpoint has it as unread."""
+    trained = Counter[tuple[str, int]]()
+    for manifest in manifests:
+        cluster = manifest.cluster
+        read = reads(run.home, cluster)
+        if not run.setting.is_asynchronous:
+            for step in effective_steps(run, cluster, last):
+                trained.update(read.get(step, ()))  # empty during catch-up
         # Only the parameter server knows which steps took effect, so just check that nothing was skipped.
-        if set().union(*read.values()) != set(range(consumed)):
-            yield f"{cluster} did not read exactly its first {consumed} sequences"
+        elif set().union(*read.values()) != {(cluster, position) for position in range(manifest.consumed)}:
+            yield f"{cluster} did not read exactly its first {manifest.consumed} sequences"
+    state = DataState.from_json(manifests[0].data_state)
+    if state.order is None or state.ledger.pool is None:
         return
-    due = 0
-    for step in effective_steps(run, cluster, last):
-        numbers = read.get(step, set())  # empty during catch-up
-        if numbers != set(range(due, due + len(numbers))):
-            yield f"{cluster} read sequences {sorted(numbers)} in step {step}, expected consecutive ones from {due}"
-            return
-        due += len(numbers)
-    if due != consumed:
-        yield f"{cluster} trained on {due} sequences up to step {last}, but its checkpoint records {consumed}"
+    unread = {index for start, end in state.ledger.pool.returned for index in range(start, end)}
+    expected = Counter(map(state.order.locate, set(range(state.ledger.pool.frontier)) - unread))
+    if repeated := trained - expected:
+        yield f"up to step {last}, these sequences were trained on too often: {sorted(repeated)}"
+    if skipped := expected - trained:
+        yield f"up to step {last}, these sequences were skipped: {sorted(skipped)}"
 
 
 def effective_steps(run: Run, cluster: str, last: int) -> list[int]:

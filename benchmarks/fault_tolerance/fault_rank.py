@@ -78,17 +78,17 @@ class InjectionPoints:
         os.kill(os.getpid(), signal.SIGSTOP)
 
 
-def reads(home: Path, cluster: str) -> dict[int, set[int]]:
-    """Return the indices of the sequences that a cluster read in its latest attempt at each step."""
-    result: dict[int, set[int]] = {}
+def reads(home: Path, cluster: str) -> dict[int, set[tuple[str, int]]]:
+    """Return the partition and position of each sequence that a cluster read in its latest attempt at each step."""
+    result: dict[int, set[tuple[str, int]]] = {}
     attempts: dict[int, float] = {}
     for path in home.glob(f"{cluster}-*.reads"):
         for line in path.read_text().splitlines():
-            attempt, step, first, count = json.loads(line)
+            attempt, step, partition, first, count = json.loads(line)
             if attempt > attempts.get(step, 0.0):
                 attempts[step], result[step] = attempt, set()
             if attempt == attempts[step]:
-                result[step] |= set(range(first, first + count))
+                result[step] |= {(partition, position) for position in range(first, first + count)}
     return result
 
 
@@ -100,13 +100,14 @@ def train() -> None:
         from moe_fragment.fabric.rails import Rail
         from moe_fragment.fault_tolerance.catch_up import AsyncCatchUp
         from moe_fragment.fault_tolerance.catch_up_diloco import DiLoCoCatchUp
-        from moe_fragment.train.batches import RecipeBatches
+        from moe_fragment.runtime.data_assignment import DataAssignment
         from moe_fragment.train.evaluation import HeldOutEvaluator
         from moe_fragment.train.main import arguments, main
     home, cluster = Path(os.environ[HOME]), arguments().parse_args().cluster
     moments = InjectionPoints(home, cluster)
     post, evaluate, save = Rail.post, HeldOutEvaluator.evaluate, checkpoint._write_part
-    batches, sequences = RecipeBatches.read, ClusterData.sequences
+    batches = DataAssignment.read
+    sequences = ClusterData.sequences
     give = DiLoCoCatchUp._send_chunks
     attempt = psutil.Process(os.getppid()).create_time()  # the launcher's start time identifies the attempt
     at = {"step": 0, "evaluates": 0}
@@ -141,11 +142,11 @@ def train() -> None:
         return written
 
     def next_batches(source: Any, *arguments: Any) -> Any:
-        at["step"] = source._fleet.progress.step + 1
+        at["step"] = source._progress.step + 1
         return batches(source, *arguments)
 
     def reading(data: Any, start: int, count: int) -> Any:
-        log.write(f"{json.dumps([attempt, at['step'], start, count])}\n")
+        log.write(f"{json.dumps([attempt, at['step'], data.cluster, start, count])}\n")
         return sequences(data, start, count)
 
     for owner, name, watched in (
@@ -154,7 +155,7 @@ def train() -> None:
         (AsyncCatchUp, "metadata", telling),
         (HeldOutEvaluator, "evaluate", evaluating),
         (checkpoint, "_write_part", saving),
-        (RecipeBatches, "read", next_batches),
+        (DataAssignment, "read", next_batches),
         (ClusterData, "sequences", reading),
     ):
         setattr(owner, name, watched)

@@ -37,8 +37,9 @@ import yaml
 from transformers import AutoModelForCausalLM
 
 from benchmarks.fleet import answer, command_line, say, table
+from benchmarks.train.saved_batch import next_sequences
 from moe_fragment import Recipe, RunLog
-from moe_fragment.checkpoint.format import Checkpoint
+from moe_fragment.checkpoint.format import Checkpoint, Manifest
 from moe_fragment.coordination import Coordinator
 from moe_fragment.models.trainable import select_trainable
 from moe_fragment.run_directory import checkpoint_path, saved_steps
@@ -170,18 +171,18 @@ def complete_model_losses(home: Path, steps: Sequence[int]) -> Iterator[float]:
     base = {name: model.get_parameter(name).bfloat16() for name in adapters.by_weight}  # the files are bf16
     factors = {name: torch.full(shape, math.nan) for name, shape in adapters.shapes.items()}
 
-    def load(directory: Path, step: int) -> int:
+    def load(directory: Path, step: int) -> Manifest:
         checkpoint = Checkpoint(checkpoint_path(directory, step))
         for name, size in checkpoint.manifest.sizes.items():
             stack, _, expert = name.partition("#")
             factors[stack][int(expert) if expert else ...].view(-1).copy_(
                 checkpoint.read("weight", name, 0, size)
             )
-        return checkpoint.manifest.consumed
+        return checkpoint.manifest
 
     load(beta, max(step for step in saved_steps(beta) if step < steps[0]))
     for step in steps:
-        tokens = data.sequences(load(alpha, step - 1), BATCH)
+        tokens = next_sequences(data, load(alpha, step - 1), {"alpha": BATCH})
         for name, adapter in adapters.by_weight.items():
             model.get_parameter(name).copy_(adapter.merge(base[name], factors[adapter.a], factors[adapter.b]))
         yield float(F.cross_entropy(model(tokens[:, :-1]).logits.flatten(0, 1), tokens[:, 1:].flatten()))

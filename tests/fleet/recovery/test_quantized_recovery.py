@@ -6,6 +6,7 @@ import pytest
 import torch
 import yaml
 
+from benchmarks.train.saved_batch import next_sequences
 from moe_fragment.building.models import build_meta_model, build_model
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.data.mixture import ClusterData
@@ -62,7 +63,7 @@ def check_next_step(sites, twin):
     settings = sites.config.model.model_copy(update={"pretrained": str(twin), "expert_quantization": "none"})
     row = sites.rows("ada")[step + 1]
     data = ClusterData(sites.config.data, sites.names, 0)
-    tokens = data.sequences(checkpoints[0].manifest.consumed, row["tokens"] // 16)
+    tokens = next_sequences(data, checkpoints[0].manifest)
     loss = merged_model(settings, checkpoints)(input_ids=tokens, labels=tokens).loss
     assert row["loss"] == pytest.approx(loss.item(), abs=1e-5)
     return row

@@ -10,6 +10,7 @@ import pytest
 import torch
 import yaml
 
+from benchmarks.train.saved_batch import next_sequences
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.data.batch import IGNORED
 from moe_fragment.data.mixture import ClusterData
@@ -136,9 +137,7 @@ def assert_trains_the_complete_model(sites, backup):
             part(name, "data").copy_(checkpoint.read("weight", name, 0, size))
     for checkpoint, own in zip(saved, data, strict=True):
         row = sites.rows(own.cluster)[step + 1]
-        losses = micro_batch_losses(
-            model, Batch.of(own.sequences(checkpoint.manifest.consumed, row["tokens"] // 16), 0)
-        )
+        losses = micro_batch_losses(model, Batch.of(next_sequences(own, checkpoint.manifest), 0))
         losses.total.backward()
         assert row["loss"] == pytest.approx(float(losses.cross_entropy) / losses.tokens, abs=1e-5)
         assert (row["absent"], row["failover_replicas"], row["dropped_pairs"]) == (["bob"], 6, 0)
@@ -202,7 +201,7 @@ def test_dpo_reference_keeps_the_initial_experts_of_a_lost_cluster(home):
     backup = Checkpoint(checkpoint_path(sites.directory("bob"), backup_step))
     saved = Checkpoint(checkpoint_path(sites.directory("ada"), step))
     data = ClusterData(sites.config.data, sites.names, 0)
-    batch = data.collate(data.sequences(saved.manifest.consumed, 3))
+    batch = data.collate(next_sequences(data, saved.manifest))
     model = build_model(sites.config.model, data.tokenizer)
 
     def chosen_log_probs():
