@@ -6,6 +6,7 @@ It can simulate outages, latency and the delayed visibility of eventually consis
 
 from __future__ import annotations
 
+import functools
 import logging
 import re
 import threading
@@ -37,7 +38,10 @@ class S3:
         )
         from werkzeug.serving import make_server
 
-        self._app: Callable[..., Any] = DomainDispatcherApplication(create_backend_app)
+        dispatcher: Any = DomainDispatcherApplication(create_backend_app)
+        # moto otherwise compares every request's host with the addresses of all its services.
+        dispatcher.get_backend_for_host = functools.cache(dispatcher.get_backend_for_host)
+        self._app: Callable[..., Any] = dispatcher
         self._written_s: dict[str, float] = {}
         self.refuses_until_s = 0.0
         """The `time.monotonic()` value until which all requests are refused."""

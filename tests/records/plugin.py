@@ -22,7 +22,7 @@ from tests.records.cpu_time import measure_cpu_s
 from tests.records.failure_logs import find_temporary_directories, keep_logs
 from tests.records.store import FAILED, PASSED, SKIPPED, PieceRecords, Record, Revision
 
-_WRITE_INTERVAL_S = 1.0
+_WRITE_INTERVAL_S = 3.0
 """Each write asks git whether the tree has changed, so the records of quick tests are written together."""
 
 

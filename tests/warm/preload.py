@@ -11,6 +11,7 @@ MODULES = (
     "transformers.models.mixtral.modeling_mixtral",
     "transformers.models.qwen3_moe.modeling_qwen3_moe",
     "deepspeed",
+    "deepspeed.runtime.zero.muon.muon_optimizer",  # every ZeRO engine imports it, and with it torch._inductor
     "peft",
     "pytest",
     "moe_fragment.train.main",
