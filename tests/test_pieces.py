@@ -30,7 +30,9 @@ def exists(entry: str, node_ids: list[str]) -> bool:
     """Look for modules and functions on disk, and for a parametrized case among the collected tests."""
     function, bracket, _ = entry.partition("[")
     module, _, name = function.partition("::")
-    if not (ROOT / module).exists() or (name and f"def {name}(" not in (ROOT / module).read_text()):
+    if not (ROOT / module).exists() or (
+        name and f"def {name.rpartition('::')[2]}(" not in (ROOT / module).read_text()
+    ):
         return False
     cases = [node_id for node_id in node_ids if node_id.partition("[")[0] == function]
     return not (bracket and cases) or entry in cases

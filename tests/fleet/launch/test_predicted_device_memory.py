@@ -13,18 +13,21 @@ from tests.simulated_accelerator import require
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
 
-@pytest.fixture
-def model(tmp_path: Path) -> Iterator[Path]:
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     require()
     if psutil.virtual_memory().available < 8e9:
         pytest.skip("two layers of Qwen3-30B-A3B need 8 GB of free memory")
-    write_model(tmp_path / "model", max(LAYERS))
-    yield tmp_path / "model"
-    shutil.rmtree(tmp_path / "model")
+    directory = tmp_path_factory.mktemp("device-memory") / "model"
+    write_model(directory, max(LAYERS))
+    yield directory
+    shutil.rmtree(directory)
 
 
-def test_dry_run_predicts_peak_device_memory(model: Path) -> None:
-    # One test runs all cases, so that parallel workers do not multiply the memory.
-    rows = [measure(model, layers, quantization) for layers in LAYERS for quantization in FORMATS]
-    print("MEMORY", rows)
-    assert all(abs(row["error"]) <= TOLERANCE for row in rows), rows
+# One worker runs all cases of a module, so parallel workers do not multiply the memory.
+@pytest.mark.parametrize("quantization", FORMATS)
+@pytest.mark.parametrize("layers", LAYERS)
+def test_dry_run_predicts_peak_device_memory(model: Path, layers: int, quantization: str) -> None:
+    row = measure(model, layers, quantization)
+    print("MEMORY", row)
+    assert abs(row["error"]) <= TOLERANCE, row
