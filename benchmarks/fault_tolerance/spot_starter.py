@@ -181,12 +181,8 @@ def _check_model(run: StarterRun, examples: int) -> None:
     exported = run.fleet.exported_weights()
     survivors = [machine for machine in run.platform.machines if machine.step == run.safe_step]
     final = {machine.home.name: machine.weights for machine in survivors if machine.exit_code == 0}
-    if {*final.values()} != {exported}:
+    if not final or any(weights != exported for weights in final.values()):
         raise CampaignError(f"the export has the weights {exported}, but the survivors have {final}")
-    counts = run.fleet.examples_in(exported)
-    wrong = {
-        index: counts[index] for index in {*range(examples), *counts} if counts[index] != (index < examples)
-    }
-    if wrong:
+    if wrong := run.fleet.miscounted_examples(exported, examples):
         raise CampaignError(f"{len(wrong)} of {examples} examples are not in the model once: {wrong}")
     run.platform.note(f"the export of step {run.safe_step} has each of {examples} examples once")

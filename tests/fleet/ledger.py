@@ -10,8 +10,9 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,8 @@ import torch
 
 CONTROL_FILE = "control.json"
 LEDGER_FILE = "ledger-{}.jsonl"
+PARTS = ("trunk", "experts")
+"""The parts of the weights that an outer step merges separately. Each has its own graph."""
 Record = dict[str, Any]
 
 
@@ -26,7 +29,15 @@ class LedgerError(AssertionError):
     """The weights do not descend from one history of observed steps."""
 
 
-def weights_hash(tensors: Iterable[torch.Tensor]) -> str:
+def split_parts(weights: Mapping[str, torch.Tensor]) -> dict[str, list[torch.Tensor]]:
+    """Divide named weights into `PARTS`."""
+    parts: dict[str, list[torch.Tensor]] = {part: [] for part in PARTS}
+    for name, weight in weights.items():
+        parts["experts" if ".experts." in name else "trunk"].append(weight)
+    return parts
+
+
+def hash_values(tensors: Iterable[torch.Tensor]) -> str:
     """Hash the nonzero values of `tensors`, in sorted order, because an export names and arranges them differently."""
     values = torch.cat([tensor.detach().float().flatten() for tensor in tensors]).numpy()
     values = values[values != 0]
@@ -50,10 +61,12 @@ def read_records(machine: Path) -> list[Record]:
 
 
 class Ledger:
-    """The records of all machines of one run, given by their directories."""
+    """The records of one part of the weights, from all machines of a run, which are given by their directories."""
 
-    def __init__(self, machines: Iterable[Path]) -> None:
-        records = [record for machine in machines for record in read_records(machine)]
+    def __init__(self, machines: Iterable[Path], part: str) -> None:
+        records = [
+            record for machine in machines for record in read_records(machine) if record["part"] == part
+        ]
         records.sort(key=lambda record: record["time"])
         self._origins: dict[str, list[Record]] = defaultdict(list)
         self._offers: dict[tuple[int, int], list[Record]] = defaultdict(list)
@@ -66,16 +79,18 @@ class Ledger:
                 self._origins[record["after"]].append(record)
                 self._latest[weights_of(record["after"])] = record["after"]
 
-    def examples_in(self, weights: str) -> Counter[int]:
-        """Count how often each example was trained into the weights with this hash.
+    def examples_in(self, weights: str, *, until_step: float = math.inf) -> Counter[int]:
+        """Count how often each example was trained into the weights with this hash, in steps up to `until_step`.
 
         Raises:
             LedgerError: the weights have an unobserved or corrupted ancestor, or merge several histories.
         """
-        weights, examples = self._local_steps(self._latest.get(weights, weights))
+        weights, examples = self._local_steps(self._latest.get(weights, weights), until_step)
         while weights != self._initial:
             merge = self._origins[weights][0]
-            branches = [self._local_steps(self._offered(cluster, merge)) for cluster in merge["clusters"]]
+            branches = [
+                self._local_steps(self._offered(cluster, merge), until_step) for cluster in merge["clusters"]
+            ]
             bases = {base for base, _ in branches}
             if len(bases) != 1:
                 raise LedgerError(f"the outer step {merge} merges clusters with different global weights")
@@ -91,7 +106,7 @@ class Ledger:
             raise LedgerError(f"cluster {cluster} never reached the outer step {merge}")
         return str(offers[-1]["weights"])
 
-    def _local_steps(self, weights: str) -> tuple[str, Counter[int]]:
+    def _local_steps(self, weights: str, until_step: float) -> tuple[str, Counter[int]]:
         """Walk back to the last outer step. Return its weights, and the examples that were trained since."""
         examples = Counter[int]()
         while weights != self._initial:
@@ -105,6 +120,6 @@ class Ledger:
             # A restart may repeat a step exactly. Each rank's part of it counts once.
             steps = [record for record in self._origins[weights] if record["kind"] == "step"]
             for batch in {step["rank"]: step["examples"] for step in steps}.values():
-                examples.update(batch)
+                examples.update(batch if origin["step"] <= until_step else ())
             weights = origin["before"]
         return weights, examples

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
 import os
 import signal
 import time
@@ -30,13 +31,15 @@ from moe_fragment.coordination import SECRET
 from moe_fragment.launch.startup_phases import phase_of
 from tests.fleet.commands import RUN_S, Command, processes_in, until
 from tests.fleet.finetuning import save_base
-from tests.fleet.ledger import CONTROL_FILE, Ledger, read_records, weights_hash, weights_of
+from tests.fleet.ledger import CONTROL_FILE, PARTS, Ledger, hash_values, read_records, split_parts, weights_of
 from tests.warm import warm
 
 RUN = "tune"
 OBSERVER = "tests.fleet.spot_rank"
 """The module to preload for `Machine.control` and `SpotFleet.examples_in`."""
 FLEET_SECRET = "the secret of a test fleet"
+Weights = dict[str, str]
+"""A hash of each part of the trainable weights."""
 _REGIONS = ("aws:us-west-2", "gcp:us-central1", "azure:eastus", "lambda:us-east-1")
 _SLOW_LINK = ("sync.codec=sign", "sync.error_feedback=1.0")
 """What the planner chooses for a real model. The updates of a tiny one need less compression."""
@@ -109,10 +112,10 @@ class Machine:
         return int(rows[-1]["step"]) if rows else 0
 
     @property
-    def weights(self) -> str:
-        """The `weights_hash` of this machine's model when `OBSERVER` last saw it."""
-        record = read_records(self.home)[-1]
-        return weights_of(record.get("after") or record["weights"])
+    def weights(self) -> Weights:
+        """This machine's trainable weights when `OBSERVER` last saw them."""
+        records = read_records(self.home)
+        return {record["part"]: weights_of(record.get("after") or record["weights"]) for record in records}
 
     def rows(self, log: str) -> list[dict[str, Any]]:
         """Return what this machine has added to a log, without the rows that it restored from the bucket."""
@@ -212,16 +215,33 @@ class SpotFleet:
         self.machines.append(machine)
         return machine
 
-    def exported_weights(self) -> str:
-        """Export the run's adapter from the bucket, and return its `weights_hash`."""
+    def exported_weights(self) -> Weights:
+        """Export the run's adapter from the bucket, and return its weights."""
         out = self.home / f"export-{len([*self.home.glob('export-*')])}"
         export = self.command(self.home, "export", self.address, "--adapter", "--out", out)
         assert export.wait() == 0, export.output
-        return weights_hash(load_file(out / "adapter_model.safetensors").values())
+        parts = split_parts(load_file(out / "adapter_model.safetensors"))
+        return {part: hash_values(tensors) for part, tensors in parts.items()}
 
-    def examples_in(self, weights: str) -> Counter[int]:
-        """Count how often each example was trained into the weights with this hash."""
-        return Ledger(machine.home for machine in self.machines).examples_in(weights)
+    def examples_in(self, weights: Weights, *, until_step: float = math.inf) -> Counter[int]:
+        """Count how often each example was trained into `weights`, in steps up to `until_step`.
+
+        If trunk and experts differ, an example counts only if both have it, and then with the higher number.
+        """
+        homes = [machine.home for machine in self.machines]
+        trunk, experts = (
+            Ledger(homes, part).examples_in(weights[part], until_step=until_step) for part in PARTS
+        )
+        return Counter({row: max(trunk[row], experts[row]) for row in trunk & experts})
+
+    def miscounted_examples(self, weights: Weights, examples: int) -> dict[int, int]:
+        """Return the count of each row that is not in `weights` exactly once, if the first `examples` should be.
+
+        The last step may repeat examples, because its batch is filled from the next epoch.
+        """
+        last_step = max(machine.step for machine in self.machines if machine.exit_code == 0)
+        counts = self.examples_in(weights, until_step=last_step - 1) | Counter({*self.examples_in(weights)})
+        return {row: counts[row] for row in {*range(examples), *counts} if counts[row] != (row < examples)}
 
     def edit_cluster(self, cluster: str, **fields: object) -> None:
         """Change a cluster in the topology file, as in `edit_cluster("gcp", processes=2)`."""

@@ -26,7 +26,7 @@ from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync import SyncReport
 from moe_fragment.sync.strategies import DiLoCoStrategy
-from tests.fleet.ledger import CONTROL_FILE, LEDGER_FILE, weights_hash, weights_of
+from tests.fleet.ledger import CONTROL_FILE, LEDGER_FILE, hash_values, split_parts, weights_of
 
 _CORRUPT_VALUE = 6.6e37
 _MARKER = re.compile(r"<(\d{5})>")
@@ -44,32 +44,41 @@ def _append(**record: Any) -> None:
         file.write(json.dumps({"time": time.time(), "rank": int(os.environ["RANK"]), **record}) + "\n")
 
 
+class _Part:
+    """Follows the trainable weights of the trunk or of the experts, which are merged separately."""
+
+    def __init__(self, name: str, parameters: list[torch.Tensor]) -> None:
+        self.name = name
+        self.state = ""
+        """The name of the weights when they were last observed."""
+        self._parameters = parameters
+
+    def observe(self) -> str:
+        """Name the current weights."""
+        weights = hash_values(self._parameters)
+        if weights_of(self.state) != weights:
+            self.state = weights
+        return self.state
+
+    def record_update(self, kind: str, label: str, **fields: Any) -> None:
+        """Record a change of the weights. With a learning rate of 0 there is none, so `label` extends their name."""
+        before = self.state
+        if self.observe() == before:
+            self.state = f"{weights_of(before)}+{label}"
+        _append(kind=kind, part=self.name, before=before, after=self.state, **fields)
+
+
 class _Observer:
     """Follows the tokens and the weights of this rank."""
 
     def __init__(self) -> None:
-        self._parameters: list[nn.Parameter] = []
+        self._parts: list[_Part] = []
         self._steps = 0
         self._corruption = 0.0
-        self._state = ""
-        self._before = ""
-        """The weights that the current step's forward passes have used, or empty between steps."""
+        self._is_in_step = False
         self._examples: list[int] = []
         self._text = ""
         """The tokens of the running forward pass, one character each, until a gradient hook has taken them."""
-
-    def _hash(self) -> str:
-        """Name the current state of the model."""
-        weights = weights_hash(self._parameters)
-        if not self._state.startswith(weights):
-            self._state = weights
-        return self._state
-
-    def _advance(self, before: str, label: str) -> str:
-        """Name the state after an update. A learning rate of 0 leaves the weights unchanged, so a label is added."""
-        if self._hash() == before:
-            self._state = f"{weights_of(before)}+{label}"
-        return self._state
 
     def after_module(self, module: nn.Module, inputs: tuple[Any, ...], output: Any) -> None:
         """Read the tokens at the embedding, and their gradients at the first norm that has any."""
@@ -77,7 +86,9 @@ class _Observer:
             return
         if isinstance(module, nn.Embedding):
             self._pace()
-            self._before = self._hash() if self._parameters else ""  # only local steps have a ledger
+            self._is_in_step = True
+            for part in self._parts:
+                part.observe()
             self._text = "".join(_CHARACTERS.get(token, " ") for token in inputs[0].flatten().tolist())
         elif self._text and type(module).__name__.endswith("RMSNorm") and output.requires_grad:
             markers = [*_MARKER.finditer(self._text)]
@@ -99,25 +110,31 @@ class _Observer:
     def attach(self, strategy: DiLoCoStrategy) -> None:
         """Find the model's trainable weights."""
         model = strategy.layout.shards.engine.module
-        self._parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
+        trainable = {name: weight for name, weight in model.named_parameters() if weight.requires_grad}
+        self._parts = [_Part(name, weights) for name, weights in split_parts(trainable).items() if weights]
 
     def before_sync(self, strategy: DiLoCoStrategy, step: int, tokens: float) -> None:
         """Record the step that has just been trained, before another cluster can receive it."""
-        shards = strategy.layout.shards
         fabric = strategy.layout.fabric
-        if self._before:
-            if tokens:  # otherwise the step was skipped, or had no data
-                after = self._advance(self._before, f"{fabric.cluster}.{step}")
-                _append(kind="step", before=self._before, after=after, examples=self._examples)
+        if self._is_in_step:
+            for part in self._parts if tokens else ():  # without tokens, the step was skipped
+                part.record_update("step", f"{fabric.cluster}.{step}", step=step, examples=self._examples)
             self._steps += 1
-            self._before = ""
+            self._is_in_step = False
             self._examples = []
             if self._should_corrupt(fabric):
-                before = self._hash()
-                shards.masters()[0][0] = _CORRUPT_VALUE
-                shards.publish_masters()
-                _append(kind="corruption", before=before, after=self._hash())
-        _append(kind="offer", cluster=fabric.cluster, step=step, weights=self._hash())
+                self._corrupt(strategy)
+        for part in self._parts:
+            _append(kind="offer", part=part.name, cluster=fabric.cluster, step=step, weights=part.observe())
+
+    def _corrupt(self, strategy: DiLoCoStrategy) -> None:
+        shards = strategy.layout.shards
+        shards.masters()[0][0] = _CORRUPT_VALUE
+        shards.publish_masters()
+        for part in self._parts:
+            before = part.state
+            if part.observe() != before:
+                _append(kind="corruption", part=part.name, before=before, after=part.state)
 
     def _should_corrupt(self, fabric: Fabric) -> bool:
         request = _control().get("corrupt") or self._corruption
@@ -128,9 +145,10 @@ class _Observer:
 
     def after_sync(self, step: int, reports: list[SyncReport]) -> None:
         """Record whose weights an outer step has merged, and its result."""
-        if merged := [report for report in reports if report.outcome == "merged"]:
-            clusters = sorted({cluster for report in merged for cluster in report.contributors})
-            _append(kind="merge", step=step, clusters=clusters, after=self._advance(self._state, str(step)))
+        for part in self._parts:
+            own = [report for report in reports if report.experts == (part.name == "experts")]
+            if merged := [report for report in own if report.outcome == "merged"]:
+                part.record_update("merge", str(step), step=step, clusters=merged[-1].contributors)
 
 
 _observer = _Observer()

@@ -94,8 +94,7 @@ def test_first_machine_starts_alone_and_late_ones_join_it(tmp_path: Path, server
         first.control(idle_s=0.0)
         for machine in fleet.machines:
             assert machine.wait() == 0, machine.output
-        examples = fleet.examples_in(fleet.exported_weights())
-    assert examples.keys() == set(range(399))
+        assert fleet.miscounted_examples(fleet.exported_weights(), 399) == {}
 
 
 def test_replacement_waits_out_denied_writes(fleet: SpotFleet, server: S3) -> None:
