@@ -15,6 +15,7 @@ from moe_fragment.units import format_duration, format_size
 
 _SLOW_PER_STEP_S, _SLOW_PER_SYNC_S = 10.0, 600.0
 _HARMLESS_MOMENTUM = 0.5
+_FP32_BITS = 32
 
 
 class OuterStepFailures:
@@ -90,7 +91,14 @@ def slow_sync_warning(
         (size / topology.link(*pair).bandwidth_bytes_per_s, pair) for pair, size in sent_bytes.items()
     )
     if transfer_s < min(_SLOW_PER_SYNC_S, _SLOW_PER_STEP_S * sync.every):
-        return None
+        expansion = _FP32_BITS / bits
+        if sync.error_feedback is None or sync.is_gradient or transfer_s * expansion < _SLOW_PER_SYNC_S:
+            return None
+        return (
+            "the last sync is not compressed, so that the model includes the error-feedback residual. It sends at "
+            f"least {format_size(sent_bytes[link] * expansion)} from {link[0]} to {link[1]}, which takes "
+            f"{format_duration(round(transfer_s * expansion))} at that link's bandwidth"
+        )
     period = "step" if sync.every == 1 else f"{sync.every} steps"
     return (
         f"synchronization sends at least {format_size(sent_bytes[link])} from {link[0]} to {link[1]} every {period}, "

@@ -4,8 +4,8 @@ An update is implausible if its norm exceeds all of these:
 
 * Ten times the lower median of the clusters' norms. With two clusters, that is the smaller norm.
 * Ten times the largest recently accepted norm, scaled up if the learning rate or the interval has grown since.
-* Four times the update's *reach*: the norm that results if every step moves every weight by the learning rate. Adam and
-  Muon stay below that, whatever the data.
+* Eight times the update's *reach*: the norm that results if every step moves every weight by the learning rate. Adam
+  and Muon stay below this limit, whatever the data.
 
 With neither a peer nor a history, only norms beyond `MAX_MAGNITUDE` are implausible. Each cluster sends its history's
 limit with its norms, so the verdict depends only on the vote, and is the same on all clusters.
@@ -26,7 +26,8 @@ from moe_fragment.fabric import Fabric
 from moe_fragment.sync.magnitude import MAX_MAGNITUDE
 
 MAX_GROWTH = 10.0
-MAX_REACH = 4.0
+MAX_REACH = 8.0
+"""With betas of 0.9 and 0.999, a step of Adam is at most 7.3 times the learning rate."""
 _RECENT_UPDATES = 10
 _NOT_FINITE = 1e150
 """Stands for a norm that is NaN or infinite. It exceeds that of any fp32 vector, and its square is finite."""

@@ -28,6 +28,10 @@ def test_slow_synchronization_is_announced() -> None:
     assert "every step, which takes 32 s" in str(slow_sync_warning(SyncConfig(), topology, trunk))
     assert slow_sync_warning(diloco, topology, trunk) is None
     assert slow_sync_warning(SyncConfig(strategy="diloco", every=500, codec="int4"), topology, whole) is None
+    sign = SyncConfig(strategy="diloco", every=500, codec="sign", error_feedback=1.0)
+    assert "last sync is not compressed" in slow_sync_warning(sign, topology, whole)
+    assert "120 GB from bob to ada, which takes 16 min" in slow_sync_warning(sign, topology, whole)
+    assert slow_sync_warning(sign, topology, trunk) is None
 
 
 def test_outer_momentum_is_reported_only_in_a_short_run() -> None:
