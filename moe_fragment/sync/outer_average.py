@@ -119,7 +119,7 @@ class OuterAverage:
         own_square = torch.tensor([fragment.square_norm(pending.mean)], dtype=torch.float64)
         sent_square = float(group.cluster_sum(own_square))
         if share := pending.share_of(self._fabric.cluster):
-            pending.lost = (0.0, sent_square / share**2, sent_square / share**2)
+            pending.lost = (0.0, 0.0, sent_square / share**2)
         return self._sum(ExactSum(self._vector, everywhere=fragment.everywhere), group, run)
 
     def _compressed(

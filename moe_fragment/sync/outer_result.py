@@ -73,7 +73,9 @@ class OuterResult:
             distance=divergence.distance,
             cosine=divergence.cosine,
             codec_error=math.sqrt(error / codec_input) if codec_input else None,
-            error_feedback_norm=relative_residual_norm(fragment.feedback, error, changed),
+            error_feedback_norm=None
+            if pending.last
+            else relative_residual_norm(fragment.feedback, error, changed),
             change=math.sqrt(pending.squares[self._fabric.cluster] / (pending.outer_square or math.inf)),
             contributors=contributors,
             captured=pending.captured,

@@ -22,9 +22,9 @@ class SyncReport:
         outcome: `merged`, `failed` (will be retried), `refused` (the replicas diverged) or `empty` (no updates).
         distance: the RMS distance of the replicas from their mean, relative to the norm of the global weights.
         cosine: the mean cosine similarity between the clusters' pseudo-gradients.
-        codec_error: the relative L2 compression error over all clusters; None without a codec.
+        codec_error: the relative L2 compression error over all clusters; None without compression.
         error_feedback_norm: the norm of the error-feedback residual divided by the norm of the update. None without
-            error feedback, or if `outcome` is not `merged`.
+            error feedback, in the last sync, or if `outcome` is not `merged`.
         experts: whether the fragment holds replicated experts instead of trunk parameters.
         poisoned: the clusters whose local progress was left out and discarded, also if `outcome` is `empty`.
         reason: a human-readable warning or cause of failure, if any.
