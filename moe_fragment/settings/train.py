@@ -135,7 +135,8 @@ class TrainConfig(RecipeSection):
     """Upload checkpoints and logs to the folder `name` below this `s3://bucket/prefix`, absolute path or fsspec URL,
     and resume from there if a disk is lost. They are encrypted if the fleet's secret is provided."""
     max_skipped_steps: Count = 10
-    """Number of consecutive steps that may be skipped for NaN or infinite values before the run stops."""
+    """Number of consecutive steps that may be skipped for NaN or infinite values before the run stops. A cluster that
+    takes its steps without its peers leaves instead."""
     seed: int = Field(default=0, ge=0, lt=2**31)
     """Seed for dropout and other randomness during training."""
     only_measure: bool = False
