@@ -127,6 +127,7 @@ class _Observer:
         for part in self._parts:
             _append(kind="offer", part=part.name, cluster=fabric.cluster, step=step, weights=part.observe())
 
+    @torch.no_grad()
     def _corrupt(self, strategy: DiLoCoStrategy) -> None:
         shards = strategy.layout.shards
         shards.masters()[0][0] = _CORRUPT_VALUE
