@@ -1,6 +1,6 @@
 """Keeps the result of a finished run from changing by accident.
 
-A cluster finishes a run by marking its index in the bucket. A cluster that the fleet has dropped, or a start that has
+A cluster finishes a run by marking its last upload as final. A cluster that the fleet has dropped, or a start that has
 not seen the mark, may still have checkpoints of its own:
 
 1. The finished run outranks them, whatever their step. Only an extension or a rollback replaces it.
@@ -17,10 +17,18 @@ from moe_fragment.catalog.pieces import Catalog, Listing, Piece
 
 
 def find_final_checkpoint(catalog: Catalog) -> Piece | None:
-    """Return a checkpoint with which the latest start in the bucket has finished the run, if it has."""
-    finals = [piece for listing in _latest_uploads(catalog) for piece in _final_pieces(listing)]
+    """Return the last checkpoint with which the run was finished, in the history of the latest start in the bucket."""
+    finals = [piece for piece in catalog.pieces if piece.is_final]
+    if not finals or (latest := _latest_upload(catalog)) is None:
+        return None
+    assert latest.identity is not None
+    current = [piece for piece in finals if latest.identity.includes(piece.identity, piece.step)]
     # A cluster that was dropped in the last step has saved that step without knowing of its own absence.
-    return max(finals, key=lambda piece: (piece.is_synced, len(piece.absent)), default=None)
+    return max(
+        current,
+        key=lambda piece: (piece.step, piece.identity.number, piece.is_synced, len(piece.absent)),
+        default=None,
+    )
 
 
 def is_superseded(piece: Piece, final: Piece | None) -> bool:
@@ -37,8 +45,8 @@ def is_superseded(piece: Piece, final: Piece | None) -> bool:
 
 def finished_starts(catalog: Catalog) -> list[str]:
     """Return the IDs of the starts that the catalog shows to have finished the run."""
-    identities = (listing.identity for listing in catalog.listings if listing.final_step is not None)
-    return sorted({identity.start.id for identity in identities if identity is not None})
+    pieces = (*catalog.pieces, *catalog.damaged)
+    return sorted({piece.identity.start.id for piece in pieces if piece.is_final})
 
 
 def find_unseen_finish(catalog: Catalog, identity: Identity, seen: Collection[str]) -> int | None:
@@ -46,48 +54,30 @@ def find_unseen_finish(catalog: Catalog, identity: Identity, seen: Collection[st
 
     `catalog` lists the bucket as the start has found it, and `seen` is what `finished_starts` returned for its plan.
     """
-    for listing in _latest_uploads(catalog):
-        finisher = listing.identity
-        if finisher is None or listing.final_step is None or finisher.start.id in seen:
-            continue
-        if identity.rollbacks <= finisher.rollbacks and not identity.includes(finisher, listing.final_step):
-            return listing.final_step
-    return None
+    final = find_final_checkpoint(catalog)
+    if final is None or final.identity.start.id in seen or identity.rollbacks > final.identity.rollbacks:
+        return None
+    return None if identity.includes(final.identity, final.step) else final.step
 
 
-def find_rival(catalog: Catalog, own: Listing) -> str:
-    """Return a cluster that keeps the finished listing `own` from being the run's result, or an empty string."""
-    assert own.identity is not None
-    assert own.final_step is not None
-    absent = {name for piece in _final_pieces(own) for name in piece.absent}
-    for listing in _latest_uploads(catalog):
-        assert listing.identity is not None
-        if _order(listing.identity) > _order(own.identity):
-            if not listing.identity.includes(own.identity, own.final_step):
-                return listing.cluster
-        elif listing.cluster in absent and any(
-            own.cluster in piece.absent for piece in _final_pieces(listing)
-        ):
-            return listing.cluster
-    return ""
+def find_rival(catalog: Catalog, cluster: str, identity: Identity, step: int) -> str:
+    """Return a cluster that keeps `cluster` from finishing the start `identity` at `step`, or an empty string.
+
+    `catalog` lists the bucket with the final checkpoint of `cluster`.
+    """
+    latest = _latest_upload(catalog)
+    if latest is not None and latest.identity is not None and not latest.identity.includes(identity, step):
+        return latest.cluster
+    finals = [piece for piece in catalog.pieces if piece.is_final and piece.identity.start == identity.start]
+    absent = {name for piece in finals if piece.cluster == cluster for name in piece.absent}
+    return next(
+        (piece.cluster for piece in finals if piece.cluster in absent and cluster in piece.absent), ""
+    )
 
 
-def _latest_uploads(catalog: Catalog) -> list[Listing]:
-    uploads = [
-        (_order(listing.identity), listing)
-        for listing in catalog.listings
-        if listing.in_bucket and listing.identity is not None
-    ]
-    latest = max((order for order, _ in uploads), default=None)
-    return [listing for order, listing in uploads if order == latest]
-
-
-def _final_pieces(listing: Listing) -> list[Piece]:
-    return [
-        piece
-        for piece in listing.pieces
-        if piece.step == listing.final_step and not (piece.damage or piece.is_set_aside)
-    ]
+def _latest_upload(catalog: Catalog) -> Listing | None:
+    uploads = [listing for listing in catalog.listings if listing.in_bucket and listing.identity is not None]
+    return max(uploads, key=lambda listing: _order(listing.identity or Identity()), default=None)
 
 
 def _order(identity: Identity) -> tuple[int, int, str]:

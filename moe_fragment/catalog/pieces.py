@@ -81,6 +81,8 @@ class Piece(Contents):
     """Unix time at which the piece was written."""
     is_set_aside: bool = False
     """Whether a start has moved the piece out of the way. It can be restored all the same."""
+    is_final: bool = False
+    """Whether a cluster has finished the run with this upload."""
     damage: str = ""
     """What is wrong with the piece; empty if nothing is known. A `corruption` counts as damage."""
 
@@ -116,8 +118,6 @@ class Listing:
     """The saves since step 0, for as long as the clusters are not known to have one in common."""
     lost_step: int | None = None
     """The final step of a finished run, if this cluster has reported that its checkpoint of that step is lost."""
-    final_step: int | None = None
-    """The step at which the start `identity` has finished the run, if this folder in the bucket says so."""
 
 
 @dataclass(frozen=True)

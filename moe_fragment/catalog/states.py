@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import groupby
 
 from moe_fragment.catalog.finish import find_final_checkpoint, is_superseded
@@ -113,7 +113,7 @@ def find_states(catalog: Catalog, accept: Callable[[Piece], bool] = lambda _: Tr
         states = [_state_of(catalog, trunk) for trunk in same_age]
         if len(states) > 1:
             states.sort(key=lambda state: _rank_within_step(state, catalog.latest), reverse=True)
-        yield from states
+        yield from states if final is None else _put_result_first(states, final)
 
 
 def find_copies(
@@ -201,6 +201,20 @@ def _state_of(catalog: Catalog, trunk: Piece) -> State:
         is_restorable=not missing & trunk.trained or any(name in unconfirmed for name in behind),
         rollbacks=_rollbacks(catalog, trunk),
     )
+
+
+def _put_result_first(states: list[State], final: Piece) -> list[State]:
+    """Prefer the finished run, and keep it from giving way to an earlier step unless it lacks trained parts."""
+    for state in states:
+        trunk = state.trunk
+        is_final = trunk.identity == final.identity and trunk.absent == final.absent
+        if (
+            is_final
+            and _version(trunk) == _version(final)
+            and not cover(trunk.trained, state.members.values())[1]
+        ):
+            return [replace(state, is_unfinished=False), *(other for other in states if other is not state)]
+    return states
 
 
 def _is_unfinished(catalog: Catalog, trunk: Piece, cluster: str, best: Piece | None) -> bool:

@@ -113,16 +113,28 @@ class LeaderWatch:
     def __init__(self, timeout_s: float, now: Callable[[], float]) -> None:
         self._timeout_s = timeout_s
         self._now = now
-        self._number = -1
-        self._first_seen_s = 0.0
+        self._seen = (-1, 0.0)
+        """The number of the latest entry, and when it was first seen. One value, because two threads set it."""
+
+    def poll(self) -> Requests[None]:
+        """Follow the log while the leader is alive, so that its death is not measured from the next connection."""
+        names = yield StoreRequest("names", (FOLDER,))
+        self._age_s(max(_numbers(names), default=0))
 
     def has_leader(self, latest: Entry) -> bool:
         """Return False if the leader has resigned, or if the log has ended with `latest` for too long."""
-        if latest.number != self._number:
-            self._number = latest.number
-            self._first_seen_s = self._now()
         limit_s = _TAKEOVER_TIMEOUTS * max(self._timeout_s, latest.timeout_s)
-        return bool(latest.leader) and self._now() - self._first_seen_s <= limit_s
+        return bool(latest.leader) and self._age_s(latest.number) <= limit_s
+
+    def is_overdue(self, latest: Entry) -> bool:
+        """Return whether the leader has missed several renewals, so that a connection to it would only time out."""
+        return self._age_s(latest.number) > _STALL_TIMEOUTS * max(self._timeout_s, latest.timeout_s)
+
+    def _age_s(self, number: int) -> float:
+        seen = self._seen
+        if seen[0] != number:
+            seen = self._seen = (number, self._now())
+        return self._now() - seen[1]
 
 
 class Leadership:

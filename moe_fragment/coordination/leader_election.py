@@ -43,6 +43,8 @@ _QUERY_TIMEOUT_S = 15.0
 _STORE_TIMEOUT_S = 60.0
 """The timeout for store operations during shutdown and the preflight check."""
 _RETRY_S = 0.1
+_POLLS_BEFORE_TAKEOVER = 20
+"""How many times per heartbeat timeout a process reads the log once the leader is overdue."""
 
 
 class LeaderElection:
@@ -91,8 +93,10 @@ class LeaderElection:
         self.endpoint = StoreEndpoint(self._client, heartbeat_timeout_s)
         self._watch = LeaderWatch(heartbeat_timeout_s, self._client.now)
         self._lock = threading.Lock()
-        self._closed = False
+        self._closed = threading.Event()
         self._hosted: _HostedCoordinator | None = None
+        if clusters:
+            threading.Thread(target=self._follow_log, name="follow", daemon=True).start()
 
     @property
     def failure(self) -> str:
@@ -128,6 +132,9 @@ class LeaderElection:
                 break
             latest = self._read_latest()
             if self._watch.has_leader(latest):
+                if self._watch.is_overdue(latest):
+                    self._closed.wait(self.answer_s / _POLLS_BEFORE_TAKEOVER)
+                    raise ConnectionError("the process that hosts the coordinator has stopped writing")
                 ours = self.endpoint.connect(latest.leader)
                 break
             if not self._clusters:
@@ -137,6 +144,12 @@ class LeaderElection:
         ours.settimeout(min(timeout_s, self.answer_s))
         return ours
 
+    def _follow_log(self) -> None:
+        with contextlib.suppress(ConnectionError):  # this process has given up on the store
+            while not self._closed.wait(self.answer_s / 2):
+                if self._hosted is None or not self._hosted.is_leader:
+                    run_requests(self._client, self._watch.poll())
+
     def take_leadership(self) -> None:
         """Become the leader, replacing the current one if there is one."""
         while not self._claim(self._read_latest(), is_forced=True):
@@ -145,7 +158,7 @@ class LeaderElection:
     def _claim(self, latest: Entry, *, is_forced: bool = False) -> bool:
         """Try to become the leader with the entry after `latest`. Return False if another process has appended it."""
         with self._lock:
-            if self._closed:
+            if self._closed.is_set():
                 raise ConnectionError(
                     "this process is already shutting down, so it will not host the coordinator; no action is needed"
                 )
@@ -188,7 +201,7 @@ class LeaderElection:
         `attempt` names the attempt of a cluster that has left the fleet, and whose lease the next start can ignore.
         """
         with self._lock:
-            self._closed = True
+            self._closed.set()
         with _closing(self._client), contextlib.suppress(ConnectionError):  # the store is unreachable
             try:
                 self.endpoint.close(_STORE_TIMEOUT_S)

@@ -17,6 +17,7 @@ from functools import partial
 
 import torch
 
+from moe_fragment.coordination.vote_history import VoteHistory
 from moe_fragment.fabric.gateway import Gateway
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.fabric.rails import ExchangeError
@@ -25,7 +26,6 @@ from moe_fragment.fabric.step_failure import StepFailure
 from moe_fragment.fabric.step_sequencer import StepSequencer
 from moe_fragment.fabric.transfer_queue import TransferQueue
 from moe_fragment.fabric.vote_flags import ABSENT, VALID_CODES, VoteFlags, has_joiner, is_leaving, outcome_of
-from moe_fragment.fabric.vote_history import VoteHistory
 from moe_fragment.fabric.vote_result import FAILED, VoteResult
 
 

@@ -27,6 +27,7 @@ import torch.distributed as dist
 
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.codecs import HostCopy
+from moe_fragment.coordination.vote_history import VoteHistory
 from moe_fragment.fabric.async_messages import Mailbox
 from moe_fragment.fabric.byte_meter import ByteMeter
 from moe_fragment.fabric.collectives import all_reduce
@@ -49,7 +50,6 @@ from moe_fragment.fabric.step_sequencer import StepSequencer
 from moe_fragment.fabric.transfer import Transfer
 from moe_fragment.fabric.transfer_queue import TransferQueue
 from moe_fragment.fabric.vote_flags import VoteFlags
-from moe_fragment.fabric.vote_history import VoteHistory
 from moe_fragment.fabric.vote_result import VoteResult
 
 T = TypeVar("T")

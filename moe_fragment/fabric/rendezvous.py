@@ -10,13 +10,13 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from moe_fragment.coordination import FleetError, Quorum
+from moe_fragment.coordination.vote_history import VoteHistory
 from moe_fragment.fabric.gateway import Gateway
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.fabric.listener import PeerUnreachableError
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fabric.roster import Roster
 from moe_fragment.fabric.step_failure import StepFailure
-from moe_fragment.fabric.vote_history import VoteHistory
 
 _ADMISSION_TIMEOUT_S = 7 * 24 * 3600.0
 """How long a joining cluster waits for admission: a week, because some sync strategies rendezvous only rarely."""

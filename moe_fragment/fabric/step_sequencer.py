@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from moe_fragment.coordination import FleetError
+from moe_fragment.coordination.vote_history import VoteHistory
 from moe_fragment.fabric.gateway import Gateway
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.fabric.rendezvous import Rendezvous, Reports
 from moe_fragment.fabric.roster import Roster
 from moe_fragment.fabric.step_failure import StepFailure
-from moe_fragment.fabric.vote_history import VoteHistory
 
 
 class StepSequencer:

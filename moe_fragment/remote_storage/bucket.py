@@ -2,6 +2,7 @@
 
     layout.json                                 the layout version, and whether the objects are encrypted
     clusters/CLUSTER/index/ATTEMPT-a, -b        two copies of the cluster's index
+    clusters/CLUSTER/index/ATTEMPT-sealed       its last version, if an earlier write may still be under way
     clusters/CLUSTER/heartbeat                  a sign of life of the cluster's uploader
     clusters/CLUSTER/checkpoints/ID/FILE.PART   the parts of a checkpoint's files
     clusters/CLUSTER/logs/ID                    the parts of the other files
@@ -45,7 +46,8 @@ PATIENCE_S = 15.0
 """By default, a request is retried for this long before the store counts as unreachable."""
 _FIRST_WAIT_S, _LONGEST_WAIT_S = 0.2, 10.0
 _CHECKSUM_BYTES = 16
-_INDEX = re.compile(r"(\d{20})-[ab]")
+_SEALED = "sealed"
+_INDEX = re.compile(rf"(\d{{20}})-([ab]|{_SEALED})")
 _VARIABLES = f"{SECRET} or {SECRET_FILE}"
 T = TypeVar("T")
 
@@ -161,25 +163,31 @@ class Bucket:
 
     def attempts(self, cluster: str) -> list[int]:
         """Return the attempts of `cluster` that have an index, oldest first."""
-        matches = map(_INDEX.fullmatch, self.names(f"clusters/{cluster}/index"))
-        return sorted({int(match[1]) for match in matches if match})
+        return sorted(self._list_indexes(cluster))
+
+    def _list_indexes(self, cluster: str) -> dict[int, bool]:
+        """Return whether each index is sealed, by attempt."""
+        names = self.names(f"clusters/{cluster}/index")
+        matches = filter(None, map(_INDEX.fullmatch, names))
+        return {int(match[1]): f"{match[1]}-{_SEALED}" in names for match in matches}
 
     def read_index(self, cluster: str, *, before: int | None = None) -> ClusterIndex | None:
         """Return the index of the cluster's latest attempt, or of the latest one `before` an attempt, or None."""
         listed = None
         while True:
-            attempts = [number for number in self.attempts(cluster) if before is None or number < before]
+            indexes = self._list_indexes(cluster)
+            attempts = [number for number in sorted(indexes) if before is None or number < before]
             if not attempts:
                 return None
             try:
-                return self._read_index(cluster, attempts[-1])
+                return self._read_index(cluster, attempts[-1], is_sealed=indexes[attempts[-1]])
             except DamagedObjectError:
                 if attempts == listed:  # otherwise, a new attempt may just have deleted this index
                     raise
                 listed = attempts
 
-    def _read_index(self, cluster: str, attempt: int) -> ClusterIndex:
-        first, second = _index_names(cluster, attempt)
+    def _read_index(self, cluster: str, attempt: int, *, is_sealed: bool) -> ClusterIndex:
+        first, second = _index_names(cluster, attempt, is_sealed=is_sealed)[:2]
         try:
             name, data = first, self.read(first)
         except DamagedObjectError as error:
@@ -203,15 +211,18 @@ class Bucket:
         indexes = map(self.read_index, filter(_is_name, self.names("clusters")))
         return {index.cluster: index for index in indexes if index is not None}
 
-    def write_index(self, index: ClusterIndex) -> None:
-        """Publish `index`. It is written twice, because one damaged object must not hide all checkpoints."""
+    def write_index(self, index: ClusterIndex, *, is_sealed: bool = False) -> None:
+        """Publish `index`. It is written twice, because one damaged object must not hide all checkpoints.
+
+        With `is_sealed`, readers prefer this version to any that is written without it, even later.
+        """
         data = index.model_dump_json().encode()
-        for name in _index_names(index.cluster, index.attempt):
+        for name in _index_names(index.cluster, index.attempt, is_sealed=is_sealed):
             self.write(name, data)
 
     def remove_index(self, cluster: str, attempt: int) -> None:
         """Delete the index of an attempt."""
-        self.remove(_index_names(cluster, attempt))
+        self.remove(reversed(_index_names(cluster, attempt, is_sealed=True)))
 
     def read(self, name: str, size_bytes: int | None = None) -> bytes:
         """Return the verified content of an object, which must have `size_bytes` if that is given."""
@@ -289,8 +300,9 @@ def log_part(cluster: str, part: LogPart) -> str:
     return f"{logs_folder(cluster)}/{part.id}"
 
 
-def _index_names(cluster: str, attempt: int) -> list[str]:
-    return [f"clusters/{cluster}/index/{attempt:020d}-{copy}" for copy in "ab"]
+def _index_names(cluster: str, attempt: int, *, is_sealed: bool) -> list[str]:
+    copies = [_SEALED, "a", "b"] if is_sealed else ["a", "b"]
+    return [f"clusters/{cluster}/index/{attempt:020d}-{copy}" for copy in copies]
 
 
 def _is_name(name: str) -> bool:

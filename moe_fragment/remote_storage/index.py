@@ -56,6 +56,8 @@ class StoredCheckpoint(BaseModel, frozen=True):
     """The summary of the manifest for the catalog."""
     damage: str = ""
     """What a start has found to be wrong with this upload."""
+    is_final: bool = False
+    """Whether an earlier attempt has finished the run with this upload. See also `ClusterIndex.final_step`."""
 
     @field_validator("files")
     @classmethod

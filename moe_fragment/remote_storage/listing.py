@@ -36,7 +36,6 @@ class BucketLister:
             pieces=tuple(pieces),
             identity=index.identity,
             lost_step=index.lost_step,
-            final_step=index.final_step,
         )
 
     def piece(self, index: ClusterIndex, entry: StoredCheckpoint) -> Piece:
@@ -53,6 +52,7 @@ class BucketLister:
             path=entry.id,
             digest=entry.digest,
             saved_at=entry.saved_at,
+            is_final=entry.is_final or (entry.step == index.final_step and entry in index.checkpoints),
             damage=damage,
         )
 

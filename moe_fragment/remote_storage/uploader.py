@@ -108,6 +108,7 @@ class Uploader:
         self._unannounced: list[tuple[StoredCheckpoint, float]] = []
         """The complete uploads that no published index lists yet, each with its duration."""
         self._reported_steps: set[int] = set()
+        self._has_failed_write = False
         self._has_inherited = self._is_changed = self._has_reported_outage = False
         self._sync_due_s = self._poll_due_s = self._report_due_s = -math.inf
         self._changed_s = self._progress_s = time.monotonic()
@@ -199,9 +200,13 @@ class Uploader:
         self._bucket.write_layout()
         for is_claimed in (False, True):
             previous = self._bucket.read_index(job.cluster, before=job.attempt)
-            if is_claimed:
-                self._read_peers()
-            self._check_not_finished(previous)
+            try:
+                if is_claimed:
+                    self._read_peers()
+                self._check_not_finished(previous)
+            except SupersededError:
+                self._bucket.remove_index(job.cluster, job.attempt)
+                raise
             if previous:
                 if previous.attempt > job.seen_attempt and previous.newest_step > job.resumed_step:
                     raise SupersededError(
@@ -213,8 +218,7 @@ class Uploader:
                     name: parts for name, parts in previous.files.items() if (job.directory / name).exists()
                 }
             if not is_claimed:
-                index.updated_at = time.time()
-                self._bucket.write_index(index)
+                self._write_index()
         self._local.ignored |= {checkpoint.digest for checkpoint in index.checkpoints}
         if previous and (unfinished := previous.uploading) and unfinished.step in self._candidates():
             checkpoint = self._local.held[unfinished.step]
@@ -224,27 +228,26 @@ class Uploader:
         self._has_inherited = self._is_changed = True
 
     def _check_not_finished(self, previous: ClusterIndex | None) -> None:
-        """Withdraw from the bucket if the run was finished after this attempt had chosen its step."""
+        """Raise `SupersededError` if the run was finished after this attempt had chosen its step."""
         job = self._job
         indexes = {**self._peers, job.cluster: previous} if previous else self._peers
         step = find_unseen_finish(self._lister.catalog(indexes), job.identity, job.finished_starts)
         if step is None and previous and previous.attempt > job.seen_attempt:
             step = previous.final_step
         if step is not None:
-            self._bucket.remove_index(job.cluster, job.attempt)
             raise SupersededError(
                 f"the run in {job.address} has finished at step {step} without this process, so nothing is uploaded"
             )
 
     def _check_no_rival(self) -> None:
         """Keep this attempt from finishing the run if other clusters have continued it without this one."""
+        job = self._job
         if self._index.final_step is None:
             return
         self._read_peers()
-        (own,) = self._lister.catalog({self._job.cluster: self._index}).listings
-        if rival := find_rival(self._catalog(), own):
+        if rival := find_rival(self._catalog(), job.cluster, job.identity, self._index.final_step):
             raise SupersededError(
-                f"cluster {rival} has continued the run in {self._job.address} without cluster {self._job.cluster}, "
+                f"cluster {rival} has continued the run in {job.address} without cluster {job.cluster}, "
                 "so this checkpoint is not the run's result"
             )
 
@@ -256,13 +259,14 @@ class Uploader:
         for entry in sorted(previous.stored, key=lambda entry: entry.step):
             piece = self._lister.piece(previous, entry)
             damage = job.damaged.get(entry.id, piece.damage)
+            update = {"damage": damage, "is_final": piece.is_final}
             is_continued = entry.step <= job.resumed_step and job.identity.includes(
                 piece.identity, entry.step
             )
             if is_continued and not damage:
-                self._index.checkpoints.append(entry)
+                self._index.checkpoints.append(entry.model_copy(update=update))
             else:
-                self._index.set_aside.append(entry.model_copy(update={"damage": damage}))
+                self._index.set_aside.append(entry.model_copy(update=update))
 
     def _candidates(self) -> list[int]:
         """Return the steps on the disk that are worth uploading."""
@@ -347,9 +351,8 @@ class Uploader:
         job, bucket, index = self._job, self._bucket, self._index
         self._files.upload(index.files)
         self._apply_retention()
-        index.updated_at = time.time()
         self._check_no_rival()
-        bucket.write_index(index)
+        self._write_index()
         self._check_no_rival()
         for entry, took_s in self._unannounced:
             fields = {"size_bytes": entry.size_bytes, "took_s": took_s}
@@ -364,6 +367,16 @@ class Uploader:
             record.write(job.directory)
         self._delete_unused()
         self._is_changed, self._sync_due_s = False, time.monotonic() + SYNC_S
+
+    def _write_index(self) -> None:
+        """Publish the index. A write that has failed may still arrive later, and must not undo the last one."""
+        index = self._index
+        index.updated_at = time.time()
+        try:
+            self._bucket.write_index(index, is_sealed=self._has_failed_write and index.state == "closed")
+        except OutageError:
+            self._has_failed_write = True
+            raise
 
     def _catalog(self) -> Catalog:
         return self._lister.catalog({**self._peers, self._job.cluster: self._index})

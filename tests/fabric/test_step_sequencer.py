@@ -2,6 +2,7 @@
 
 from unittest import mock
 
+from moe_fragment.coordination.vote_history import VoteHistory
 from moe_fragment.fabric.byte_meter import ByteMeter
 from moe_fragment.fabric.gateway import Gateway
 from moe_fragment.fabric.intra_cluster import ClusterGroup
@@ -10,7 +11,6 @@ from moe_fragment.fabric.rendezvous import Rendezvous
 from moe_fragment.fabric.roster import Roster
 from moe_fragment.fabric.step_failure import StepFailure
 from moe_fragment.fabric.step_sequencer import StepSequencer
-from moe_fragment.fabric.vote_history import VoteHistory
 
 
 def build() -> tuple[StepSequencer, StepFailure, mock.Mock]:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from moe_fragment.fabric.vote_history import VoteHistory
+from moe_fragment.coordination.vote_history import VoteHistory
 
 ROWS = [[2.0], [2.0]]
 
