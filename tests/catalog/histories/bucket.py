@@ -72,7 +72,7 @@ class MemoryBucket:
     def read_indexes(self) -> dict[str, ClusterIndex]:
         return {cluster: indexes[max(indexes)] for cluster, indexes in self._indexes.items()}
 
-    def write_index(self, index: ClusterIndex) -> None:
+    def write_index(self, index: ClusterIndex, *, is_sealed: bool = False) -> None:
         lists = {"checkpoints": [*index.checkpoints], "set_aside": [*index.set_aside]}
         self._indexes.setdefault(index.cluster, {})[index.attempt] = index.model_copy(update=lists)
         self._catalog = None
