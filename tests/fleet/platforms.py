@@ -49,6 +49,9 @@ def printed_secret(commands: list[str]) -> tuple[str, dict[str, str]]:
 class Job:
     """The nodes of one cluster, below `home`."""
 
+    cold = False
+    """Whether the nodes start without the warm server, so that their ranks are their own descendants."""
+
     def __init__(self, home: Path, stack: contextlib.ExitStack) -> None:
         self.volume = home / "volume"
         self._home, self._stack = home, stack
@@ -92,7 +95,7 @@ class KubernetesJob(Job):
             target = str(self._mount(mount["name"], machine))
             words = [word.replace(mount["mountPath"], target) for word in words]
             variables = {name: value.replace(mount["mountPath"], target) for name, value in variables.items()}
-        return Command(directory, *words, cold=True, HOME=str(machine), **variables)
+        return Command(directory, *words, cold=self.cold, HOME=str(machine), **variables)
 
     def action_on(self, code: int) -> str:
         """Return what the Job's failure policy does with a pod that exits with `code`."""
@@ -169,7 +172,7 @@ class SkyPilotJob(Job):
             **self.metadata[rank].variables,
             **self._secrets,
         }
-        return Command(directory, BASH, "-c", script, cold=True, HOME=str(machine), **variables)
+        return Command(directory, BASH, "-c", script, cold=self.cold, HOME=str(machine), **variables)
 
     def run_preemption_hook(self) -> Command:
         """Run the hook on node 0, as SkyPilot does when Kubernetes evicts that pod."""

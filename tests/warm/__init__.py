@@ -6,7 +6,7 @@ the fork server. The fork inherits the arguments, directory, environment, stream
 original process, which remains as a proxy: it forwards signals, returns the exit code, and takes the fork
 down if it is killed. The two have different PIDs and command lines.
 
-The demo tests, the wheel tests and one launch of the training script use normal (cold) starts.
+The demo tests, the wheel tests, submitted jobs and one launch of the training script use normal (cold) starts.
 """
 
 from __future__ import annotations

@@ -26,6 +26,8 @@ _NETWORK = 0x40000000
 """The `CLONE_NEWNET` flag of `setns`."""
 SETTLED = ("DS_", "HF_", "OMP_", "TORCH", "TRANSFORMERS_")
 """Variables that libraries read on import. A process with different values must start cold."""
+_ADJUSTABLE = ("TORCHINDUCTOR_CACHE_DIR", "HF_TOKEN_PATH")
+"""Exceptions to `SETTLED`: importing torch's compiler sets the first, and `_run_command` applies the second."""
 
 
 def main(address: str, *modules: str) -> None:
@@ -61,6 +63,8 @@ def _reap_supervisors(*_: object) -> None:
 
 def _settled(environment: Mapping[str, str]) -> dict[str, str]:
     settled = {name: value for name, value in environment.items() if name.startswith(SETTLED)}
+    for name in _ADJUSTABLE:
+        settled.pop(name, None)
     if settled.get("DS_ACCELERATOR") == simulated_accelerator.DEVICE:  # which a fork can still install
         settled["DS_ACCELERATOR"] = "cpu"
     return settled
@@ -109,6 +113,8 @@ def _run_command(words: Sequence[str], environment: Mapping[str, str]) -> None:
     """Run a command in this process and then exit."""
     os.environ.clear()
     os.environ.update(environment)
+    hub: Any = sys.modules["huggingface_hub.constants"]
+    hub.HF_TOKEN_PATH = environment.get("HF_TOKEN_PATH", os.path.join(hub.HF_HOME, "token"))
     sys.stdin = os.fdopen(0, closefd=False)
     sys.stdout = os.fdopen(1, "w", buffering=1, closefd=False)
     sys.stderr = os.fdopen(2, "w", buffering=1, closefd=False)

@@ -61,7 +61,7 @@ def local(tmp_path_factory):
 def test_sites_behind_firewalls_train_like_a_local_run(tmp_path, local, tls):
     """The cluster behind NAT comes first, so its links need reverse connections. Plain TCP validates the capture."""
     base, expected = local
-    settings = {"cold": True, "MOE_FRAGMENT_SECRET": "0123456789abcdef" * 2, "MOE_FRAGMENT_TLS": tls}
+    settings = {"MOE_FRAGMENT_SECRET": "0123456789abcdef" * 2, "MOE_FRAGMENT_TLS": tls}
     with three_sites() as sites, no_leaked_processes(tmp_path):
         recipe = write_recipe(tmp_path, base, "run", {"advertised_address": f"{sites.public['bob']}:40123"})
         rules = firewall_rules(load_config(tmp_path / "run.yaml"), f"{sites.public['cyd']}:29400")

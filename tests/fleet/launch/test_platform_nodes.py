@@ -42,8 +42,10 @@ def job(tmp_path, stack, monkeypatch):
     (package / "launcher" / "launch.py").write_text(LAUNCHER)
     monkeypatch.setenv("PYTHONPATH", str(package.parent), prepend=os.pathsep)
     outcome = write_jobs(write_recipe([{"kubernetes": {"nodes": 2, "volume": "runs"}}]), image="moe:1")
+    job = KubernetesJob(tmp_path / "ada", stack, outcome, "ada")
+    job.cold = True  # the warm server has imported the real launcher
     with coordinator(tmp_path, outcome):
-        yield KubernetesJob(tmp_path / "ada", stack, outcome, "ada")
+        yield job
 
 
 def start(job):
