@@ -1,9 +1,11 @@
 #!/bin/bash
-# Makes bucket.tar.xz from a checkout of the release, with the python that is on PATH: make_bucket.sh CHECKOUT
+# Makes an archive from a checkout of the release, with the python that is on PATH: make_bucket.sh CHECKOUT [epoch]
 #
-# The run stops at step 4. `expected` has the log of the same run up to step 6.
+# bucket.tar.xz: the run stops at step 4. `expected` has the log of the same run up to step 6.
+# epoch.tar.xz: the run of epoch.yaml is finished.
 set -eu
 checkout=$(realpath "$1")
+archive=${2:-bucket}
 here=$(dirname "$(realpath "$0")")
 work=$(mktemp -d)
 trap 'rm -r "$work"' EXIT
@@ -11,17 +13,22 @@ cp "$here"/fleet/* "$work"
 cd "$work"
 export PYTHONPATH=$checkout DS_ACCELERATOR=cpu OMP_NUM_THREADS=1 MOE_FRAGMENT_SECRET='correct horse battery staple'
 launch() {
-    python -c 'from moe_fragment.cli import main; main()' launch recipe.yaml --quiet train.schedule=constant "$@"
+    python -c 'from moe_fragment.cli import main; main()' launch --quiet "$@"
 }
-launch train.steps=4 train.checkpoint_every=0 train.remote_storage="$work/store"
-launch name=expected
-rm -r runs/expected/*/checkpoints
+if [ "$archive" = epoch ]; then
+    launch epoch.yaml train.remote_storage="$work/store"
+else
+    launch recipe.yaml train.schedule=constant train.steps=4 train.checkpoint_every=0 train.remote_storage="$work/store"
+    launch recipe.yaml train.schedule=constant name=expected
+    rm -r runs/expected/*/checkpoints
+fi
 # The launcher's log names this machine's paths.
 python - <<'PYTHON'
 import os
 from moe_fragment.remote_storage.bucket import Bucket, log_part
 
-bucket = Bucket(os.path.abspath("store/halls"))
+(name,) = os.listdir("store")
+bucket = Bucket(os.path.abspath(f"store/{name}"))
 for cluster, index in bucket.read_indexes().items():
     del index.files["launcher.log"]
     bucket.write_index(index)
@@ -29,5 +36,5 @@ for cluster, index in bucket.read_indexes().items():
     folder = f"clusters/{cluster}/logs"
     bucket.remove({f"{folder}/{name}" for name in bucket.names(folder)} - needed)
 PYTHON
-tar --create --xz --file "$here/bucket.tar.xz" --exclude launcher.log --exclude .lock --sort name \
+tar --create --xz --file "$here/$archive.tar.xz" --exclude launcher.log --exclude .lock --sort name \
     --owner 0 --group 0 --numeric-owner runs store

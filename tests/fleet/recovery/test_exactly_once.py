@@ -19,7 +19,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 ROWS = 260
 TRAINING_EXAMPLES = 247
-BATCH = 8
 PLANNED_STEPS = 31
 
 
@@ -52,10 +51,7 @@ def finish(*machines):
 
 
 def assert_every_example_once(fleet):
-    """Only the examples that fill up the last batch belong to a second epoch."""
-    counts = fleet.examples_in(fleet.exported_weights())
-    assert sorted(counts) == [*range(TRAINING_EXAMPLES)]
-    assert counts.total() < PLANNED_STEPS * BATCH + BATCH
+    assert fleet.miscounted_examples(fleet.exported_weights(), TRAINING_EXAMPLES) == {}
     status = fleet.command(fleet.home, "status", fleet.address, "--json")
     assert status.wait() == 0, status.output
     assert status.json["state"] == "finished"
