@@ -49,7 +49,7 @@ def average_remaining(
         return SyncReport(step, index, "failed", reason=reason)
     fragment.base = weights
     fragment.discard_local_progress(masters)
-    if fragment.feedback is not None:
-        fragment.feedback.state.zero_()
+    if fragment.final_feedback is not None:
+        fragment.final_feedback.state.zero_()
     contributors = tuple(cluster for cluster, count in tokens.items() if count)
     return SyncReport(step, index, "merged", contributors=contributors, captured=step).without(exclusions)

@@ -110,6 +110,7 @@ class AsyncFragment:
         self.counts = torch.zeros(rails.fabric.clusters, dtype=torch.int64)
         """Per cluster, the number of sequences consumed as of its latest update included in `base`, int64 [C]."""
         self.feedback = None if self.codec is None else self.codec.feedback
+        self.final_feedback = None if self.codec is None else self.codec.final_feedback
         self.tokens = 0.0
         self.steps = 0
         self.history = UpdateHistory()
@@ -218,7 +219,7 @@ class AsyncFragment:
     def averaged(self, delta: torch.Tensor, share: float, residual_share: float = 0.0) -> torch.Tensor:
         """Return the global weights minus the sum of each cluster's `share` of its pseudo-gradient `delta`.
 
-        Each cluster adds `residual_share` times its error-feedback residual. `delta` is overwritten. The exchange
+        Each cluster adds `residual_share` times the residual of `final_feedback`. `delta` is overwritten. The exchange
         is as in `sum_over_fleet`.
         """
         for chunk in self.vector.chunks:
@@ -227,8 +228,8 @@ class AsyncFragment:
                     values.mul_(share)
                 else:  # the values may not be finite
                     values.zero_()
-                if self.feedback is not None:
-                    values.add_(self.feedback.state[chunk.span].to(self._device), alpha=residual_share)
+                if self.final_feedback is not None:
+                    values.add_(self.final_feedback.state[chunk.span].to(self._device), alpha=residual_share)
         self.sum_over_fleet(delta)
         weights = torch.empty_like(self.base)
         for chunk in self.vector.chunks:

@@ -228,7 +228,7 @@ class ParameterSync:
             if verdict.outcome == FAILED:
                 return [self._failed(index, step)]
             pending = self._plan(index, step, verdict, later, last=last)
-            has_residuals = last and fragment.feedback is not None and fragment.merges > 0
+            has_residuals = last and fragment.final_feedback is not None and fragment.merges > 0
             if not any(pending.weights.values()) and not has_residuals:
                 fragment.owed_since = 0
                 fragment.ended = last

@@ -81,6 +81,7 @@ class DiLoCoFragment:
         self.outer = self.vector.collect(masters)
         self.velocity: torch.Tensor | None = None
         self.feedback = reducer.feedback if isinstance(reducer, CompressedMean) else None
+        self.final_feedback = reducer.final_feedback if isinstance(reducer, CompressedMean) else None
         self.tokens = 0.0
         self.history = UpdateHistory()
         self.share: float | None = None

@@ -95,6 +95,15 @@ def settle_residual(feedback: ErrorFeedback | None, applied: bool) -> None:
         feedback.discard()
 
 
+def flushes_residual(codec: Codec) -> bool:
+    """Return whether the last sync of a run adds this codec's error-feedback residual to the global weights.
+
+    A sparse codec, or one with less than a bit per value, withholds a value for many rounds, in which the local steps
+    repeat the missing update. Its residual thus counts the same progress many times, and adding it raises the loss.
+    """
+    return not codec.sparse and codec.bits >= 1
+
+
 def discard_corrupt_residual(feedback: ErrorFeedback | None) -> None:
     """Reset this rank's residual if it has been corrupted in memory, because it would spoil every further update."""
     if feedback is not None and is_exploded(feedback.state):

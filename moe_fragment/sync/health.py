@@ -9,6 +9,7 @@ from itertools import permutations
 
 from moe_fragment.fabric import FleetError
 from moe_fragment.settings.sync import FEW_OUTER_STEPS, SyncConfig
+from moe_fragment.sync.error_feedback import flushes_residual
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.topology import Topology
 from moe_fragment.units import format_duration, format_size
@@ -79,7 +80,8 @@ def slow_sync_warning(
     `replicas` has one entry per set of replicated parameters: (indices of the clusters that hold them, number of
     trainable parameters).
     """
-    bits = sync.build_codec().bits
+    codec = sync.build_codec()
+    bits = codec.bits
     sent_bytes: dict[tuple[str, ...], float] = defaultdict(float)
     for holders, parameters in replicas:
         for pair in permutations((topology.names[holder] for holder in holders), 2):
@@ -92,7 +94,8 @@ def slow_sync_warning(
     )
     if transfer_s < min(_SLOW_PER_SYNC_S, _SLOW_PER_STEP_S * sync.every):
         expansion = _FP32_BITS / bits
-        if sync.error_feedback is None or sync.is_gradient or transfer_s * expansion < _SLOW_PER_SYNC_S:
+        is_flushed = sync.error_feedback is not None and not sync.is_gradient and flushes_residual(codec)
+        if not is_flushed or transfer_s * expansion < _SLOW_PER_SYNC_S:
             return None
         return (
             "the last sync is not compressed, so that the model includes the error-feedback residual. It sends at "

@@ -76,8 +76,8 @@ class OuterAverage:
         if isinstance(reducer, ExactSum):
             self._scale()
             arrived = self._sum(reducer, group, run)
-        elif self._pending.last and reducer.feedback is not None:
-            arrived = self._flush(reducer.feedback, group, run)
+        elif self._pending.last and reducer.final_feedback is not None:
+            arrived = self._flush(reducer.final_feedback, group, run)
         else:
             arrived = self._compressed(reducer, group, run, seed, gradient)
         if arrived:

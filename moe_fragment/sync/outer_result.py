@@ -66,6 +66,7 @@ class OuterResult:
         error = sum(row.codec_error for row in self._rows)
         codec_input = sum(row.codec_input for row in self._rows)
         changed = sum(pending.squares[cluster] for cluster in contributors)
+        feedback = None if pending.last and fragment.final_feedback is not None else fragment.feedback
         return SyncReport(
             step,
             pending.fragment,
@@ -73,9 +74,7 @@ class OuterResult:
             distance=divergence.distance,
             cosine=divergence.cosine,
             codec_error=math.sqrt(error / codec_input) if codec_input else None,
-            error_feedback_norm=None
-            if pending.last
-            else relative_residual_norm(fragment.feedback, error, changed),
+            error_feedback_norm=relative_residual_norm(feedback, error, changed),
             change=math.sqrt(pending.squares[self._fabric.cluster] / (pending.outer_square or math.inf)),
             contributors=contributors,
             captured=pending.captured,

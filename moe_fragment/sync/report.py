@@ -24,7 +24,7 @@ class SyncReport:
         cosine: the mean cosine similarity between the clusters' pseudo-gradients.
         codec_error: the relative L2 compression error over all clusters; None without compression.
         error_feedback_norm: the norm of the error-feedback residual divided by the norm of the update. None without
-            error feedback, in the last sync, or if `outcome` is not `merged`.
+            error feedback, after the residual was sent in full, or if `outcome` is not `merged`.
         experts: whether the fragment holds replicated experts instead of trunk parameters.
         poisoned: the clusters whose local progress was left out and discarded, also if `outcome` is `empty`.
         reason: a human-readable warning or cause of failure, if any.

@@ -27,7 +27,7 @@ def train(fabric, copy, sync, first, last, *, ends=True):
 
 
 @pytest.mark.parametrize("steps", [8, 9])
-@pytest.mark.parametrize(("codec", "fragments"), [("sign", 1), ([{"topk": {"k": 2, "block": 8}}], 2)])
+@pytest.mark.parametrize(("codec", "fragments"), [("sign", 1), ("int2", 2)])
 def test_finished_and_extended_runs_lack_nothing(codec, fragments, steps):
     def run(fabric):
         copy = Copy(SIZES, 0.0)
@@ -56,6 +56,24 @@ def test_residual_counts_even_if_its_cluster_has_not_trained_since():
 
     for flat in together(fabrics(2), run):
         torch.testing.assert_close(flat, trained(8))
+
+
+def test_sparse_codec_keeps_its_residual_out_of_the_model():
+    """The clusters learn one target. While it is withheld, they learn it again, and their residuals pile up."""
+    target = torch.linspace(1, 2, 32)
+
+    def run(fabric):
+        copy = Copy(SIZES, 0.0)
+        codec = [{"topk": {"k": 1, "block": 32}}]
+        sync = synced(fabric, copy, Rounds(every=1, outer=AVERAGE), codec=codec, error_feedback=1.0)
+        for step in range(1, 5):
+            copy.flat.copy_(target)
+            sync.after_step(step, 10, last=step == 4)
+        return copy.flat, stored(sync)["error_feedback"]
+
+    for flat, residual in together(fabrics(2), run):
+        assert flat.count_nonzero() <= 4
+        assert residual.norm() > 3 * target.norm()
 
 
 def test_asynchronous_run_lacks_nothing():

@@ -12,7 +12,7 @@ from moe_fragment.codecs.block_format import BlockFormat
 from moe_fragment.codecs.blocks import check_encodable
 from moe_fragment.codecs.chunks import chunks
 from moe_fragment.fabric.intra_cluster import ClusterGroup
-from moe_fragment.sync.error_feedback import EncodedUpdate, settle_residual
+from moe_fragment.sync.error_feedback import EncodedUpdate, flushes_residual, settle_residual
 from moe_fragment.sync.sharded import payloads
 from moe_fragment.sync.sharded.device import pin, staged
 from moe_fragment.sync.sharded.rail_vector import RailVector
@@ -64,6 +64,8 @@ class ShardedCodec:
             pin(self.feedback.state, device)
             pin(self.feedback.begin(), device)
             self.feedback.discard()
+        self.final_feedback = self.feedback if flushes_residual(codec) else None
+        """The error feedback whose residual the last sync of a run sends in full, if any."""
         self.squares = [0.0, 0.0, 0.0]
         """This rank's squared L2 norms of the compression error, codec input and codec output, set when decoding."""
 

@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from moe_fragment.observe import RunLog
 from tests.text import trigram_loss
 
 ROOT = Path(__file__).parents[3]
@@ -92,15 +91,13 @@ LAUNCHES = re.findall(r"^moe-fragment launch (recipes/[^#\n]*)", PAGE, flags=re.
 def test_documented_launch_command(tmp_path: Path, command: str) -> None:
     """Run the command for a few small steps, and check that its traffic or pipeline options take effect."""
     small = ("train.steps=6", "train.accumulation=2", "data.sequence_length=64", "data.eval_sequences=8")
-    interval = ["sync.every=3"] if "sparseloco" in command else []  # the last sync is not compressed
-    outcome = run("launch", *command.split(), *small, *interval, f"out={tmp_path}", "--quiet")
+    outcome = run("launch", *command.split(), *small, f"out={tmp_path}", "--quiet")
     assert outcome["steps"] == 6
     assert outcome["emulated"]
     sent = outcome["wan_bytes"]
     if "sparseloco" in command:
         assert sent["dispatch"] == sent["combine"] == 0
-        compressed = RunLog(outcome["run_dir"]).wan.query("step == 3 and channel == 'trunk'")
-        assert 0 < compressed["sent_bytes"].sum() < 1e6
+        assert 0 < sent["trunk"] < 1e6
         report = run("report", outcome["run_dir"])
         assert 0 < report["codec_error"] < 1
         assert report["error_feedback_norm"] > 0
