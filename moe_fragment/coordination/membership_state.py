@@ -23,6 +23,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+from moe_fragment.coordination.cluster_registry import ClusterRegistry
 from moe_fragment.coordination.protocol import Message
 from moe_fragment.coordination.quorum_chain import QuorumChain, QuorumLog, QuorumRecord
 from moe_fragment.coordination.records import AllGather, ClusterState, Gateway, RendezvousRequest, Request
@@ -37,7 +38,7 @@ _BACKOFF_S, _MAX_BACKOFF_S = 30.0, 1800.0
 """The initial and maximum delay before an evicted cluster may rejoin, since each failed rejoin stalls the fleet."""
 
 
-class MembershipState:
+class MembershipState(ClusterRegistry):
     """Tracks the membership of a fleet of `clusters` clusters, and answers rendezvous and all-gather requests.
 
     Each request is answered as soon as it completes, fails or times out. `QuorumChain` explains `lease_s` and `log`.
@@ -52,10 +53,8 @@ class MembershipState:
         lease_s: float = 0.0,
         log: QuorumLog | None = None,
     ) -> None:
+        super().__init__(now, grace_s)
         self.clusters = clusters
-        self._grace_s = grace_s
-        self._now = now
-        self._states: dict[str, ClusterState] = {}
         self._topics: dict[str, AllGather] = {}
         self._pending: dict[str, RendezvousRequest] = {}
         self._initial_members: frozenset[str] | None = None
@@ -64,10 +63,6 @@ class MembershipState:
         """Until the first rendezvous, the attempts that start together, with the number of the previous quorum."""
         self._has_started = False
         """Whether the clusters have stopped waiting for each other to arrive."""
-        self._dismissed: dict[str, str] = {}
-        """The reason for each dismissal, by attempt."""
-        self._replaced: set[str] = set()
-        """The members of the quorum whose replacement by a new attempt has yet to be announced."""
         self._link_failures: dict[frozenset[str], int] = {}
         """The pairs of clusters that failed to connect, with their number of consecutive failures."""
         self.stop_requested = False
@@ -81,11 +76,6 @@ class MembershipState:
         """The sequence number of the latest rendezvous, also of an earlier coordinator."""
         return self._chain.current.number
 
-    @property
-    def is_training(self) -> bool:
-        """Whether the fleet has started and at least one member is still connected."""
-        return any(state.member and state.lost_at_s is None for state in self._states.values())
-
     def is_late_joiner(self, cluster: str) -> bool:
         """Return whether `cluster` is connecting too late to start together with the other clusters.
 
@@ -94,16 +84,6 @@ class MembershipState:
         return self.is_training or (
             self._initial_members is not None and cluster not in self._initial_members
         )
-
-    def other_attempt(self, cluster: str, attempt: str) -> Gateway | None:
-        """Return a gateway that is still connected from another launch of `cluster`, or None.
-
-        `attempt` is the ID of the launch that is now connecting.
-        """
-        state = self._states.get(cluster)
-        if state is None or state.attempt == attempt:
-            return None
-        return next(iter(state.gateways.values()), None)
 
     def register(
         self,
@@ -208,13 +188,6 @@ class MembershipState:
             self._initial_members = frozenset(start.attempts)
         return True
 
-    def _repeat_announcements(self, members: Collection[str]) -> None:
-        """Announce again which of the quorum's `members` are gone, for a gateway that was disconnected."""
-        for name in self._states.keys() & members:
-            self._states[name].loss_announced = False
-            if not self._states[name].member:
-                self._replaced.add(name)
-
     def _begins_new_start(self, gateway: Gateway, reconnects: bool) -> bool:
         known = self._states.get(gateway.cluster)
         if known is not None and known.attempt == gateway.attempt:
@@ -248,17 +221,13 @@ class MembershipState:
         self._has_started = False
 
     def _dismiss(self, cluster: str, reason: str) -> None:
-        """End the current attempt of `cluster`, and ignore its further requests."""
-        state = self._states[cluster]
-        if state.attempt:
-            self._dismissed[state.attempt] = reason
+        super()._dismiss(cluster, reason)
         self._pending.pop(cluster, None)
-        for gateway in state.gateways.values():
-            gateway.send({"refused": reason})
 
-    def dismissal(self, gateway: Gateway) -> str:
-        """Return why the attempt of `gateway` was dismissed, or an empty string if it was not."""
-        return self._dismissed.get(gateway.attempt, "")
+    def disconnect(self, gateway: Gateway, reason: str, *, permanent: bool = False) -> None:
+        """Record that a gateway disconnected, and answer the requests that were waiting for its cluster."""
+        super().disconnect(gateway, reason, permanent=permanent)
+        self.resolve()
 
     def grant_lease(self, gateway: Gateway) -> bool:
         """Renew the lease of a gateway from its last message, and return True, unless its membership is in doubt."""
@@ -275,33 +244,6 @@ class MembershipState:
         """Record that a gateway has given up its cluster's lease."""
         if not gateway.rail and self._is_connected(gateway):
             self._chain.release_lease(gateway.attempt)
-
-    def _is_connected(self, gateway: Gateway) -> bool:
-        state = self._states.get(gateway.cluster)
-        return state is not None and state.gateways.get(gateway.rail) is gateway
-
-    def disconnect(self, gateway: Gateway, reason: str, *, permanent: bool = False) -> None:
-        """Record that a gateway disconnected. If `permanent`, its cluster is lost without a grace period."""
-        if not self._is_connected(gateway):
-            return  # the gateway has already reconnected
-        state = self._states[gateway.cluster]
-        del state.gateways[gateway.rail]
-        if state.lost_at_s is None or permanent:
-            state.lost_at_s = self._now() - (self._grace_s if permanent else 0.0)
-            state.reason = reason
-        self.resolve()
-
-    def silent(self, timeout_s: float) -> list[Gateway]:
-        """Return the gateways that have sent no heartbeat for `timeout_s` seconds.
-
-        A gateway that is loading a model or checkpoint may be allowed more time.
-        """
-        now_s = self._now()
-        return [
-            gateway
-            for gateway in self.gateways
-            if now_s - gateway.last_seen_s > gateway.silence_limit_s(timeout_s)
-        ]
 
     def record_progress(self, gateway: Gateway) -> None:
         """Record that `gateway` is making progress.
@@ -320,32 +262,10 @@ class MembershipState:
             if request.gateway is not gateway:
                 request.expires_at_s = max(request.expires_at_s, self._now() + request.timeout_s)
 
-    def reset_heartbeats(self) -> None:
-        """Restart all heartbeat timeouts. Used when the coordinator process itself was stalled."""
-        for gateway in self.gateways:
-            gateway.last_seen_s = self._now()
-
-    @property
-    def gateways(self) -> list[Gateway]:
-        """The connected gateways."""
-        return [gateway for state in self._states.values() for gateway in state.gateways.values()]
-
-    @property
-    def addresses(self) -> frozenset[str]:
-        """The listener addresses of all connected gateways."""
-        return frozenset(gateway.address for gateway in self.gateways)
-
     def stop(self) -> None:
         """Tell all clusters to save a checkpoint and exit."""
         self.stop_requested = True
         self.broadcast("", {"stops": True})
-
-    def broadcast(self, cluster: str, message: Message) -> None:
-        """Send `message` to the gateways of every cluster except `cluster` and those that are dismissed."""
-        for name, state in self._states.items():
-            if name != cluster and state.attempt not in self._dismissed:
-                for gateway in state.gateways.values():
-                    gateway.send(message)
 
     def all_gather(
         self,
@@ -501,18 +421,7 @@ class MembershipState:
 
     def _announce(self, gone: dict[str, str]) -> None:
         """Notify the fleet of newly lost clusters and of clusters that are waiting to join."""
-        # Over an object store, no closed connection tells the peers that the earlier attempt has ended.
-        for name in sorted(self._replaced):
-            self.broadcast(
-                name, {"absent": name, "why": "it has restarted", "meeting": self.quorum_id, "silent": True}
-            )
-        self._replaced.clear()
-        for name, reason in gone.items():
-            if not self._states[name].loss_announced:
-                self._states[name].loss_announced = True
-                never_connected = not self._states[name].attempt
-                absent = {"absent": name, "why": reason, "meeting": self.quorum_id, "silent": never_connected}
-                self.broadcast(name, absent)
+        self._announce_losses(gone, self.quorum_id)
         for name, entry in self._pending.items():
             if entry.joins and not entry.announced and self.is_training and self._may_rejoin(name):
                 entry.announced = True
@@ -664,15 +573,6 @@ class MembershipState:
         requests = {name: entry.request for name, entry in self._pending.items()}
         for cluster in self._expired(requests, self._pending):
             del self._pending[cluster]
-
-    def _lost_clusters(self) -> dict[str, str]:
-        """Return the disconnected clusters whose grace period has expired, each with the reason."""
-        latest = self._now() - self._grace_s
-        return {
-            cluster: state.reason
-            for cluster, state in self._states.items()
-            if state.lost_at_s is not None and state.lost_at_s <= latest
-        }
 
     def _reply_all(self, requests: dict[str, Request], reply: Message) -> None:
         for request in requests.values():
