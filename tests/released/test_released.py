@@ -51,7 +51,10 @@ def losses(run: Path) -> pd.Series:
 
 @pytest.mark.timeout(300)
 def test_interrupted_runs_resume(home: Path) -> None:
-    """The repeated steps and the sweep's table reproduce the released version's losses."""
+    """The repeated steps and the sweep's table reproduce the released version's losses.
+
+    That version's last sync was compressed and dropped the error-feedback residual, which only `apart` has.
+    """
     expected = {name: losses(home / "runs" / "released" / name) for name in RUNS}
     table = pd.read_csv(home / "runs" / "released" / "table.csv")
     sweep = Sweep.load("sweep.yaml")
@@ -65,13 +68,21 @@ def test_interrupted_runs_resume(home: Path) -> None:
         run = home / "runs" / "released" / name
         log = RunLog(run)
         assert list(log.events.query("kind == 'resumed'")["step"]) == [SAVED] * len(CLUSTERS)
-        pd.testing.assert_series_equal(losses(run), before, rtol=1e-5)
+        after = losses(run)
+        pd.testing.assert_series_equal(after.iloc[:-1], before.iloc[:-1], rtol=1e-5)
+        tolerance = 1e-4 if name == "apart-s0" else 1e-5
+        assert after["fleet", STEPS] == pytest.approx(before["fleet", STEPS], rel=tolerance)
         for cluster in CLUSTERS:
             assert Checkpoint(checkpoint_path(run / cluster, STEPS)).manifest.step == STEPS
     again = build_table(sweep).rows
     assert list(again["run"]) == list(table["run"])
-    for column in ("eval_loss", "compression", "codec_error", "trunk_distance"):
-        pd.testing.assert_series_equal(again[column], table[column], rtol=1e-3)
+    pd.testing.assert_series_equal(again["eval_loss"], table["eval_loss"], rtol=1e-3)
+    is_apart = table["run"] == "apart"
+    for column in ("compression", "codec_error", "trunk_distance"):
+        pd.testing.assert_series_equal(again[column][~is_apart], table[column][~is_apart], rtol=1e-3)
+    for column in ("compression", "codec_error"):
+        assert 0 < again[column][is_apart].item() < table[column][is_apart].item()
+    pd.testing.assert_series_equal(again["trunk_distance"], table["trunk_distance"], rtol=5e-3)
 
 
 def test_exported_model_has_the_loss_of_the_evaluation(home: Path) -> None:
