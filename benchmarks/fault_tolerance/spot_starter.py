@@ -26,6 +26,9 @@ from tests.store_proxy import StoreProxy
 _CLUSTERS = 4
 _BATCH = 8
 _STEPS_PER_FAULT = 30
+_STEPS_BEFORE_FAULTS = 70
+"""Enough for the first upload, which the recipe schedules after a minute."""
+_STEPS_AFTER_FAULTS = 50
 _HELD_OUT_FRACTION = 0.05
 _HEARTBEAT_S = 12.0
 _START_TIMEOUT_S = 20.0
@@ -41,7 +44,7 @@ class StarterRun(SpotRun):
         self.fleet = fleet
         self.proxies = proxies
         self.ranks = dict.fromkeys(fleet.clusters, 1)
-        self.step_budget = _STEPS_PER_FAULT
+        self.step_budget = _STEPS_BEFORE_FAULTS
         """The step beyond which the machines slow down, so that the data lasts for all faults."""
 
     def idle_s(self, *, is_steady: bool) -> float:
@@ -141,7 +144,7 @@ def run_campaign(home: Path, server_url: str, faults: int, seed: str) -> Counter
     Raises:
         CampaignError: an invariant is violated. `timeline.log` in `home` says what led to it.
     """
-    examples = _BATCH * _STEPS_PER_FAULT * (faults + 3)
+    examples = _BATCH * (_STEPS_BEFORE_FAULTS + faults * _STEPS_PER_FAULT + _STEPS_AFTER_FAULTS)
     rows = math.ceil(examples / (1 - _HELD_OUT_FRACTION))
     overrides = [f"fabric.heartbeat_timeout={_HEARTBEAT_S} s", f"fabric.start_timeout={_START_TIMEOUT_S} s"]
     with contextlib.ExitStack() as stack:
