@@ -70,10 +70,10 @@ class WaitClock:
     """The accelerator whose idle time is measured, or None to use the host's clock."""
     filler: Filler | None = None
     """Deferred work to run instead of blocking on a transfer."""
-    is_blocked: bool = field(default=False, compare=False, repr=False)
-    """Whether the rank is waiting for another cluster at this moment. Other threads may read it."""
     _queued: list[tuple[Timestamp, Timestamp, float | None]] = field(default_factory=list, repr=False)
     """Waits whose device events are not yet resolved: (start, end, transfer duration or None if intra-cluster)."""
+    is_blocked: bool = field(default=False, compare=False, repr=False)
+    """Whether the rank is waiting for another cluster at this moment. Other threads may read it."""
 
     def reset(self) -> WaitClock:
         """Return the accumulated communication times and reset them to zero.

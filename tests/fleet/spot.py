@@ -234,13 +234,17 @@ class SpotFleet:
         )
         return Counter({row: max(trunk[row], experts[row]) for row in trunk & experts})
 
-    def miscounted_examples(self, weights: Weights, examples: int) -> dict[int, int]:
+    def miscounted_examples(
+        self, weights: Weights, examples: int, *, filled_steps: int = 1
+    ) -> dict[int, int]:
         """Return the count of each row that is not in `weights` exactly once, if the first `examples` should be.
 
-        The last step may repeat examples, because its batch is filled from the next epoch.
+        The last `filled_steps` may repeat examples, because their batches are filled from the next epoch.
         """
         last_step = max(machine.step for machine in self.machines if machine.exit_code == 0)
-        counts = self.examples_in(weights, until_step=last_step - 1) | Counter({*self.examples_in(weights)})
+        counts = self.examples_in(weights, until_step=last_step - filled_steps) | Counter(
+            {*self.examples_in(weights)}
+        )
         return {row: counts[row] for row in {*range(examples), *counts} if counts[row] != (row < examples)}
 
     def edit_cluster(self, cluster: str, **fields: object) -> None:
