@@ -43,7 +43,8 @@ def measure_machine(machine: Machine) -> Counter[tuple[str, str]]:
     figures = Counter({(machine.cluster, "checkpoints"): len(saved_steps(machine.directory))})
     for process in processes_in(machine.home):
         with contextlib.suppress(psutil.NoSuchProcess):
-            figures[machine.cluster, "memory"] += process.memory_info().rss
+            memory = process.memory_info()
+            figures[machine.cluster, "memory"] += memory.rss - memory.shared  # without mapped files
             figures[machine.cluster, "threads"] += process.num_threads()
             figures[machine.cluster, "descriptors"] += process.num_fds()
     return figures
@@ -59,7 +60,8 @@ def test_memory_and_stored_objects_do_not_grow(tmp_path: Path, monkeypatch: pyte
         seaweedfs.seaweedfs(monkeypatch.setenv),
         SpotFleet(tmp_path, f"s3://{BUCKET}", examples=ROWS, overrides=saves) as fleet,
     ):
-        machines = [*map(fleet.join, fleet.clusters)]
+        # torch's flight recorder keeps the last 2,000 collectives, so its 1.5 MB would fill throughout the run.
+        machines = [fleet.join(cluster, TORCH_FR_BUFFER_SIZE="0") for cluster in fleet.clusters]
         while all(machine.exit_code is None for machine in machines):
             step = machines[0].step
             for figure, value in sum(map(measure_machine, machines), measure_bucket()).items():
