@@ -47,10 +47,12 @@ def train_with_a_corrupt_moment(rank, recipe):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("strategy", STRATEGIES)
-def test_cluster_with_one_bad_expert_is_left_out_of_all_groups_and_restored(fleets, tmp_path, strategy):
+@pytest.mark.parametrize(
+    ("strategy", "zero"), [*((name, "zero1-fp32") for name in STRATEGIES), ("local_sgd", "zero3-fp32")]
+)
+def test_cluster_with_one_bad_expert_is_left_out_of_all_groups_and_restored(fleets, tmp_path, strategy, zero):
     sections = {**SLOW_LINK, "sync": STRATEGIES[strategy]}
-    recipe = finetune_recipe(tmp_path, save_base(tmp_path / "base"), steps=18, sections=sections)
+    recipe = finetune_recipe(tmp_path, save_base(tmp_path / "base"), steps=18, zero=zero, sections=sections)
     faulty, (healthy,) = fleets(2, 1).run(train_with_a_corrupt_moment, recipe)
     reports = faulty[0][0]
     step = reports[0][0]
