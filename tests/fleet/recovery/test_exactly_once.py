@@ -32,7 +32,11 @@ def fleet(tmp_path, monkeypatch):
     with (
         s3(monkeypatch.setenv),
         SpotFleet(
-            tmp_path, f"s3://{BUCKET}", examples=ROWS, overrides=overrides, preload=[OBSERVER]
+            tmp_path,
+            f"s3://{BUCKET}",
+            examples=ROWS,
+            overrides=overrides,
+            preload=[OBSERVER, "tests.fleet.bad_rank"],
         ) as fleet,
     ):
         yield fleet
@@ -83,6 +87,13 @@ def test_the_survivor_trains_the_examples_of_a_lost_cluster(fleet):
     assert aws.events("run_length")[-1]["fields"] == {"last_step": aws.step}
     rates = [row["learning_rate"] for row in aws.rows("metrics")]
     assert rates[PLANNED_STEPS] > rates[-1], "the schedule follows the data"
+    assert_every_example_once(fleet)
+
+
+def test_the_survivor_trains_the_examples_of_a_cluster_with_nan_gradients(fleet):
+    aws, gcp = (fleet.join(name, FAULT="gradients gcp 5") for name in fleet.clusters)
+    assert gcp.wait() == 2, gcp.output
+    finish(aws)
     assert_every_example_once(fleet)
 
 
