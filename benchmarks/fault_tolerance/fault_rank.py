@@ -83,11 +83,13 @@ def reads(home: Path, cluster: str) -> dict[int, set[tuple[str, int]]]:
     result: dict[int, set[tuple[str, int]]] = {}
     attempts: dict[int, float] = {}
     for path in home.glob(f"{cluster}-*.reads"):
-        for line in path.read_text().splitlines():
-            attempt, step, partition, first, count = json.loads(line)
+        rows = [*map(json.loads, path.read_text().splitlines())]
+        # A step that is retried without a lost cluster reads other sequences.
+        last_tries = {(attempt, step): number for attempt, step, number, *_ in rows}
+        for attempt, step, number, partition, first, count in rows:
             if attempt > attempts.get(step, 0.0):
                 attempts[step], result[step] = attempt, set()
-            if attempt == attempts[step]:
+            if attempt == attempts[step] and number == last_tries[attempt, step]:
                 result[step] |= {(partition, position) for position in range(first, first + count)}
     return result
 
@@ -110,7 +112,7 @@ def train() -> None:
     sequences = ClusterData.sequences
     give = DiLoCoCatchUp._send_chunks
     attempt = psutil.Process(os.getppid()).create_time()  # the launcher's start time identifies the attempt
-    at = {"step": 0, "evaluates": 0}
+    at = {"step": 0, "try": 0, "evaluates": 0}
     log = (home / f"{cluster}-{os.environ['LOCAL_RANK']}.reads").open("a", buffering=1)
 
     def posting(rail: Any, kind: str, send_C: Any, channel: str, *more: Any, **options: Any) -> Any:
@@ -143,10 +145,11 @@ def train() -> None:
 
     def next_batches(source: Any, *arguments: Any) -> Any:
         at["step"] = source._progress.step + 1
+        at["try"] += 1
         return batches(source, *arguments)
 
     def reading(data: Any, start: int, count: int) -> Any:
-        log.write(f"{json.dumps([attempt, at['step'], data.cluster, start, count])}\n")
+        log.write(f"{json.dumps([attempt, at['step'], at['try'], data.cluster, start, count])}\n")
         return sequences(data, start, count)
 
     for owner, name, watched in (

@@ -55,14 +55,14 @@ def test_committed_steps_of_a_lost_cluster() -> None:
     ],
     ids=["token-dispatch", "frozen-replicas"],
 )
-def test_no_committed_work_is_lost(fleet, kinds, faults) -> None:
+def test_no_committed_work_is_lost(fleet, kinds, faults, tmp_path) -> None:
     setting = replace(
         SETTINGS[fleet],
         disks=False,
         heartbeat_s=min(scale_wait(3.0), 50.0),
         patience_s=scale_timeout(60.0),
     )
-    rows, wrong = put_to_the_test(setting, faults, 1.0, str(SEED), kinds)
+    rows, wrong = put_to_the_test(setting, faults, 1.0, str(SEED), kinds, keep=tmp_path / "logs")
     faulted = "; ".join(
         f"{row['fault']} ({row['cluster']}, {row['moment'] or 'at any time'})" for row in rows
     )
