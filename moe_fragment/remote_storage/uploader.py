@@ -233,7 +233,9 @@ class Uploader:
         indexes = {**self._peers, job.cluster: previous} if previous else self._peers
         step = find_unseen_finish(self._lister.catalog(indexes), job.identity, job.finished_starts)
         if step is None and previous and previous.attempt > job.seen_attempt:
-            step = previous.final_step
+            was_seen = previous.identity is not None and previous.identity.start.id in job.finished_starts
+            if not (was_seen and job.resumed_step == previous.final_step):
+                step = previous.final_step
         if step is not None:
             raise SupersededError(
                 f"the run in {job.address} has finished at step {step} without this process, so nothing is uploaded"
