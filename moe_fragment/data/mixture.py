@@ -183,22 +183,13 @@ class ClusterData:
     def divided(self, split: Split, changes: Sequence[Mapping[str, Any]], partition: str) -> ClusterData:
         """Return a copy that produces the sequences of the cluster `partition` under another division of the data.
 
-        `changes` is the argument of `continue_after`.
+        `changes` records how far every cluster had read at each earlier division; those sequences are skipped.
         """
         other = copy.copy(self)
         other.split = split
         other._changes = changes
         other._select_cluster(partition)
         return other
-
-    def continue_after(self, changes: Sequence[Mapping[str, Any]]) -> None:
-        """Skip the sequences that the fleet had already read when clusters were added or removed.
-
-        `changes` comes from `Progress.topology_changes`. Each entry records how far every cluster had read at one
-        change.
-        """
-        self._changes = changes
-        self._select_cluster(self.cluster)
 
     def of(self, cluster: str) -> ClusterData:
         """Return a copy of this object that produces the sequences of `cluster`.
