@@ -114,6 +114,8 @@ class ParameterSync:
         self.before_meeting: Callable[[], None] = lambda: None
         """Hook that runs before an outer step can change the global weights."""
         self._pending: InFlight | None = None
+        self._held: tuple[InFlight, OuterResult] | None = None
+        self._holds = False
         self._measured: dict[int, UpdateNorms] = {}
         """The index of the fragment whose current pseudo-gradient is already in the work buffer, with its norms."""
         self._masters_changed = False
@@ -157,25 +159,51 @@ class ParameterSync:
             if (step - offset) % self.every == 0 and not fragment.owed_since:
                 fragment.owed_since = step
 
-    def run_due(self, step: int, *, last: bool, later: Sequence[ParameterSync] = ()) -> list[SyncReport]:
+    def run_due(
+        self, step: int, *, last: bool, later: Sequence[ParameterSync] = (), hold: bool = False
+    ) -> list[SyncReport]:
         """Run the outer steps that `advance` has queued. A cluster that was left out must then discard its progress.
 
         `later` are the groups that sync after this one. Their updates are checked too, so that a cluster that is bad in
         one group is left out of all.
+
+        With `hold`, a successful outer step is neither applied nor reported until `release`. This needs a single
+        fragment and no overlap, because the mean stays in the work buffer.
         """
+        self._holds = hold
         reports = []
         if self._pending is not None and (step >= self._pending.due or last):
-            reports.append(self._finish(step))
+            reports += self._finish(step)
         while self._pending is None and not last and (due := self._next_due(step)) is not None:
             reports += self._start(due, step, later)
         if last:
             for index, fragment in enumerate(self.fragments):
                 if not fragment.ended:
                     reports += self._start(index, step, later, last=True)
+        self._publish_changes()
+        return reports
+
+    @property
+    def held_clusters(self) -> set[int] | None:
+        """The clusters that took part in the outer step that `run_due` holds, or None if there is none."""
+        return None if self._held is None else set(self._held[0].weights)
+
+    def release(self, step: int, failure: str) -> list[SyncReport]:
+        """Apply the outer step that `run_due` holds, if any. With a `failure`, retry it after the next step instead."""
+        if self._held is None:
+            return []
+        pending, result = self._held
+        self._held = None
+        if failure:
+            return [self._abandon(pending, step, failure)]
+        report = self._apply(self.fragments[pending.fragment], pending, result, step)
+        self._publish_changes()
+        return [report]
+
+    def _publish_changes(self) -> None:
         if self._masters_changed:
             self._publish()
             self._masters_changed = False
-        return reports
 
     def discard_local_progress(self) -> None:
         """Set the local weights of all fragments to the global weights. Collective over the cluster."""
@@ -241,7 +269,7 @@ class ParameterSync:
             OuterAverage(fragment, pending, self._rounds).start(seed, gradients)
             self._pending = pending
             if pending.due <= step:
-                return [self._vote_and_apply(step, scope, arrived=self._wait_for_mean())]
+                return self._vote_and_apply(step, scope, arrived=self._wait_for_mean())
         return []
 
     def _plan(
@@ -283,14 +311,14 @@ class ParameterSync:
             exclusions=exclusions,
         )
 
-    def _finish(self, step: int) -> SyncReport:
+    def _finish(self, step: int) -> list[SyncReport]:
         """Wait for the background transfer of pseudo-gradients and complete its outer step."""
         self.before_meeting()
         arrived = self._wait_for_mean()
         with self._fabric.commit_scope(step) as scope:
             return self._vote_and_apply(step, scope, arrived=arrived)
 
-    def _vote_and_apply(self, step: int, scope: CommitScope, *, arrived: bool) -> SyncReport:
+    def _vote_and_apply(self, step: int, scope: CommitScope, *, arrived: bool) -> list[SyncReport]:
         """Apply the pending outer step if all clusters received the pseudo-gradients.
 
         `arrived` is this rank's own result. The clusters share their results in a vote, so that either all apply the
@@ -305,11 +333,7 @@ class ParameterSync:
         numbers = [*fabric.cluster_sum(square).tolist(), *pending.lost, total >> 32, total & 0xFFFFFFFF]
         verdict = scope.vote(OK if arrived else FAILED, [float(number) for number in numbers])
         if verdict.outcome == FAILED:
-            fragment.keep_unmerged(pending)
-            discard_corrupt_residual(fragment.feedback)
-            if not pending.partial:
-                fragment.owed_since = pending.captured
-            return self._failed(pending.fragment, step)
+            return [self._abandon(pending, step)]
         result = OuterResult(fabric, self.among, pending, verdict)
         if names := result.find_mismatch():
             self._health.record_fault(Fault.STATE)
@@ -317,7 +341,18 @@ class ParameterSync:
                 f"after step {step} clusters {names} hold different global weights; "
                 "restart all clusters from their last common checkpoint"
             )
-        return self._apply(fragment, pending, result, step)
+        if self._holds:
+            self._held = (pending, result)
+            return []
+        return [self._apply(fragment, pending, result, step)]
+
+    def _abandon(self, pending: InFlight, step: int, reason: str = "") -> SyncReport:
+        fragment = self.fragments[pending.fragment]
+        fragment.keep_unmerged(pending)
+        discard_corrupt_residual(fragment.feedback)
+        if not pending.partial:
+            fragment.owed_since = pending.captured
+        return self._failed(pending.fragment, step, reason)
 
     def _apply(
         self, fragment: DiLoCoFragment, pending: InFlight, result: OuterResult, step: int
@@ -356,9 +391,9 @@ class ParameterSync:
             and OuterAverage(self.fragments[pending.fragment], pending, self._rounds).wait()
         )
 
-    def _failed(self, index: int, step: int) -> SyncReport:
+    def _failed(self, index: int, step: int, reason: str = "") -> SyncReport:
         fragment = self.fragments[index]
-        reason = str(self._fabric.failure or "a transfer did not reach all clusters")
+        reason = reason or str(self._fabric.failure or "a transfer did not reach all clusters")
         settle_residual(fragment.feedback, False)
         fragment.not_before = step + 1
         return SyncReport(step, index, "failed", reason=reason)

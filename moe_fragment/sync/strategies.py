@@ -19,6 +19,7 @@ from moe_fragment.sync.asynchronous import AsynchronousSync
 from moe_fragment.sync.butterfly import MixingSync
 from moe_fragment.sync.diloco import ParameterSync
 from moe_fragment.sync.diloco_state import Rounds
+from moe_fragment.sync.diloco_groups import run_in_turn, run_jointly
 from moe_fragment.sync.divergence_guard import Guard
 from moe_fragment.sync.outer_optimizer import OuterSGD
 from moe_fragment.sync.protocol import Contains, SyncStrategy
@@ -132,6 +133,8 @@ class DiLoCoStrategy(SyncStrategy):
             )
             for group in layout.groups
         ]
+        is_whole = len(self.syncs[0].fragments) == 1 and not config.overlap
+        self._run_groups = run_jointly if is_whole else run_in_turn
 
     @property
     def in_flight(self) -> bool:
@@ -148,10 +151,9 @@ class DiLoCoStrategy(SyncStrategy):
         is_left_out = False
         for sync in self.syncs:
             sync.advance(step, tokens, last=last)
-        for group, sync in zip(layout.groups, self.syncs, strict=True):
-            for report in sync.run_due(step, last=last, later=() if group.experts else self.syncs[1:]):
-                is_left_out = is_left_out or layout.fabric.cluster in report.poisoned
-                yield replace(report, experts=group.experts)
+        for report in self._run_groups(self.syncs, step, last=last):
+            is_left_out = is_left_out or layout.fabric.cluster in report.poisoned
+            yield report
         if is_left_out:
             for sync in self.syncs:
                 sync.discard_local_progress()

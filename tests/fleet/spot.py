@@ -15,6 +15,7 @@ import json
 import math
 import os
 import signal
+import sys
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -41,8 +42,16 @@ FLEET_SECRET = "the secret of a test fleet"
 Weights = dict[str, str]
 """A hash of each part of the trainable weights."""
 _REGIONS = ("aws:us-west-2", "gcp:us-central1", "azure:eastus", "lambda:us-east-1")
-_SLOW_LINK = ("sync.codec=sign", "sync.error_feedback=1.0")
-"""What the planner chooses for a real model. The updates of a tiny one need less compression."""
+_SLOW_LINK = (
+    "sync.every=10",
+    "sync.codec=sign",
+    "sync.error_feedback=1.0",
+    "sync.outer.learning_rate=1",
+    "sync.outer.momentum=0",
+)
+"""What the planner chooses for a real model. A tiny one has smaller updates and much shorter steps."""
+_TAIL_BYTES = 1 << 14
+"""More than two rows of the metrics log."""
 
 
 def write_examples(path: Path, count: int) -> None:
@@ -108,7 +117,7 @@ class Machine:
     @property
     def step(self) -> int:
         """The last step that this machine has trained, or 0."""
-        rows = self.rows("metrics")
+        rows = self.rows("metrics", tail_bytes=_TAIL_BYTES)
         return int(rows[-1]["step"]) if rows else 0
 
     @property
@@ -117,12 +126,13 @@ class Machine:
         records = read_records(self.home)
         return {record["part"]: weights_of(record.get("after") or record["weights"]) for record in records}
 
-    def rows(self, log: str) -> list[dict[str, Any]]:
+    def rows(self, log: str, *, tail_bytes: int = sys.maxsize) -> list[dict[str, Any]]:
         """Return what this machine has added to a log, without the rows that it restored from the bucket."""
         rows = []
-        with contextlib.suppress(FileNotFoundError):
-            for line in (self.directory / f"{log}.jsonl").read_bytes().splitlines():
-                with contextlib.suppress(ValueError):  # the line is being written
+        with contextlib.suppress(FileNotFoundError), (self.directory / f"{log}.jsonl").open("rb") as file:
+            file.seek(max(0, os.fstat(file.fileno()).st_size - tail_bytes))
+            for line in file:
+                with contextlib.suppress(ValueError):  # the line is being written, or its start is cut off
                     rows.append(json.loads(line))
         return [row for row in rows if "step" in row and row["time"] > self.started_at]
 
