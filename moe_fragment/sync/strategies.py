@@ -18,8 +18,8 @@ from moe_fragment.sync.async_syncer import Policy
 from moe_fragment.sync.asynchronous import AsynchronousSync
 from moe_fragment.sync.butterfly import MixingSync
 from moe_fragment.sync.diloco import ParameterSync
-from moe_fragment.sync.diloco_state import Rounds
 from moe_fragment.sync.diloco_groups import run_in_turn, run_jointly
+from moe_fragment.sync.diloco_state import Rounds
 from moe_fragment.sync.divergence_guard import Guard
 from moe_fragment.sync.outer_optimizer import OuterSGD
 from moe_fragment.sync.protocol import Contains, SyncStrategy
