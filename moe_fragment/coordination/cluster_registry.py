@@ -85,6 +85,11 @@ class ClusterRegistry:
             if state.lost_at_s is not None and state.lost_at_s <= latest
         }
 
+    def _restarted_clusters(self) -> dict[str, str]:
+        """Return the clusters whose current attempt is outside the training fleet, each with the reason."""
+        outside = [cluster for cluster, state in self._states.items() if not state.member]
+        return dict.fromkeys(outside if self.is_training else (), "it has restarted")
+
     def broadcast(self, cluster: str, message: Message) -> None:
         """Send `message` to the gateways of every cluster except `cluster` and those that are dismissed."""
         for name, state in self._states.items():

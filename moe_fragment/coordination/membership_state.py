@@ -352,7 +352,8 @@ class MembershipState(ClusterRegistry):
                     topic.submitted.pop(cluster, None)
                     topic.requests.pop(cluster, None)
             missing = topic.among - topic.submitted.keys()
-            lost = {cluster: gone[cluster] for cluster in sorted(missing) if cluster in gone}
+            departed = gone if topic.kept else self._restarted_clusters() | gone
+            lost = {cluster: departed[cluster] for cluster in sorted(missing) if cluster in departed}
             if not missing:
                 if not topic.requests and topic.kept and self._has_started:
                     continue

@@ -132,6 +132,14 @@ def test_replacement_does_not_enter_a_start_halfway() -> None:
     assert bob.refusal == ada.refusal
 
 
+def test_members_do_not_wait_for_the_value_of_a_peer_that_was_replaced() -> None:
+    ada, bob, joiner = waiting_joiner(Fleet())
+    joiner.rendezvous(joins=True)
+    for attempt in (ada, bob):
+        attempt.gather("log status")
+        assert attempt.reply["gone"] == {"cyd": "it has restarted"}
+
+
 def test_relaunch_ignores_a_joiner_of_the_previous_fleet() -> None:
     fleet = Fleet()
     ada, bob, joiner = waiting_joiner(fleet)
