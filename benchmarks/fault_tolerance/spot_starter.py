@@ -25,8 +25,8 @@ from tests.store_proxy import StoreProxy
 
 _CLUSTERS = 4
 _BATCH = 8
-_STEPS_PER_FAULT = 30
-_STEPS_BEFORE_FAULTS = 70
+_STEPS_PER_FAULT = 15
+_STEPS_BEFORE_FAULTS = 110
 """Enough for the first upload, which the recipe schedules after a minute."""
 _STEPS_AFTER_FAULTS = 50
 _HELD_OUT_FRACTION = 0.05

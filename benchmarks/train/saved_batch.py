@@ -16,6 +16,5 @@ def next_sequences(
     state = DataState.from_json(manifest.data_state)
     assert state.order is not None
     state.ledger.shares = shares or state.ledger.shares
-    intervals = state.ledger.next_samples()[manifest.cluster]
-    spans = state.order.spans(index for start, end in intervals for index in range(start, end))
+    spans = state.order.spans(state.ledger.next_indices()[manifest.cluster])
     return torch.cat([data.of(partition).sequences(start, count) for partition, start, count in spans])

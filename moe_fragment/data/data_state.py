@@ -6,20 +6,23 @@ The data is divided again only if the new clusters cannot continue those partiti
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from pydantic import TypeAdapter
 
-from moe_fragment.data.ledger import DataLedger, LocalSteps
-from moe_fragment.data.sample_pool import SharedOrder
-from moe_fragment.data.sources import DividedSource, RestorableSource
+from moe_fragment.data.async_plan import AsyncPlan
+from moe_fragment.data.ledger import DataLedger, LocalSteps, PendingStep
+from moe_fragment.data.sample_pool import SamplePool, SharedOrder, count_samples
+from moe_fragment.data.site_local import SITE_LOCAL, SiteLocalData
+from moe_fragment.data.sources import DividedSource, MixedSource, RestorableSource
 
 
 @dataclass
 class DataState:
-    """The ledger, and what its indices refer to. All fields except `local` are equal on all clusters."""
+    """The ledger, and what its indices refer to. Under synchronous strategies, only `local` differs by cluster."""
 
     partitions: list[str]
     """The clusters among which the data was last divided."""
@@ -46,6 +49,9 @@ class DataState:
     """See `Progress.full_steps`. It decreases if samples return to the pool."""
     most_full_steps: int = 0
     """The highest value of `full_steps` so far."""
+    missed: dict[str, int] = field(default_factory=dict)
+    """Each cluster's number of site-local samples in a mixture that the run has passed over."""
+    async_plan: AsyncPlan | None = None
 
     @staticmethod
     def from_json(fields: Mapping[str, Any]) -> DataState:
@@ -54,11 +60,16 @@ class DataState:
 
     def to_json(self) -> dict[str, Any]:
         """Return the state as JSON values. They share their lists with this object, so that the call is cheap."""
-        pool = self.ledger.pool
+        ledger = self.ledger
+        parts = {
+            name: part and vars(part)
+            for name, part in (("pool", ledger.pool), ("site_local", ledger.site_local))
+        }
         return vars(self) | {
             "order": self.order and vars(self.order),
-            "ledger": vars(self.ledger) | {"pool": pool and vars(pool)},
+            "ledger": vars(ledger) | parts,
             "local": self.local and vars(self.local),
+            "async_plan": self.async_plan and vars(self.async_plan),
         }
 
     @staticmethod
@@ -76,7 +87,7 @@ class DataState:
         ledger = DataLedger(read=dict(read))
         for name, position in read.items():
             if (start := merged.get(name, 0)) < position:
-                ledger.pending[name] = [(step, [[start, position]])]
+                ledger.pending[name] = [PendingStep(step, [[start, position]])]
         return DataState(
             partitions=[*clusters],
             split=dict(split),
@@ -93,24 +104,27 @@ class DataState:
             return source.fingerprint_with(self.split) != self.fingerprint
         return getattr(source, "fingerprint", "") != self.fingerprint
 
-    def attach(self, source: Any, shares: Mapping[str, int], step: int, *, can_share: bool) -> None:
+    def attach(self, source: Any, shares: Mapping[str, int], step: int, *, finishes_data: bool) -> None:
         """Make `source` continue the recorded order.
 
         Args:
             source: a `BatchSource`, or None.
             shares: the configured batch share of every cluster.
             step: the number of completed steps.
-            can_share: whether the sync strategy lets clusters read each other's partitions.
+            finishes_data: see `plan`. Otherwise, each cluster reads a mixture with site-local data at its own pace.
         """
         is_restorable = isinstance(source, RestorableSource)
-        is_shared = can_share and is_restorable and source.is_shared
+        is_shared = is_restorable and source.is_shared
+        may_mix = isinstance(source, MixedSource) and (finishes_data or self.ledger.site_local is not None)
         configured = source.split if isinstance(source, DividedSource) else {}
         self.split = self.split or configured
         if is_restorable and source.accepts_split(self.split) and (is_shared or self.partitions == [*shares]):
-            if is_shared and self.order is None:
-                self._share(self._saved_widths(source, shares))
-            elif not is_shared:
+            patterns = source.site_local_patterns(self.split) if may_mix else {}
+            saved_patterns = self.ledger.site_local.patterns if self.ledger.site_local else {}
+            if patterns != saved_patterns or not (is_shared or patterns):
                 self._stop_sharing()
+            if (is_shared or patterns) and self.order is None:
+                self._share(self._saved_widths(source, shares), patterns)
             self.fingerprint = source.fingerprint_with(self.split)
             source.use_split(self.split)
         else:
@@ -119,8 +133,9 @@ class DataState:
                 self._divide_again([*shares], step)
             self.split = configured
             self.fingerprint = getattr(source, "fingerprint", "")
-            if is_shared:
-                self._share(dict(shares))
+            patterns = source.site_local_patterns(configured) if may_mix else {}
+            if is_shared or patterns:
+                self._share(dict(shares), patterns)
         if self.divisions and isinstance(source, DividedSource):
             source.continue_after(self.divisions)
 
@@ -140,15 +155,33 @@ class DataState:
         self.planned_steps = steps
         self.batch_size = batch_size
 
-    def update(self, step: int) -> None:
-        """Recompute `last_step` and `full_steps` after `step` completed steps."""
-        if self.ledger.end is None:
+    def update(self, step: int, *, can_end: bool = True) -> None:
+        """Recompute `last_step` and `full_steps` after `step` completed steps.
+
+        Unless it `can_end`, a run whose remaining samples have left with a cluster takes one more step, for the final
+        sync.
+        """
+        ledger = self.ledger
+        if ledger.end is None:
             self.last_step = self.planned_steps
             self.full_steps = step
         else:
-            self.last_step = step + self.ledger.remaining_steps
-            self.full_steps = min(sum(self.ledger.read.values()) // self.batch_size, self.planned_steps)
+            if self.async_plan is not None:
+                self.last_step = self.async_plan.last_step
+            else:
+                self.last_step = step + max(ledger.remaining_steps, not can_end and step < self.last_step)
+            read = sum(ledger.read.values())
+            # The schedule must also reach its end if an absent cluster's site-local samples are never read.
+            total = self.planned_steps * self.batch_size - self._count_unreachable()
+            self.full_steps = min(self.planned_steps * read // max(1, total), self.planned_steps)
         self.most_full_steps = max(self.most_full_steps, self.full_steps)
+
+    def finish(self) -> None:
+        """Close the record after the final sync, so that no later start can find samples left and reopen the run."""
+        ledger = self.ledger
+        ledger.pending = {}
+        if ledger.site_local is not None and ledger.end is not None:
+            self._pass_over(ledger.site_local, ledger.site_local.unread(ledger.end))
 
     def schedule_index(self, *, can_rewind: bool) -> int:
         """Return the index into the learning rate schedule for the next step.
@@ -173,12 +206,12 @@ class DataState:
         """Return the number of planned samples that the weights were not trained on, and the causes; or None."""
         ledger = self.ledger
         planned = sum(self.planned.values()) if ledger.end is None else self.planned_steps * self.batch_size
-        missed = {name: count - ledger.read.get(name, 0) for name, count in self.planned.items()}
-        causes = []
+        missed = Counter(self.missed)
         if self.order is None:
-            cause = "belong to the data of cluster {}, which no other cluster could take over"
-            causes = [(count, cause.format(name)) for name, count in missed.items()]
-        elif ledger.end is None:
+            missed.update({name: count - ledger.read.get(name, 0) for name, count in self.planned.items()})
+        cause = "belong to the data of cluster {}, which no other cluster could take over"
+        causes = [(count, cause.format(name)) for name, count in missed.items()]
+        if self.order is not None and ledger.end is None:
             count = sum(self.planned.values()) - sum(ledger.read.values())
             causes = [(count, "did not fit into the fixed number of steps while clusters were absent")]
         causes.append((sum(ledger.skipped.values()), "were in steps with a non-finite loss or gradient"))
@@ -195,24 +228,69 @@ class DataState:
         widths = source.partition_widths(self.split) or [1] * len(self.partitions)
         return dict(zip(self.partitions, widths, strict=True))
 
-    def _share(self, widths: dict[str, int]) -> None:
-        """Convert the clusters' positions in their own partitions to a pool."""
+    def _count_unreachable(self) -> int:
+        """Return the number of site-local samples before the end that were passed over, or whose cluster is absent."""
         ledger = self.ledger
-        self.order = SharedOrder(widths, dict(self.divisions[-1]["positions"]) if self.divisions else {})
-        ledger.read = self.order.origins | ledger.read
-        ledger.pool = self.order.pool_after(ledger.read)
+        if ledger.site_local is None or ledger.pool is None or ledger.end is None:
+            return 0
+        shares = self.async_plan.shares if self.async_plan else ledger.shares
+        unread = ledger.site_local.unread(ledger.end)
+        reachable = sum(ledger.read.values()) + ledger.pool.count_below(
+            ledger.site_local.count_shared(ledger.end)
+        )
+        reachable += sum(count for name, count in unread.items() if shares.get(name))
+        return max(0, self.planned_steps * self.batch_size - reachable)
+
+    def _pass_over(self, site_local: SiteLocalData, counts: Mapping[str, int]) -> None:
+        site_local.pass_over(counts)
+        self.missed = dict(Counter(self.missed) + Counter(counts))
+
+    def _share(self, widths: dict[str, int], patterns: dict[str, str]) -> None:
+        """Convert the clusters' positions in their own partitions to a pool. For `patterns`, see `SiteLocalData`."""
+        ledger = self.ledger
+        order = SharedOrder(widths, dict(self.divisions[-1]["positions"]) if self.divisions else {})
+        self.order = order
+        ledger.read = order.origins | ledger.read
+        ledger.pool = order.pool_after(ledger.read)
         for name, steps in ledger.pending.items():
             ledger.pending[name] = [
-                (step, [part for start, end in intervals for part in self.order.intervals(name, start, end)])
-                for step, intervals in steps
+                PendingStep(number, [part for span in intervals for part in order.intervals(name, *span)])
+                for number, intervals, _ in steps
             ]
+        if patterns:
+            self._separate_site_local(order, ledger.pool, SiteLocalData(widths, patterns))
+
+    def _separate_site_local(self, order: SharedOrder, pool: SamplePool, site_local: SiteLocalData) -> None:
+        """Take the site-local samples out of a new pool and out of the pending intervals."""
+        ledger = self.ledger
+        ledger.site_local = site_local
+        for name in order.widths:
+            position = ledger.read.get(name, 0) - order.origins.get(name, 0)
+            site_local.read[name] = site_local.count(name, position, SITE_LOCAL)
+        ledger.pool = SamplePool(site_local.count_shared(pool.frontier))
+        ledger.pool.put(site_local.to_shared(pool.returned))
+        for steps in ledger.pending.values():
+            for index, (number, intervals, _) in enumerate(steps):
+                shared = site_local.to_shared(intervals)
+                steps[index] = PendingStep(number, shared, count_samples(intervals) - count_samples(shared))
 
     def _stop_sharing(self) -> None:
         """Convert the pool to one position per partition. Samples after a gap in a partition are read again."""
         ledger = self.ledger
         if self.order is None or ledger.pool is None:
             return
-        ledger.read = self.order.origins | self.order.first_unread(ledger.pool)
+        origins = self.order.origins
+        if (site_local := ledger.site_local) is None:
+            ledger.read = origins | self.order.first_unread(ledger.pool)
+        else:
+            positions = site_local.first_unread(ledger.pool)
+            behind = {
+                name: site_local.count(name, position, SITE_LOCAL) - site_local.read.get(name, 0)
+                for name, position in positions.items()
+            }
+            self._pass_over(site_local, behind)
+            ledger.read = origins | {name: origins.get(name, 0) + each for name, each in positions.items()}
+        ledger.site_local = None
         ledger.pool = None
         ledger.end = None
         ledger.pending = {}

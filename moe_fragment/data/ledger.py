@@ -8,7 +8,8 @@ Every cluster keeps its own copy of the ledger. The copies stay equal without fu
 depends only on the result of a vote or a rendezvous. Only a cluster itself knows which of its local steps it has
 skipped, so it sends a `LocalSteps` with the votes of each outer step.
 
-Site-local data has no pool. Each cluster then reads its own partition, and rereads what was not merged.
+Site-local samples never enter the pool. A cluster rereads those that were not merged. Without any shared data there is
+no pool at all, and each cluster reads its own partition.
 """
 
 from __future__ import annotations
@@ -16,11 +17,20 @@ from __future__ import annotations
 import zlib
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from moe_fragment.data.sample_pool import Interval, SamplePool, count_samples
+from moe_fragment.data.site_local import SiteLocalData
 
-PendingStep = tuple[int, list[Interval]]
-"""The number of a step, counted from 1, and one cluster's samples in it."""
+
+class PendingStep(NamedTuple):
+    """One cluster's samples in a step."""
+
+    number: int
+    """The step, counted from 1. Under asynchronous sync, the cluster's position after it; see `AsyncPlan`."""
+    intervals: list[Interval]
+    site_local: int = 0
+    """The number of site-local samples beside `intervals`, in a mixture that has both kinds."""
 
 
 @dataclass
@@ -74,46 +84,81 @@ class DataLedger:
     skipped: dict[str, int] = field(default_factory=dict)
     """Each cluster's number of samples that were given up, because their gradients were not finite."""
     end: int | None = None
-    """The run lasts until the pool has no sample below this index. None for a fixed number of steps."""
+    """The run lasts until the samples below this index are assigned. None for a fixed number of steps."""
     remaining_at_end: int | None = None
     """The value of `remaining` after the latest final sync."""
     suspects: list[str] = field(default_factory=list)
     """The clusters that skipped their last steps before that sync. Other clusters get those samples next."""
+    site_local: SiteLocalData | None = None
+    """Set if the pool holds only the shared samples of a mixture. `end` then counts both kinds."""
 
     @property
     def remaining(self) -> int:
         """The number of samples that must still be assigned before the run may end."""
-        if self.pool is None or self.end is None:
-            return 0
-        return self.pool.count_below(self.end)
+        return self._remaining_shared + sum(self.unread_site_local.values())
+
+    @property
+    def unread_site_local(self) -> dict[str, int]:
+        """The number of site-local samples that each present cluster must still read beside the pool."""
+        if self.site_local is None or self.end is None:
+            return {}
+        return {
+            name: count for name, count in self.site_local.unread(self.end).items() if self.shares.get(name)
+        }
 
     @property
     def remaining_steps(self) -> int:
         """The number of steps that the remaining samples take at the current shares."""
-        return -(-self.remaining // max(1, sum(self.shares.values())))
+        steps = [-(-count // self.shares[name]) for name, count in self.unread_site_local.items()]
+        return max([-(-self.remaining // max(1, sum(self.shares.values()))), *steps])
 
-    def next_samples(self) -> dict[str, list[Interval]]:
+    @property
+    def _remaining_shared(self) -> int:
+        if self.pool is None or self.end is None:
+            return 0
+        return self.pool.count_below(self.site_local.count_shared(self.end) if self.site_local else self.end)
+
+    def next_step(self) -> dict[str, PendingStep]:
         """Return each cluster's samples in the next step. This changes nothing, so a failed step can be retried."""
+        site_local = self._next_site_local()
+        has_end = self.pool is not None and self.end is not None
+        available = self._remaining_shared if has_end else sum(self.shares.values())
         samples = {}
         skip = 0
         for name in sorted(self.shares, key=self.suspects.__contains__):
-            share = self.shares[name]
+            count = min(self.shares[name] - site_local.get(name, 0), available - skip)
             if self.pool is None:
                 start = self.read.get(name, 0)
-                samples[name] = [[start, start + share]]
+                intervals = [[start, start + count]]
             else:
-                samples[name] = self.pool.peek(share, skip=skip)
-            skip += share
+                intervals = self.pool.peek(count, skip=skip)
+            samples[name] = PendingStep(0, intervals, site_local.get(name, 0))
+            skip += count
         return samples
 
-    def record_step(self, step: int) -> None:
-        """Make the result of `next_samples` pending. Call this after every step that is not retried."""
-        for name, intervals in self.next_samples().items():
-            if self.shares[name]:
-                self.pending.setdefault(name, []).append((step, intervals))
-                self.read[name] = self.read.get(name, 0) + self.shares[name]
-        if self.pool is not None:
-            self.pool.take(sum(self.shares.values()))
+    def next_counts(self) -> dict[str, int]:
+        """Return the size of each cluster's next batch. It is the cluster's share, unless its data has run out."""
+        samples = self.next_step()
+        return {name: _count_pending([samples[name]]) for name in self.shares}
+
+    def next_indices(self) -> dict[str, list[int]]:
+        """Return each cluster's samples in the next step, as indices into the shared order."""
+        indices = {}
+        for name, samples in self.next_step().items():
+            if self.site_local is None:
+                indices[name] = [index for start, end in samples.intervals for index in range(start, end)]
+            else:
+                indices[name] = self.site_local.full_indices(name, samples.intervals, samples.site_local)
+        return indices
+
+    def record_step(self, number: int | Mapping[str, int]) -> None:
+        """Make the result of `next_step` pending, under one `number` or one per cluster. Not for a retried step."""
+        for name, samples in self.next_step().items():
+            if count := _count_pending([samples]):
+                own_number = number if isinstance(number, int) else number[name]
+                self.pending.setdefault(name, []).append(samples._replace(number=own_number))
+                self.read[name] = self.read.get(name, 0) + count
+                self._take(name, count - samples.site_local, samples.site_local)
 
     def record_gradient_step(self, step: int, readers: Collection[str]) -> None:
         """Merge a step whose gradients all clusters have applied, and settle the skipped steps before it.
@@ -122,11 +167,11 @@ class DataLedger:
         """
         has_lost_reader = any(name not in readers for name in self.pending)
         for name, steps in [*self.pending.items()]:
-            earlier = [entry for entry in steps if entry[0] < step]
+            earlier = [entry for entry in steps if entry.number < step]
             if has_lost_reader and (self.pool is not None or name not in readers):
                 self._return_samples(name, earlier)
             else:
-                self._give_up(name, _count_pending(earlier))
+                self.give_up(name, _count_pending(earlier))
         self.pending = {}
 
     def record_outer_step(self, result: OuterStepResult, *, is_final: bool = False) -> None:
@@ -136,14 +181,16 @@ class DataLedger:
         for name, report in result.reports.items():
             self.release(name, after=report.last_applied)
             if name in result.contributors or name not in result.discarded:
-                self._give_up(name, report.skipped)
-        for name in result.contributors:
-            self._keep_pending(
-                name, [entry for entry in self.pending.get(name, ()) if entry[0] > merged_step]
-            )
+                self.give_up(name, report.skipped)
+        self.merge(dict.fromkeys(result.contributors, merged_step))
         self.release_all(result.discarded)
         if is_final:
-            self._stop_if_stalled(result.reports)
+            self.stop_if_stalled(result.reports)
+
+    def merge(self, numbers: Mapping[str, int]) -> None:
+        """Merge each cluster's pending steps up to its entry in `numbers`."""
+        for name, number in numbers.items():
+            self._keep_pending(name, [entry for entry in self.pending.get(name, ()) if entry.number > number])
 
     def restart(self, survivors: Mapping[str, LocalSteps]) -> None:
         """Continue from a checkpoint. `survivors` are the clusters that have restored their own local weights.
@@ -152,7 +199,7 @@ class DataLedger:
         """
         self.release_all([name for name in self.pending if name not in survivors])
         for name, local in survivors.items():
-            if sum(step > local.last_applied for step, _ in self.pending.get(name, ())) > 1:
+            if sum(entry.number > local.last_applied for entry in self.pending.get(name, ())) > 1:
                 self.release(name, after=local.last_applied)
                 local.trailing = 0
 
@@ -163,8 +210,8 @@ class DataLedger:
     def release(self, cluster: str, *, after: int = -1) -> None:
         """Return the samples of a cluster's pending steps, or only of those that follow the step `after`."""
         steps = self.pending.get(cluster, [])
-        self._return_samples(cluster, [entry for entry in steps if entry[0] > after])
-        self._keep_pending(cluster, [entry for entry in steps if entry[0] <= after])
+        self._return_samples(cluster, [entry for entry in steps if entry.number > after])
+        self._keep_pending(cluster, [entry for entry in steps if entry.number <= after])
 
     def release_all(self, clusters: Iterable[str]) -> None:
         """Return all pending samples of clusters that have lost their local progress."""
@@ -174,31 +221,67 @@ class DataLedger:
     def give_up_pending(self) -> None:
         """Give up all pending samples. Under gradient sync, those at the end of a run belong to skipped steps."""
         for name, steps in self.pending.items():
-            self._give_up(name, _count_pending(steps))
+            self.give_up(name, _count_pending(steps))
         self.pending = {}
 
     def checksum(self) -> int:
         """Return a hash of the next assignment, with which clusters compare their copies."""
-        return zlib.crc32(repr((sorted(self.read.items()), self.next_samples())).encode())
+        return zlib.crc32(repr((sorted(self.read.items()), self.next_step())).encode())
 
-    def _stop_if_stalled(self, reports: Mapping[str, LocalSteps]) -> None:
+    def give_up(self, cluster: str, samples: int) -> None:
+        """Count samples that a cluster has read in steps with non-finite gradients, and that are not read again."""
+        if samples:
+            self.skipped[cluster] = self.skipped.get(cluster, 0) + samples
+
+    def stop_if_stalled(self, reports: Mapping[str, LocalSteps]) -> None:
         """Give up the remaining samples if their steps were skipped before two final syncs in a row."""
         remaining = self.remaining
         self.suspects = [name for name, report in reports.items() if report.trailing and remaining]
         if self.pool is not None and remaining == self.remaining_at_end:
             for name in self.suspects:
-                samples = min(self.remaining, reports[name].trailing)
-                self.pool.take(samples)
-                self.read[name] = self.read.get(name, 0) + samples
-                self._give_up(name, samples)
+                trailing = reports[name].trailing
+                site_local = min(self.unread_site_local.get(name, 0), trailing)
+                shared = min(self._remaining_shared, trailing - site_local)
+                self._take(name, shared, site_local)
+                self.read[name] = self.read.get(name, 0) + shared + site_local
+                self.give_up(name, shared + site_local)
         self.remaining_at_end = self.remaining
+
+    def _next_site_local(self) -> dict[str, int]:
+        """Return how many site-local samples each cluster reads next, so that they keep pace with the shared ones."""
+        if self.site_local is None or self.pool is None:
+            return {}
+        due = self.site_local.due(self.pool.frontier - count_samples(self.pool.returned))
+        if self.end is None:
+            return {name: min(share, due[name]) for name, share in self.shares.items()}
+        unread = self.unread_site_local
+        later_steps = self.remaining_steps - 1
+        limits = {name: min(self.shares[name], count) for name, count in unread.items()}
+        counts = {
+            name: min(limit, max(due[name], unread[name] - later_steps * self.shares[name]))
+            for name, limit in limits.items()
+        }
+        vacant = sum(self.shares.values()) - sum(counts.values()) - self._remaining_shared
+        for name, limit in limits.items():
+            extra = max(0, min(vacant, limit - counts[name]))
+            counts[name] += extra
+            vacant -= extra
+        return counts
+
+    def _take(self, cluster: str, shared: int, site_local: int) -> None:
+        if self.pool is not None:
+            self.pool.take(shared)
+        if self.site_local is not None:
+            self.site_local.pass_over({cluster: site_local})
 
     def _return_samples(self, cluster: str, steps: list[PendingStep]) -> None:
         if not steps:
             return
         self.read[cluster] -= _count_pending(steps)
         if self.pool is not None:
-            self.pool.put(interval for _, intervals in steps for interval in intervals)
+            self.pool.put(interval for entry in steps for interval in entry.intervals)
+        if self.site_local is not None:
+            self.site_local.read[cluster] -= sum(entry.site_local for entry in steps)
 
     def _keep_pending(self, cluster: str, steps: list[PendingStep]) -> None:
         if steps:
@@ -206,10 +289,6 @@ class DataLedger:
         else:
             self.pending.pop(cluster, None)
 
-    def _give_up(self, cluster: str, samples: int) -> None:
-        if samples:
-            self.skipped[cluster] = self.skipped.get(cluster, 0) + samples
-
 
 def _count_pending(steps: Iterable[PendingStep]) -> int:
-    return sum(count_samples(intervals) for _, intervals in steps)
+    return sum(count_samples(entry.intervals) + entry.site_local for entry in steps)

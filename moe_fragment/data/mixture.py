@@ -118,8 +118,9 @@ class ClusterData:
             for name, stream in self.streams.items()
         }
         """Hash and size of each dataset that this cluster opened. The trainer adds other clusters' datasets."""
-        common = [name for name in self.domains if len(self.readers[name]) == len(clusters)]
-        self.is_site_local = len(common) < len(self.domains)
+        self.common = [name for name in self.domains if len(self.readers[name]) == len(clusters)]
+        """The datasets that all clusters read."""
+        self.is_site_local = len(self.common) < len(self.domains)
         """Whether at least one dataset of the mixture is read by only some of the clusters."""
         self.may_be_large = self.is_site_local or any(
             domain.train >= MIN_SEQUENCES for domain in self.opened.values()
@@ -129,7 +130,7 @@ class ClusterData:
         self.facts = {
             "data.tokenizer": self._tokenizer_hash,
             "data.chat_template": stable_hash(self.tokenizer.chat_template),
-            **{f"data.domains.{name}": self.records[name].fingerprint for name in common},
+            **{f"data.domains.{name}": self.records[name].fingerprint for name in self.common},
         }
         """Hashes that must be equal on all clusters, by recipe field."""
         self.uses_default_template = False

@@ -60,3 +60,11 @@ class RestorableSource(DividedSource, Protocol):
 
     def read_shared(self, samples: StepSamples, ranges: Sequence[tuple[int, int]]) -> list[Any]:
         """Return one micro-batch for each half-open range of `samples.own`."""
+
+
+@runtime_checkable
+class MixedSource(RestorableSource, Protocol):
+    """A `RestorableSource` that may mix shared and site-local data. `read_shared` then reads both kinds."""
+
+    def site_local_patterns(self, split: Mapping[str, Any]) -> dict[str, str]:
+        """Return `SiteLocalData.patterns` for the partitions of `split`; empty unless the data has both kinds."""

@@ -88,11 +88,9 @@ class Rejoin(Restorer):
         if not self._start_catch_up(step, newcomers, self._progress, loaded_step):
             self._events = []
             self._start_from(step, self._restore_newcomers(step, newcomers))
-            self._seek_to_merged_position()
             return self._progress
         assert loaded is not None
         self._state.sync.start(step)
-        self._seek_to_merged_position()
         if loaded.step <= step:
             self._arrange(loaded.step, self._storage.path_of(loaded))
         else:
@@ -273,13 +271,10 @@ class Rejoin(Restorer):
             unpack_buffers(offers[donor]["buffers"], self._state.model)
             batches = self._config.batches(self._config.fleet())
             self._progress = progress = Progress(**offers[donor]["progress"])
+            progress.data_state["local"] = None
             progress.consumed = progress.position_of(
                 self._name, share=batches[this], own_share=batches[donor]
             )
             self._checkpointer.protected.common = offers[donor]["common_step"]
         self._catch_up.start(newcomers, step, offers[donor]["catch_up"])
         return True
-
-    def _seek_to_merged_position(self) -> None:
-        if (positions := self._state.sync.merged_positions()) is not None:
-            self._progress.consumed = self._progress.consumed_by[self._name] = positions[self._fabric.cluster]

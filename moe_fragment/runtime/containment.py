@@ -82,17 +82,19 @@ class Containment:
         self._excluded_at = self._fabric.cluster_broadcast(self._record.read())
         self._health.earlier = len(self._excluded_at)
 
-    def after_step(self, report: StepReport, syncs: Sequence[SyncReport]) -> None:
+    def after_step(self, report: StepReport, syncs: Sequence[SyncReport], *, is_idle: bool) -> None:
         """Act on a step that was applied or skipped, and on its outer steps. Collective over the fleet.
+
+        `is_idle` means that this cluster had no samples left, while its peers still have some.
 
         Raises:
             FleetError: this cluster must restart, or too many steps were skipped.
             ClusterDroppedError: this cluster is dropped.
         """
-        self._skipped_in_a_row = 0 if report.outcome == OK else self._skipped_in_a_row + 1
+        self._skipped_in_a_row = 0 if report.outcome == OK or is_idle else self._skipped_in_a_row + 1
         if self._skipped_in_a_row:
             self._hooks.log_event(STEP_SKIPPED, f"step {self._progress.step} was skipped: {report.reason}")
-        else:
+        elif not is_idle:
             self._saver.checkpointer.loss_trend.record(report.loss)
         self.after_syncs(syncs, report.exclusions)
         self._check_skipped(report)

@@ -2,9 +2,6 @@
 
 Clusters that take local steps do not notice a failure at the same step. The assignment therefore never depends on a
 cluster's own view of the fleet, but only on the results of votes and rendezvous.
-
-Asynchronous clusters have no common step at which they could agree. Each reads its own partition, and a lost cluster
-rereads what the syncer had not merged.
 """
 
 from __future__ import annotations
@@ -27,7 +24,11 @@ from moe_fragment.sync import SyncReport
 
 
 class DataAssignment:
-    """Gives each step its samples, and keeps the data fields of `Progress` current. Not collective unless noted."""
+    """Gives each step its samples, and keeps the data fields of `Progress` current. Not collective unless noted.
+
+    Attributes:
+        needs_agreement: whether the clusters must restart their sync strategy and call `agree` before the next step.
+    """
 
     def __init__(
         self,
@@ -50,13 +51,16 @@ class DataAssignment:
         self._votes = DataVotes(self._fabric, executor.sync, is_enabled=not context.config.sync.is_gradient)
         self._state = self._initial_state()
         self._local = LocalSteps()
+        self._step_counts: dict[str, int] | None = None
+        """The size of each cluster's batch in the step that is about to run or running."""
+        self.needs_agreement = False
 
     def resume(self) -> None:
         """Continue from the restored progress, after all present clusters have started. Collective over the fleet."""
         state = self._saved_state()
         local = state.local
         present = self._fabric.present
-        if self._progress.step and not self._config.sync.is_asynchronous:
+        if self._progress.step:
             reports = dict(self._fabric.gather("data state", [self._name, state.to_json()]))
             states = {name: DataState.from_json(fields) for name, fields in reports.items()}
             survivors = {name: other.local for name, other in states.items() if other.local is not None}
@@ -70,24 +74,28 @@ class DataAssignment:
     def join(self, members: Collection[int], newcomers: Collection[int]) -> None:
         """Continue from the progress of the running clusters, which have called `admit` with the same arguments."""
         state = self._saved_state()
-        if not self._config.sync.is_asynchronous:
-            state.ledger.admit(self._with_local_progress(members, newcomers))
+        state.ledger.admit(self._with_local_progress(members, newcomers))
         self._start(state, LocalSteps(), members)
 
     def admit(self, members: Collection[int], newcomers: Collection[int]) -> None:
         """Give samples to all `members` of a new quorum. Those of `newcomers` that fail to join return later."""
-        if not self._config.sync.is_asynchronous:
-            self._state.ledger.admit(self._with_local_progress(members, newcomers))
-            self._plan(members)
+        self._state.ledger.admit(self._with_local_progress(members, newcomers))
+        self._plan(members)
+
+    def agree(self) -> None:
+        """Divide the remaining samples again. Only asynchronous clusters need this. Collective over the fleet."""
 
     def before_step(self) -> None:
         """Update the shares for the next step. Call this again after the step's rendezvous."""
-        if self._executor.lockstep or self._config.sync.is_asynchronous:
+        if self._executor.lockstep:
             self._plan(self._fabric.contributing)
+        self._step_counts = self._state.ledger.next_counts()
 
     @property
     def shares(self) -> tuple[int, ...]:
-        """The number of samples that each cluster reads in the current step."""
+        """The number of samples that each cluster reads in the current step. Between steps, its batch share."""
+        if self._step_counts is not None:
+            return tuple(self._step_counts.values())
         if self._executor.lockstep:
             return self._balancer.shares(self._fabric.contributing)
         return tuple(self._state.ledger.shares.values())
@@ -96,8 +104,13 @@ class DataAssignment:
     def count(self) -> int:
         """The number of samples that this cluster processes in the current step."""
         if self._config.mode.splits_batch:
-            return self._state.ledger.shares[self._name]
-        return self._config.train.batch
+            return self.shares[self._fabric.cluster]
+        return sum(self.shares)
+
+    @property
+    def position(self) -> int:
+        """The data position to send with this cluster's updates."""
+        return self._progress.consumed
 
     def read(self, ranges: Ranges) -> list[Any]:
         """Return this rank's micro-batches of the current step."""
@@ -113,46 +126,39 @@ class DataAssignment:
             )  # a placeholder batch may exceed a share of 0
             return source.read(start, count, ranges)
         assert isinstance(source, RestorableSource)
-        by_cluster = {
-            name: [index for start, end in intervals for index in range(start, end)]
-            for name, intervals in state.ledger.next_samples().items()
-        }
+        by_cluster = state.ledger.next_indices()
         own = by_cluster[self._name]
         if not self._config.mode.splits_batch:
             own = [index for indices in by_cluster.values() for index in indices]
-        return source.read_shared(StepSamples(state.order, by_cluster, own or [0]), ranges)
+        placeholder = state.order.offset(self._name) if state.ledger.site_local else 0
+        return source.read_shared(StepSamples(state.order, by_cluster, own or [placeholder]), ranges)
 
     def record_step(self, report: StepReport | None) -> None:
         """Record the step that has just ended. `report` is None if this cluster is catching up and has not run it."""
         step = self._progress.step
-        state = self._state
-        ledger = state.ledger
-        planned = self._nominal.values() if self._length.finishes_data else self._balancer.shares(None)
-        for name, share in zip(self._nominal, planned, strict=True):
-            state.planned[name] = state.planned.get(name, 0) + share
-        if self._config.sync.is_asynchronous:
-            self._record_asynchronous_step()
-            return
+        ledger = self._state.ledger
+        self._end_step()
         if report is not None and self._executor.lockstep:
             ledger.shares = self._shares_of(report.contributors)
+        read = ledger.read.get(self._name, 0)
         ledger.record_step(step)
+        count = ledger.read.get(self._name, 0) - read
         # A batch without target tokens is skipped too, but has nothing to train on.
         is_applied = report is not None and (report.outcome == OK or not report.tokens)
         if report is not None and self._fabric.cluster in report.contributors:
-            self._local.record(step, ledger.shares[self._name], is_applied=is_applied)
+            self._local.record(step, count, is_applied=is_applied)
         if self._config.sync.is_gradient:
             if report is not None and is_applied:
                 ledger.record_gradient_step(step, [name for name, share in ledger.shares.items() if share])
                 self._local = LocalSteps(last_applied=step)
-            elif self._has_ended():
+            if self._has_ended():
                 ledger.give_up_pending()
-        self._publish(is_merged=self._config.sync.is_gradient)
+                self._state.finish()
+        self._publish(is_merged=self._config.sync.is_gradient, can_end=True)
 
     def before_syncs(self) -> None:
         """Attach this cluster's report to the votes of any outer steps that follow."""
-        is_asynchronous = self._config.sync.is_asynchronous
-        checksum = self._progress.consumed if is_asynchronous else self._state.ledger.checksum()
-        self._votes.attach(self._progress.step, checksum, self._local)
+        self._votes.attach(self._progress.step, self._state.ledger.checksum(), self._local)
 
     def record_syncs(self, syncs: Sequence[SyncReport], *, is_final: bool) -> None:
         """Merge or return the pending samples according to the outer steps that followed the last step.
@@ -164,10 +170,7 @@ class DataAssignment:
         ledger = self._state.ledger
         is_merged = any(sync.outcome == "merged" for sync in syncs)
         checksums = self._votes.checksums(progress.step) if syncs else {}
-        if self._config.sync.is_asynchronous:
-            progress.consumed_by |= checksums if is_final else {}
-            ledger.read |= progress.consumed_by
-        elif checksums:
+        if checksums:
             if len(set(checksums.values())) > 1:
                 raise FleetError(
                     f"after step {progress.step}, the clusters disagree on which samples each of them has read; "
@@ -177,7 +180,7 @@ class DataAssignment:
             self._local = LocalSteps(last_applied=self._local.last_applied)
             ledger.shares = self._shares_of(self._votes.readers)
         if is_final and self._executor.sync.ended and self._has_ended():
-            ledger.pending = {}  # so that no later start can return samples and reopen the run
+            self._state.finish()
         self._publish(is_merged=is_merged)
 
     def rebalance(self) -> str:
@@ -217,38 +220,34 @@ class DataAssignment:
         return DataState.from_json(fields) if fields else self._initial_state()
 
     def _start(self, state: DataState, local: LocalSteps, readers: Collection[int]) -> None:
-        config = self._config
-        progress = self._progress
-        is_asynchronous = config.sync.is_asynchronous
-        self._state = state
         self._local = local
-        if is_asynchronous:
-            former = progress.topology_changes[-1]["positions"] if progress.topology_changes else {}
-            state.ledger.read = former | progress.consumed_by | {self._name: progress.consumed}
-            state.ledger.pending = {}
-        elif not state.planned_steps:  # the oldest checkpoints lack the positions of other clusters
+        if not state.planned_steps:  # the oldest checkpoints lack the positions of other clusters
             unknown = [name for name in state.partitions if name not in state.ledger.read]
-            state.ledger.read |= {name: progress.step * self._nominal.get(name, 0) for name in unknown}
-        self._length.warn_of_other_data(state)
-        with self._fabric.busy(config.fabric.load_timeout_s, loading=True):  # may sort each dataset
-            state.attach(self._source, self._nominal, progress.step, can_share=not is_asynchronous)
-        self._length.start(state)
+            state.ledger.read |= {name: self._progress.step * self._nominal.get(name, 0) for name in unknown}
+        self._attach(state)
         state.ledger.captured = {part: state.ledger.captured.get(part, 0) for part in self._votes.parts}
-        self._plan(readers)
+        self._plan(readers, can_end=True)
 
-    def _record_asynchronous_step(self) -> None:
-        """Advance the position of every present cluster. Those of peers are estimates until the final sync."""
-        progress = self._progress
-        ledger = self._state.ledger
-        for name in self._names(self._fabric.contributing):
-            share = self._nominal[name]
-            progress.consumed_by[name] = progress.consumed_by.get(name, (progress.step - 1) * share) + share
-        progress.consumed += self._nominal[self._name]
-        ledger.read |= progress.consumed_by
+    def _attach(self, state: DataState) -> None:
+        """Make the source continue `state`, and apply the configured length of the run."""
+        self._state = state
+        self._step_counts = None
+        self._length.warn_of_other_data(state)
+        with self._fabric.busy(self._config.fabric.load_timeout_s, loading=True):  # may sort each dataset
+            state.attach(
+                self._source, self._nominal, self._progress.step, finishes_data=self._length.finishes_data
+            )
+        self._length.start(state)
 
-    def _plan(self, readers: Collection[int]) -> None:
+    def _end_step(self) -> None:
+        self._step_counts = None
+        planned = self._nominal.values() if self._length.finishes_data else self._balancer.shares(None)
+        for name, share in zip(self._nominal, planned, strict=True):
+            self._state.planned[name] = self._state.planned.get(name, 0) + share
+
+    def _plan(self, readers: Collection[int], *, can_end: bool = False) -> None:
         self._state.ledger.shares = self._shares_of(readers)
-        self._publish(is_merged=False)
+        self._publish(is_merged=False, can_end=can_end)
 
     def _shares_of(self, readers: Collection[int]) -> dict[str, int]:
         return dict(zip(self._nominal, self._balancer.shares(readers), strict=True))
@@ -256,11 +255,11 @@ class DataAssignment:
     def _names(self, clusters: Collection[int]) -> list[str]:
         return [self._fabric.names[cluster] for cluster in sorted(clusters)]
 
-    def _publish(self, *, is_merged: bool) -> None:
-        """Copy the state to `Progress`, which any later checkpoint saves."""
+    def _publish(self, *, is_merged: bool, can_end: bool = False) -> None:
+        """Copy the state to `Progress`, which any later checkpoint saves. For `can_end`, see `DataState.update`."""
         progress = self._progress
         state = self._state
-        if not self._config.sync.is_asynchronous and progress.step:
+        if progress.step or self._config.sync.is_asynchronous:
             progress.consumed_by = {name: state.ledger.read.get(name, 0) for name in self._nominal}
             progress.consumed = progress.consumed_by[self._name]
             progress.merged_by = {
@@ -269,6 +268,6 @@ class DataAssignment:
             }
         if is_merged:
             progress.merged_by = dict(progress.consumed_by)
-        self._length.update(state)
+        self._length.update(state, can_end=can_end)
         state.local = self._local
         progress.data_state = state.to_json()

@@ -21,6 +21,7 @@ from moe_fragment.fabric import FAILED, OK, FleetError
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.watchdog import Watchdog
 from moe_fragment.observe import STEP_DISCARDED
+from moe_fragment.runtime.async_assignment import AsyncDataAssignment
 from moe_fragment.runtime.batch_balancing import BatchBalancer
 from moe_fragment.runtime.between_steps import BetweenSteps, ModelUnavailableError
 from moe_fragment.runtime.containment import Containment
@@ -83,7 +84,8 @@ class TrainLoop:
         self._lr = LearningRateControl(lr_schedule, executor.shards)
         self.balancer = BatchBalancer(self._config, self._topology, self._rank, self._fabric, progress)
         length = RunLength(context, progress, hooks, data, finishes_data=finishes_data)
-        self.data = DataAssignment(context, progress, executor, self.balancer, length, data)
+        assignment = AsyncDataAssignment if self._config.sync.is_asynchronous else DataAssignment
+        self.data = assignment(context, progress, executor, self.balancer, length, data)
 
         self.checkpointer = Checkpointer(
             context.directory, self._fabric, state, keep=self._config.train.keep_checkpoints
@@ -275,6 +277,7 @@ class TrainLoop:
         step.report = report
         if report.outcome == FAILED:
             return
+        is_idle = not (self.executor.lockstep or self.data.count)
         self.progress.step += 1
         self.data.record_step(report)
         try:
@@ -289,7 +292,7 @@ class TrainLoop:
         for callback in self._hooks.callbacks:
             if callback is not self.logger:
                 callback.post_step(step)
-        self._containment.after_step(report, step.syncs)
+        self._containment.after_step(report, step.syncs, is_idle=is_idle)
         self._check_outer_steps(step.syncs)
 
     def _pass_step(self) -> None:

@@ -42,19 +42,13 @@ class MembershipTracker:
     def record_lost_clusters(self, step: int, consequence: str = "training continues without it") -> None:
         """Log each cluster that was lost since the last call.
 
-        An asynchronous cluster's data position goes back to its last merged push. The text `consequence` is appended
-        to the log message.
+        The text `consequence` is appended to the log message.
         """
         if self._fabric.present == self._present:
             return
-        progress = self._progress
-        pushed = self._state.sync.merged_positions()
         for cluster in self._present:
             if cluster not in self._fabric.present:
-                name = self._fabric.names[cluster]
-                self.report_lost(name, consequence, step)
-                if pushed is not None:
-                    progress.consumed_by[name] = pushed[cluster]
+                self.report_lost(self._fabric.names[cluster], consequence, step)
         self._present = self._fabric.present
         self._merge_failures.reset()
 

@@ -58,7 +58,7 @@ class OuterSteps:
                 syncs = self._sync_everything(tokens)
             else:
                 syncs = executor.sync.after_step(
-                    step, tokens, consumed=self._progress.consumed, on_reports=self._report_syncs
+                    step, tokens, consumed=self._data.position, on_reports=self._report_syncs
                 )
                 merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
                 if executor.balance.drifts and merged and not self._config.sync.is_asynchronous:
@@ -91,6 +91,10 @@ class OuterSteps:
         attempts = self._config.fabric.max_retries + 1
         for _ in range(attempts):
             self.wait_for_peers(last=True)
+            if self._progress.step < self._progress.last_step:  # this cluster takes over a lost one's samples
+                return syncs + self._executor.sync.after_step(
+                    self._progress.step, tokens, consumed=self._data.position, on_reports=self._report_syncs
+                )
             reports = self._executor.sync.after_step(
                 self._progress.step, tokens, last=True, on_reports=self._report_syncs
             )
@@ -111,7 +115,8 @@ class OuterSteps:
         """Wait until the other clusters have reached this cluster's training step.
 
         Only asynchronous strategies need to wait. Disconnected clusters can rejoin in the meantime. Pass `last=True` at
-        the end of training, to tell the other clusters that this one has finished.
+        the end of training, to tell the other clusters that this one has finished. That wait also ends if the run gets
+        longer.
         """
         while not self._executor.sync.barrier(self._progress.step, last=last):
             if self._fabric.should_stop(alone=True):
@@ -120,6 +125,8 @@ class OuterSteps:
                     f"step {self._progress.step}"
                 )
             self._admit()
+            if last and self._progress.step < self._progress.last_step:
+                return
 
     def _merge_biases(self, step: int) -> bool:
         """Average the router biases once, weighting the clusters by `sync.weights`. Return whether that succeeded."""

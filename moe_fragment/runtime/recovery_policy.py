@@ -187,19 +187,30 @@ class ContinuePolicy(RecoveryPolicy):
         return not (self._executor.sync.in_flight or self._fabric.filter_present(self._fabric.catching_up))
 
     def admit(self) -> str:
-        fabric = self._fabric
-        sync = self._executor.sync
-        progress = self._progress
-        if self._can_admit:
-            is_asynchronous = self._config.sync.is_asynchronous
-            step, joining = fabric.rendezvous(progress.step, apart=is_asynchronous)
-            has_joined = bool(joining) and self._send_state(joining, step)
-            if is_asynchronous and fabric.has_new_quorum:
-                sync.start(progress.step)
-                self._membership.record_lost_clusters(progress.step)
-            if has_joined:
-                self._replicas.wait_until_ready(joining)
+        attempts = self._config.fabric.max_retries + 1
+        for _ in range(attempts if self._can_admit else 0):
+            self._admit_once()
+            if not self._data.needs_agreement:
+                break
+        if self._data.needs_agreement:
+            raise FleetError(
+                f"the clusters failed {attempts} times to divide the remaining samples (fabric.max_retries is "
+                f"{attempts - 1}); restart this cluster to rejoin"
+            )
         return self._rejoin.rollback_reason
+
+    def _admit_once(self) -> None:
+        fabric = self._fabric
+        progress = self._progress
+        is_asynchronous = self._config.sync.is_asynchronous
+        step, joining = fabric.rendezvous(progress.step, apart=is_asynchronous)
+        has_joined = bool(joining) and self._send_state(joining, step)
+        if is_asynchronous and (fabric.has_new_quorum or self._data.needs_agreement):
+            self._executor.sync.start(progress.step)
+            self._membership.record_lost_clusters(progress.step)
+            self._data.agree()
+        if has_joined:
+            self._replicas.wait_until_ready(joining)
 
     def _send_state(self, joining: Sequence[int], step: int) -> bool:
         """Send the training state to the clusters in `joining`, and return whether they rejoined successfully.

@@ -74,9 +74,9 @@ class RunLength:
         is_closed = self._progress.step == train.steps and state.ledger.end is None
         state.plan(train.steps, train.batch, finishes_data=self.finishes_data and not is_closed)
 
-    def update(self, state: DataState) -> None:
+    def update(self, state: DataState, *, can_end: bool) -> None:
         """Recompute the last step, and tell the launcher before a checkpoint can depend on it."""
-        state.update(self._progress.step)
+        state.update(self._progress.step, can_end=can_end)
         if state.last_step == self._recorded or self._config.train.is_diagnostic:
             return
         with suppress(ConfigError):  # saving reports a full disk, and the next step tries again

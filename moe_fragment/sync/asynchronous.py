@@ -214,6 +214,16 @@ class AsynchronousSync:
         """Return, for each cluster, how many of its training sequences have contributed to the global weights."""
         return torch.stack([fragment.counts for fragment in self._fragments]).amax(0).tolist()
 
+    def merged_positions_by_part(self) -> list[list[int]]:
+        """Like `merged_positions`, for each fragment."""
+        return [fragment.counts.tolist() for fragment in self._fragments]
+
+    def discard_local_progress(self) -> None:
+        """Set the model to the global weights. No push may be unanswered."""
+        for fragment in self._fragments:
+            fragment.discard_local_progress(self._masters())
+        self._publish()
+
     def discard_local_updates(self) -> None:
         """Reset the local weights to the last global weights that this cluster received.
 
@@ -226,9 +236,7 @@ class AsynchronousSync:
 
     def _restore_if_left_out(self, reports: Sequence[SyncReport]) -> None:
         if any(self._fabric.cluster in report.poisoned for report in reports):
-            for fragment in self._fragments:
-                fragment.discard_local_progress(self._masters())
-            self._publish()
+            self.discard_local_progress()
             self._health.record_restore()
 
     def after_step(
@@ -299,7 +307,7 @@ class AsynchronousSync:
             tokens,
             fragment.steps,
             self._schedule.step_s,
-            read,
+            read if tokens else int(fragment.counts[fabric.cluster]),
             delta,
         )
         answer = self._client.push(push, self._pushes * fabric.clusters + fabric.cluster, healthy=healthy)

@@ -104,7 +104,7 @@ class SyncStrategy(Protocol):
 
         Args:
             tokens: the cluster's number of loss tokens in this step.
-            consumed: the number of sequences that the cluster has read so far.
+            consumed: the cluster's data position after its last applied step.
             last: training has ended, so synchronize all remaining updates.
             on_reports: receives the reports of the completed outer steps, even if a later one raises.
         """
@@ -132,13 +132,16 @@ class SyncStrategy(Protocol):
         """
         return (0.0, 0.0, 0.0, 0.0)
 
-    def merged_positions(self) -> list[int] | None:
-        """Return, for each cluster, how many of its sequences the global weights have been trained on.
+    def merged_positions_by_part(self) -> list[list[int]]:
+        """Return, for each fragment and cluster, the latest `consumed` whose update is in the global weights.
 
-        A sequence counts once its update has been merged into the global weights. Only asynchronous strategies track
-        these counts; the others return None. Collective over the cluster.
+        Only asynchronous strategies track these positions. Not collective.
         """
-        return None
+        return []
+
+    def discard_local_progress(self) -> None:
+        """Return to the global weights after `start`. Only for asynchronous strategies. Collective over the cluster."""
+        return
 
     def fingerprint(self) -> dict[str, Any]:
         """Return a summary of this strategy's state, such as a hash of the global weights.

@@ -267,8 +267,11 @@ class AsyncStrategy(SyncStrategy):
     def close(self) -> None:
         self.client.close()
 
-    def merged_positions(self) -> list[int]:
-        return self.client.merged_positions()
+    def merged_positions_by_part(self) -> list[list[int]]:
+        return self.client.merged_positions_by_part()
+
+    def discard_local_progress(self) -> None:
+        self.client.discard_local_progress()
 
     def state_dict(self) -> dict[str, Any]:
         return super().state_dict() | {"pushed": self.client.metadata()}

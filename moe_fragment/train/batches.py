@@ -12,15 +12,16 @@ import torch
 from moe_fragment import ConfigError, FleetError, FleetManager, Recipe
 from moe_fragment.data.batch import Batch
 from moe_fragment.data.mixture import FEISTEL_MARK, ClusterData
-from moe_fragment.data.sample_order import Split
+from moe_fragment.data.sample_order import Split, mixture_schedule
 from moe_fragment.data.sample_pool import SharedOrder
+from moe_fragment.data.site_local import SHARED, SITE_LOCAL
 from moe_fragment.data.sources import StepSamples
 
 
 class RecipeBatches:
     """Reads this rank's micro-batches from the datasets that a recipe specifies.
 
-    Implements the `BatchSource` and `RestorableSource` protocols for the built-in trainer.
+    Implements the `BatchSource` and `MixedSource` protocols for the built-in trainer.
     """
 
     def __init__(self, recipe: Recipe, data: ClusterData, fleet: FleetManager) -> None:
@@ -79,6 +80,19 @@ class RecipeBatches:
             for name, rate in zip(users, saved.rates_after_change.get(domain, ()), strict=True):
                 widths[name] += Fraction(rate)
         return [round(width) for width in widths.values()]
+
+    def site_local_patterns(self, split: Mapping[str, Any]) -> dict[str, str]:
+        """Return the kind of each sample in each cluster's mixture; empty unless there are both kinds."""
+        data = self._data
+        has_idle_cluster = not all(self._recipe.batches(self._recipe.fleet()))
+        if not data.is_site_local or self._recipe.data.streamed or has_idle_cluster:
+            return {}
+        patterns = {}
+        for cluster, weights in split["mixtures"].items():
+            kinds = [SHARED if name in data.common else SITE_LOCAL for name in weights]
+            schedule, _ = mixture_schedule([*weights.values()])
+            patterns[cluster] = "".join(kinds[domain] for domain in schedule)
+        return patterns if any(SHARED in pattern for pattern in patterns.values()) else {}
 
     def read_shared(self, samples: StepSamples, ranges: Sequence[tuple[int, int]]) -> list[Batch]:
         """Return one micro-batch for each half-open range of `samples.own`. An empty range gives a placeholder."""

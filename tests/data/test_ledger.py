@@ -17,8 +17,8 @@ def run_steps(ledger, steps):
     """Record `steps`, and return each cluster's samples in them."""
     seen = {name: [] for name in ledger.shares}
     for step in steps:
-        for name, intervals in ledger.next_samples().items():
-            seen[name] += indices(intervals)
+        for name, own in ledger.next_indices().items():
+            seen[name] += own
         ledger.record_step(step)
     return seen
 

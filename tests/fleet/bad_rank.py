@@ -4,12 +4,15 @@ The value is `KIND CLUSTER STEP`, such as `weight gcp 15`. The kinds are:
 
 * `weight`, `frozen`: a trained or a frozen weight becomes 6.6e37 before that step, once on each machine.
 * `gradients`: the gradients are NaN in that step and all later ones.
+* `between`: the rank is killed after the trunk's outer step and before the experts', once on each machine.
 * `none`: there is no fault. The cluster saves the sum of all its optimizer's updates in `TRAINED_FILE`.
 """
 
 from __future__ import annotations
 
 import os
+import signal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -60,7 +63,14 @@ def _open_faulty_step(executor: Any, number: int) -> Any:
         target.data.view(-1)[0] = FLIPPED
     if kind == "none" and "step" not in vars(executor.shards):
         _record_updates(executor.shards)
+    if kind == "between" and not marker.exists():
+        executor.sync.syncs[1].before_meeting = partial(_die, marker)
     return _open_step(executor, number)
+
+
+def _die(marker: Path) -> None:
+    marker.touch()
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 def _faulty_gradient(executor: Any, flat: int) -> torch.Tensor:

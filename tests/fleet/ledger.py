@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -79,18 +78,16 @@ class Ledger:
                 self._origins[record["after"]].append(record)
                 self._latest[weights_of(record["after"])] = record["after"]
 
-    def examples_in(self, weights: str, *, until_step: float = math.inf) -> Counter[int]:
-        """Count how often each example was trained into the weights with this hash, in steps up to `until_step`.
+    def examples_in(self, weights: str) -> Counter[int]:
+        """Count how often each example was trained into the weights with this hash.
 
         Raises:
             LedgerError: the weights have an unobserved or corrupted ancestor, or merge several histories.
         """
-        weights, examples = self._local_steps(self._latest.get(weights, weights), until_step)
+        weights, examples = self._local_steps(self._latest.get(weights, weights))
         while weights != self._initial:
             merge = self._origins[weights][0]
-            branches = [
-                self._local_steps(self._offered(cluster, merge), until_step) for cluster in merge["clusters"]
-            ]
+            branches = [self._local_steps(self._offered(cluster, merge)) for cluster in merge["clusters"]]
             bases = {base for base, _ in branches}
             if len(bases) != 1:
                 raise LedgerError(f"the outer step {merge} merges clusters with different global weights")
@@ -106,7 +103,7 @@ class Ledger:
             raise LedgerError(f"cluster {cluster} never reached the outer step {merge}")
         return str(offers[-1]["weights"])
 
-    def _local_steps(self, weights: str, until_step: float) -> tuple[str, Counter[int]]:
+    def _local_steps(self, weights: str) -> tuple[str, Counter[int]]:
         """Walk back to the last outer step. Return its weights, and the examples that were trained since."""
         examples = Counter[int]()
         while weights != self._initial:
@@ -120,6 +117,6 @@ class Ledger:
             # A restart may repeat a step exactly. Each rank's part of it counts once.
             steps = [record for record in self._origins[weights] if record["kind"] == "step"]
             for batch in {step["rank"]: step["examples"] for step in steps}.values():
-                examples.update(batch if origin["step"] <= until_step else ())
+                examples.update(batch)
             weights = origin["before"]
         return weights, examples

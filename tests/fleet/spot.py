@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 import os
 import signal
 import sys
@@ -43,21 +42,21 @@ Weights = dict[str, str]
 """A hash of each part of the trainable weights."""
 _REGIONS = ("aws:us-west-2", "gcp:us-central1", "azure:eastus", "lambda:us-east-1")
 _SLOW_LINK = (
+    "sync.strategy=local_sgd",
     "sync.every=10",
     "sync.codec=sign",
     "sync.error_feedback=1.0",
-    "sync.outer.learning_rate=1",
-    "sync.outer.momentum=0",
 )
 """What the planner chooses for a real model. A tiny one has smaller updates and much shorter steps."""
+_BATCH = 8
 _TAIL_BYTES = 1 << 14
 """More than two rows of the metrics log."""
 
 
-def write_examples(path: Path, count: int) -> None:
-    """Write `count` conversations, each with its index as a marker."""
+def write_examples(path: Path, count: int, *, first: int = 0) -> None:
+    """Write `count` conversations, each with its index from `first` on as a marker."""
     with path.open("w") as file:
-        for index in range(count):
+        for index in range(first, first + count):
             turns = [
                 {"role": "user", "content": f"<{index:05d}>"},
                 {"role": "assistant", "content": f"It is {'odd' if index % 2 else 'even'}."},
@@ -233,29 +232,24 @@ class SpotFleet:
         parts = split_parts(load_file(out / "adapter_model.safetensors"))
         return {part: hash_values(tensors) for part, tensors in parts.items()}
 
-    def examples_in(self, weights: Weights, *, until_step: float = math.inf) -> Counter[int]:
-        """Count how often each example was trained into `weights`, in steps up to `until_step`.
+    def examples_in(self, weights: Weights) -> Counter[int]:
+        """Count how often each example was trained into `weights`.
 
         If trunk and experts differ, an example counts only if both have it, and then with the higher number.
         """
         homes = [machine.home for machine in self.machines]
-        trunk, experts = (
-            Ledger(homes, part).examples_in(weights[part], until_step=until_step) for part in PARTS
-        )
+        trunk, experts = (Ledger(homes, part).examples_in(weights[part]) for part in PARTS)
         return Counter({row: max(trunk[row], experts[row]) for row in trunk & experts})
 
-    def miscounted_examples(
-        self, weights: Weights, examples: int, *, filled_steps: int = 1
-    ) -> dict[int, int]:
+    def miscounted_examples(self, weights: Weights, examples: int) -> dict[int, int]:
         """Return the count of each row that is not in `weights` exactly once, if the first `examples` should be.
 
-        The last `filled_steps` may repeat examples, because their batches are filled from the next epoch.
+        The rows that fill up the last planned batch from the next epoch are not returned, if their number is right.
         """
-        last_step = max(machine.step for machine in self.machines if machine.exit_code == 0)
-        counts = self.examples_in(weights, until_step=last_step - filled_steps) | Counter(
-            {*self.examples_in(weights)}
-        )
-        return {row: counts[row] for row in {*range(examples), *counts} if counts[row] != (row < examples)}
+        counts = self.examples_in(weights)
+        wrong = {row: counts[row] for row in {*range(examples), *counts} if counts[row] != (row < examples)}
+        is_filled = [*wrong.values()] == [2] * (-examples % _BATCH) and all(row < examples for row in wrong)
+        return {} if is_filled else wrong
 
     def edit_cluster(self, cluster: str, **fields: object) -> None:
         """Change a cluster in the topology file, as in `edit_cluster("gcp", processes=2)`."""

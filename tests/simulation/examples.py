@@ -95,10 +95,7 @@ class Assignment:
         """Return this cluster's examples of `step`, and record that step."""
         ledger = self._state.ledger
         locate = self._state.order.locate
-        intervals = ledger.next_samples()[self._cluster]
-        examples = [
-            self._source.example(*locate(index)) for start, end in intervals for index in range(start, end)
-        ]
+        examples = [self._source.example(*locate(index)) for index in ledger.next_indices()[self._cluster]]
         ledger.record_step(step)
         self.local.record(step, len(examples), is_applied=True)
         return examples
@@ -117,7 +114,7 @@ class Assignment:
 
     def _start(self, step: int, readers: Collection[str]) -> None:
         state = self._state
-        state.attach(self._source, self._shares, step, can_share=True)
+        state.attach(self._source, self._shares, step, finishes_data=True)
         state.plan(self._steps, sum(self._shares.values()), finishes_data=True)
         state.ledger.captured = {_PART: state.ledger.captured.get(_PART, 0)}
         self._divide(readers)

@@ -69,16 +69,13 @@ def train(open_source, saved, shares, step, steps, *, absent=()):
         source = open_one(shares, name)
         state = DataState.from_json(saved) if saved else DataState([*shares], {}, source.fingerprint)
         assert not state.has_other_data(source)
-        state.attach(source, shares, step, can_share=True)
+        state.attach(source, shares, step, finishes_data=True)
         state.plan(STEPS, BATCH, finishes_data=True)
         ledger = state.ledger
         ledger.shares = {other: share * (other not in absent) for other, share in shares.items()}
         seen[name] = []
         for number in range(step + 1, step + 1 + min(steps, ledger.remaining_steps)):
-            by_cluster = {
-                other: [index for start, end in intervals for index in range(start, end)]
-                for other, intervals in ledger.next_samples().items()
-            }
+            by_cluster = ledger.next_indices()
             if own := by_cluster[name]:
                 (batch,) = source.read_shared(StepSamples(state.order, by_cluster, own), [(0, len(own))])
                 seen[name] += examples_of(batch)
@@ -138,7 +135,7 @@ def test_a_checkpoint_without_a_ledger_finishes_its_epoch(open_source, later):
 def test_another_batch_size_does_not_reopen_a_finished_run():
     loader = SeekableLoader(DataLoader(range(100)), shares=[4, 4], cluster=0, seed=0)
     state = DataState(["a", "b"], {}, loader.fingerprint)
-    state.attach(loader, {"a": 4, "b": 4}, 0, can_share=True)
+    state.attach(loader, {"a": 4, "b": 4}, 0, finishes_data=True)
     state.plan(13, 8, finishes_data=True)
     state.ledger.pool.take(104)
     state.plan(9, 12, finishes_data=True)

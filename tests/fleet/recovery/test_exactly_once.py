@@ -6,10 +6,13 @@ import json
 from pathlib import Path
 
 import pytest
+import torch
+import yaml
 
 from tests.fleet.commands import Command, no_leaked_processes
 from tests.fleet.finetuning import save_base
 from tests.fleet.harness import topology_of
+from tests.fleet.recovery import tally_script
 from tests.fleet.recovery.epoch_script import EXAMPLES, FATAL_STEP
 from tests.fleet.spot import OBSERVER, SpotFleet, write_examples
 from tests.patience import limits
@@ -97,6 +100,37 @@ def test_the_survivor_trains_the_examples_of_a_cluster_with_nan_gradients(fleet)
     assert_every_example_once(fleet)
 
 
+def test_a_cluster_that_dies_between_the_trunk_and_the_experts_is_merged_into_neither(fleet):
+    aws, gcp = (fleet.join(name, FAULT="between gcp 20") for name in fleet.clusters)
+    finish(aws)
+    assert (gcp.home / "fault.injected").exists()
+    assert_every_example_once(fleet)
+
+
+def test_the_survivor_takes_over_only_the_shared_part_of_a_mixture(fleet):
+    """Each cluster also has examples of its own, which make up a third of its batches."""
+    recipe = yaml.safe_load(fleet.recipe.read_text())
+    own = {}
+    for number, name in enumerate(fleet.clusters, 1):
+        own[name] = range(1000 * number, 1000 * number + 60)
+        path = fleet.home / f"{name}.jsonl"
+        write_examples(path, 63, first=own[name].start)
+        recipe["data"]["domains"][name] = {"source": "files", "files": {name: str(path)}, "weight": 0}
+    write_examples(fleet.data, 253)
+    recipe["data"]["mixture"] = {name: {"train": 2, name: 1} for name in fleet.clusters}
+    fleet.recipe.write_text(yaml.safe_dump(recipe))
+    aws, gcp = start(fleet, "fabric.heartbeat_timeout=12 s", stall_after=14)
+    gcp.wait_for_step(14)
+    gcp.kill()
+    aws.control(stall_after=None)
+    finish(aws)
+    counts = fleet.examples_in(fleet.exported_weights())
+    missed = set(own["gcp"]) - set(counts)
+    assert counts == dict.fromkeys({*range(240), *own["aws"], *own["gcp"]} - missed, 1)
+    assert len(missed) in (46, 47), "gcp has merged 10 steps of 4 examples"
+    assert aws.events("untrained")[-1]["fields"] == {"samples": len(missed)}
+
+
 def test_another_rank_count_continues_the_epoch(fleet):
     cancel_halfway(fleet)
     fleet.edit_cluster("gcp", processes=2)
@@ -118,29 +152,45 @@ def test_appended_rows_are_refused_until_the_epoch_is_finished(fleet):
     assert_every_example_once(fleet)
 
 
-def test_a_trainer_finishes_its_epoch_without_a_lost_cluster(tmp_path):
-    save_base(tmp_path / "base")
+def launch_script(home, name, fault="", **sections):
+    save_base(home / "base")
     config = {
         "name": "run",
-        "out": str(tmp_path),
+        "out": str(home),
         "topology": topology_of((1, 1)).to_dict(),
         "fabric": {"min_clusters": 1, **limits(heartbeat=2)},
         "placement": {"policy": "replicated"},
         "experts": {"exchange": "local"},
+        **sections,
     }
-    (tmp_path / "fleet.yaml").write_text(json.dumps(config))
-    script = Path(__file__).with_name("epoch_script.py")
-    with no_leaked_processes(tmp_path):
-        command = Command(tmp_path, "moe-fragment", "launch", "fleet.yaml", "--script", script)
+    (home / "fleet.yaml").write_text(json.dumps(config))
+    script = Path(__file__).with_name(name)
+    with no_leaked_processes(home):
+        command = Command(home, "moe-fragment", "launch", "fleet.yaml", "--script", script, FAULT=fault)
         assert command.wait() == 0, command.output
+
+
+@pytest.mark.parametrize("fault", ["kill 14", "kill 29", "weight 10", "gradients 10"])
+def test_an_asynchronous_run_trains_each_example_once(tmp_path, fault):
+    """Bob is the slower cluster, so ada may already be waiting for the final sync."""
+    sync = {"strategy": "decoupled", "every": 4, "fragments": 1, "outer": {"momentum": 0}}
+    launch_script(tmp_path, "tally_script.py", fault, sync=sync)
+    tally_CE = torch.load(tmp_path / "ada.pt")
+    assert tally_CE.max() < 1
+    assert tally_CE[0].count_nonzero() > tally_script.EXAMPLES // 2
+    assert tally_CE[1].any()
+    assert tally_CE.count_nonzero(0).tolist() == [1] * tally_script.EXAMPLES
+
+
+def test_a_trainer_finishes_its_epoch_without_a_lost_cluster(tmp_path):
+    launch_script(tmp_path, "epoch_script.py")
     ada, bob = (
         [*map(json.loads, (tmp_path / f"{name}.jsonl").read_text().splitlines())] for name in ("ada", "bob")
     )
     examples = [example for row in (*ada, *bob) for example in row["examples"]]
     assert len(bob) >= FATAL_STEP
     assert len(ada) > EXAMPLES // 4
-    assert set(examples) == set(range(EXAMPLES))
-    assert len(examples) < EXAMPLES + 4
+    assert sorted(examples) == [*range(EXAMPLES)]
     assert ada[-1]["epoch"] == 1
     assert [row["rate"] for row in ada] == sorted((row["rate"] for row in ada), reverse=True)
     assert ada[-1]["rate"] == pytest.approx(1e-3), "the last step of the linear schedule"

@@ -95,7 +95,7 @@ def test_first_machine_starts_alone_and_late_ones_join_it(tmp_path: Path, server
         for machine in fleet.machines:
             assert machine.wait() == 0, machine.output
         # The planned 45 batches of 9 have 6 examples too many, and the joins shift them across two steps.
-        assert fleet.miscounted_examples(fleet.exported_weights(), 399, filled_steps=2) == {}
+        assert fleet.miscounted_examples(fleet.exported_weights(), 399) == {}
 
 
 def test_replacement_waits_out_denied_writes(fleet: SpotFleet, server: S3) -> None:
