@@ -48,7 +48,6 @@ _SLOW_LINK = (
     "sync.error_feedback=1.0",
 )
 """What the planner chooses for a real model. A tiny one has smaller updates and much shorter steps."""
-_BATCH = 8
 _TAIL_BYTES = 1 << 14
 """More than two rows of the metrics log."""
 
@@ -248,7 +247,10 @@ class SpotFleet:
         """
         counts = self.examples_in(weights)
         wrong = {row: counts[row] for row in {*range(examples), *counts} if counts[row] != (row < examples)}
-        is_filled = [*wrong.values()] == [2] * (-examples % _BATCH) and all(row < examples for row in wrong)
+        batch_size = yaml.safe_load(self.recipe.read_text())["train"]["global_batch_size"]
+        is_filled = [*wrong.values()] == [2] * (-examples % batch_size) and all(
+            row < examples for row in wrong
+        )
         return {} if is_filled else wrong
 
     def edit_cluster(self, cluster: str, **fields: object) -> None:

@@ -94,7 +94,6 @@ def test_first_machine_starts_alone_and_late_ones_join_it(tmp_path: Path, server
         first.control(idle_s=0.0)
         for machine in fleet.machines:
             assert machine.wait() == 0, machine.output
-        # The planned 45 batches of 9 have 6 examples too many, and the joins shift them across two steps.
         assert fleet.miscounted_examples(fleet.exported_weights(), 399) == {}
 
 
