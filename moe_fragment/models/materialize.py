@@ -7,7 +7,6 @@ parameters. The ranks then also divide the reading of pretrained weights among t
 
 from __future__ import annotations
 
-import ctypes
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -19,6 +18,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.tensor import DTensor
 
+from moe_fragment.heap import trim_heap
 from moe_fragment.models.dtensor_shards import local_shard, shard_bounds, sharded_like
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.fsdp_support import is_fully_sharded
@@ -269,13 +269,3 @@ def _narrow_losslessly(weight: torch.Tensor) -> torch.Tensor:
     """
     narrow = weight.bfloat16()
     return narrow if narrow is weight or all(map(torch.equal, narrow, weight)) else weight
-
-
-def trim_heap() -> None:
-    """Release unused heap memory to the operating system with `malloc_trim`.
-
-    Without this call, glibc keeps freed blocks that lie between blocks still in use.
-    """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # glibc only
-    if trim is not None:
-        trim(0)

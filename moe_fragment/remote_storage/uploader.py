@@ -23,6 +23,7 @@ from moe_fragment.catalog.finish import find_rival, find_unseen_finish
 from moe_fragment.catalog.identity import Identity
 from moe_fragment.catalog.pieces import Catalog
 from moe_fragment.catalog.retention import Retention, deletable
+from moe_fragment.heap import trim_heap
 from moe_fragment.observe.layout import REMOTE_STORAGE, UPLOADED
 from moe_fragment.remote_storage.bucket import (
     Bucket,
@@ -181,6 +182,7 @@ class Uploader:
             self._start(next_upload(self._candidates(), self._index, self._active_peers()))
         if self._is_changed or is_sync_due:
             self._publish()
+            trim_heap()
 
     def _scan(self) -> bool:
         """Look for checkpoints, warn about those that stay unreadable, and return whether any is new."""

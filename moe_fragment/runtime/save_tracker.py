@@ -9,6 +9,7 @@ import time
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
+from moe_fragment.heap import trim_heap
 from moe_fragment.observe.layout import UNHEALTHY_CHECKPOINT
 from moe_fragment.run_directory import checkpoint_path
 from moe_fragment.runtime.context import RunContext
@@ -104,5 +105,6 @@ class SaveTracker:
             self.back_up(step)
         self._log(step, write_s)
         self._uploads.check()
+        trim_heap()
         for callback in self._hooks.callbacks:
             callback.post_checkpoint(checkpoint_path(self._directory, step))

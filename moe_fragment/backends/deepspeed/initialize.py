@@ -25,9 +25,9 @@ from moe_fragment.backends.deepspeed.tensor_parallel.layers import (
 )
 from moe_fragment.backends.deepspeed.tensor_parallel_engine import TensorParallelEngine
 from moe_fragment.fabric import Fabric
+from moe_fragment.heap import trim_heap
 from moe_fragment.models import selection_bias
 from moe_fragment.models.loss import enable_interleaving
-from moe_fragment.models.materialize import trim_heap
 from moe_fragment.optim.muon_parameters import MatrixLayout
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.optimizer import OptimizerConfig

@@ -26,8 +26,6 @@ EARLY = range(400, 800)
 LATE = range(1550, 1950)
 SLACK = {"memory": 2e6, "threads": 4, "descriptors": 4, "checkpoints": 1, "objects": 8, "bytes": 1.5e6}
 """By how much the median of a figure may differ between two periods: a message or a checkpoint may be under way."""
-KNOWN_GROWTH_BYTES = 8e6
-"""Twice the measured growth of a machine's memory. More than this is a new leak."""
 
 
 def measure_bucket() -> Counter[tuple[str, str]]:
@@ -79,7 +77,4 @@ def test_memory_and_stored_objects_do_not_grow(tmp_path: Path, monkeypatch: pyte
         if late - early > SLACK[kind]:
             growth[owner, kind] = late - early
     assert len(samples) == 10
-    assert {kind for _, kind in growth} <= {"memory"}, growth
-    if growth:
-        assert max(growth.values()) < KNOWN_GROWTH_BYTES, growth
-        pytest.xfail(f"memory grows by a few kB per step, for a reason that is not known yet: {growth}")
+    assert not growth
