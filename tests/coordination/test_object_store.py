@@ -184,6 +184,21 @@ def test_bytes_arrive_in_order_and_nothing_stays(address: str, monkeypatch: pyte
 
 
 @pytest.mark.slow
+def test_a_stream_forgets_the_objects_that_it_has_read(tmp_path: Path) -> None:
+    initiator, acceptor = endpoints(str(tmp_path))
+    with initiator.connect(acceptor.address) as ours:
+        ours.sendall(b"hello there")
+        with acceptor.accept() as theirs:
+            for _ in range(5):
+                assert theirs.recv(99) == b"hello there"
+                ours.sendall(b"hello there")
+            assert theirs.recv(99) == b"hello there"
+            (stream,) = acceptor._streams.values()
+            assert not stream._listed & {0, 1, 2}
+    for endpoint in (initiator, acceptor):
+        endpoint.close(scale_timeout(10.0))
+
+
 def test_streams_survive_a_store_outage(
     server: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -54,6 +54,7 @@ class Stream:
         self._threads, self._on_traffic = threads, on_traffic
         self._changed = threading.Condition()
         self._listed: set[int] = set()
+        """The numbers of the incoming objects that exist, without those that the receiver has passed."""
         self._ended = False
         self._serving = [
             threading.Thread(target=act, name="stream", daemon=True) for act in (self._send, self._receive)
@@ -134,6 +135,7 @@ class Stream:
                 self._changed.wait_for(lambda: number in self._listed or self._ended)  # noqa: B023
                 if self._ended:
                     return
+                self._listed = {listed for listed in self._listed if listed >= number}
                 following = [n for n in range(number + 1, number + _MAX_IN_FLIGHT) if n in self._listed]
             for n in following:
                 if n not in prefetched:
