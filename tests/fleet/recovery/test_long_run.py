@@ -26,6 +26,9 @@ EARLY = range(400, 800)
 LATE = range(1550, 1950)
 SLACK = {"memory": 2e6, "threads": 4, "descriptors": 4, "checkpoints": 1, "objects": 8, "bytes": 1.5e6}
 """By how much the median of a figure may differ between two periods: a message or a checkpoint may be under way."""
+WITHOUT_SLOW_CACHES = {"TORCH_FR_BUFFER_SIZE": "0", "MALLOC_ARENA_MAX": "1"}
+"""Turns off two bounded caches that would fill throughout the run and hide a leak. torch's flight recorder keeps the
+last 2,000 collectives, and glibc keeps a few hundred kB in the arena of each thread that has handled a message."""
 
 
 def measure_bucket() -> Counter[tuple[str, str]]:
@@ -60,8 +63,7 @@ def test_memory_and_stored_objects_do_not_grow(tmp_path: Path, monkeypatch: pyte
         seaweedfs.seaweedfs(monkeypatch.setenv),
         SpotFleet(tmp_path, f"s3://{BUCKET}", examples=ROWS, overrides=saves) as fleet,
     ):
-        # torch's flight recorder keeps the last 2,000 collectives, so its 1.5 MB would fill throughout the run.
-        machines = [fleet.join(cluster, TORCH_FR_BUFFER_SIZE="0") for cluster in fleet.clusters]
+        machines = [fleet.join(cluster, **WITHOUT_SLOW_CACHES) for cluster in fleet.clusters]
         while all(machine.exit_code is None for machine in machines):
             step = machines[0].step
             for figure, value in sum(map(measure_machine, machines), measure_bucket()).items():
