@@ -206,14 +206,16 @@ class DataState:
         """Return the number of planned samples that the weights were not trained on, and the causes; or None."""
         ledger = self.ledger
         planned = sum(self.planned.values()) if ledger.end is None else self.planned_steps * self.batch_size
-        missed = Counter(self.missed)
+        causes = [(count, self._describe_site_local(name)) for name, count in self.missed.items()]
         if self.order is None:
-            missed.update({name: count - ledger.read.get(name, 0) for name, count in self.planned.items()})
-        cause = "belong to the data of cluster {}, which no other cluster could take over"
-        causes = [(count, cause.format(name)) for name, count in missed.items()]
-        if self.order is not None and ledger.end is None:
+            cause = "belong to the data of cluster {}, which no other cluster could take over"
+            causes += [
+                (count - ledger.read.get(name, 0), cause.format(name)) for name, count in self.planned.items()
+            ]
+        elif ledger.end is None:
             count = sum(self.planned.values()) - sum(ledger.read.values())
-            causes = [(count, "did not fit into the fixed number of steps while clusters were absent")]
+            count -= sum(self.missed.values()) if not self.divisions else 0
+            causes += [(count, "did not fit into the fixed number of steps while clusters were absent")]
         causes.append((sum(ledger.skipped.values()), "were in steps with a non-finite loss or gradient"))
         causes = [(count, cause) for count, cause in causes if count > 0]
         if not causes:
@@ -221,6 +223,12 @@ class DataState:
         total = sum(count for count, _ in causes)
         details = "; ".join(f"{count:,} {cause}" for count, cause in causes)
         return total, f"{total:,} of the {planned:,} planned samples were not trained on: {details}."
+
+    def _describe_site_local(self, cluster: str) -> str:
+        site_local = self.ledger.site_local
+        if site_local is None or self.divisions:
+            return f"are site-local samples of cluster {cluster}"
+        return f"are among the {site_local.read[cluster]:,} site-local samples of cluster {cluster}"
 
     def _saved_widths(self, source: RestorableSource, shares: Mapping[str, int]) -> dict[str, int]:
         if self.partitions == [*shares] and self.split == source.split:

@@ -88,7 +88,7 @@ class FinishedRun:
         write_finished_elsewhere(self._directory, config.fingerprint())
         report(
             f"run {config.name} has already finished at step {self.step}, so cluster {self._cluster} has nothing to "
-            "train. To train on, raise the number of steps; to start a new run, set another `name`"
+            "train. To train on, raise the number of steps or epochs; to start a new run, set another `name`"
         )
 
     def _ask_bucket(self, address: str) -> int | None:

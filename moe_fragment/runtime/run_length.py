@@ -87,8 +87,8 @@ class RunLength:
         if self._announced != state.last_step and not self._config.train.is_diagnostic:
             self._announced = state.last_step
             message = (
-                f"the run now ends at step {state.last_step:,} instead of {state.planned_steps:,}, so that every "
-                "example is trained on"
+                f"the run now ends at step {state.last_step:,} (planned: {state.planned_steps:,}), so that the "
+                "clusters that are training reach every example"
                 if state.last_step != state.planned_steps
                 else f"the run ends at step {state.last_step:,} again"
             )
