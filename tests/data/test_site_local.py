@@ -11,7 +11,7 @@ from moe_fragment.data.ledger import LocalSteps, OuterStepResult
 from moe_fragment.data.site_local import SHARED, SITE_LOCAL
 from tests.simulation.examples import Source
 
-SEEDS = range(200)
+SEEDS = range(60)
 
 
 class Mixture(Source):

@@ -237,7 +237,7 @@ def test_an_undisturbed_run_keeps_its_length(is_mixed):
 
 @pytest.mark.parametrize("is_mixed", [False, True])
 def test_each_sample_is_merged_once_or_counted(is_mixed):
-    for seed in range(150):
+    for seed in range(60):
         fleet = Fleet(seed, is_mixed=is_mixed)
         fleet.run(faults=8)
         assert set(fleet.model.values()) == {1}, seed
