@@ -31,10 +31,16 @@ def find_final_checkpoint(catalog: Catalog) -> Piece | None:
     )
 
 
-def is_superseded(piece: Piece, final: Piece | None) -> bool:
-    """Return whether the run was finished with the checkpoint `final` on another branch than that of `piece`."""
+def is_superseded(piece: Piece, final: Piece | None, latest: Identity) -> bool:
+    """Return whether the run was finished with the checkpoint `final` on another branch than that of `piece`.
+
+    `latest` is the latest start.
+    """
     if final is None or piece.identity.rollbacks > final.identity.rollbacks:
         return False
+    is_left_behind = latest.descends_from(piece.identity) and not latest.includes(piece.identity, piece.step)
+    if is_left_behind and piece.step > final.step:  # not an extension, but a late upload of an earlier start
+        return True
     if piece.identity.start == final.identity.start:
         was_dropped = piece.cluster in final.absent and piece.cluster not in piece.absent
         return was_dropped and piece.step >= final.step

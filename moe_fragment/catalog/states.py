@@ -105,14 +105,15 @@ def find_states(catalog: Catalog, accept: Callable[[Piece], bool] = lambda _: Tr
             trunks.setdefault(variant, piece)
 
     final = find_final_checkpoint(catalog)
+    latest = catalog.latest
 
     def age(piece: Piece) -> tuple[int, bool, int]:
-        return -_rollbacks(catalog, piece), is_superseded(piece, final), -piece.step
+        return -_rollbacks(catalog, piece), is_superseded(piece, final, latest), -piece.step
 
     for _, same_age in groupby(sorted(trunks.values(), key=age), key=age):
         states = [_state_of(catalog, trunk) for trunk in same_age]
         if len(states) > 1:
-            states.sort(key=lambda state: _rank_within_step(state, catalog.latest), reverse=True)
+            states.sort(key=lambda state: _rank_within_step(state, latest), reverse=True)
         yield from states if final is None else _put_result_first(states, final)
 
 

@@ -64,6 +64,11 @@ def test_every_history_has_one_result_with_each_example_once() -> None:
     check_histories(range(HISTORIES))
 
 
+def test_a_late_upload_of_a_later_step_does_not_replace_the_result() -> None:
+    """A cluster trains on alone and freezes. The others restart from the step before, which finishes the run."""
+    History(17310).run()
+
+
 @pytest.mark.extended
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("first_seed", range(0, 20_000, 2_000))
