@@ -272,7 +272,11 @@ def test_asynchronous_cluster_restores_base_weights_from_a_peer(
     manifest = json.loads(
         (tmp_path / attempt["name"] / lost / "checkpoints/step-00000004/manifest.json").read_text()
     )
-    assert manifest["consumed"] == 4 * {"ada": 3, "bob": 2}[lost]
+    # Each fragment had at most one push, after steps 1 and 2, so step 2 was never in all weights.
+    share = {"ada": 3, "bob": 2}[lost]
+    assert manifest["consumed"] in (2 * share, 3 * share)
+    untrained = RunLog(tmp_path / attempt["name"]).summary()["untrained_samples"]
+    assert untrained == 4 * 5 - sum(manifest["consumed_by"].values()) > 0
     state = state_of(tmp_path, attempt, 4)
     assert torch.equal(state["ada weight model.norm.weight"], state["bob weight model.norm.weight"])
 
