@@ -53,6 +53,7 @@ class OuterSteps:
         is_last = step == self._progress.last_step
         self._replicas.after_step(step, is_last=is_last)
         tokens = report.cluster_tokens * (report.outcome == OK)
+        executor.sync.mark_unsynced()
         with self._recording_data(is_final=is_last):
             if is_last:
                 syncs = self._sync_everything(tokens)

@@ -24,7 +24,8 @@ class SyncStrategy(Protocol):
 
     1. `reduce` synchronizes the gradients. The clusters then vote on whether to apply the step.
     2. `finish_step` receives the result of the vote.
-    3. `after_step` runs any outer steps that are due. It is not called if the step failed and must be retried.
+    3. `mark_unsynced` and `after_step` follow unless the step failed and must be retried. `after_step` runs any outer
+       steps that are due.
 
     The default implementations send nothing between clusters. Methods are collective over the fleet unless noted.
     """
@@ -86,6 +87,13 @@ class SyncStrategy(Protocol):
         """Keep or discard the changes that `reduce` made to this strategy's state.
 
         `committed` is True if the clusters agreed to apply the training step. Not collective.
+        """
+        return
+
+    def mark_unsynced(self) -> None:
+        """Record that a step has been trained, so that an earlier final sync no longer counts. Not collective.
+
+        `after_step(last=True)` cannot tell such a step from a retry, which skips what is already synced.
         """
         return
 

@@ -144,6 +144,11 @@ class DiLoCoStrategy(SyncStrategy):
     def ended(self) -> bool:
         return all(sync.ended for sync in self.syncs)
 
+    def mark_unsynced(self) -> None:
+        for sync in self.syncs:
+            for fragment in sync.fragments:
+                fragment.ended = False
+
     def _outer_steps(
         self, step: int, tokens: float, consumed: int | None, last: bool
     ) -> Iterator[SyncReport]:

@@ -255,3 +255,27 @@ def test_straggler_does_not_change_results(fleets: Fleets, tmp_path: Path, sync:
     fleets(2, 1).run(train_unevenly, slowed, [0.0, 2.0])
     assert_same_bits(state_of(tmp_path, slowed, STEPS), state_of(tmp_path, recipe, STEPS))
     assert set(RunLog(tmp_path / "uneven").events["kind"]) == {"checkpoint", "evaluation"}
+
+
+@pytest.mark.parametrize(
+    "sync", [{"strategy": "local_sgd", "every": 4}, STREAMING], ids=["local_sgd", "streaming"]
+)
+def test_one_more_step_after_the_final_outer_step_is_merged(
+    fleets: Fleets, tmp_path: Path, sync: dict[str, Any]
+) -> None:
+    """A run by epochs also takes such a step, if a cluster that rejoins for its last step is still catching up."""
+    sections = {**EVERYWHERE, "sync": sync}
+    recipe = recipe_for(tmp_path, model="qwen3", steps=3, schedule="constant", sections=sections)
+    fleets(2, 1).run(train, recipe)
+    before = state_of(tmp_path, recipe, 3)
+    recipe["train"]["steps"] = 4
+    fleets(2, 1).run(train, recipe)
+    after = state_of(tmp_path, recipe, 4)
+    names = [key.removeprefix("ada outer_weight ") for key in after if key.startswith("ada outer_weight ")]
+    assert any("#" in name for name in names)
+    for name in names:
+        assert torch.equal(after[f"ada weight {name}"], after[f"ada outer_weight {name}"]), name
+        assert torch.equal(after[f"ada weight {name}"], after[f"bob weight {name}"]), name
+    assert not torch.equal(after["ada weight model.norm.weight"], before["ada weight model.norm.weight"])
+    exported = whole_state(open_checkpoints(tmp_path / "run"))
+    assert torch.equal(exported["model.norm.weight"], after["ada weight model.norm.weight"])
