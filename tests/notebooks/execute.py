@@ -45,6 +45,7 @@ def execute(path: Path, parameters: Mapping[str, Any] | None = None, *, timeout_
     client = NotebookClient(
         notebook,
         timeout=round(scale_timeout(timeout_s)),
+        startup_timeout=round(scale_timeout(60)),  # the first warm start waits for the fork server's imports
         kernel_name="python3",
         store_widget_state=False,
         resources={"metadata": {"path": str(path.parent)}},
