@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 
 from moe_fragment.catalog.disk import list_directory
 from moe_fragment.export import open_checkpoints, whole_state
-from moe_fragment.observe.layout import DROPPED, RESTORING, SYNC_POISONED
+from moe_fragment.observe.layout import RESTORING, SYNC_POISONED
 from tests.fleet.commands import Command, no_leaked_processes
 from tests.fleet.launch.test_launch import write
 from tests.fleet.recovery.test_cluster_loss import events
@@ -69,19 +69,6 @@ def test_cluster_with_a_flipped_weight_is_left_out_and_restored(fleet):
     assert all(math.isfinite(row["loss"]) for row in restored)
     assert not any(piece.damage or piece.divergence for piece in list_directory(gcp.directory).pieces)
     check_result(fleet, aws)
-
-
-def test_cluster_with_nan_gradients_is_dropped_and_named(fleet):
-    aws, gcp = (fleet.join(name, FAULT="gradients gcp 15") for name in fleet.clusters)
-    assert gcp.wait() == 2, gcp.output
-    assert aws.wait() == 0, aws.output
-    assert named(aws, SYNC_POISONED) == [(20, "gcp"), (30, "gcp"), (40, "gcp")]
-    assert named(aws, DROPPED) == [(40, "gcp")]
-    for machine in (aws, gcp):
-        assert "cluster gcp is dropped after step 40" in machine.join.output
-    assert not aws.events("sync_failed")
-    assert not aws.events("untrained")
-    assert any("Cluster gcp was dropped" in warning for warning in check_result(fleet, aws)["warnings"])
 
 
 @pytest.mark.extended

@@ -9,11 +9,13 @@ import pytest
 import torch
 import yaml
 
+from moe_fragment.observe.layout import DROPPED, SYNC_POISONED
 from tests.fleet.commands import Command, no_leaked_processes
 from tests.fleet.finetuning import save_base
 from tests.fleet.harness import topology_of
 from tests.fleet.recovery import tally_script
 from tests.fleet.recovery.epoch_script import EXAMPLES, FATAL_STEP
+from tests.fleet.recovery.test_bad_cluster import check_result, named
 from tests.fleet.spot import OBSERVER, SpotFleet, write_examples
 from tests.patience import limits
 from tests.s3 import BUCKET, s3
@@ -93,10 +95,17 @@ def test_the_survivor_trains_the_examples_of_a_lost_cluster(fleet):
     assert_every_example_once(fleet)
 
 
-def test_the_survivor_trains_the_examples_of_a_cluster_with_nan_gradients(fleet):
+def test_cluster_with_nan_gradients_is_dropped_and_the_survivor_trains_its_examples(fleet):
     aws, gcp = (fleet.join(name, FAULT="gradients gcp 5") for name in fleet.clusters)
     assert gcp.wait() == 2, gcp.output
     finish(aws)
+    assert named(aws, SYNC_POISONED) == [(10, "gcp"), (20, "gcp"), (30, "gcp")]
+    assert named(aws, DROPPED) == [(30, "gcp")]
+    for machine in (aws, gcp):
+        assert "cluster gcp is dropped after step 30" in machine.join.output
+    assert not aws.events("sync_failed")
+    assert not aws.events("untrained")
+    assert any("Cluster gcp was dropped" in warning for warning in check_result(fleet, aws)["warnings"])
     assert_every_example_once(fleet)
 
 
