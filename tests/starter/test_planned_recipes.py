@@ -49,6 +49,12 @@ def test_recipe_needs_no_edit(run, model, fleet, epochs):
 
 
 @pytest.mark.slow
+def test_steps_of_packed_examples_leave_out_the_held_out_rows(run):
+    written = json.loads(run(*INIT, TINY, "data.packing=true", "train.epochs=500", "--json").out)
+    assert written["steps"] == json.loads(run("launch", "tune", "--dry-run", "--json").out)["steps"]
+
+
+@pytest.mark.slow
 def test_missing_hardware_is_named_and_suffices(run):
     options = (GPT_OSS, *FLEETS["rtx-4090"], "model.expert_quantization=none")
     message = run(*INIT, *options, code=2).err

@@ -54,7 +54,17 @@ def mean_length(recipe: Recipe, sample: LengthSample) -> int:
 def _examples_per_sequence(recipe: Recipe, sample: LengthSample) -> float:
     if not recipe.data.packing:
         return 1.0
-    return len(sample.lengths) / _count_packed(sample.lengths, recipe.data.sequence_length + 1)
+    trained = sample.lengths
+    if len(recipe.data.domains) == 1:
+        # The sample is in the order of the rows. Short held-out ones would fill gaps that stay empty in training.
+        trained = trained[: max(1, round(len(trained) * _trained_fraction(recipe)))]
+    return len(trained) / _count_packed(trained, recipe.data.sequence_length + 1)
+
+
+def _trained_fraction(recipe: Recipe) -> float:
+    """Return the fraction of the rows that is trained on. The last rows are held out."""
+    data = recipe.data
+    return 1.0 if all(domain.eval_files for domain in data.domains.values()) else 1 - data.eval_fraction
 
 
 @functools.lru_cache(maxsize=16)
@@ -67,9 +77,7 @@ def training_sequences(recipe: Recipe, sample: LengthSample) -> float | None:
     if sample.rows is None:
         return None
     data = recipe.data
-    examples = sample.rows * sample.examples_per_row / data.sequences_per_sample
-    if not all(domain.eval_files for domain in data.domains.values()):
-        examples *= 1 - data.eval_fraction
+    examples = sample.rows * sample.examples_per_row / data.sequences_per_sample * _trained_fraction(recipe)
     if not sample.is_examples:
         return examples * fmean(sample.lengths) / data.sequence_length
     return examples / _examples_per_sequence(recipe, sample)
