@@ -22,6 +22,7 @@ from moe_fragment.train.preflight.planned_recipe import written_fields
 _HEADING = (
     "# Written by `moe-fragment init`. After a change, check it with `moe-fragment launch --dry-run`.\n"
 )
+_CHECKPOINTING = "model.activation_checkpointing"
 _ORDER = (
     "name",
     "topology",
@@ -39,8 +40,7 @@ _REASONS = {
     "model.pretrained": "the base model, which each cluster loads itself",
     "model.lora.r": "adapts attention and experts; a higher rank learns more and sends more",
     "model.lora.lora_alpha": "scales the adapters by lora_alpha / r",
-    "model.activation_checkpointing=True": "saves memory for one more forward pass",
-    "model.activation_checkpointing=False": "the activations fit, so they are not recomputed",
+    _CHECKPOINTING: "saves memory for one more forward pass",
     "model.expert_quantization=native": "frozen experts stay as published, which saves memory",
     "model.expert_quantization": "rounds the frozen experts (QLoRA); a larger format is slower or does not fit",
     "model.attention": "this model does not support PyTorch's fused attention",
@@ -109,6 +109,8 @@ def recipe_files(request: Request, proposal: Proposal, data_path: str | None = N
     fields["deepspeed"]["config"] = "deepspeed.json"
     if len(fields["deepspeed"]) == 1:
         fields["deepspeed"] = "deepspeed.json"
+    if not proposal.recipe.model.activation_checkpointing and not request.sets(_CHECKPOINTING):
+        fields["model"].pop("activation_checkpointing", None)  # the default
     if data_path is not None and not request.sets("data.domains"):
         fields["data"]["domains"]["train"]["files"] = data_path
     reasons = {standard_path(path): text for path, text in _REASONS.items()} | _specific_reasons(proposal)
