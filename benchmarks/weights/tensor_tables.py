@@ -28,6 +28,7 @@ import torch
 from moe_fragment.codecs.weight_quantization import dequantize
 from moe_fragment.commands.init import write_finetune
 from moe_fragment.data.tokenizer import byte_tokenizer
+from moe_fragment.models.pretrained.completeness import unused_tensor_warning
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.models.pretrained.weight_mapping import StoredWeights
 from moe_fragment.schema import ConfigError
@@ -138,6 +139,7 @@ def check_model(config: Path, table: Table) -> str:
         start_s = time.process_time()
         weights = Pretrained(folder).check_weights()
         open_s = time.process_time() - start_s
+        assert unused_tensor_warning(weights) is None, unused_tensor_warning(weights)
         kinds, formats = read_each_kind(weights)
         del weights
         layer = [key for key in table if ".layers.4." in f".{key}" and not key.endswith(_OPTIONAL)]

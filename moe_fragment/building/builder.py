@@ -25,6 +25,9 @@ from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.load_balancing import balancing_method, describe_missing_balance
 from moe_fragment.models.materialize import AdaptedWeights, InitialWeights, find_quantized
 from moe_fragment.models.placement import experts_of, place_model
+from moe_fragment.models.pretrained.completeness import unused_tensor_warning
+from moe_fragment.models.pretrained.weight_mapping import StoredWeights
+from moe_fragment.models.quantized_experts import QuantizedExperts
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers, select_trainable
 from moe_fragment.models.training_settings import bias_update_rate
 from moe_fragment.run_directory import latest_manifest
@@ -57,9 +60,15 @@ class ModelBuilder:
         self._log_event = log_event
         self._base = agree_on_base(config, spec, fabric)
         self.model, self._weights = build_deferred_model(spec.model, spec.tokenizer, self._base)
+        self._report_unused_tensors()
         self._select_trainable()
         self.info = self._describe()  # also turns router selection biases into buffers
         self._trainable = self._trainable_names()
+
+    def _report_unused_tensors(self) -> None:
+        stored = self._weights.stored if isinstance(self._weights, QuantizedExperts) else self._weights
+        if isinstance(stored, StoredWeights) and (warning := unused_tensor_warning(stored)):
+            self._log_event("unused_tensors", warning)
 
     def _select_trainable(self) -> None:
         base = self._base

@@ -40,6 +40,28 @@ def check_complete(weights: StoredWeights) -> None:
             )
 
 
+def unused_tensor_warning(weights: StoredWeights) -> str | None:
+    """Return a warning if the model's layers have further tensors in the checkpoint, such as biases or adapters.
+
+    Other unused tensors are expected: they belong to a vision tower, or to layers for multi-token prediction.
+    """
+    prefix = f"{weights.model.base_model_prefix}."  # The keys of DeepSeek-V4 lack it.
+
+    def layer_of(name: str) -> str | None:
+        layer = _LAYER.search(name)
+        return None if layer is None else name[: layer.end()].removeprefix(prefix)
+
+    layers = {layer_of(name) for name, _ in weights.model.named_parameters()} - {None}
+    unused = sorted(name for name in weights.loading_info["unexpected_keys"] if layer_of(name) in layers)
+    if not unused:
+        return None
+    more = f" and {len(unused) - 1} more tensor(s)" if len(unused) > 1 else ""
+    return (
+        f"the checkpoint has {unused[0]}{more}, which {type(weights.model).__name__} does not use, so the model may "
+        "differ from the published one; check that config.json belongs to these weights"
+    )
+
+
 def _expected_key(name: str, keys: dict[str, str]) -> str:
     """Return the key that the parameter `name` would have, judging by the same parameter of another layer."""
     layer = _LAYER.search(name)

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from moe_fragment.building.base_model import open_base
+from moe_fragment.models.pretrained.completeness import unused_tensor_warning
 from moe_fragment.models.pretrained.source import HeadersUnavailableError, Source
 from moe_fragment.models.quantized_experts import QuantizedExperts
 from moe_fragment.settings.recipe import Recipe
 
 
 def check_weights(recipe: Recipe) -> list[str]:
-    """Open the recipe's pretrained model as a run does, but from headers. Return a warning if they are unavailable.
+    """Open the recipe's pretrained model as a run does, but from headers.
+
+    Returns:
+        A warning if the headers are unavailable, or if the model would ignore tensors of its layers.
 
     Raises:
         ConfigError: the run could not load the weights.
@@ -31,7 +35,8 @@ def check_weights(recipe: Recipe) -> list[str]:
         return [_unchecked(name, str(error))]
     if recipe.model.expert_quantization != "none":
         QuantizedExperts.of(weights, recipe.model.expert_quantization)
-    return []
+    warning = unused_tensor_warning(weights)
+    return [] if warning is None else [warning]
 
 
 def check_hub_weights(recipe: Recipe) -> list[str]:

@@ -124,6 +124,12 @@ def test_an_incomplete_upload_is_refused(hub, base, file, content, message):
         check()
 
 
+def test_a_tensor_that_a_layer_would_ignore_gives_a_warning(hub, base, deepseek_v4):
+    write_shards(base, deepseek_v4[1] | {"layers.1.attn.steering": torch.zeros(4)})
+    (warning,) = check()
+    assert "layers.1.self_attn.steering, which DeepseekV4ForCausalLM does not use" in warning
+
+
 @pytest.mark.parametrize(("status", "reason"), [(403, "run `hf auth login`"), (503, "503")])
 def test_unreadable_headers_give_a_warning(hub, status, reason):
     hub.weights_status = status
