@@ -52,6 +52,16 @@ def bias_update_rate(model: Any, requested: float | None, *, trains_routers: boo
     return 0.0 if rate is None and is_pretrained(model) else rate
 
 
+def describe_unrequested_balance(model: Any, bias_rate: float | None) -> str | None:
+    """Return a note for a script's own model that counts as pretrained, and requests no load balancing."""
+    if wants_balance_loss(model) or bias_rate:
+        return None
+    return (
+        "the model's configuration comes from a checkpoint, so the fleet adds no load balancing; to train from "
+        "scratch, set output_router_logits=True or router_bias_update_rate in model.config"
+    )
+
+
 def describe_training_settings(config: Mapping[str, Any]) -> str | None:
     """Return a note on the noise and the extra loss that a pretrained model's configuration turns on, if any."""
     settings = [f"{name}={value:g}" for name, value in _noise_settings(config)]

@@ -336,7 +336,7 @@ class FleetManager:
             if self._builder is not None:
                 info = info or self._builder.info
                 tokenizer = self._builder.spec.tokenizer if tokenizer is None else tokenizer
-            info = info or describe_model(backend.module)
+            info = info or describe_model(backend.module, self._hooks)
             info = replace(info, initial_experts=info.initial_experts or self._initial_experts)
             backend.record_reference(copies_weights=info.keeps_initial_weights)
             context = RunContext(self.config, self.topology, self.rank, self.directory, self.fabric)

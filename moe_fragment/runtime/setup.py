@@ -19,7 +19,12 @@ from moe_fragment.models.attention.recurrent.warning import slow_recurrence_warn
 from moe_fragment.models.fsdp_support import compute_dtype
 from moe_fragment.models.placement import split_group_warning
 from moe_fragment.models.trainable import has_trainable_experts, has_trainable_routers
-from moe_fragment.models.training_settings import bias_update_rate, describe_training_settings, is_pretrained
+from moe_fragment.models.training_settings import (
+    bias_update_rate,
+    describe_training_settings,
+    describe_unrequested_balance,
+    is_pretrained,
+)
 from moe_fragment.observe.layout import MASKED
 from moe_fragment.replicas.failover import ReplicaFailover
 from moe_fragment.replicas.policy import ReplicaPolicy, Report
@@ -115,15 +120,20 @@ def refuse_engine_settings(config: FleetConfig) -> None:
         )
 
 
-def describe_model(model: Any) -> ModelInfo:
+def describe_model(model: Any, hooks: HookDispatcher) -> ModelInfo:
     """Collect a model's metadata, such as its configuration and whether its experts are frozen.
 
-    `model` must come from `FleetManager.fragment`, and must not be split into pipeline stages.
+    `model` must come from `FleetManager.fragment`, and must not be split into pipeline stages. `hooks` receives a note
+    if its routers train without load balancing.
     """
+    trains_routers = has_trainable_routers(model)
+    bias_rate = bias_update_rate(model, None, trains_routers=trains_routers)
+    if trains_routers and (note := describe_unrequested_balance(model, bias_rate)):
+        hooks.log_event("unbalanced", note)
     return ModelInfo(
         config=model.config.to_dict(),
         frozen_experts=not has_trainable_experts(model),
-        router_bias_update_rate=bias_update_rate(model, None, trains_routers=has_trainable_routers(model)),
+        router_bias_update_rate=bias_rate,
     )
 
 

@@ -1,17 +1,22 @@
 """The run log has every term of the objective, and a pretrained model's routers are balanced only on request."""
 
+import json
+
 import pytest
 import torch
+from torch.nn.parallel import DistributedDataParallel
+from transformers import AutoConfig, AutoModelForCausalLM
 
-from moe_fragment import RunLog
+from moe_fragment import FleetConfig, FleetManager, RunLog
 from moe_fragment.building.models import build_model
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.run_directory import checkpoint_path
 from moe_fragment.train.data_agreement import open_data
 from tests.fleet.finetuning import LORA, finetune_recipe, save_base
-from tests.train.published import publish
-from tests.train.runs import load, recipe_for, train
+from tests.fleet.harness import topology_of
+from tests.train.published import config_of, publish
+from tests.train.runs import load, recipe_for, shared_world, train
 
 COEFFICIENTS = {"router_aux_loss_coef": 0.3, "router_z_loss_coef": 0.02}
 TERMS = ["balance_loss", "z_loss"]
@@ -87,3 +92,34 @@ def test_published_router_biases_move_only_on_request(fleets, tmp_path, rate):
     messages = dict(zip(events["kind"], events["message"], strict=True))
     assert ("set model.router_bias_update_rate" in messages.get("unbalanced", "")) == (rate is None)
     assert "attention_dropout=0.1 in training" in messages["model_settings"]
+
+
+def train_from_published_configuration(rank, home, base, output_router_logits):
+    topology = topology_of((2, 1)).to_dict()
+    config = FleetConfig.from_dict(
+        {"name": "run", "out": str(home), "script": __file__, "topology": topology}
+    )
+    configuration = AutoConfig.from_pretrained(base, output_router_logits=output_router_logits)
+    with shared_world(rank) as world, FleetManager(config, world) as fleet:
+        torch.manual_seed(0)
+        model = DistributedDataParallel(fleet.fragment(AutoModelForCausalLM.from_config(configuration)))
+        fleet.prepare(model, torch.optim.AdamW(model.parameters()), steps=1, global_batch_size=3)
+
+
+@slow
+@pytest.mark.parametrize("is_requested", [False, True])
+def test_script_is_told_that_a_published_configuration_gets_no_balancing(fleets, tmp_path, is_requested):
+    base = publish(tmp_path / "base", "qwen3_moe")
+    fleets(2, 1).run(train_from_published_configuration, tmp_path, base, is_requested)
+    assert ("unbalanced" in set(RunLog(tmp_path / "run").events["kind"])) != is_requested
+
+
+@slow
+def test_run_warns_of_a_bias_that_the_configuration_does_not_declare(fleets, tmp_path):
+    base = publish(tmp_path / "base", "qwen3_moe", attention_bias=True)
+    (base / "config.json").write_text(json.dumps(config_of(base) | {"attention_bias": False}))
+    recipe = finetune_recipe(tmp_path, base, LORA, steps=1)
+    recipe["placement"] = {"policy": "even"}
+    fleets(2, 1).run(train, recipe)
+    messages = RunLog(tmp_path / "run").events.query("kind == 'unused_tensors'")["message"]
+    assert "model.layers.0.self_attn.k_proj.bias and" in messages.iloc[0]
