@@ -95,7 +95,10 @@ class _ModelFiles(BaseHTTPRequestHandler):
         files = {"config.json": GPT_OSS_120B, "model.safetensors.index.json": index}
         name = self.path.rpartition("/")[2]
         body = json.dumps(files[name]).encode() if name in files else b""
-        is_shard = name in shards and self.command == "HEAD"
+        is_shard = name in shards
+        if is_shard and self.command == "GET":
+            self.send_error(403)
+            return
         self.send_response(200 if body or is_shard else 404)
         if not (body or is_shard):
             self.send_header("X-Error-Code", "EntryNotFound")
