@@ -24,7 +24,7 @@ from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport
 from moe_fragment.runtime.saver import Saver
 from moe_fragment.runtime.step import Step
 from moe_fragment.runtime.stopping import StopControl
-from moe_fragment.settings.fleet import split_batch
+from moe_fragment.settings.batch_shares import split_batch
 from moe_fragment.units import format_duration
 
 _POLL_S = 0.5

@@ -6,8 +6,6 @@ validates its own fields. This module rejects combinations of sections before an
 
 from __future__ import annotations
 
-import os
-import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Self
@@ -25,6 +23,7 @@ from moe_fragment.schema import (
     locate,
     parse_yaml,
 )
+from moe_fragment.settings.batch_shares import cluster_batches
 from moe_fragment.settings.cross_cluster_pipeline import CrossClusterPipelineConfig, reject_unused_fields
 from moe_fragment.settings.deepspeed import (
     DEFAULT_DEEPSPEED,
@@ -46,8 +45,8 @@ from moe_fragment.settings.engine_checks import (
 from moe_fragment.settings.experts import ExpertsConfig, PlacementConfig
 from moe_fragment.settings.fabric import FabricConfig
 from moe_fragment.settings.files import read_recipe
+from moe_fragment.settings.fingerprint import hash_facts
 from moe_fragment.settings.mode import Mode, resolve_mode
-from moe_fragment.settings.objectives import OBJECTIVE_FIELDS
 from moe_fragment.settings.option_rules import find_conflict
 from moe_fragment.settings.options import (
     ENGINE_OPTIONS,
@@ -57,6 +56,7 @@ from moe_fragment.settings.options import (
 )
 from moe_fragment.settings.overlap import choose_overlap
 from moe_fragment.settings.script import reject_trainer_fields
+from moe_fragment.settings.section_checks import check_cluster_names, check_fabric, check_retirement
 from moe_fragment.settings.spelling import (
     VALUES,
     RecipeSection,
@@ -65,25 +65,14 @@ from moe_fragment.settings.spelling import (
     to_legacy,
     to_standard,
 )
+from moe_fragment.settings.storage_paths import check_no_overlap, message_path
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.settings.train import ScriptTrainConfig, TrainConfig
 from moe_fragment.shipped import find
 from moe_fragment.topology import Topology
 
-OBJECT_STORE_FOLDER = "_messages"
-"""Holds the clusters' messages if `fabric.object_store` and `train.remote_storage` are the same whole bucket."""
 _DEFAULT_BACKUP_FRACTION = 0.1
 _DEFAULT_REFRESH_STEPS = 10
-_UNHASHED_DEFAULTS = {
-    "recipe model.adapter": None,
-    "recipe model.expert_quantization": "none",
-    "recipe train.early_stopping_patience": None,
-    "recipe train.keep_best_checkpoint": True,
-    "recipe train.objective": None,
-    **{f"recipe train.{name}": TrainConfig.model_fields[name].default for name in OBJECTIVE_FIELDS},
-    "recipe train.sample_tokens": 0,
-}
-"""Settings that the fingerprints of earlier releases lack. At these values, they are left out of the hash."""
 
 
 class FleetConfig(RecipeSection):
@@ -191,9 +180,11 @@ class FleetConfig(RecipeSection):
                 "afterwards, or set sync.strategy: diloco",
             )
         self._check_layout(topology)
-        self._check_fabric(topology)
-        self._check_remote_storage()
-        self._check_retirement(topology)
+        check_fabric(self.fabric, topology)
+        if self.remote_storage_path is not None:
+            others = {"out": str(self.run_directory), "fabric.object_store": self.object_store_path}
+            check_no_overlap(self.remote_storage_path, others)
+        check_retirement(self.placement, topology, self.fixed_clusters_reason)
         return self._apply_batch_size(topology)
 
     def _apply_batch_size(self, topology: Topology) -> Self:
@@ -270,62 +261,6 @@ class FleetConfig(RecipeSection):
             }
             for name in topology.names
         }
-
-    def _check_fabric(self, topology: Topology) -> None:
-        if self.fabric.emulate and not topology.is_local:
-            raise FieldError(
-                "fabric.emulate", "links can be emulated on one machine only, but the topology lists `hosts`"
-            )
-        for field in ("min_clusters", "min_clusters_to_start"):
-            if (count := getattr(self.fabric, field) or 0) > len(topology.names):
-                raise FieldError(
-                    f"fabric.{field}",
-                    f"expected at most the number of clusters ({len(topology.names)}), got {count}",
-                )
-        if self.fabric.object_store is None:
-            return
-        if self.fabric.emulate or topology.coordinator is not None:
-            raise FieldError(
-                "fabric.emulate" if self.fabric.emulate else "topology.coordinator",
-                "has no effect with fabric.object_store, where clusters do not connect to each other; remove it",
-            )
-
-    def _check_remote_storage(self) -> None:
-        if self.remote_storage_path is None:
-            return
-        own = f"{_normalize_address(self.remote_storage_path)}/"
-        for field, address in (
-            ("out", str(self.run_directory)),
-            ("fabric.object_store", self.object_store_path),
-        ):
-            other = None if address is None else f"{_normalize_address(address)}/"
-            if other is not None and (own.startswith(other) or other.startswith(own)):
-                storage = str(self.train.remote_storage).rstrip("/")
-                prefix = f"{storage}/saved" if _is_whole_bucket(storage) else f"{storage}-saved"
-                raise FieldError(
-                    "train.remote_storage",
-                    f"the run's folder {self.remote_storage_path} overlaps with its folder in {field}, whose files "
-                    f"are deleted as the run proceeds; use another prefix, such as {prefix}",
-                )
-
-    def _check_retirement(self, topology: Topology) -> None:
-        retiring = self.placement.hand_over
-        check_cluster_names("placement.hand_over", retiring, topology)
-        if retiring and self.fixed_clusters_reason:
-            raise FieldError(
-                "placement.hand_over",
-                f"{self.fixed_clusters_reason}; remove placement.hand_over",
-            )
-        if set(retiring) == set(topology.names):
-            raise FieldError(
-                "placement.hand_over", "lists every cluster, but one must stay to receive the experts"
-            )
-        for name in self.placement.retire_from_backup:
-            if name in topology.names:
-                raise FieldError(
-                    "placement.retire_from_backup",
-                    f"cannot retire cluster {name} while it is still in the topology; remove it from the topology",
-                )
 
     @property
     def fixed_clusters_reason(self) -> str:
@@ -405,10 +340,7 @@ class FleetConfig(RecipeSection):
         """The run's location in the object store, or None if clusters connect to each other directly."""
         if self.fabric.object_store is None:
             return None
-        store = self.fabric.object_store.rstrip("/")
-        if _is_whole_bucket(store) and store == (self.train.remote_storage or "").rstrip("/"):
-            return f"{store}/{OBJECT_STORE_FOLDER}/{self.name}"
-        return f"{store}/{self.name}"
+        return message_path(self.fabric.object_store, self.train.remote_storage, self.name)
 
     @property
     def remote_storage_path(self) -> str | None:
@@ -518,26 +450,7 @@ class FleetConfig(RecipeSection):
         Raises:
             ValueError: `train.shares` omits a cluster, or all shares are zero.
         """
-        shares = self.train.shares
-        if not isinstance(shares, dict):
-            weights: list[float] = [float(size) for size in topology.sizes]
-        else:
-            missing = [name for name in topology.names if name not in shares]
-            if missing:
-                raise FieldError(
-                    f"train.shares.{missing[0]}",
-                    "required, but not given; list every cluster's share of the batch",
-                )
-            weights = [shares[name] for name in topology.names]
-            if not any(weights):
-                raise FieldError("train.shares", f"expected at least one share above 0, got {weights}")
-        if reading is None or not self.mode.splits_batch:
-            return split_batch(self.train.global_batch_size, weights)
-        remaining = [weight if cluster in reading else 0.0 for cluster, weight in enumerate(weights)]
-        if self.train.keep_global_batch_size and any(remaining):
-            return split_batch(self.train.global_batch_size, remaining)
-        counts = split_batch(self.train.global_batch_size, weights)
-        return tuple(count if cluster in reading else 0 for cluster, count in enumerate(counts))
+        return cluster_batches(self.train, topology, reading if self.mode.splits_batch else None)
 
     def place(
         self, topology: Topology, *, num_experts: int, layers: Sequence[int], top_k: int | None = None
@@ -600,12 +513,7 @@ class FleetConfig(RecipeSection):
 
     def fingerprint(self) -> str:
         """Return a hash of the settings that must be equal on all clusters. The run's length follows a slash."""
-        facts = self.facts()
-        for key, default in _UNHASHED_DEFAULTS.items():
-            if facts.get(key) == default:
-                facts.pop(key, None)
-        length = [facts.pop(f"recipe train.{field}", None) for field in ("steps", "epochs")]
-        return f"{short_hash(facts)}/{short_hash(length)}"
+        return hash_facts(self.facts())
 
     def script_fingerprint(self) -> str:
         """Return a hash of the training script and its arguments, or an empty string if there is no such file."""
@@ -637,31 +545,3 @@ class FleetConfig(RecipeSection):
     copy_rates = backup_rates  # type: ignore[pydantic-field]
     least_clusters = min_clusters  # type: ignore[pydantic-field]
     meeting_place = object_store_path  # type: ignore[pydantic-field]
-
-
-def _is_whole_bucket(address: str) -> bool:
-    return re.fullmatch(r"\w+://[^/]+", address) is not None
-
-
-def _normalize_address(address: str) -> str:
-    path = address.removeprefix("file://")
-    return path.replace("s3a://", "s3://") if "://" in path else os.path.abspath(os.path.expanduser(path))
-
-
-def check_cluster_names(field: str, names: Collection[str], topology: Topology) -> None:
-    """Raise `FieldError` if `field` names a cluster that the topology lacks."""
-    for name in names:
-        if name not in topology.names:
-            raise FieldError(
-                f"{field}.{name}", f"unknown cluster, expected one of {', '.join(topology.names)}"
-            )
-
-
-def split_batch(total: int, weights: Sequence[float]) -> tuple[int, ...]:
-    """Split `total` sequences in proportion to `weights` by the largest remainder method."""
-    exact = [total * weight / sum(weights) for weight in weights]
-    counts = [int(part) for part in exact]
-    order = sorted(range(len(weights)), key=lambda index: counts[index] - exact[index])
-    for index in order[: total - sum(counts)]:
-        counts[index] += 1
-    return tuple(counts)

@@ -12,13 +12,13 @@ from moe_fragment.schema import (
     ConfigError,
     FieldError,
 )
+from moe_fragment.settings.batch_shares import split_batch as split_batch
 from moe_fragment.settings.data import BYTES, HUB_OPTIONS, PATH_FIELDS, PREFERENCE, DataConfig
 from moe_fragment.settings.deepspeed import (
     DeepSpeedConfig,
 )
 from moe_fragment.settings.files import read_recipe
 from moe_fragment.settings.fleet import FleetConfig
-from moe_fragment.settings.fleet import split_batch as split_batch
 from moe_fragment.settings.model import ModelConfig
 from moe_fragment.settings.objectives import OBJECTIVES, ObjectiveSpec, default_objective
 from moe_fragment.settings.option_rules import check_model_options

@@ -26,9 +26,9 @@ from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.shape import ModelShape
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import PREFERENCE
-from moe_fragment.settings.fleet import OBJECT_STORE_FOLDER
 from moe_fragment.settings.hybrid import kernel_extras
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.storage_paths import OBJECT_STORE_FOLDER
 from moe_fragment.starter.alternatives import Alternative, init_alternatives, launch_alternatives, tradeoffs
 from moe_fragment.starter.objective import default_learning_rate, objective_fields, preference_datasets
 from moe_fragment.starter.request import Request

@@ -13,8 +13,9 @@ from moe_fragment.launch.platforms.upload_paths import is_in_working_directory
 from moe_fragment.planning.model_config import read_model_config
 from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
 from moe_fragment.settings import hybrid
-from moe_fragment.settings.fleet import OBJECT_STORE_FOLDER, FleetConfig
+from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.storage_paths import OBJECT_STORE_FOLDER
 from moe_fragment.topology import Cluster, Topology
 from moe_fragment.topology.address import GATEWAY_PORT
 from moe_fragment.topology.platforms import PlatformName

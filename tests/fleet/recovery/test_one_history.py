@@ -15,7 +15,7 @@ import pytest
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.coordination.object_store import open_store
 from moe_fragment.run_directory import checkpoint_path, saved_steps
-from moe_fragment.settings.fleet import OBJECT_STORE_FOLDER
+from moe_fragment.settings.storage_paths import OBJECT_STORE_FOLDER
 from tests.fleet.commands import RUN_S, processes_in, until
 from tests.fleet.spot import RUN, Machine, SpotFleet
 from tests.s3 import BUCKET, S3, s3
