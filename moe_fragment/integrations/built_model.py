@@ -59,7 +59,7 @@ class BuiltModel:
     @classmethod
     def find(cls, fleet: FleetManager, model: Any) -> BuiltModel | None:
         """Return the adapter for `model` if `fleet` has built it, and otherwise None."""
-        builder = fleet._builder
+        builder = fleet._model.builder
         return cls(model, builder.info) if builder is not None and builder.model is model else None
 
     def finish_construction(self, *, fuses_head: bool) -> None:

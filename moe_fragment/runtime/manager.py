@@ -6,20 +6,15 @@ import atexit
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import asdict, replace
-from os import PathLike, fspath
+from os import PathLike
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch.utils.data import DataLoader
 
 from moe_fragment.backends.base import Backend
-from moe_fragment.building.checks import check_buildable, check_locality_bias
-from moe_fragment.building.initial_adapter import with_adapter_settings
 from moe_fragment.building.pipeline_partition import NoLayersError
-from moe_fragment.building.spec import ModelSpec, default_tokenizer, model_settings
-from moe_fragment.building.stage_source import for_script
-from moe_fragment.catalog.manifests import pretrained_base
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.train_state import ModelInfo
 from moe_fragment.checkpoint.user_state import Stateful
@@ -28,11 +23,7 @@ from moe_fragment.fabric import Fabric, FleetError, connect
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.watchdog import Peer
 from moe_fragment.launch.startup_phases import announce_phase
-from moe_fragment.models.fragment import fragment
-from moe_fragment.models.frozen_fingerprint import FrozenFingerprint
-from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.materialize import Weights
-from moe_fragment.models.placement import place_model
 from moe_fragment.models.save_guard import guard_saving
 from moe_fragment.run_directory import (
     CheckpointError,
@@ -45,20 +36,18 @@ from moe_fragment.runtime.data_source import open_loader
 from moe_fragment.runtime.hooks import HookDispatcher, Hooks
 from moe_fragment.runtime.inference.control import Inference
 from moe_fragment.runtime.loop import TrainLoop
-from moe_fragment.runtime.model_saving.frozen_weights import FrozenWeights, describe_weights
+from moe_fragment.runtime.model_saving.frozen_weights import describe_weights
 from moe_fragment.runtime.model_saving.saver import ModelSaver
 from moe_fragment.runtime.process_group import World, init_world, launcher_settings
 from moe_fragment.runtime.rank import RankInfo
-from moe_fragment.runtime.schedule import Schedule, agree_on_schedule, check_same_arguments
+from moe_fragment.runtime.rank_model import RankModel
+from moe_fragment.runtime.schedule import Schedule, agree_on_schedule
 from moe_fragment.runtime.setup import (
     as_backend,
     build_executor,
     build_state,
     check_arguments,
-    check_same_precision,
-    describe_model,
     record_reference,
-    refuse_engine_settings,
     shared_settings,
 )
 from moe_fragment.runtime.step import BatchSource, Step
@@ -66,14 +55,10 @@ from moe_fragment.runtime.stopping import TrainingStopped
 from moe_fragment.runtime.validation import Result, ValidationRule
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.cluster_list import check_cluster_list
-from moe_fragment.settings.dispatch_quantization import DISPATCH_FORMATS
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.model import ModelConfig
 from moe_fragment.settings.optimizer import OptimizerConfig
 from moe_fragment.settings.stage import check_same_objective
-
-if TYPE_CHECKING:
-    from moe_fragment.building.builder import ModelBuilder
 
 
 class Callback(Hooks):
@@ -118,8 +103,11 @@ class FleetManager:
     """
 
     def __init__(self, config: FleetConfig, world: World, *, facts: Mapping[str, Any] | None = None) -> None:
-        self.world, self.device, self.topology = world, world.device, config.fleet()
-        name, names = world.cluster, self.topology.names
+        self.world = world
+        self.device = world.device
+        self.topology = config.fleet()
+        name = world.cluster
+        names = self.topology.names
         groups = tuple(map(config.tensor_parallel_size, names))
         self.rank = RankInfo(
             name, names.index(name), world.local_rank, self.topology.sizes, config.stages_of(name), groups
@@ -129,13 +117,10 @@ class FleetManager:
         self._hooks = HookDispatcher(self._progress)
         self._prepared: TrainLoop | None = None
         self._validation_rule: ValidationRule | None = None  # the Trainer has its own schedule
-        self._initial_experts: InitialExperts | None = None
-        self._builder: ModelBuilder | None = None
-        self._frozen: FrozenFingerprint | None = None
-        self._frozen_weights: FrozenWeights | None = None
         self._is_configured_as_lost = name in config.placement.failed_over
         self._settings_fingerprint = config.fingerprint()
-        self._loading, self._cleanup = ExitStack(), ExitStack()
+        self._loading = ExitStack()
+        self._cleanup = ExitStack()
         self._cleanup.callback(self._finish_uploads)  # runs last
         check_cluster_list(config)
         rates = config.backup_rates(name)
@@ -146,6 +131,7 @@ class FleetManager:
         self._cleanup.callback(self.fabric.close)
         if self._backup is not None:
             self._cleanup.callback(self._backup.close)
+        self._model = RankModel(self.fabric, self._hooks, self.directory)
         self._inference = Inference(self.fabric, self.device)
         self._cleanup.callback(self._inference.stop)
         self._model_saver: ModelSaver | None = None
@@ -165,7 +151,8 @@ class FleetManager:
         return fleet
 
     def _connect(self, config: FleetConfig, facts: Mapping[str, Any]) -> Fabric:
-        world, watchdog = self.world, self.world.watchdog
+        world = self.world
+        watchdog = world.watchdog
         announce_phase("waiting for the other clusters")
         fabric = connect(
             self.topology,
@@ -227,37 +214,25 @@ class FleetManager:
             ConfigError: the model cannot be loaded, or does not suit the configuration or the run's checkpoints.
             FleetError: the clusters differ in their arguments or pretrained weights.
         """
-        # DeepSpeed selects its accelerator on import, which must therefore follow `init_world`.
-        from moe_fragment.building.builder import ModelBuilder
-
-        if self._builder is not None or self._prepared is not None:
+        if self._model.builder is not None or self._prepared is not None:
             raise RuntimeError(
                 "the manager already has a model; call FleetManager.build() once, before prepare()"
             )
-        config = self.config
+        load = not lazy and self.config.mode.replicates_trunk and self.rank.stages == 1
         with self.local_work(loading=True):
-            if isinstance(model, str | PathLike) and fspath(model) and "adapter" not in options:
-                source = for_script(fspath(model), self.directory, self.fabric)
-                model = source.pretrained
-                options = {**options, "adapter": source.adapter}
-                for warning in source.warnings:
-                    self.log_event("adapter", f"warning: {warning}")
-            settings = with_adapter_settings(config, model_settings(model, lora, options))
-            if reference is None:
-                reference = settings.adapter is not None
-            arguments = settings.model_dump(mode="json", exclude={"pretrained", "adapter"})
-            check_same_arguments(config, self.fabric, "build", arguments)
-            check_same_precision(config, self.fabric)
-            if tokenizer is None:
-                tokenizer = default_tokenizer(config, settings, trust_remote_code=trust_remote_code)
-            spec = ModelSpec(settings, tokenizer, stop_token_id, trust_remote_code, parallelize_fn, reference)
-            check_buildable(config, spec, self.topology)
-            self._builder = ModelBuilder(config, spec, self.fabric, self.log_event)
-            if not lazy and config.mode.replicates_trunk and self.rank.stages == 1:
-                self._builder.load(config)
-                self._frozen_weights = FrozenWeights(self._builder.model, is_unmodified=True)
-                self._inference.attach(self._builder.model)
-        return self._builder.model
+            built = self._model.build(
+                self.config,
+                self._model.agree_on_settings(self.config, model, lora, options),
+                tokenizer=tokenizer,
+                stop_token_id=stop_token_id,
+                trust_remote_code=trust_remote_code,
+                parallelize_fn=parallelize_fn,
+                reference=reference,
+                load=load,
+            )
+            if load:
+                self._inference.attach(built)
+        return built
 
     def fragment(self, model: Any) -> Any:
         """Keep only this cluster's experts in a transformers MoE model, and dispatch tokens to the remote ones.
@@ -269,15 +244,7 @@ class FleetManager:
 
     def _fragment(self, model: Any, weights: Weights | None) -> Any:
         """Fragment a loaded model, or one on the meta device whose pretrained values are in `weights`."""
-        experts = self.config.experts
-        refuse_engine_settings(self.config)
-        check_locality_bias(model, self.config)
-        placement = place_model(model, self.config, self.topology)
-        self._initial_experts = InitialExperts.of_loaded(model, keep=self.config.mode.keeps_replicas)
-        if weights is not None:
-            self._initial_experts = InitialExperts(model, weights, is_pretrained=True)
-        self._frozen = FrozenFingerprint(model, weights)
-        fragment(model, placement, self.fabric, rows=DISPATCH_FORMATS[experts.dispatch_quantization])
+        self._model.fragment(self.config, model, weights)
         self._inference.attach(model)
         return model
 
@@ -355,23 +322,20 @@ class FleetManager:
                 data = open_loader(
                     data, self.config, cluster, self._cleanup, shard=shard_data, seed=data_seed
                 )
-            if self._builder is not None:
-                info = info or self._builder.info
-                tokenizer = self._builder.spec.tokenizer if tokenizer is None else tokenizer
-            info = info or describe_model(backend.module, self._hooks)
-            info = replace(info, initial_experts=info.initial_experts or self._initial_experts)
+            if tokenizer is None and self._model.builder is not None:
+                tokenizer = self._model.builder.spec.tokenizer
+            info = self._model.describe(backend.module, info)
             record_reference(backend, self.fabric, info)
             context = RunContext(self.config, self.topology, self.rank, self.directory, self.fabric)
             executor = build_executor(context, self._hooks, backend, info, sequence_length)
             train_state = build_state(
                 context, executor, info, tokenizer, "" if data is None else data.fingerprint
             )
-            if self._frozen_weights is None and (self._builder is None or self.config.script):
-                self._frozen_weights = FrozenWeights(backend.module, is_unmodified=self._builder is not None)
-            train_state = describe_weights(train_state, self._frozen_weights, self.fabric.cluster_gather)
+            frozen_weights = self._model.track_frozen_weights(self.config, backend.module)
+            train_state = describe_weights(train_state, frozen_weights, self.fabric.cluster_gather)
         train_state = replace(
             train_state,
-            base_fingerprint=self._base_fingerprint(info),
+            base_fingerprint=self._model.base_fingerprint(info),
             objective=objective,
             settings_fingerprint=self._settings_fingerprint,
         )
@@ -407,21 +371,13 @@ class FleetManager:
         guard_saving(model)
         self._inference.start(self.backend.module, model, loop.between_steps)
         self._model_saver = ModelSaver(
-            context, self._hooks, loop.checkpointer, loop.between_steps, model, self._frozen_weights
+            context, self._hooks, loop.checkpointer, loop.between_steps, model, self._model.frozen_weights
         )
         self._cleanup.callback(setattr, self, "_model_saver", None)
 
-    def _base_fingerprint(self, info: ModelInfo) -> str:
-        if info.base is not None:
-            adapter = info.base.initial_adapter
-            return pretrained_base(
-                info.base.fingerprint + ("" if adapter is None else f"+{adapter.fingerprint}")
-            )
-        return self._frozen.compute() if self._frozen is not None else ""
-
     def _create_backend(self, model: Any, optimizer: Any, schedule: Schedule, data: object) -> Backend:
         """Agree on the schedule, and create the built-in engine or wrap the script's own optimizer."""
-        builder = self._builder
+        builder = self._model.builder
         if builder is not None:
             builder.check_unchanged()
         if builder is None or model is not builder.model or not isinstance(optimizer, OptimizerConfig | None):

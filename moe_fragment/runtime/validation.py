@@ -55,9 +55,9 @@ class ValidationRule:
 
 
 class BestSave(Enum):
-    """Who saves a step because of its evaluation."""
+    """Which clusters save a step because of its evaluation."""
 
-    NOBODY = auto()
+    NO_CLUSTER = auto()
     THIS_CLUSTER = auto()
     ALL_CLUSTERS = auto()
 
@@ -145,28 +145,28 @@ class Validation:
         """Judge the current step. Collective over the fleet at the rule's steps, and otherwise over the cluster."""
         is_due = self._rule.is_due
         if self._config.train.is_diagnostic:
-            return BestSave.NOBODY
+            return BestSave.NO_CLUSTER
         if self._result_step != self._progress.step:  # the script has evaluated before the step
             self._result = None
         if self._is_shared:
             assert is_due is not None
             if not is_last and not is_due(self._progress, self._full_steps):
-                return BestSave.NOBODY
+                return BestSave.NO_CLUSTER
         elif self._result is None:
-            return BestSave.NOBODY
+            return BestSave.NO_CLUSTER
         attempts = self._config.fabric.max_retries + 1
         agreement = Agreement(self._fabric, self._progress.step, attempts=attempts, alone=not self._is_shared)
         try:
             gathered = agreement.gather(self._offer())
         except SaveInterruptedError as error:
             self._skip(f"the clusters could not exchange their results: {error}")
-            return BestSave.NOBODY
+            return BestSave.NO_CLUSTER
         offers = {
             self._fabric.names[cluster]: _OFFER.validate_python(offer)
             for cluster, offer in sorted(gathered.items())
         }
         if not self._judge(offers, is_last=is_last):
-            return BestSave.NOBODY
+            return BestSave.NO_CLUSTER
         return BestSave.ALL_CLUSTERS if self._is_shared else BestSave.THIS_CLUSTER
 
     def _offer(self) -> Any:

@@ -1,0 +1,130 @@
+"""Creates the part of the model that one rank trains, and remembers where its weights come from."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from os import PathLike, fspath
+from typing import TYPE_CHECKING, Any
+
+from moe_fragment.building.checks import check_buildable, check_locality_bias
+from moe_fragment.building.initial_adapter import with_adapter_settings
+from moe_fragment.building.spec import ModelSpec, default_tokenizer, model_settings
+from moe_fragment.building.stage_source import for_script
+from moe_fragment.catalog.manifests import pretrained_base
+from moe_fragment.checkpoint.train_state import ModelInfo
+from moe_fragment.fabric import Fabric
+from moe_fragment.models.fragment import fragment
+from moe_fragment.models.frozen_fingerprint import FrozenFingerprint
+from moe_fragment.models.initial_experts import InitialExperts
+from moe_fragment.models.materialize import Weights
+from moe_fragment.models.placement import place_model
+from moe_fragment.runtime.hooks import HookDispatcher
+from moe_fragment.runtime.model_saving.frozen_weights import FrozenWeights
+from moe_fragment.runtime.schedule import check_same_arguments
+from moe_fragment.runtime.setup import check_same_precision, describe_model, refuse_engine_settings
+from moe_fragment.settings.dispatch_quantization import DISPATCH_FORMATS
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.model import ModelConfig
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from moe_fragment.building.builder import ModelBuilder
+
+
+class RankModel:
+    """The model behind `FleetManager.build` or `FleetManager.fragment`, which document the arguments.
+
+    Attributes:
+        builder: None unless the model comes from `build`.
+        frozen_weights: tracks a script's changes to the weights that do not train.
+    """
+
+    def __init__(self, fabric: Fabric, hooks: HookDispatcher, cluster_directory: Path) -> None:
+        self._fabric = fabric
+        self._hooks = hooks
+        self._directory = cluster_directory
+        self._initial_experts: InitialExperts | None = None
+        self._frozen_fingerprint: FrozenFingerprint | None = None
+        self.builder: ModelBuilder | None = None
+        self.frozen_weights: FrozenWeights | None = None
+
+    def agree_on_settings(
+        self,
+        config: FleetConfig,
+        model: str | PathLike[str] | ModelConfig,
+        lora: Any,
+        options: Mapping[str, Any],
+    ) -> ModelConfig:
+        """Return the `model` section for a model, an adapter or a run. Collective over the fleet."""
+        if isinstance(model, str | PathLike) and fspath(model) and "adapter" not in options:
+            source = for_script(fspath(model), self._directory, self._fabric)
+            model = source.pretrained
+            options = {**options, "adapter": source.adapter}
+            for warning in source.warnings:
+                self._hooks.log_event("adapter", f"warning: {warning}")
+        settings = with_adapter_settings(config, model_settings(model, lora, options))
+        arguments = settings.model_dump(mode="json", exclude={"pretrained", "adapter"})
+        check_same_arguments(config, self._fabric, "build", arguments)
+        check_same_precision(config, self._fabric)
+        return settings
+
+    def build(
+        self,
+        config: FleetConfig,
+        settings: ModelConfig,
+        *,
+        tokenizer: Any,
+        stop_token_id: int | None,
+        trust_remote_code: bool,
+        parallelize_fn: Callable[[Any], object] | None,
+        reference: bool | None,
+        load: bool,
+    ) -> Any:
+        """Return the model, which stays on the meta device unless `load` is set."""
+        # DeepSpeed selects its accelerator on import, which must therefore follow `init_world`.
+        from moe_fragment.building.builder import ModelBuilder
+
+        if reference is None:
+            reference = settings.adapter is not None
+        if tokenizer is None:
+            tokenizer = default_tokenizer(config, settings, trust_remote_code=trust_remote_code)
+        spec = ModelSpec(settings, tokenizer, stop_token_id, trust_remote_code, parallelize_fn, reference)
+        check_buildable(config, spec, config.fleet())
+        self.builder = ModelBuilder(config, spec, self._fabric, self._hooks.log_event)
+        if load:
+            self.builder.load(config)
+            self.frozen_weights = FrozenWeights(self.builder.model, is_unmodified=True)
+        return self.builder.model
+
+    def fragment(self, config: FleetConfig, model: Any, weights: Weights | None) -> None:
+        """Fragment a loaded model, or one on the meta device whose pretrained values are in `weights`."""
+        refuse_engine_settings(config)
+        check_locality_bias(model, config)
+        placement = place_model(model, config, config.fleet())
+        self._initial_experts = InitialExperts.of_loaded(model, keep=config.mode.keeps_replicas)
+        if weights is not None:
+            self._initial_experts = InitialExperts(model, weights, is_pretrained=True)
+        self._frozen_fingerprint = FrozenFingerprint(model, weights)
+        fragment(model, placement, self._fabric, rows=DISPATCH_FORMATS[config.experts.dispatch_quantization])
+
+    def describe(self, module: Any, given: ModelInfo | None) -> ModelInfo:
+        """Return the description of the whole model, which the script may have `given`."""
+        info = given or (describe_model(module, self._hooks) if self.builder is None else self.builder.info)
+        return replace(info, initial_experts=info.initial_experts or self._initial_experts)
+
+    def track_frozen_weights(self, config: FleetConfig, module: Any) -> FrozenWeights | None:
+        """Start tracking the frozen weights, unless that has begun or no script can change them."""
+        if self.frozen_weights is None and (self.builder is None or config.script):
+            self.frozen_weights = FrozenWeights(module, is_unmodified=self.builder is not None)
+        return self.frozen_weights
+
+    def base_fingerprint(self, info: ModelInfo) -> str:
+        """Return a hash of what training starts from, or an empty string if that is unknown."""
+        if info.base is not None:
+            adapter = info.base.initial_adapter
+            return pretrained_base(
+                info.base.fingerprint + ("" if adapter is None else f"+{adapter.fingerprint}")
+            )
+        return "" if self._frozen_fingerprint is None else self._frozen_fingerprint.compute()
