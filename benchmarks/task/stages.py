@@ -98,6 +98,7 @@ def launch_with_kill(home: Path, stage: str, step: int) -> None:
 def train_stage(home: Path, stage: str, model: str, steps: int, overrides: list[str]) -> dict[str, Any]:
     """Train a stage unless its export exists, and return its row of the table."""
     if not (home / stage / "recipe.yaml").exists():
+        eval_file = home / f"{stage}-eval.jsonl"
         source = [f"--model={model}"]
         if stage == "align":
             source = [f"--model={home / 'bucket' / 'tune'}", "--step=best"]
@@ -105,7 +106,8 @@ def train_stage(home: Path, stage: str, model: str, steps: int, overrides: list[
             home,
             *("init", stage, *source, f"--data={stage}.jsonl", "--cluster=cpu", "--cluster=cpu"),
             f"--bucket={home / 'bucket'}",
-            f"data.domains.train.eval_files={home / f'{stage}-eval.jsonl'}",
+            f"data.domains.train.eval_files={eval_file}",
+            f"data.eval_sequences={len(eval_file.read_text().splitlines())}",
             *("train.epochs=1", f"train.global_batch_size={BATCH}", f"train.eval_every={steps // 3}"),
             *overrides,
         )
@@ -162,7 +164,7 @@ def main() -> None:
     parser.add_argument("out", type=Path, help="directory for the runs")
     parser.add_argument("--model", default=DEFAULT_MODEL)
     parser.add_argument("--steps", type=int, default=12, help=f"steps of {BATCH} samples in each stage")
-    parser.add_argument("--held-out", type=int, default=24, help="validation rows of each stage, at most 64")
+    parser.add_argument("--held-out", type=int, default=24, help="validation rows of each stage")
     parser.add_argument("overrides", nargs="*", help="recipe fields for both stages")
     options = parser.parse_intermixed_args()
     home = options.out.resolve()
