@@ -17,15 +17,14 @@ from huggingface_hub import list_repo_files
 
 from moe_fragment.catalog.parts import short_hash
 from moe_fragment.export import export
+from moe_fragment.export.errors import IncompleteAdapterError
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.pretrained.adapter import ADAPTER_CONFIG, StoredAdapter
 from moe_fragment.models.pretrained.source import Source
 from moe_fragment.remote_storage.address import remote_address
-from moe_fragment.run_directory import CheckpointError, latest_manifest
+from moe_fragment.run_directory import latest_manifest
 from moe_fragment.schema import ConfigError
 from moe_fragment.wire_formats.weight_files import entry_files
-
-_MERGED_ADVICE = "omit --adapter"
 
 
 @dataclass(frozen=True)
@@ -71,7 +70,7 @@ def from_files(name: str, base: str | None = None) -> StageSource:
 def from_run(
     run: str, directory: Path, *, step: int | Literal["best"] | None = None, base: str | None = None
 ) -> StageSource:
-    """Export a run's adapter, or its whole model if it has none, in fp32 to the absent or empty `directory`.
+    """Export a run in fp32 to the absent or empty `directory`: its adapter if that holds all of its training.
 
     Raises:
         ConfigError: the run cannot be exported.
@@ -79,14 +78,13 @@ def from_run(
     write = partial(export, os.path.expanduser(run), directory, step=step, base=base, serving=False)
     try:
         exported = write(adapter="auto")
-    except CheckpointError as error:
-        if _MERGED_ADVICE not in str(error):
-            raise
-        exported = write()  # A script has trained more than its adapter.
-    warnings = exported.warnings
-    # Other omissions, such as the base model's documents, do not change what the stage trains.
-    warnings += [f"left out: {omission}" for omission in exported.left_out if "buffers" in omission]
-    return replace(from_files(str(directory.resolve()), base), step=exported.step, warnings=tuple(warnings))
+    except IncompleteAdapterError:
+        exported = write()
+    if exported.omits_trained_buffers:
+        shutil.rmtree(directory)
+        exported = write()
+    source = from_files(str(directory.resolve()), base)
+    return replace(source, step=exported.step, warnings=tuple(exported.warnings))
 
 
 def for_script(name: str, cluster_directory: Path, fabric: Fabric) -> StageSource:

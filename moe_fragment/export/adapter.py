@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from transformers import AutoModelForImageTextToText
 
-from moe_fragment.checkpoint.format import CheckpointError
 from moe_fragment.checkpoint.safetensors_writer import SafetensorsWriter
+from moe_fragment.export.errors import IncompleteAdapterError
 from moe_fragment.export.finetuned import FineTunedModel
 from moe_fragment.export.model_files import StateDict
 from moe_fragment.export.result import Exported
@@ -27,7 +27,7 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
     token_rows = {rows.name: rows for rows in model.token_rows.values()}
     parameters = model.adapters.shapes.keys() | token_rows.keys()
     if others := sorted(model.trainable - parameters):
-        raise CheckpointError(
+        raise IncompleteAdapterError(
             f"the run also trained parameters outside its adapter, such as {others[0]}; omit --adapter"
         )
     base, adapters = model.base, model.adapters.by_weight.values()
@@ -77,6 +77,7 @@ def write_adapter(model: FineTunedModel, out: Path, dtype: torch.dtype | None) -
             f"the model.config overrides {json.dumps(overrides)}; apply them when you load the base model"
         )
     if buffers := sorted(filter(model.is_changed, model.saved.keys() - parameters)):
+        exported = replace(exported, omits_trained_buffers=True)
         exported.left_out.append(
             f"{len(buffers)} buffers that training changed, such as {buffers[0]}; the merged model includes them"
         )
@@ -115,7 +116,7 @@ def _token_indices(model: FineTunedModel, decoder: str) -> dict[str, list[int]]:
     """Return peft's `trainable_token_indices` for a base model whose text decoder has the module path `decoder`.
 
     Raises:
-        CheckpointError: peft would compute other outputs than the trained model.
+        IncompleteAdapterError: peft would compute other outputs than the trained model.
     """
     problem = ""
     if list(model.weights.model.get_input_embeddings().children()):
@@ -123,7 +124,9 @@ def _token_indices(model: FineTunedModel, decoder: str) -> dict[str, list[int]]:
     elif getattr(model.base.config, "tie_word_embeddings", False) and not model.weights.tied:
         problem = "tie the embedding and the LM head, which differ in the base model"
     if problem:
-        raise CheckpointError(f"the run trained token rows, with which peft would {problem}; omit --adapter")
+        raise IncompleteAdapterError(
+            f"the run trained token rows, with which peft would {problem}; omit --adapter"
+        )
     return {
         rows.module.replace("model.", f"{decoder}.", 1): list(rows.ids) for rows in model.token_rows.values()
     }

@@ -8,11 +8,12 @@ from typing import Any
 
 from moe_fragment.checkpoint.compatibility import config_mismatch
 from moe_fragment.checkpoint.format import CheckpointError, Manifest
+from moe_fragment.export.errors import BASE_OPTION, MissingBaseError
 from moe_fragment.launch.platforms.upload_paths import original_path
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.schema import ConfigError
 
-_REMEDY = "pass the directory or hub name of the original base model with --base"
+_REMEDY = f"pass the directory or hub name of the original base model {BASE_OPTION}"
 
 
 def find_base(
@@ -42,7 +43,7 @@ def find_base(
         except ConfigError as error:
             problem = f"the base model {str(error).removeprefix('model.pretrained: ')}"
     if given is not None or (record and record.is_required):
-        raise CheckpointError(f"{problem}; {_REMEDY}")
+        raise MissingBaseError(f"{problem}; {_REMEDY}")
     return None, f"{problem}; {_REMEDY}"
 
 
@@ -67,8 +68,8 @@ def find_script_base(manifest: Manifest, given: str | Path | None, unsaved: Sequ
             problem = f"the base model {name!r} is unavailable or differs from the trained model ({error})"
     if unsaved:
         problem = f"checkpoints omit frozen parameters such as {unsaved[0]}, and {problem}"
-    raise CheckpointError(
-        f"{problem}. Pass the model that training started from with --base; if the script builds or modifies that "
+    raise MissingBaseError(
+        f"{problem}. Pass the model that training started from {BASE_OPTION}; if the script builds or modifies that "
         "model, save it with save_pretrained() before passing it to moe_fragment."
     )
 

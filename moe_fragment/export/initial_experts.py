@@ -11,6 +11,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from moe_fragment.checkpoint.format import CheckpointError, Manifest
+from moe_fragment.export.errors import BASE_OPTION, MissingBaseError
 from moe_fragment.export.script_runs import canonical_name, is_script_run
 from moe_fragment.launch.platforms.upload_paths import original_path
 from moe_fragment.models.initial_adapter.mapping import MappedAdapter
@@ -53,7 +54,7 @@ class UnsavedExperts:
             if stored.fingerprint != record.fingerprint:
                 raise stored.error("has changed since")
         except ConfigError as error:
-            raise CheckpointError(
+            raise MissingBaseError(
                 f"cluster {' and '.join(self._manifest.absent)} never saved its experts, so the export needs the "
                 f"adapter that the run started from ({error}). Restore it, or resume the run with all clusters"
             ) from None
@@ -69,7 +70,7 @@ class UnsavedExperts:
         if self._manifest.model.get("_name_or_path") or is_script_run(self._directory):
             raise CheckpointError(
                 f"cluster {' and '.join(self._manifest.absent)} never saved its experts, and their initial weights "
-                "are not available. Pass the model that training started from with --base, or resume the run with "
+                f"are not available. Pass the model that training started from {BASE_OPTION}, or resume the run with "
                 "all clusters"
             )
         settings = ModelConfig.model_validate(load_yaml(self._directory / "recipe.yaml").get("model", {}))

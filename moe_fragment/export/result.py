@@ -61,6 +61,8 @@ class Exported:
     """How each inference server runs the export."""
     has_loadable_base: bool = True
     """For an adapter, whether transformers can load its base model."""
+    omits_trained_buffers: bool = False
+    """For an adapter, whether training also changed buffers, such as router biases, which it cannot hold."""
     fidelity: Fidelity = field(default_factory=Fidelity)
     """What rounding has kept of the update, and what further conversions would keep."""
     upload: str = ""

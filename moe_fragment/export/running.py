@@ -20,6 +20,7 @@ from moe_fragment.checkpoint.train_state import TrainState
 from moe_fragment.data.tokenizer import export_tokenizer
 from moe_fragment.export.base_comparison import ADAPTER_CONFIG, BaseDifference, mark_adapter
 from moe_fragment.export.card import write_model_card
+from moe_fragment.export.errors import BASE_OPTION
 from moe_fragment.export.provenance import RunFiles
 from moe_fragment.export.result import Exported
 from moe_fragment.export.writing import write_model
@@ -33,7 +34,7 @@ _STAGING = ".save_model"
 _WEIGHT_FILES = re.compile(r"model(-\d+-of-\d+)?\.safetensors(\.index\.json)?")
 _ARGUMENTS = {
     "omit --adapter": "pass merge=True",
-    "with --base": "to `moe-fragment export --base`",
+    BASE_OPTION: "to `moe-fragment export --base`",
     "--dtype fp32": "dtype=torch.float32",
     "export with --dtype bf16": "save with dtype=torch.bfloat16",
 }

@@ -11,12 +11,13 @@ from pathlib import Path
 import torch
 
 from moe_fragment.checkpoint.consolidate import ConsolidatedModel
-from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
+from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.frozen_record import FrozenRecord
 from moe_fragment.export.adapter import write_adapter
 from moe_fragment.export.base import find_base, find_script_base
 from moe_fragment.export.base_comparison import BaseComparison, BaseDifference, mark_adapter
 from moe_fragment.export.card import write_model_card
+from moe_fragment.export.errors import BASE_OPTION, MissingBaseError
 from moe_fragment.export.fidelity import create_rounder, report_adapter, report_merged
 from moe_fragment.export.files import copy_base_files, copy_run_files
 from moe_fragment.export.finetuned import FineTunedModel, write_finetuned
@@ -135,8 +136,8 @@ def _verify_base(
             "again; it resumes from the last checkpoint"
         )
         if not is_built:
-            remedy += ". Or save the changed base model with save_pretrained(), and pass it with --base"
-        raise CheckpointError(
+            remedy += f". Or save the changed base model with save_pretrained(), and pass it {BASE_OPTION}"
+        raise MissingBaseError(
             f"{base.name!r} is not the model that was trained on: {difference.describe_changed()}, and checkpoints "
             f"omit frozen weights. {remedy}"
         )

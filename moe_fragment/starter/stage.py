@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from moe_fragment.building.stage_source import StageSource, from_files, from_run, is_run
+from moe_fragment.export.errors import MissingBaseError
 from moe_fragment.models.pretrained.adapter import StoredAdapter
 from moe_fragment.planning.model_config import resolve_pretrained
 from moe_fragment.remote_storage.address import remote_address
@@ -95,8 +96,8 @@ def open_stage(
         if is_new:
             with suppress(OSError):
                 directory.rmdir()
-        if isinstance(error, ConfigError) and "with --base" in str(error):
-            raise ConfigError(str(error).replace("with --base", "as model.pretrained=MODEL")) from None
+        if isinstance(error, MissingBaseError):
+            raise ConfigError(error.reworded("as model.pretrained=MODEL")) from None
         raise
 
 

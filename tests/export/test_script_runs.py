@@ -10,6 +10,7 @@ from torch.testing import assert_close
 from transformers import AutoModelForCausalLM
 
 from benchmarks.experts.families import small
+from moe_fragment.building.stage_source import from_run
 from moe_fragment.checkpoint.format import Manifest, save
 from moe_fragment.export import export
 from moe_fragment.models.peft_support import peft_configs, unwrap_peft
@@ -27,7 +28,7 @@ def _work_in_tmp_path(tmp_path, monkeypatch):
 
 
 @torch.no_grad()
-def train(model):
+def train(model, buffers=()):
     """Perturb the trainable parameters, checkpoint them as a script's run does, and return the logits."""
     inner = unwrap_peft(model)
     trained = {
@@ -49,6 +50,9 @@ def train(model):
         peft=peft_configs(inner),
     )
     tensors = {f"weight|{name}|0": value.flatten() for name, value in trained.items()}
+    for name in buffers:
+        buffer = inner.get_buffer(name)
+        tensors[f"buffer|{name}|0"] = buffer.add_(torch.randn_like(buffer))
     save(RUN / "ada", manifest, tensors, rank=0, gather=lambda value: [value], keep=1)
     (RUN / "ada" / "recipe.yaml").write_text(
         "script: train.py\ntrain: {learning_rate: 0.001}\nsync: {strategy: local_sgd, every: 10, codec: sign}\n"
@@ -114,6 +118,19 @@ def test_parameters_trained_beside_the_adapter_are_merged(options):
         export(RUN, OUT, adapter=True)
     export(RUN, OUT)
     assert_close(logits(load_plain(OUT)), expected)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("beside", ["lm_head", "router biases"])
+def test_a_later_stage_keeps_what_was_trained_beside_the_adapter(beside):
+    AutoModelForCausalLM.from_config(small("deepseek_v3", vocab_size=264)).save_pretrained(BASE)
+    config = lora(target_modules=["o_proj"], modules_to_save=["lm_head"] if beside == "lm_head" else None)
+    model = peft.get_peft_model(load_plain(BASE), config)
+    biases = [name for name, _ in unwrap_peft(model).named_buffers() if name.endswith("correction_bias")]
+    expected = train(model, biases if beside == "router biases" else ())
+    source = from_run(str(RUN), OUT)
+    assert source.adapter is None
+    assert_close(logits(load_plain(Path(source.pretrained))), expected)
 
 
 @pytest.mark.filterwarnings("ignore:.*tie_word_embeddings")
