@@ -23,8 +23,8 @@ def build(kind: str, *, dtype: torch.dtype = torch.float32, **options: Any) -> A
     """Build a model in training mode, with enough weight variance to make routing far from uniform.
 
     Args:
-        kind: `qwen3`, `mixtral`, `granite`, `glm4` (stock, balanced by selection biases) or `fragment` (shared expert,
-            sigmoid scores, router bias, z-loss).
+        kind: `qwen3`, `mixtral`, `phimoe`, `granite`, `glm4` (stock, balanced by selection biases) or `fragment`
+            (shared expert, sigmoid scores, router bias, z-loss).
         dtype: the dtype of all parameters.
         options: configuration fields to change.
     """
@@ -73,6 +73,13 @@ def _mixtral(options: dict[str, Any]) -> Any:
     return MixtralForCausalLM(config)
 
 
+def _phimoe(options: dict[str, Any]) -> Any:
+    from transformers import PhimoeConfig, PhimoeForCausalLM
+
+    config = PhimoeConfig(**_common({"num_local_experts": EXPERTS, "intermediate_size": 24, **options}))
+    return PhimoeForCausalLM(config)
+
+
 def _granite(options: dict[str, Any]) -> Any:
     from transformers import GraniteMoeConfig, GraniteMoeForCausalLM
 
@@ -109,7 +116,14 @@ def _fragment(options: dict[str, Any]) -> Any:
     return FragmentMoeForCausalLM(FragmentMoeConfig(**_common({**extras, **options})))
 
 
-_CLASSES = {"qwen3": _qwen3, "mixtral": _mixtral, "granite": _granite, "glm4": _glm4, "fragment": _fragment}
+_CLASSES = {
+    "qwen3": _qwen3,
+    "mixtral": _mixtral,
+    "phimoe": _phimoe,
+    "granite": _granite,
+    "glm4": _glm4,
+    "fragment": _fragment,
+}
 
 
 @torch.no_grad()

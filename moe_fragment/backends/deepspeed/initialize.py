@@ -10,6 +10,7 @@ import deepspeed
 from torch import nn
 
 from moe_fragment.backends.deepspeed.engine import ClusterEngine
+from moe_fragment.backends.deepspeed.input_jitter import isolate_input_jitter
 from moe_fragment.backends.deepspeed.local_experts import LocalExperts
 from moe_fragment.backends.deepspeed.optimizers import OptimizerFactory
 from moe_fragment.backends.deepspeed.pipeline.cross_cluster_engine import (
@@ -107,6 +108,8 @@ def _initialize(
 ) -> tuple[Any, Any, LocalExperts | None, Mapping[str, MatrixLayout] | None]:
     """Call `deepspeed.initialize`, and return the arguments that every `ClusterEngine` takes first."""
     config = shard.layout.engine_config(accumulation)
+    if config["zero_optimization"].get("stage") == 3:
+        isolate_input_jitter(shard.model)
     optimizer = optimizers.for_deepspeed()
     with _keep_fp32_buffers(shard.model):
         engine, *_ = deepspeed.initialize(model=module, optimizer=optimizer, config=config)
