@@ -10,6 +10,7 @@ from moe_fragment.export import export
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 from tests.data.tables import write_rows
+from tests.hub import serve_hub
 from tests.train.published import checkpoint_with_noise, finetune, load_plain, logits, publish
 
 PAIRS = [{"prompt": f"{index}?", "chosen": "yes", "rejected": "never"} for index in range(40)]
@@ -46,6 +47,26 @@ def test_the_recipe_starts_from_the_trained_model(run, tmp_path, base, source):
     torch.testing.assert_close(
         logits(load_plain(export("runs/align", "out").path)), logits(load_plain(merged))
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_tokenizer", [True, False])
+def test_an_adapter_on_the_hub_is_continued(run, tmp_path, monkeypatch, has_tokenizer):
+    write_rows(Path(), PAIRS, "jsonl")
+    publish(tmp_path / "hub" / "base", max_position_embeddings=256)
+    with serve_hub(tmp_path / "hub", tmp_path / "cache", monkeypatch):
+        finetune(tmp_path, "lab/base", lora={"r": 3})
+        merged = export("run", "merged").path
+        adapter = export("run", "hub/tuned", adapter=True).path
+        for path in () if has_tokenizer else adapter.glob("tokenizer*"):
+            path.unlink()
+        run(*INIT, "--model=lab/tuned")
+        recipe = Recipe.load("align")
+        assert (recipe.model.pretrained, recipe.model.adapter) == ("lab/base", "lab/tuned")
+        assert recipe.data.tokenizer == ("lab/tuned" if has_tokenizer else "lab/base")
+        checkpoint_with_noise(recipe, noise=0.0)
+        continued = export("runs/align", "out").path
+    torch.testing.assert_close(logits(load_plain(continued)), logits(load_plain(merged)))
 
 
 @pytest.mark.slow

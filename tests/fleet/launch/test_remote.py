@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
+from moe_fragment.export import open_checkpoints
 from moe_fragment.run_directory import saved_steps
 from moe_fragment.runtime.process_group import free_port
 from tests.fleet.commands import Command, no_leaked_processes, processes_in
@@ -116,6 +117,17 @@ def test_ssh_cluster_matches_local_and_results_are_collected(
         )
         assert ours == theirs
     assert sent[1] < 10_000 < sent[0], "what is here is not sent again"
+
+
+@pytest.mark.timeout(180)
+def test_the_best_step_is_collected_with_the_last(home: Path, ssh_server: SshServer) -> None:  # noqa: F811
+    options = {"eval_every": 1, "checkpoint_every": 100, "learning_rate": 1.0, "schedule": "constant"}
+    file = recipe(home, "overshot", by_ssh(home), early_stopping_patience=2, steps=30, **options)
+    for action in ("launch", "collect"):
+        command = Command(home, "moe-fragment", action, file, "--json", PATH=ssh_server.path)
+        assert command.wait() == 0, command.output
+    best = open_checkpoints(home / "overshot", "best")["bob"].manifest.step
+    assert saved_steps(home / "overshot" / "bob") == [best, command.json["step"]]
 
 
 @pytest.mark.timeout(180)

@@ -17,7 +17,9 @@ from moe_fragment.launch.completion import has_finished
 from moe_fragment.run_directory import CheckpointError, saved_steps
 from moe_fragment.status import fleet_status, render_status
 from tests.fleet.harness import topology_of
+from tests.fleet.train.test_cross_cluster_pipeline import Case
 from tests.fleet.train.test_manager import HELD_OUT, TOKENS, build_model, loss_and_tokens
+from tests.fleet.train.test_supervised import by_epochs
 from tests.train.runs import load, recipe_for, shared_world, state_of, train
 
 SIZES = (2, 1)
@@ -275,6 +277,23 @@ def test_higher_patience_reopens_a_recipe_that_has_stopped(fleets, tmp_path):
     assert fleets(*SIZES).run(train, recipe(None))[0][0] == stopped
     status = fleet_status(tmp_path / "run")
     assert (status["state"], status["step"], status["early_stop"]) == ("finished", 30, None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["epochs", "cross-cluster pipeline"])
+def test_early_stopping_ends_every_kind_of_recipe(fleets, tmp_path, kind):
+    options = {"learning_rate": 1.0, "schedule": "constant", "eval_every": 1, "early_stopping_patience": 2}
+    if kind == "epochs":
+        recipe = by_epochs(recipe_for(tmp_path, checkpoint_every=100, **options), 1)
+    else:
+        recipe = Case(SIZES, (1, 1), ("zero1", "zero1")).recipe(tmp_path, steps=30, **options)
+    fleets(*SIZES).run(train, recipe)
+    status = fleet_status(tmp_path / "run")
+    losses = RunLog(tmp_path / "run").evaluations.groupby("step")["loss"].mean()
+    assert status["state"] == "finished"
+    assert status["early_stop"]["step"] == status["step"] < 30
+    assert export(tmp_path / "run", tmp_path / "best", step="best").step == losses.idxmin()
+    assert all(has_finished(load(recipe), name) for name in CLUSTERS)
 
 
 @pytest.mark.slow

@@ -133,6 +133,15 @@ def test_local_model_tokenizer_and_template_arrive(home):
     assert original_path(os.path.normpath(f"/machine/{recipe.model.pretrained}")) == str(home / "base")
 
 
+def test_the_adapter_of_an_earlier_stage_arrives_with_its_tokenizer(home):
+    needed = ["adapter_config.json", "adapter_model.safetensors", "tokenizer.json", "training_stages.json"]
+    create(*(f"initial/{name}" for name in (*needed, "optimizer.pt", "tokenizer_config.json")))
+    write("model={pretrained: lab/base, adapter: initial}", ada=skypilot())
+    recipe = move_to_machine(home)
+    assert set(os.listdir(recipe.model.adapter)) == {*needed, "tokenizer_config.json"}
+    assert os.path.samefile(recipe.data.tokenizer, recipe.model.adapter)
+
+
 @pytest.mark.parametrize(
     "override",
     [
