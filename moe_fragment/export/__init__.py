@@ -24,8 +24,12 @@ from moe_fragment.export.checkpoints import StepChoice, StoredRun, locate_run, o
 from moe_fragment.export.provenance import RunFiles
 from moe_fragment.export.remote import downloaded_run
 from moe_fragment.export.result import Exported, Fidelity, Serving
+from moe_fragment.export.script_runs import is_script_run
 from moe_fragment.export.writing import write_model
 from moe_fragment.observe.run_warnings import newest_logged_save, run_warnings
+from moe_fragment.remote_storage.address import remote_address
+from moe_fragment.remote_storage.freshness import check_up_to_date
+from moe_fragment.settings.objectives import OBJECTIVES
 
 __all__ = ["Exported", "Fidelity", "Serving", "export", "open_checkpoints", "summary", "whole_state"]
 
@@ -58,8 +62,10 @@ def export(
 
     Raises:
         ConfigError: a checkpoint is missing or damaged, trunk replicas differ, the base model is unavailable or
-            different, or `out` is not empty. A failed export leaves no files behind.
+            different, the run has continued elsewhere, or `out` is not empty. A failed export leaves no files behind.
     """
+    is_chosen_by_run = step in (None, "best") and remote_address(run) is None
+    unchecked = check_up_to_date(Path(run)) if is_chosen_by_run else []
     address = locate_run(run, step)
     run = Path(run)
     out = Path(out)
@@ -73,7 +79,7 @@ def export(
         if address is None
         else downloaded_run(address, out) as stored
     ):
-        return stored.read(
+        exported = stored.read(
             step,
             partial(
                 _write,
@@ -86,6 +92,8 @@ def export(
                 serving=serving,
             ),
         )
+    exported.warnings.extend(unchecked)
+    return exported
 
 
 def _write(
@@ -118,6 +126,7 @@ def _write(
             f"{run}: the run was trained without model.lora and has no adapter; omit --adapter"
         )
     warnings += stored.describe_mismatch() if step == "best" else _unsynced_warnings(first)
+    warnings += _regression_warnings(first)
     exported = write_model(
         ConsolidatedModel(checkpoints),
         first,
@@ -152,6 +161,20 @@ def _unsynced_warnings(checkpoint: Checkpoint) -> list[str]:
         ]
     return [
         f"Step {manifest.step:,} lies between two syncs. The weights that clusters share are from the earlier one."
+    ]
+
+
+def _regression_warnings(checkpoint: Checkpoint) -> list[str]:
+    """Warn if a recipe's checkpoint is known to be worse than the model that the run started from."""
+    objective = OBJECTIVES.get(checkpoint.manifest.objective)
+    evaluation = checkpoint.manifest.evaluation
+    if objective is None or objective.initial_loss is None or is_script_run(checkpoint.path.parent.parent):
+        return []
+    if evaluation is None or round(evaluation.value, 4) <= round(objective.initial_loss, 4):
+        return []
+    return [
+        f"Step {evaluation.step:,} is worse than the model that the run started from ({evaluation.describe()} against "
+        f"{objective.initial_loss:.4f})."
     ]
 
 

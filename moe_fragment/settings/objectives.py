@@ -5,6 +5,7 @@ The loss functions themselves need torch, and are in `moe_fragment.train.losses`
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Literal
 
@@ -24,6 +25,8 @@ class ObjectiveSpec:
     """Whether the loss compares the model with itself at the start of the run."""
     lora_learning_rate: float
     full_learning_rate: float
+    initial_loss: float | None = None
+    """The loss of the model that a run starts from, if it is the same for all models and data."""
     fields: tuple[tuple[str, str], ...] = ()
     """The fields of the `train` section that only this objective reads, each with the comment that `init` writes."""
 
@@ -48,6 +51,7 @@ DPO = ObjectiveSpec(
     needs_reference=True,
     lora_learning_rate=1e-5,
     full_learning_rate=1e-6,
+    initial_loss=math.log(2),
     fields=(("dpo_beta", "a higher value keeps the model closer to the one that the run starts from"),),
 )
 OBJECTIVES: dict[str, ObjectiveSpec] = {spec.name: spec for spec in (SFT, DPO)}
