@@ -52,7 +52,7 @@ def write_model_card(
     blocks = [
         f"---\n{_yaml(_metadata(exported, stages, base, fits_base=fits_base))}\n---",
         f"# {escape(repository_name(exported.path))}",
-        _introduction(exported, own, fits_base=fits_base),
+        _introduction(exported, stages, fits_base=fits_base),
     ]
     if manifest.base and manifest.base.expert_quantization != "none":
         blocks.append(_quantization_note(manifest.base.expert_quantization, exported))
@@ -80,7 +80,8 @@ def write_model_card(
     (exported.path / "README.md").write_text("\n\n".join(blocks) + "\n", encoding="utf-8", errors="replace")
 
 
-def _introduction(exported: Exported, stage: Stage, *, fits_base: bool) -> str:
+def _introduction(exported: Exported, stages: Sequence[Stage], *, fits_base: bool) -> str:
+    stage = stages[-1]
     subject = "A mixture-of-experts model"
     if exported.adapter:
         base = stage.base_model or "a mixture-of-experts model"
@@ -88,7 +89,9 @@ def _introduction(exported: Exported, stage: Stage, *, fits_base: bool) -> str:
     elif stage.base_model:
         subject += f" based on {stage.base_model}"
     objective = f" by {name}" if (name := describe_objective(stage)) else ""
-    return escape(f"{subject}, trained{objective} with moe_fragment {__version__}.")
+    earlier = [name for name in map(describe_objective, stages[:-1]) if name]
+    history = f", after {' and '.join(dict.fromkeys(earlier))}" if earlier else ""
+    return escape(f"{subject}, trained{objective} with moe_fragment {__version__}{history}.")
 
 
 def _quantization_note(quantization: str, exported: Exported) -> str:

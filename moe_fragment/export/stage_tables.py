@@ -40,7 +40,7 @@ def stages_table(stages: Sequence[Stage]) -> str:
 def data_table(stages: Sequence[Stage]) -> str:
     """Return a table with one row per stage and dataset, or an empty string if no stage lists its data."""
     rows = [
-        [str(number), dataset.hub_id or dataset.name, _training_size(dataset), _count(dataset.held_out)]
+        [str(number), dataset.hub_id or dataset.name, _training_size(stage, dataset), _held_out_size(dataset)]
         for number, stage in enumerate(stages, 1)
         for dataset in stage.datasets
     ]
@@ -52,9 +52,15 @@ def escape(text: str) -> str:
     return re.sub(r"[\\`*\[\]<>|&!~$@]|(?<![^\W_])_|_(?![^\W_])", r"\\\g<0>", text)
 
 
-def _training_size(dataset: StageDataset) -> str:
+def _held_out_size(dataset: StageDataset) -> str:
+    is_partial = dataset.evaluated not in (None, dataset.held_out)
+    return _count(dataset.held_out) + (f" ({dataset.evaluated:,} evaluated)" if is_partial else "")
+
+
+def _training_size(stage: Stage, dataset: StageDataset) -> str:
     if dataset.examples is not None:
-        return f"{dataset.examples:,} examples"
+        objective = OBJECTIVES.get(stage.objective or "")
+        return f"{dataset.examples:,} {'pairs' if objective and objective.uses_pairs else 'examples'}"
     return _UNKNOWN if dataset.sequences is None else f"{dataset.sequences:,} sequences"
 
 

@@ -61,6 +61,7 @@ class StageDataset(_Entry):
     examples: Count | None = None
     sequences: Count | None = None
     held_out: Count | None = None
+    evaluated: Count | None = None
 
 
 class StageValidation(_Entry):

@@ -14,12 +14,13 @@ DATA_RECORD = "data.json"
 
 
 class DatasetSummary(BaseModel):
-    """What a model card says about a dataset. `held_out` counts examples, or else sequences."""
+    """What a model card says about a dataset. `held_out` and its `evaluated` part count examples, or else sequences."""
 
     hub_id: str | None = None
     examples: NonNegativeInt | None = None
     sequences: NonNegativeInt | None = None
     held_out: NonNegativeInt | None = None
+    evaluated: NonNegativeInt | None = None
 
 
 class DataRecord(BaseModel):

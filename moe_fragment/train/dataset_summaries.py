@@ -19,6 +19,7 @@ def summarize_datasets(data: ClusterData) -> dict[str, DatasetSummary]:
             examples=domain.statistics["examples"] if isinstance(domain, ExampleDomain) else None,
             sequences=domain.train,
             held_out=domain.held_out,
+            evaluated=min(domain.held_out, data.config.eval_sequences),
         )
     return summaries
 

@@ -11,6 +11,7 @@ from huggingface_hub import ModelCard
 from huggingface_hub.utils import validate_repo_id
 from markdown_it import MarkdownIt
 
+from moe_fragment.catalog.evaluation import Evaluation
 from moe_fragment.checkpoint.format import AdapterRecord, Checkpoint, checkpoint_path, save
 from moe_fragment.export import export
 from moe_fragment.export.publishing import number_clusters, redact, upload_command
@@ -31,9 +32,14 @@ def _work_in_tmp_path(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def edit_base_record(**fields):
+def edit_base_record(evaluation=None, **fields):
     checkpoint = Checkpoint(checkpoint_path(RUN / "ada", 1))
-    manifest = replace(checkpoint.manifest, base=replace(checkpoint.manifest.base, **fields), objective="dpo")
+    manifest = replace(
+        checkpoint.manifest,
+        base=replace(checkpoint.manifest.base, **fields),
+        objective="dpo",
+        evaluation=evaluation,
+    )
     tensors = {key: value.clone() for key, value in checkpoint.tensors("weight").items()}
     shutil.rmtree(checkpoint.path)
     save(RUN / "ada", manifest, tensors, rank=0, gather=lambda value: [value], keep=1)
@@ -53,9 +59,9 @@ def test_base_and_datasets_are_named_as_on_the_hub(tmp_path, monkeypatch):
     edit_base_record(initial_adapter=AdapterRecord(str(tmp_path / "first"), None, "0"))
     for cluster, name, hub_id in (("ada", "pairs", "lab/pairs"), ("bob", "own", None)):
         (RUN / cluster).mkdir(exist_ok=True)
-        DataRecord(datasets={name: DatasetSummary(hub_id=hub_id, examples=1200, held_out=60)}).write(
-            RUN / cluster
-        )
+        DataRecord(
+            datasets={name: DatasetSummary(hub_id=hub_id, examples=1200, held_out=60, evaluated=8)}
+        ).write(RUN / cluster)
     local = export(RUN, "local", adapter=True)
     assert files_with(str(tmp_path), local.path) == {"adapter_config.json"}
     assert "--base" in local.before_upload
@@ -68,12 +74,25 @@ def test_base_and_datasets_are_named_as_on_the_hub(tmp_path, monkeypatch):
     assert card.data.tags == ["moe", "moe_fragment", "dpo", "lora"]
     assert "| 1 | unknown | LoRA | another tool |" in card.text
     assert "| 2 | DPO | LoRA | moe_fragment" in card.text
-    assert "| 2 | own | 1,200 examples | 60 |" in card.text
+    assert "| 2 | own | 1,200 pairs | 60 (8 evaluated) |" in card.text
     assert "    hf upload out . . --private" in card.text
     assert [(stage["step"], stage.get("base_revision")) for stage in stages_of(OUT)] == [
         (0, None),
         (1, REVISION),
     ]
+
+
+@pytest.mark.parametrize("loss", [0.6931, 0.7025])
+def test_a_dpo_step_that_is_worse_than_its_start_is_reported(loss):
+    finetune(HOME, publish(BASE), lora={"r": 2})
+    edit_base_record(Evaluation(step=1, value=loss), earlier_stages=[{"objective": "sft"}])
+    exported = export(RUN, OUT, adapter=True, serving=False)
+    card = (OUT / "README.md").read_text()
+    warning = (
+        "Step 1 is worse than the model that the run started from (validation loss 0.7025 against 0.6931)."
+    )
+    assert (warning in exported.warnings) == (warning in card) == (loss > 0.7)
+    assert ", after supervised fine-tuning." in card
 
 
 def test_earlier_stages_stay_text_and_lose_their_paths():
