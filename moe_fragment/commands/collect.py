@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from moe_fragment.commands import Json, Overrides, Quiet, print_json, print_warnings, shipped_or_file
-from moe_fragment.commands.export import export_command
+from moe_fragment.commands.export import best_export_command
 from moe_fragment.commands.script import Script, with_script
 
 
@@ -51,5 +51,5 @@ def collect(
         if not outcome["step"]:
             print("the clusters have no checkpoint in common yet")
         elif not config.script:
-            print(f"next: {export_command(run)}")
+            print(f"next: {best_export_command(run, saves_best=config.train.saves_best and step is None)}")
     print_warnings(outcome["warnings"])

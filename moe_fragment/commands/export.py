@@ -139,6 +139,18 @@ def export_command(run: str | Path) -> str:
     return shlex.join(["moe-fragment", "export", path_argument(run), "--out", out, "--dtype", "auto"])
 
 
+def best_export_command(run: str | Path, *, saves_best: bool) -> str:
+    """Return the command that exports a run directory, at its best step if that was kept and is not the newest."""
+    from moe_fragment.catalog.best import current_branch, recorded_best
+    from moe_fragment.catalog.run import list_run
+
+    catalog = list_run(sorted(Path(run).glob("*/")))
+    branch = current_branch(catalog)
+    best = recorded_best(catalog, branch)
+    is_earlier = saves_best and best is not None and best.step < branch.last_step
+    return export_command(run) + (" --step best" if is_earlier else "")
+
+
 def path_argument(path: str | Path) -> str:
     """Format a path so that a command cannot mistake it for an option."""
     return f"./{path}" if str(path).startswith("-") else str(path)

@@ -207,6 +207,7 @@ def write_finetune(
             name=_run_name(directory),
             model=stage.source.pretrained,
             adapter=stage.source.adapter,
+            origin=stage.origin,
             data=data_path,
             data_fields=stage.tokenizer_fields(),
             is_placeholder_data=data is None,

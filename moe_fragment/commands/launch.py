@@ -18,7 +18,7 @@ from moe_fragment.commands import (
     print_warnings,
     shipped_or_file,
 )
-from moe_fragment.commands.export import export_command, path_argument
+from moe_fragment.commands.export import best_export_command, path_argument
 from moe_fragment.commands.script import Script, with_script
 from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.shipped import shipped
@@ -147,7 +147,7 @@ def _print_outcome(recipe: Path, config: FleetConfig, overrides: list[str], outc
     elif outcome["elsewhere"]:
         print(f"next: moe-fragment collect {shlex.join([path_argument(recipe), *overrides])}")
     elif not config.script:
-        print(f"next: {export_command(run)}{' --step best' if stop and config.train.saves_best else ''}")
+        print(f"next: {best_export_command(run, saves_best=config.train.saves_best)}")
 
 
 def _dry_run_script(config: FleetConfig, *, as_json: bool) -> None:

@@ -243,10 +243,12 @@ def missing_columns(row: Mapping[str, Any], row_format: str, columns: ColumnMap 
             empty = [name for name in entry.columns if not is_filled(cells.get(name))]
             if empty and cells.keys() >= set(entry.columns):
                 return RowError(f"the column {empty[0]!r} is empty; fill it in, or remove the row")
-        return RowError(
-            f"missing required columns: expected 'chosen' and 'rejected'; {found}; map other columns with "
-            "`data.columns: {chosen: COLUMN, rejected: COLUMN}`"
-        )
+        advice = "map other columns with `data.columns: {chosen: COLUMN, rejected: COLUMN}`"
+        if detect_format(written) not in (None, PREFERENCE):
+            advice += (
+                ". For supervised fine-tuning on these rows, write another recipe with `moe-fragment init`"
+            )
+        return RowError(f"missing required columns: expected 'chosen' and 'rejected'; {found}; {advice}")
     options: dict[str, str] = {}
     for keys, name in _FORMATS.items():
         if row_format in ("auto", name) and name != PREFERENCE:

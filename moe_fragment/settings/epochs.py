@@ -151,8 +151,8 @@ def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
     if step > recipe.train.steps:
         raise ConfigError(
             f"train.epochs: training for {recipe.train.epochs:g} epochs ends at step "
-            f"{recipe.train.steps}, but run {recipe.name} is already at step {step}; raise train.epochs. "
-            f"{describe_new_stage(recipe)}"
+            f"{recipe.train.steps}, but run {recipe.name} has already trained on {step} full batches; raise "
+            f"train.epochs. {describe_new_stage(recipe)}"
         )
 
 

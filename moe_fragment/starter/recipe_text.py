@@ -46,7 +46,6 @@ _REASONS = {
     "model.expert_quantization": "rounds the frozen experts (QLoRA); a larger format is slower or does not fit",
     "model.attention": "this model does not support PyTorch's fused attention",
     "data.domains.train.source": "the format of the rows is detected",
-    "data.domains.train.files": "the last 5% is held out, unless you add eval_files",
     "data.sequence_length": "tokens; longer examples are truncated",
     "data.eval_sequences": "more would make evaluations take over 5% of the run",
     "data.packing": "several examples per sequence, which do not attend to each other",
@@ -114,6 +113,9 @@ def recipe_files(request: Request, proposal: Proposal, data_path: str | None = N
     if data_path is not None and not request.sets("data.domains"):
         fields["data"]["domains"]["train"]["files"] = data_path
     reasons = _REASONS | _specific_reasons(proposal)
+    if request.origin is not None:
+        field = "model.pretrained" if request.adapter is None else "model.adapter"
+        reasons[field] = f"the export of {request.origin}; a resume needs it too"
 
     def find_reason(path: str, value: Any) -> str:
         reason = reasons.get(f"{path}={value}") or reasons.get(path, "")
@@ -128,6 +130,8 @@ def _specific_reasons(proposal: Proposal) -> dict[str, str]:
     zero = recipe.deepspeed_config(recipe.fleet().names[0])["zero_optimization"]["stage"]
     stages = f" and {recipe.stages} pipeline stages" if recipe.stages > 1 else ""
     reasons = {"deepspeed": f"ZeRO-{zero}{stages} inside each cluster, in bf16 if all support it"}
+    held_out = f"{100 * recipe.data.eval_fraction:g}%"
+    reasons["data.domains.train.files"] = f"the last {held_out} is held out, unless you add eval_files"
     objective = recipe.objective
     method = "without" if recipe.model.lora is None else "with"
     reasons["train.objective"] = f"the data suits {objective.title}"

@@ -30,6 +30,8 @@ class Request:
     overrides: Sequence[str]
     adapter: str | None = None
     """The adapter to continue."""
+    origin: str | None = None
+    """The step and the run whose export the recipe starts from."""
     data_fields: Mapping[str, Any] = field(default_factory=dict)
     """Fields of the `data` section that the model needs."""
 

@@ -15,6 +15,7 @@ from moe_fragment.export.errors import MissingBaseError
 from moe_fragment.models.pretrained.adapter import StoredAdapter
 from moe_fragment.planning.model_config import resolve_pretrained
 from moe_fragment.remote_storage.address import remote_address
+from moe_fragment.remote_storage.record import SyncRecord
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.files import apply_overrides
 from moe_fragment.settings.recipe import Recipe
@@ -33,9 +34,19 @@ class Stage:
 
     @property
     def bucket(self) -> str | None:
-        """The `train.remote_storage` of the earlier run, if it was given by its address there."""
-        address = None if self.run is None else remote_address(self.run)
+        """The `train.remote_storage` of the earlier run, if it has one."""
+        if self.run is None:
+            return None
+        address = remote_address(self.run)
+        if address is None:
+            records = filter(None, map(SyncRecord.read, sorted(Path(self.run).glob("*/"))))
+            address = next((record.address for record in records), None)
         return address and address.rpartition("/")[0]
+
+    @property
+    def origin(self) -> str | None:
+        """The step and the run that were exported, on one line."""
+        return self.run and f"step {self.source.step} of {self.run!r}"
 
     def tokenizer_fields(self) -> dict[str, Any]:
         """Return the `data` fields for an adapter on the hub that has no tokenizer."""

@@ -1,12 +1,17 @@
 """`init --model` accepts an earlier run or an adapter."""
 
 import json
+import shlex
+import shutil
 from pathlib import Path
 
 import pytest
 import torch
 
 from moe_fragment.export import export
+from moe_fragment.models.pretrained.adapter import StoredAdapter
+from moe_fragment.remote_storage.record import SyncRecord
+from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 from tests.data.tables import write_rows
@@ -67,6 +72,22 @@ def test_an_adapter_on_the_hub_is_continued(run, tmp_path, monkeypatch, has_toke
         checkpoint_with_noise(recipe, noise=0.0)
         continued = export("runs/align", "out").path
     torch.testing.assert_close(logits(load_plain(continued)), logits(load_plain(merged)))
+
+
+@pytest.mark.slow
+def test_a_stage_keeps_the_bucket_and_says_how_to_restore_its_adapter(run, tmp_path, base):
+    finetune(tmp_path, base, lora={"r": 3})
+    SyncRecord(address=str(tmp_path / "bucket" / "run")).write(Path("run/ada"))
+    run(*INIT, "--model=run")
+    recipe = Recipe.load("align")
+    assert recipe.train.remote_storage == str(tmp_path / "bucket")
+    assert f"# the export of step 1 of '{tmp_path}/run'" in Path("align/recipe.yaml").read_text()
+    fingerprint = StoredAdapter(recipe.model.adapter).fingerprint
+    shutil.rmtree("align/initial")
+    with pytest.raises(ConfigError, match="write that again") as refusal:
+        StoredAdapter(recipe.model.adapter)
+    run(*shlex.split(str(refusal.value).split("`")[1].replace("RUN", "run").replace("STEP", "1"))[1:])
+    assert StoredAdapter(recipe.model.adapter).fingerprint == fingerprint
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ import hashlib
 import json
 import math
 import re
+import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cached_property
@@ -15,7 +16,7 @@ from typing import Annotated, Any
 from pydantic import BaseModel, Field, ValidationError
 from safetensors import safe_open
 
-from moe_fragment.models.pretrained.source import Source
+from moe_fragment.models.pretrained.source import MissingDirectoryError, Source
 from moe_fragment.models.pretrained.tensors import FileTensor, fingerprint, open_tensors
 from moe_fragment.schema import ConfigError, explain
 from moe_fragment.wire_formats.weight_files import read_json
@@ -158,6 +159,11 @@ class StoredAdapter:
             raise
         except ValidationError as error:
             raise self.error(f"has an invalid configuration: {explain(error, '')}") from None
+        except MissingDirectoryError:
+            raise self.error(
+                "is not a directory. If it held an earlier run's adapter, write that again with `moe-fragment export "
+                f"RUN --step STEP --adapter --out {shlex.quote(self.name)}`"
+            ) from None
         except Exception as error:  # the readers and the hub client raise many exception types
             reason = (str(error).strip() or type(error).__name__).splitlines()[0]
             raise self.error(f"cannot be loaded ({reason})") from None

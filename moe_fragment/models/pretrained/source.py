@@ -22,6 +22,10 @@ from moe_fragment.wire_formats.weight_files import (
 )
 
 
+class MissingDirectoryError(FileNotFoundError):
+    """A model is named by a path, but there is no such directory."""
+
+
 class HeadersUnavailableError(Exception):
     """The tensors of a model cannot be listed without downloading it. The message gives the reason."""
 
@@ -45,7 +49,7 @@ class Source:
         """
         path = Path(name)
         if not path.is_dir() and (path.is_absolute() or name.startswith(".")):
-            raise FileNotFoundError("no such directory")
+            raise MissingDirectoryError("no such directory")
         config = cached_file(name, marker, revision=revision)
         if config is None:
             raise FileNotFoundError(

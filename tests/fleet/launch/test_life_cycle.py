@@ -81,7 +81,8 @@ def test_dpo_continues_a_finished_run(tmp_path, monkeypatch):
     write_examples(tmp_path / "next-week.jsonl", 42, first=100)
     next_week = "data.domains.train.files=next-week.jsonl"
     with pytest.raises(
-        ConfigError, match=r"ends at step 5, but run tune is already at step 10.*init tune-next"
+        ConfigError,
+        match=r"ends at step 5, but run tune has already trained on 10 full batches.*init tune-next",
     ):
         outlook(next_week)
     longer = outlook(next_week, "train.epochs=3")

@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM
 
 from moe_fragment import Callback, ConfigError, Evaluator, FleetConfig, FleetManager, RunLog
+from moe_fragment.commands.export import best_export_command
 from moe_fragment.export import export, open_checkpoints, whole_state
 from moe_fragment.launch.completion import has_finished
 from moe_fragment.run_directory import CheckpointError, saved_steps
@@ -140,6 +141,7 @@ def test_best_step_is_kept_listed_and_exported(run, tmp_path):
     assert "validation loss  3.0000 at 1, 2.5000 at 2, 1.0000 at 3, - at 4, 1.0000 at 5" in text
     best = export(tmp_path / "run", tmp_path / "best", step="best")
     assert best.step == 3
+    assert best_export_command(tmp_path / "run", saves_best=True).endswith(" --step best")
     assert not [warning for warning in best.warnings if "step" in warning.lower()]
     newest = export(tmp_path / "run", tmp_path / "newest")
     assert newest.warnings[-1] == (
