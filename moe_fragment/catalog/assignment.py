@@ -45,6 +45,15 @@ class Assignment:
         pieces = [source.piece for source in self.sources]
         return pieces if self.user_state is None else [*pieces, self.user_state]
 
+    def keeps_evaluation(self, state: State) -> bool:
+        """Return whether the parts that were trained in the step of `state` are restored as they were evaluated."""
+        pieces = [source.piece for source in self.sources if source.parts & state.trunk.trained]
+        # A checkpoint that has lost its evaluation was itself rebuilt with older parts.
+        return all(
+            piece.step == state.step and (piece.evaluation is not None or not piece.has_trunk)
+            for piece in pieces
+        )
+
 
 def assign(state: State, fleet: Fleet, cluster: str) -> Assignment:
     """Choose the sources of `cluster`. To spread the load, each cluster prefers the next one in ring order."""

@@ -106,4 +106,7 @@ def _as_candidate(catalog: Catalog, state: State, series: str) -> Candidate | No
         return None
     # The values differ only if the clusters have judged the step without a vote.
     value = statistics.mean(result.value for result in results)
+    if len(evaluated) < len(state.members):  # A rebuilt member's older experts must not be read first.
+        sources, missing = cover(state.model, [*evaluated.values(), *state.copies])
+        state = replace(state, members=evaluated, sources=sources, missing=missing)
     return Candidate(state, replace(results[0], value=value), is_complete=not lacking)

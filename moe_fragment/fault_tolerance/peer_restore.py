@@ -74,6 +74,7 @@ class PeerRestore:
         self._plan = plan
         self._opened = opened
         self._change = change
+        self._state = plan.state
         self._step = plan.state.step
         self._directory = checkpointer.directory
         self._partial = partial_path(checkpointer.directory, self._step)
@@ -263,8 +264,7 @@ class PeerRestore:
             sync = with_new_expert_groups(sync, len(state.sync.layout.groups) - 1)
         # Parameters that a different optimizer saved start with fresh moments.
         with_moments = [part for part in parts if part.optimizer == first.optimizer]
-        # The evaluation still applies unless an older checkpoint stands in for a cluster that took part in it.
-        is_evaluated = all(part.step == self._step or part.cluster in first.absent for part in parts)
+        is_evaluated = self._plan.assignments[self._name].keeps_evaluation(self._state)
         return replace(
             first,
             evaluation=first.evaluation if is_evaluated else None,

@@ -106,6 +106,17 @@ def test_rare_history(seed):
 
 
 @pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(1315, id="a member was rebuilt with older experts"),
+        pytest.param(2407, id="an absent cluster's replica stands in for a lost one"),
+    ],
+)
+def test_rare_history_of_the_best_step(seed):
+    run_histories([seed], evaluates=True)
+
+
+@pytest.mark.parametrize(
     "seeds",
     [
         pytest.param(range(200), marks=pytest.mark.slow),

@@ -288,12 +288,10 @@ class SimulatedFleet:
         if assignment.is_direct:
             return assignment.sources[0].piece
         absent = first.absent if first.layout.clusters == self.layout.clusters else ()
-        pieces = [source.piece for source in assignment.sources]
-        is_evaluated = all(piece.step == self.trunk.step or piece.cluster in first.absent for piece in pieces)
-        is_evaluated &= not assignment.initial or name in first.absent
-        return self._write(
-            name, experts, absent, pieces[0].evaluation if is_evaluated else None, is_rebuilt=True
+        evaluation = (
+            assignment.sources[0].piece.evaluation if assignment.keeps_evaluation(plan.state) else None
         )
+        return self._write(name, experts, absent, evaluation, is_rebuilt=True)
 
     def _write(
         self,
