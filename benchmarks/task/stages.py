@@ -119,11 +119,12 @@ def train_stage(home: Path, stage: str, model: str, steps: int, overrides: list[
         (home / f"{stage}.json").write_text(json.dumps(export.json))
     log = RunLog(home / "runs" / stage)
     evaluations = log.evaluations.groupby("step").last()
+    first = log.steps[log.steps["step"] == 1]
     accuracies = evaluations.get("metric_preference_accuracy")
     return {
         "stage": stage,
         "killed": steps // 2,
-        "first_loss": float(log.steps["loss"].iloc[0]),
+        "first_loss": float((first["loss"] * first["tokens"]).sum() / first["tokens"].sum()),
         "losses": evaluations["loss"].round(5).to_dict(),
         "accuracies": "" if accuracies is None else accuracies.round(3).to_dict(),
     }
@@ -147,14 +148,18 @@ def answer_log_probs(adapter: Path, pairs: list[dict[str, Any]]) -> torch.Tensor
     return torch.stack(sums).view(-1, 2)
 
 
-def recompute_validation_loss(home: Path) -> float:
-    """Return the DPO loss of the exported adapter on the held-out pairs, with the first stage as its reference."""
+def evaluate_with_peft(home: Path) -> dict[str, float]:
+    """Return the exported adapter's held-out DPO loss, and how often each stage prefers the chosen answer."""
     pairs = [json.loads(line) for line in (home / "align-eval.jsonl").read_text().splitlines()]
-    gains_P2 = answer_log_probs(home / "align-adapter", pairs) - answer_log_probs(
-        home / "tune-adapter", pairs
-    )
+    before_P2 = answer_log_probs(home / "tune-adapter", pairs)
+    after_P2 = answer_log_probs(home / "align-adapter", pairs)
+    gains_P2 = after_P2 - before_P2
     beta = Recipe.load(home / "align").train.dpo_beta
-    return float(-F.logsigmoid(beta * (gains_P2[:, 0] - gains_P2[:, 1])).mean())
+    return {
+        "peft": float(-F.logsigmoid(beta * (gains_P2[:, 0] - gains_P2[:, 1])).mean()),
+        "preferred_before": float((before_P2[:, 0] > before_P2[:, 1]).float().mean()),
+        "preferred_after": float((after_P2[:, 0] > after_P2[:, 1]).float().mean()),
+    }
 
 
 def main() -> None:
@@ -176,12 +181,17 @@ def main() -> None:
             for stage in ("tune", "align")
         ]
     step = json.loads((home / "align.json").read_text())["step"]
-    result = {"step": step, "run": rows[1]["losses"][step], "peft": recompute_validation_loss(home)}
+    result = {"step": step, "run": rows[1]["losses"][step], **evaluate_with_peft(home)}
     if options.json:
         print(json.dumps({"stages": rows, **result}))
     else:
         print(fleet.table(COLUMNS, rows))
         print("validation loss of step {step}: {run:.5f} in the run, {peft:.5f} with peft".format(**result))
+        print(
+            "chosen answer more likely: {preferred_before:.1%} before DPO, {preferred_after:.1%} after".format(
+                **result
+            )
+        )
 
 
 if __name__ == "__main__":
