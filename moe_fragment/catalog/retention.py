@@ -51,7 +51,7 @@ def deletable(catalog: Catalog, policy: Retention) -> list[Piece]:
     current = [piece for piece in own if identity.includes(piece.identity, piece.step)]
     abandoned = [piece for piece in own if not identity.includes(piece.identity, piece.step)]
     abandoned = [piece for piece in abandoned if piece.step >= confirmed or _is_rolled_back(piece, identity)]
-    kept = [*abandoned, *_kept_checkpoints(current, policy), *_kept_as_best(catalog, current, policy)]
+    kept = [*abandoned, *_kept_checkpoints(current, policy), *_kept_as_best(catalog, current, states, policy)]
     for state in states:
         kept += _needed_by(state)
     if states and (healthy := newest_healthy_state(catalog, states[0])):
@@ -124,7 +124,9 @@ def _kept_checkpoints(current: list[Piece], policy: Retention) -> Iterator[Piece
         yield from [piece for piece in newest_first if name in piece.participants][:2]
 
 
-def _kept_as_best(catalog: Catalog, current: list[Piece], policy: Retention) -> Iterator[Piece]:
+def _kept_as_best(
+    catalog: Catalog, current: list[Piece], states: list[State], policy: Retention
+) -> Iterator[Piece]:
     newest_first = _newest_first(current)
     if not any(piece.best_steps for piece in newest_first[:1]):
         return
@@ -133,8 +135,14 @@ def _kept_as_best(catalog: Catalog, current: list[Piece], policy: Retention) -> 
         for piece in [piece for piece in newest_first if piece.step <= step][:1]:
             if piece.step == step or piece.parts != piece.model:
                 yield piece
-    if best := find_best(catalog, Branch(policy.identity)):
-        yield from _needed_by(best.state)
+    best = find_best(catalog, Branch(policy.identity))
+    if best is None:
+        return
+    yield from _needed_by(best.state)
+    # While some clusters are still uploading the best step, a resume would take an earlier one and abandon it.
+    if states and states[0].step < best.state.step:
+        earlier = find_best(catalog, Branch(policy.identity, states[0].step))
+        yield from _needed_by(earlier.state) if earlier else ()
 
 
 def _newest_first(pieces: list[Piece]) -> list[Piece]:

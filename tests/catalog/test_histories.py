@@ -110,6 +110,8 @@ def test_rare_history(seed):
     [
         pytest.param(1315, id="a member was rebuilt with older experts"),
         pytest.param(2407, id="an absent cluster's replica stands in for a lost one"),
+        pytest.param(3042, id="the bucket holds a new best step from which the run would not resume"),
+        pytest.param(3528, id="only one replica has uploaded the new best step"),
     ],
 )
 def test_rare_history_of_the_best_step(seed):
