@@ -10,8 +10,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import deepspeed
 import torch
-from deepspeed.utils import set_z3_leaf_module
 from torch import nn
 
 from moe_fragment.models.moe_layers import is_experts_module
@@ -23,7 +23,7 @@ def isolate_input_jitter(model: nn.Module) -> None:
     """Give each MoE block with input jitter a copy of its input, and no hooks inside. Call this before `initialize`."""
     for block in model.modules():
         if any(map(is_experts_module, block.children())) and any(map(_has_jitter, block.modules())):
-            set_z3_leaf_module(block, True)
+            deepspeed.utils.set_z3_leaf_module(block, True)
             block.forward = partial(_forward_on_copy, block.forward)
 
 
