@@ -121,7 +121,8 @@ def test_ssh_cluster_matches_local_and_results_are_collected(
 
 @pytest.mark.timeout(180)
 def test_the_best_step_is_collected_with_the_last(home: Path, ssh_server: SshServer) -> None:  # noqa: F811
-    options = {"eval_every": 1, "checkpoint_every": 100, "learning_rate": 1.0, "schedule": "constant"}
+    """The learning rate keeps rising past its useful range, so the loss is lowest in the first steps."""
+    options = {"eval_every": 1, "checkpoint_every": 100, "learning_rate": 3.0, "warmup_steps": 29}
     file = recipe(home, "overshot", by_ssh(home), early_stopping_patience=2, steps=30, **options)
     for action in ("launch", "collect"):
         command = Command(home, "moe-fragment", action, file, "--json", PATH=ssh_server.path)

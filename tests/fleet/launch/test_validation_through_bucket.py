@@ -24,11 +24,12 @@ def test_held_out_loss_falls_with_frozen_replicas_and_a_bucket(tmp_path):
     with mock.patch.dict(os.environ):  # the imports set variables that would rule out warm starts
         base = save_base(tmp_path / "base")
         write_finetune(tmp_path / "tune", str(base), str(data), clusters=["cpu", "cpu"], overrides=overrides)
-    assert Recipe.load(tmp_path / "tune").experts.exchange == "replicas"
+    recipe = Recipe.load(tmp_path / "tune")
+    assert recipe.experts.exchange == "replicas"
 
     launch = start_command(tmp_path, "launch", "tune", preload=())
     assert launch.wait() == 0, launch.output
     log = RunLog(tmp_path / "runs" / "tune")
     losses = log.evaluations.groupby("step")["loss"].mean()
-    assert list(losses.index) == [50, log.steps["step"].max()]
+    assert list(losses.index) == [recipe.train.eval_every, log.steps["step"].max()]
     assert losses.max() < 0.8 * log.steps["loss"].iloc[0]

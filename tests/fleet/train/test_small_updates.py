@@ -86,7 +86,7 @@ def test_dpo_margin_survives_the_suggested_export(fleets, tmp_path, monkeypatch)
     assert (stage["objective"], stage["samples"], evaluation["step"]) == ("dpo", 36 * 5, 36)
     card = (suggested / "README.md").read_text()
     assert f"| 36 | 180 | loss {evaluation['loss']:.4f}, " in card
-    assert "| 1 | pairs | 76 examples | 4 |" in card
+    assert "| 1 | pairs | 76 pairs | 4 |" in card
     assert str(tmp_path) not in card
 
     predicted = exact.fidelity.kept_in["bfloat16"]
