@@ -25,7 +25,7 @@ def test_report_shows_shared_samples_as_text(tmp_path: Path, record: Callable[..
     page = Page(write_page(run.home))
     text = "".join(page.texts)
     assert "answer 10" in text
-    assert visible(HOSTILE) in text
+    assert visible(HOSTILE).strip() in page.texts  # `Page` strips each text
     assert not page.tags["script"]
     assert "private" not in text
     assert "Samples from site-local data are left out" in text
