@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
@@ -35,8 +36,9 @@ def topology(forth: dict[str, str], back: dict[str, str] | None = None) -> Topol
 
 
 @pytest.fixture
-def emulators() -> Iterator[Emulators]:
-    """Make emulators that share one fleet's table, closed afterwards."""
+def emulators(monkeypatch: pytest.MonkeyPatch) -> Iterator[Emulators]:
+    """Make emulators that share one fleet's table, closed afterwards. Their clock stands still at zero."""
+    monkeypatch.setattr("moe_fragment.fabric.emulation.time", SimpleNamespace(monotonic=lambda: 0.0))
     made: list[LinkEmulator] = []
     key = uuid4().hex
 
@@ -54,47 +56,39 @@ SLOW = {"bandwidth": "8 Mbit/s", "one_way": "50 ms"}
 
 def test_delivery_time_is_transmission_plus_latency(emulators: Emulators) -> None:
     link = emulators(topology(SLOW))
-    began = time.monotonic()
-    assert link.reserve(1, 100_000) - began == pytest.approx(0.1 + 0.05, abs=SLACK_S)
+    assert link.reserve(1, 100_000) == pytest.approx(0.1 + 0.05)
 
 
 def test_tokens_share_the_link_with_a_long_transfer(emulators: Emulators) -> None:
     """The main rail does not queue behind the side rail, but gets half the bandwidth while both are busy."""
     fleet = topology(SLOW)
     main, side = emulators(fleet), emulators(fleet, side=True)
-    began = time.monotonic()
-    assert side.reserve(1, 10_000_000) - began == pytest.approx(10.0 + 0.05, abs=SLACK_S)
-    assert main.reserve(1, 100_000) - began == pytest.approx(0.2 + 0.05, abs=SLACK_S)
-    assert side.reserve(1, 100_000) - began == pytest.approx(10.1 + 0.05, abs=SLACK_S)
+    assert side.reserve(1, 10_000_000) == pytest.approx(10.0 + 0.05)
+    assert main.reserve(1, 100_000) == pytest.approx(0.2 + 0.05)
+    assert side.reserve(1, 100_000) == pytest.approx(10.1 + 0.05)
 
 
 def test_concurrent_senders_share_the_rate(emulators: Emulators) -> None:
     """Transmission times of two gateways add up, but their latencies overlap."""
     fleet = topology(SLOW)
     one, other = emulators(fleet), emulators(fleet)
-    began = time.monotonic()
-    assert one.reserve(1, 100_000) - began == pytest.approx(0.15, abs=SLACK_S)
-    assert other.reserve(1, 100_000) - began == pytest.approx(0.25, abs=SLACK_S)
+    assert one.reserve(1, 100_000) == pytest.approx(0.15)
+    assert other.reserve(1, 100_000) == pytest.approx(0.25)
 
 
 def test_directions_are_independent(emulators: Emulators) -> None:
     fleet = topology(SLOW, {"bandwidth": "80 Mbit/s", "one_way": "5 ms"})
     forth, back = emulators(fleet, 0), emulators(fleet, 1)
-    began = time.monotonic()
     forth.reserve(1, 1_000_000)
-    assert back.reserve(0, 100_000) - began == pytest.approx(0.01 + 0.005, abs=SLACK_S)
+    assert back.reserve(0, 100_000) == pytest.approx(0.01 + 0.005)
 
 
 def test_jitter_is_bounded(emulators: Emulators) -> None:
     link = emulators(topology({"bandwidth": "100 Gbit/s", "one_way": "10 ms", "jitter": "30 ms"}))
-    delays = []
-    for _ in range(200):
-        began = time.monotonic()
-        delays.append(link.reserve(1, 1) - began)
-    delays.sort()
+    delays = sorted(link.reserve(1, 1) for _ in range(200))
     assert delays[0] >= 0.010
-    assert delays[-5] <= 0.040 + SLACK_S
-    assert delays[-5] - delays[0] > 0.020
+    assert delays[-1] <= 0.0401
+    assert delays[-1] - delays[0] > 0.020
 
 
 def test_loss_lowers_the_rate() -> None:
