@@ -113,7 +113,7 @@ def propose(request: Request) -> Proposal:
 
 def _default_fields(request: Request) -> dict[str, Any]:
     topology = request.hardware.topology
-    adapters: dict[str, Any] = {"lora": {"r": RANKS[0], "lora_alpha": 32}}
+    adapters: dict[str, Any] = {"lora": {"r": RANKS[0]}}
     if request.adapter is not None or request.sets("model.adapter"):
         adapters = {"adapter": request.adapter}
     fields: dict[str, Any] = {

@@ -40,7 +40,6 @@ _REASONS = {
     "model.adapter": "training continues this adapter, with its targets and ranks",
     "data.tokenizer": "the adapter has no tokenizer of its own",
     "model.lora.r": "adapts attention and experts; a higher rank learns more and sends more",
-    "model.lora.lora_alpha": "scales the adapters by lora_alpha / r",
     _CHECKPOINTING: "saves memory for one more forward pass",
     "model.expert_quantization=native": "frozen experts stay as published, which saves memory",
     "model.expert_quantization": "rounds the frozen experts (QLoRA); a larger format is slower or does not fit",
