@@ -87,6 +87,8 @@ def serve_hub(root: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> Itera
         }
         for name, value in settings.items():
             monkeypatch.setattr(f"huggingface_hub.{name}", value)
+        # transformers caches a client, which would keep retrying the port of an earlier test's server.
+        monkeypatch.setattr("transformers.utils.hub._hf_api", None, raising=False)
         monkeypatch.setattr(
             "socket.getaddrinfo", lambda *_, **__: [(2, 1, 6, "", hub.server_address)]
         )  # no other host
