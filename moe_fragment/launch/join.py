@@ -34,7 +34,7 @@ from moe_fragment.launch.processes import (
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.launch.store_access import StoreAccess
-from moe_fragment.launch.topology_change import wait_for_previous_fleet
+from moe_fragment.launch.topology_change import after_previous_join, wait_for_previous_fleet
 from moe_fragment.run_directory import RunLock, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.cluster_list import check_cluster_list
@@ -136,16 +136,40 @@ def _supervise(
     *,
     quiet: bool,
 ) -> None:
-    """Check this host, then run the cluster's ranks with `arguments` until they have finished or left."""
-    cluster, directory = spec.name, config.run_directory / spec.name
+    """Wait until the cluster's previous command is out of the way, then run its ranks."""
+    directory = config.run_directory / spec.name
     check_cluster_list(config)
-    report: Callable[[str], None] = (lambda _: None) if quiet else write_log
-    store = StoreAccess(config, cluster)
+    report = _reporter(quiet)
+    store = StoreAccess(config, spec.name)
     store.wait(report)
-    wait_for_previous_fleet(config, cluster, address, report)
-    if spec.is_on_platform:
-        wait_for_unlock(directory)
-    RunLock(directory).release()  # fail now if it is already running, before writing to its log
+    wait_for_previous_fleet(config, spec.name, address, report)
+    with after_previous_join(directory, config.fabric.join_timeout_s, report):
+        if spec.is_on_platform:
+            wait_for_unlock(directory)
+        RunLock(directory).release()  # fail now if it is already running, before writing to its log
+        _run_ranks(recipe_path, config, spec, hosts, address, arguments, notice_s, store, quiet=quiet)
+
+
+def _reporter(quiet: bool) -> Callable[[str], None]:
+    return (lambda _: None) if quiet else write_log
+
+
+def _run_ranks(
+    recipe_path: Path,
+    config: FleetConfig,
+    spec: Cluster,
+    hosts: Sequence[Host],
+    address: str,
+    arguments: Sequence[str],
+    notice_s: float,
+    store: StoreAccess,
+    *,
+    quiet: bool,
+) -> None:
+    """Check this host, then run the cluster's ranks with `arguments` until they have finished or left."""
+    cluster = spec.name
+    directory = config.run_directory / cluster
+    report = _reporter(quiet)
     is_job_step = True
     launcher: Callable[[], list[str]]
     if uses_srun(spec):

@@ -7,19 +7,21 @@ cluster would interrupt the run. A cluster counts as training while its run dire
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import json
+import os
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from moe_fragment.coordination.change_request import running_clusters
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import environment
 from moe_fragment.placement import Placement
-from moe_fragment.run_directory import lock_holder, read_change_stop, stored_clusters
+from moe_fragment.run_directory import lock_holder, make_directory, read_change_stop, stored_clusters
 from moe_fragment.schema import load_json
 from moe_fragment.settings.cluster_list import check_cluster_list
 from moe_fragment.settings.fleet import FleetConfig
@@ -161,3 +163,38 @@ def wait_for_previous_fleet(config: FleetConfig, cluster: str, address: str, rep
             report(f"waiting, because {message}")
         reported = True
         time.sleep(_POLL_S)
+
+
+@contextlib.contextmanager
+def after_previous_join(directory: Path, timeout_s: float, report: Report) -> Iterator[None]:
+    """Wait for a `join` that has stopped for a topology change to exit. In the context, later ones wait for this one.
+
+    The ranks unlock the cluster's `directory` before their `join` has read why they stopped, and new ranks would clear
+    that record. Each `join` therefore holds a shared lock on the directory itself, apart from the ranks' lock file.
+    """
+    make_directory(directory)
+    deadline_s = time.monotonic() + timeout_s
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(OSError):  # Some file systems cannot lock a directory.
+            descriptor = os.open(directory, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            is_reported = False
+            while read_change_stop(directory) is not None and _is_locked(descriptor):
+                if time.monotonic() > deadline_s:
+                    break
+                if not is_reported:
+                    report(f"waiting for the previous `join` of cluster {directory.name} to exit")
+                is_reported = True
+                time.sleep(_POLL_S)
+            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        yield
+
+
+def _is_locked(descriptor: int) -> bool:
+    """Return whether another process has locked the open file."""
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    fcntl.flock(descriptor, fcntl.LOCK_UN)
+    return False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import signal
 import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -154,7 +155,14 @@ def test_a_waiting_fleet_replaces_a_dead_cluster_from_its_backup(home: Path, add
     step = saved_steps(site / "run" / "bob")[-1]
     edit(home, LAST, **sections)
     overrides = (f"train.steps={step + 3}", "placement.retire_from_backup=[ada]")
-    for command in [*(join(home / "sites" / name, recipe, name, address, *overrides) for name in LAST), bob]:
+    bob.process.send_signal(signal.SIGSTOP)  # It has yet to learn why its ranks stop.
+    try:
+        successors = [join(home / "sites" / name, recipe, name, address, *overrides) for name in LAST]
+        wait(lambda: "waiting for the previous `join`" in successors[0].output, *successors)
+    finally:
+        bob.process.send_signal(signal.SIGCONT)
+    for command in [*successors, bob]:
         assert command.wait() == 0, command.output
+    assert bob.json["step"] == step
     assert RunLog(together(home)).cluster_lists == [(0, TWO), (step, LAST)]
     assert steps(home, "bob") == step + 3
