@@ -21,6 +21,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -83,9 +84,12 @@ class Lab:
             place = settings / package
             place.mkdir(parents=True, exist_ok=True)
             (place / f"{name}.jupyterlab-settings").write_text(json.dumps(values))
+        # Kernels listen on Unix sockets here, whose paths must be short. With TCP, another test could take a kernel's
+        # port between its choice and its use.
+        self._runtime = tempfile.TemporaryDirectory()
         env = {
             "JUPYTER_CONFIG_DIR": str(home / "config"),
-            "JUPYTER_RUNTIME_DIR": str(home / "runtime"),
+            "JUPYTER_RUNTIME_DIR": self._runtime.name,
             "JUPYTERLAB_SETTINGS_DIR": str(settings),
             "JUPYTERLAB_WORKSPACES_DIR": str(home / "workspaces"),
             **({} if cold else warm()),
@@ -96,11 +100,11 @@ class Lab:
         self._server = subprocess.Popen(
             [sys.executable, "-m", "jupyterlab", "--no-browser", "--allow-root", "--ServerApp.port=0",
              "--ServerApp.ip=127.0.0.1", f"--ServerApp.root_dir={self.notebooks}",
-             "--LabApp.expose_app_in_browser=True", "--LabApp.news_url=None"],
+             "--LabApp.expose_app_in_browser=True", "--LabApp.news_url=None", "--KernelManager.transport=ipc"],
             env={**os.environ, **env}, stdout=self._log, stderr=self._log, start_new_session=True,
         )  # fmt: skip
         try:
-            self._url, self._token = self._address(home / "runtime")
+            self._url, self._token = self._address(Path(self._runtime.name))
             self._playwright = sync_playwright().start()
             browser = next(info for name in _BROWSERS if (info := shutil.which(name)))
             self._browser = self._playwright.chromium.launch(executable_path=browser, args=list(_FLAGS))
@@ -168,6 +172,7 @@ class Lab:
             os.killpg(self._server.pid, signal.SIGKILL)
             self._server.wait()
         self._log.close()
+        self._runtime.cleanup()
 
 
 class Notebook:
