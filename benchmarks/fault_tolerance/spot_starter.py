@@ -12,7 +12,7 @@ import random
 import signal
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.fault_tolerance.spot_platform import CampaignError, Platform
@@ -138,8 +138,12 @@ def choose_faults(count: int, rng: random.Random) -> list[Callable[[StarterRun],
     return faults
 
 
-def run_campaign(home: Path, server_url: str, faults: int, seed: str) -> Counter[str]:
+def run_campaign(
+    home: Path, server_url: str, faults: int, seed: str, sync: Sequence[str] = ()
+) -> Counter[str]:
     """Train one run through random faults, and return their numbers by kind. The environment has the S3 credentials.
+
+    `sync` holds overrides of the recipe's sync settings.
 
     Raises:
         CampaignError: an invariant is violated. `timeline.log` in `home` says what led to it.
@@ -150,7 +154,7 @@ def run_campaign(home: Path, server_url: str, faults: int, seed: str) -> Counter
     with contextlib.ExitStack() as stack:
         bucket = f"s3://{BUCKET}/{home.name}"
         fleet = SpotFleet(
-            home, bucket, clusters=_CLUSTERS, examples=rows, overrides=overrides, preload=[OBSERVER]
+            home, bucket, clusters=_CLUSTERS, examples=rows, overrides=[*overrides, *sync], preload=[OBSERVER]
         )
         proxies = {cluster: StoreProxy(server_url) for cluster in fleet.clusters}
         for cluster, proxy in proxies.items():

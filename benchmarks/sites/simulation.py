@@ -6,10 +6,11 @@ select, the losses equal those of a real fleet. The simulation has no failures, 
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 import torch
 
@@ -47,11 +48,16 @@ class Method:
     codec: str | None = None
     """Compresses each site's gradient or update, with error feedback."""
     requantizes: bool = False
-    """Whether the sum is compressed too, as in a reduce-scatter that is followed by an all-gather."""
+    """Whether the sum is compressed too, without error feedback, as `sync.requantize` does."""
     overlap: int = 0
     """The number of steps, at most `every`, until a sync takes effect. Each site keeps its progress in these steps."""
+    prediction: Literal["momentum", "local"] | None = None
+    """If set, the sum of gradients is applied one step late. Until then, each site trains on weights that anticipate
+    it: with a provisional optimizer step on its `local` gradient, or on the `momentum` alone."""
     outer_exponent: float = 0.0
     """The mean update is multiplied by the number of sites to this power."""
+    keeps_norm: bool = False
+    """Whether the mean update is lengthened to the root mean square of the norms of the sites' updates."""
     growth_steps: int | None = None
     """If set, the interval starts at one step, and grows by one after each such number of steps, up to `every`."""
 
@@ -65,10 +71,10 @@ class Method:
 class Channel:
     """Compresses the vectors of one sender, and carries the error over to the next."""
 
-    def __init__(self, codec: str | None, group_sizes: Sequence[int]) -> None:
+    def __init__(self, codec: str | None, group_sizes: Sequence[int], decay: float = 1.0) -> None:
         self._codec = None if codec is None else parse_codec(codec)
         self._sizes = list(group_sizes)
-        self._feedbacks = [ErrorFeedback(size, 1.0) for size in group_sizes]
+        self._feedbacks = [ErrorFeedback(size, decay) for size in group_sizes]
 
     @property
     def residual(self) -> torch.Tensor:
@@ -104,6 +110,12 @@ class Replica:
         self._optimizer.param_groups[0]["lr"] = learning_rate(self._config, step)
         self._optimizer.step()
 
+    def preview(self, step: int, gradient: torch.Tensor) -> torch.Tensor:
+        """Return the weights that `step` would give, without taking it."""
+        replica = copy.deepcopy(self)
+        replica.step(step, gradient)
+        return replica.weights
+
 
 class _Sync(NamedTuple):
     """An outer step that has been computed, but not yet applied."""
@@ -124,13 +136,20 @@ class Simulation:
         self._config = config
         self._sites = sites
         self._uplinks = [Channel(method.codec, task.group_sizes) for _ in range(sites)]
-        self._downlink = Channel(method.codec if method.requantizes else None, task.group_sizes)
+        self._downlink = Channel(
+            method.codec if method.requantizes and sites > 2 else None, task.group_sizes, decay=0.0
+        )
         self._shares = [1 / sites] * sites
         """Each site's weight in the latest mean, with which its residual is missing from the global weights."""
 
     def train(self) -> Iterator[list[float]]:
         """Take all steps, and yield each site's mean loss after each."""
-        steps = self._sum_gradients() if self._method.every is None else self._take_local_steps()
+        if self._method.every is not None:
+            steps = self._take_local_steps()
+        elif self._method.prediction is not None:
+            steps = self._sum_gradients_late()
+        else:
+            steps = self._sum_gradients()
         for results in steps:
             yield [result.loss / result.tokens for result in results]
 
@@ -139,6 +158,21 @@ class Simulation:
         self.weights = replica.weights
         for step in range(self._config.steps):
             results = [self._task.backward(self.weights, step, site) for site in range(self._sites)]
+            tokens = sum(result.tokens for result in results)
+            gradients = [result.gradient / tokens for result in results]
+            replica.step(step, self._exchange(gradients, [1.0] * self._sites))
+            yield results
+
+    def _sum_gradients_late(self) -> Iterator[list[Backward]]:
+        replica = Replica(self.weights, self._config)
+        self.weights = replica.weights
+        predicted = [self.weights.clone()] * self._sites
+        for step in range(self._config.steps):
+            results = [self._task.backward(predicted[site], step, site) for site in range(self._sites)]
+            if self._method.prediction == "local":
+                predicted = [replica.preview(step, result.gradient / result.tokens) for result in results]
+            else:
+                predicted = [replica.preview(step, torch.zeros_like(self.weights))] * self._sites
             tokens = sum(result.tokens for result in results)
             gradients = [result.gradient / tokens for result in results]
             replica.step(step, self._exchange(gradients, [1.0] * self._sites))
@@ -178,11 +212,14 @@ class Simulation:
         shares = [count / sum(tokens) for count in tokens]
         if is_last:
             residuals = [uplink.residual for uplink in self._uplinks]
-            mean = _weighted_sum([*updates, *residuals], [*shares, *self._shares]) + self._downlink.residual
+            mean = _weighted_sum([*updates, *residuals], [*shares, *self._shares])
         else:
             mean = self._exchange(updates, shares)
         self._shares = shares
         outer_rate = self._sites**self._method.outer_exponent if is_due else 1.0
+        if self._method.keeps_norm and is_due:
+            square = sum(share * update.norm() ** 2 for share, update in zip(shares, updates, strict=True))
+            outer_rate = float((square.sqrt() / mean.norm()).clamp(1, sum(x * x for x in shares) ** -0.5))
         return _Sync(
             due=step if is_last else step + self._method.overlap,
             global_weights=self.weights - outer_rate * mean,

@@ -66,6 +66,8 @@ class OuterStepResult:
     """The clusters that are absent or have been reset to the global weights."""
     reports: Mapping[str, LocalSteps]
     """What each cluster that voted has reported."""
+    earlier: Mapping[str, int] = field(default_factory=dict)
+    """Each cluster's last training step that all weights contain, whatever became of the last outer step."""
 
 
 @dataclass
@@ -117,6 +119,11 @@ class DataLedger:
         if self.pool is None or self.end is None:
             return 0
         return self.pool.count_below(self.site_local.count_shared(self.end) if self.site_local else self.end)
+
+    @property
+    def merged(self) -> dict[str, int]:
+        """Each cluster's number of samples that are not pending."""
+        return {name: read - _count_pending(self.pending.get(name, ())) for name, read in self.read.items()}
 
     def next_step(self) -> dict[str, PendingStep]:
         """Return each cluster's samples in the next step. This changes nothing, so a failed step can be retried."""
@@ -174,15 +181,24 @@ class DataLedger:
                 self.give_up(name, _count_pending(earlier))
         self.pending = {}
 
-    def record_outer_step(self, result: OuterStepResult, *, is_final: bool = False) -> None:
-        """Merge the pending samples that all weights now contain, and return those that no cluster's weights do."""
+    def record_outer_step(
+        self, result: OuterStepResult, *, is_final: bool = False, keeps_trailing: bool = False
+    ) -> None:
+        """Merge the pending samples that all weights now contain, and return those that no cluster's weights do.
+
+        With `keeps_trailing`, a cluster's latest skipped steps stay pending until it recovers or is discarded. If every
+        step is followed by an outer step, a batch whose gradient is never finite would otherwise return forever.
+        """
         self.captured |= result.captured
         merged_step = min(self.captured.values(), default=0)
         for name, report in result.reports.items():
-            self.release(name, after=report.last_applied)
+            if not keeps_trailing:
+                self.release(name, after=report.last_applied)
             if name in result.contributors or name not in result.discarded:
                 self.give_up(name, report.skipped)
-        self.merge(dict.fromkeys(result.contributors, merged_step))
+        applied = {name: report.last_applied for name, report in result.reports.items()}
+        for steps in (result.earlier, dict.fromkeys(result.contributors, merged_step)):
+            self.merge({name: min(step, applied.get(name, step)) for name, step in steps.items()})
         self.release_all(result.discarded)
         if is_final:
             self.stop_if_stalled(result.reports)

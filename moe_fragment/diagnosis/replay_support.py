@@ -21,7 +21,7 @@ def uncompressed_overrides(recipe: FleetConfig) -> list[str]:
     if recipe.mode.quantization != "none":
         overrides.append(f"{recipe.mode.quantization_setting}=none")
     if not read_codec(recipe.sync.codec).lossless:
-        excluded = {"preset", "codec", "error_feedback", "divide_by"}
+        excluded = {"preset", "codec", "error_feedback", "divide_by", "requantize"}
         sync = recipe.sync.model_dump(mode="json", include=recipe.sync.model_fields_set - excluded)
         overrides.append(f"sync={json.dumps(sync)}")
     return overrides

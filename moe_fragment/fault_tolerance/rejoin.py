@@ -33,13 +33,14 @@ from moe_fragment.run_directory import DamagedError, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.sync.protocol import SyncStrategy
-from moe_fragment.sync.strategies import AllReduceStrategy, AsyncStrategy, DiLoCoStrategy
+from moe_fragment.sync.strategies import AllReduceStrategy, AsyncStrategy, DiLoCoStrategy, OverlappedStrategy
 
 log = logging.getLogger(__name__)
 
 _CATCH_UPS: dict[type, type[CatchUp]] = {
     AllReduceStrategy: AllReduceCatchUp,
     DiLoCoStrategy: DiLoCoCatchUp,
+    OverlappedStrategy: DiLoCoCatchUp,
     AsyncStrategy: AsyncCatchUp,
 }
 

@@ -176,11 +176,18 @@ class DataAssignment:
                     f"after step {progress.step}, the clusters disagree on which samples each of them has read; "
                     "restart all clusters to resume"
                 )
-            ledger.record_outer_step(self._votes.result(progress.step, syncs), is_final=is_final)
-            self._local = LocalSteps(last_applied=self._local.last_applied)
+            result = self._votes.result(progress.step, syncs)
+            keeps_trailing = self._votes.follow_every_step and not is_final
+            ledger.record_outer_step(result, is_final=is_final, keeps_trailing=keeps_trailing)
+            trailing = self._local.trailing if keeps_trailing and self._name not in result.discarded else 0
+            self._local = LocalSteps(last_applied=self._local.last_applied, trailing=trailing)
             ledger.shares = self._shares_of(self._votes.readers)
         if is_final and self._executor.sync.ended and self._has_ended():
             self._state.finish()
+        is_behind = all(sync.captured != progress.step for sync in syncs)
+        if is_merged and is_behind and self._config.sync.traits.overlaps_interval:
+            progress.merged_by = ledger.merged
+            is_merged = False
         self._publish(is_merged=is_merged)
 
     def rebalance(self) -> str:

@@ -16,6 +16,7 @@ class DataVotes:
 
     Attributes:
         parts: the names of the parts of the weights that are merged separately.
+        follow_every_step: whether an outer step is scheduled after every training step.
     """
 
     def __init__(self, fabric: Fabric, sync: SyncStrategy, *, is_enabled: bool) -> None:
@@ -24,9 +25,11 @@ class DataVotes:
         groups = sync.layout.groups
         self._expert_holders = {cluster for group in groups if group.experts for cluster in group.among}
         self.parts = [_part_name(0, experts=False)]
+        self.follow_every_step = False
         if isinstance(sync, DiLoCoStrategy):
-            kinds = sorted({group.experts for group in groups})
+            kinds = [False, True][: len(sync.syncs)]
             fragments = range(len(sync.syncs[0].fragments))
+            self.follow_every_step = sync.syncs[0].configured_every <= len(fragments)
             self.parts = [
                 _part_name(fragment, experts=experts) for experts in kinds for fragment in fragments
             ]
@@ -68,7 +71,18 @@ class DataVotes:
             contributors=[fabric.names[cluster] for cluster in sorted(contributors - poisoned) if captured],
             discarded=[fabric.names[cluster] for cluster in sorted(absent | poisoned)],
             reports={name: LocalSteps(*numbers[1:]) for name, numbers in self._received(step).items()},
+            earlier=self._merged_earlier(step, syncs),
         )
+
+    def _merged_earlier(self, step: int, syncs: Sequence[SyncReport]) -> dict[str, int]:
+        """Return the last step of each cluster in an overlapped outer step that another one has followed at once."""
+        if len(self.parts) > 1:
+            return {}
+        return {
+            self._fabric.names[cluster]: sync.captured or step
+            for sync in syncs[:-1]
+            for cluster in sync.contributors
+        }
 
     def _received(self, step: int) -> dict[str, list[int]]:
         return {

@@ -81,7 +81,9 @@ class GlobalWeights:
     def _has_local_progress(self) -> bool:
         if not self._fragments or self._sync.ended:
             return False
-        return bool(self._config.mix or self._config.overlap or any(each.tokens for each in self._fragments))
+        if self._config.mix or self._config.overlap or self._sync.in_flight:
+            return True
+        return any(each.tokens for each in self._fragments)
 
     def _load(self) -> None:
         masters = self._shards.masters()

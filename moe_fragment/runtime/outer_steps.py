@@ -15,6 +15,9 @@ from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport
 from moe_fragment.sync import SyncReport
 
+_OVERLAPPED_BIAS_STEPS = 10
+"""Averaging router biases blocks, so overlapped syncs do it at most about once in this many steps."""
+
 
 class OuterSteps:
     """Synchronizes the clusters between optimizer steps.
@@ -63,10 +66,17 @@ class OuterSteps:
                     step, tokens, consumed=self._data.position, on_reports=self._report_syncs
                 )
                 merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
-                if executor.balance.drifts and merged and not self._config.sync.is_asynchronous:
+                if executor.balance.drifts and merged and self._are_biases_due(step):
                     self._merge_biases(step)  # on failure, the next outer step tries again
             executor.catch_up.after_step(step, synced=bool(syncs))
         return report.plus(time.monotonic() - started_s, self._fabric.clock.reset()), syncs
+
+    def _are_biases_due(self, step: int) -> bool:
+        """Return whether to average the router biases after a successful outer step."""
+        sync = self._config.sync
+        if sync.traits.overlaps_interval:
+            return step % _OVERLAPPED_BIAS_STEPS < sync.every
+        return not sync.is_asynchronous
 
     def final_sync(self) -> list[SyncReport]:
         """Run the last outer step for a checkpoint that was saved before it."""

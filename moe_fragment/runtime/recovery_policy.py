@@ -158,6 +158,7 @@ class ContinuePolicy(RecoveryPolicy):
         while problem := self._replicas.problem:
             self._membership.record_lost_clusters(step, "training waits for it")
             if not logged:
+                self._executor.sync.cancel_in_flight()  # so that the cluster can be admitted when it returns
                 self._saver.save_once(scheduled=False)
             absent = " and ".join(
                 name for index, name in enumerate(fabric.names) if index not in fabric.present

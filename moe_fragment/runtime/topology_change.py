@@ -57,6 +57,7 @@ class TopologyChanges:
         if can_train and (
             progress.merged_by != progress.consumed_by or fabric.contributing != fabric.present
         ):
+            self._saver.checkpointer.state.sync.request_full_sync()
             return ""
         self._saver.save_once(scheduled=False)
         requests = fabric.gather("retiring clusters", [*config.placement.hand_over, *fabric.retiring])

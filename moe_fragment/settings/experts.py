@@ -60,8 +60,8 @@ class ExpertsConfig(RecipeSection):
     """Format in which frozen replicas are stored and sent: `int8` (1.03 bytes per parameter), `int4` (0.63) or `none`
     (the model's precision). LoRA factors and biases use `int8` instead of `int4`."""
     replica_refresh_every: Count | None = None
-    """Steps between two updates of each frozen replica, for `exchange: replicas`. Default: `sync.every` with local
-    steps, and 10 with gradient all-reduce."""
+    """Steps between two updates of each frozen replica, for `exchange: replicas`. Default: 10 with gradient
+    all-reduce, and otherwise `sync.every`, but at least 10 with `overlapped_local_sgd`."""
     on_cluster_loss: Literal["replicas", "wait", "mask"] = "replicas"
     """What the remaining clusters do about a lost cluster's experts. `replicas` serves them from frozen copies, and
     waits if none exists or fits in memory. `wait` saves and pauses until the cluster returns. `mask` trains on without

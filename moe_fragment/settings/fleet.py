@@ -420,6 +420,8 @@ class FleetConfig(RecipeSection):
         Clusters keep these frozen copies only with the setting `experts.exchange: replicas`.
         """
         default = _DEFAULT_REFRESH_STEPS if self.sync.is_gradient else self.sync.every
+        if self.sync.traits.overlaps_interval:
+            default = max(default, _DEFAULT_REFRESH_STEPS)
         return self.experts.replica_refresh_every or default
 
     def backup_rates(self, cluster: str) -> dict[int, float]:

@@ -225,6 +225,12 @@ RULES = (
         advice="remove it, and list lost clusters in placement.failed_over instead",
     ),
     Rule(
+        refuses=(options.AUTOMATIC_FAILOVER,),
+        given=_strategies(lambda strategy: strategy.overlaps_interval),
+        reason="a failover puts experts on some but not all clusters",
+        advice="remove it, or set sync.strategy: local_sgd",
+    ),
+    Rule(
         refuses=(options.TOKEN_DISPATCH, options.WEIGHT_GATHERING),
         given=_ASYNCHRONOUS,
         reason=_NEEDS_LOCKSTEP,

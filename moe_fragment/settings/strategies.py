@@ -13,6 +13,7 @@ StrategyName = Literal[
     "allreduce",
     "butterfly",
     "local_sgd",
+    "overlapped_local_sgd",
     "teleport",
     "diloco",
     "streaming_diloco",
@@ -23,7 +24,7 @@ StrategyName = Literal[
 ALL_REDUCE: Final = "allreduce"
 """The default strategy: all-reduce the gradients over all clusters in every step."""
 
-_CODEC_FIELDS = {"codec", "error_feedback", "divide_by"}
+_CODEC_FIELDS = {"codec", "error_feedback", "divide_by", "requantize"}
 _OUTER_STEP_FIELDS = {"every", "weight_by", "checksum_every", "guard"}
 _ASYNC_FIELDS = {"every", "outer", "codec", "error_feedback"}
 
@@ -45,6 +46,8 @@ class Strategy:
     """Strategy-specific defaults that replace those of `SyncConfig`."""
     pairwise: bool = False
     """Whether clusters communicate in pairs instead of in one collective."""
+    overlaps_interval: bool = False
+    """Whether each transfer runs during all local steps until the next sync."""
 
     @property
     def has_local_steps(self) -> bool:
@@ -93,6 +96,14 @@ STRATEGIES: Mapping[StrategyName, Strategy] = {
         acts="rounds",
         options=_CODEC_FIELDS | _OUTER_STEP_FIELDS,
         defaults={"every": 32},
+    ),
+    "overlapped_local_sgd": Strategy(
+        label="overlapped local SGD",
+        description="average the parameters every H steps, while the next H steps run",
+        acts="rounds",
+        options=(_CODEC_FIELDS | _OUTER_STEP_FIELDS) - {"guard"},
+        defaults={"every": 1},
+        overlaps_interval=True,
     ),
     "teleport": Strategy(
         label="guarded local SGD",

@@ -113,6 +113,9 @@ class SyncConfig(RecipeSection):
     """Compression of gradients or pseudo-gradients, such as `int8` or `[{topk: {k: 64}}, sigma]`. Default: fp32."""
     error_feedback: float | None = Field(default=None, ge=0, le=1)
     """Decay of the compression residual that is added to the next update. Required for codecs of 2 bits or less."""
+    requantize: bool | None = None
+    """Among three or more clusters, compress the mean too, so that each sends less than two payloads instead of one per
+    peer. Needs a dense codec of at least 4 bits. Default: on for `overlapped_local_sgd` with such a codec."""
     quorum: Count = 1
     """For strategy `decoupled`: number of clusters that must send their update of a fragment before its outer step."""
     grace: float = Field(default=0.5, ge=0, le=1)
@@ -210,6 +213,12 @@ class SyncConfig(RecipeSection):
             )
         if codec.lossless and self.error_feedback is not None:
             raise FieldError("error_feedback", "has no effect without a lossy codec; remove it")
+        if self.requantize and not codec.can_requantize:
+            raise FieldError(
+                "requantize",
+                "needs a dense, lossy codec with at least 4 bits per value and blockwise scales, such as int4; "
+                "change sync.codec, or remove sync.requantize",
+            )
         if self.outer.auto_scale and not self.outer.momentum:
             raise FieldError(
                 "outer.auto_scale",
@@ -273,6 +282,13 @@ class SyncConfig(RecipeSection):
         return parse_codec(self.codec)
 
     @property
+    def requantizes(self) -> bool:
+        """Whether the mean of three or more compressed updates is compressed too."""
+        if self.requantize is not None:
+            return self.requantize
+        return self.traits.overlaps_interval and read_codec(self.codec).can_requantize
+
+    @property
     def traits(self) -> Strategy:
         """The properties of the selected strategy, from `STRATEGIES`."""
         return STRATEGIES[self.strategy]
@@ -298,7 +314,8 @@ class SyncConfig(RecipeSection):
     @property
     def needs_side_rail(self) -> bool:
         """Whether sync transfers run concurrently with training and therefore need separate connections."""
-        return self.is_asynchronous or self.overlap > 0 or self.overlap_grad_reduce
+        is_overlapped = self.overlap > 0 or self.overlap_grad_reduce or self.traits.overlaps_interval
+        return self.is_asynchronous or is_overlapped
 
 
 def _merge_defaults(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:

@@ -9,7 +9,7 @@ A butterfly all-reduce sends log2(C) times the gradient's size instead.
 With a codec, each rank encodes its own shard, and the gateways all-gather the payloads. Each rank then decodes its
 part of every cluster's payload, and adds these parts in the same order.
 The exception is the bf16 codec without error feedback: with three or more clusters, it uses an all-reduce to save
-traffic.
+traffic. So does any codec with `requantize`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import torch
 from moe_fragment.codecs import Codec, HostCopy, NonFiniteError
 from moe_fragment.codecs.chunks import chunks
 from moe_fragment.fabric import Transfer
-from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
+from moe_fragment.fabric.collectives import all_reduce, butterfly
 from moe_fragment.sync.buffer_ranges import BufferRanges, squared_norms
 from moe_fragment.sync.canonical import clip
 from moe_fragment.sync.error_feedback import discard_corrupt_residual, settle_residual
@@ -51,6 +51,7 @@ class GradientSync:
         divide_by: how to treat an element that a sparse codec drops on some clusters. `clusters` counts the missing
             values as zero. `contributors` replaces them with the mean of the values that were sent.
         among: indices of the clusters that hold these parameters; None means all.
+        requantize: whether three or more clusters sum compressed gradients as in `RequantizedMean`.
     """
 
     def __init__(
@@ -62,6 +63,7 @@ class GradientSync:
         error_feedback: float | None = None,
         divide_by: DivideBy = "clusters",
         among: tuple[int, ...] | None = None,
+        requantize: bool = False,
     ) -> None:
         self.vector = vector
         self._receive: _Receive | None = None
@@ -76,7 +78,9 @@ class GradientSync:
         self._divide_by: DivideBy = divide_by
         self._compressed: CompressedMean | None = None
         if self._codec is not None and self._wire_dtype is None:
-            self._compressed = CompressedMean(vector, self._codec.accelerator, self._codec, error_feedback)
+            self._compressed = CompressedMean(
+                vector, self._codec.accelerator, self._codec, error_feedback, requantize=requantize
+            )
         self._feedback = None if self._compressed is None else self._compressed.feedback
         self._rail_ranges: list[BufferRanges] = []
         """This rank's part of each rail's slice. Set only if the sum cannot change any gradient."""
@@ -181,9 +185,11 @@ class GradientSync:
         assert self._compressed is not None
         fabric, among = self._fabric, self._fabric.filter_present(self.among)
         sent = torch.empty(0, dtype=torch.uint8)
+        seed = seed * fabric.clusters + fabric.cluster
         if fabric.cluster in among:
-            sent = self._compressed.encode(fabric.group, gradient, seed * fabric.clusters + fabric.cluster)
-        transfer = start(all_gather, sent, "trunk", among) if fabric.is_gateway else None
+            sent = self._compressed.encode(fabric.group, gradient, seed)
+        collective = self._compressed.collective(dict.fromkeys(among, 1.0), seed)
+        transfer = start(collective, sent) if fabric.is_gateway else None
         self._receive = partial(self._finish_all_gather, transfer, gradient, among)
 
     def _finish_all_gather(

@@ -102,7 +102,9 @@ class ParameterSync:
             DiLoCoFragment(
                 ExactSum(ShardedVector(vector, device, **options), everywhere=everywhere)
                 if self._codec is None
-                else CompressedMean(vector, device, self._codec, error_feedback, **options),
+                else CompressedMean(
+                    vector, device, self._codec, error_feedback, requantize=rounds.requantize, **options
+                ),
                 masters(),
                 everywhere=everywhere,
             )
@@ -119,6 +121,11 @@ class ParameterSync:
         self._measured: dict[int, UpdateNorms] = {}
         """The index of the fragment whose current pseudo-gradient is already in the work buffer, with its norms."""
         self._masters_changed = False
+
+    @property
+    def configured_every(self) -> int:
+        """The sync interval before any change by the divergence guard."""
+        return self._rounds.every
 
     @property
     def ended(self) -> bool:
@@ -247,29 +254,35 @@ class ParameterSync:
         outer step. `last` marks the final sync of the run, which never overlaps.
         """
         fragment = self.fragments[index]
-        fabric = self._fabric
         self.before_meeting()
-        with fabric.commit_scope(step) as scope:
+        with self._fabric.commit_scope(step) as scope:
             updates = [self._measure(index), *(sync.measure_next(step, last=last) for sync in later)]
             self._measured = {}
             verdict = scope.vote(OK, self._health.report(fragment.tokens, updates).values())
             if verdict.outcome == FAILED:
                 return [self._failed(index, step)]
-            pending = self._plan(index, step, verdict, later, last=last)
-            has_residuals = last and fragment.final_feedback is not None and fragment.merges > 0
-            if not any(pending.weights.values()) and not has_residuals:
-                fragment.owed_since = 0
-                fragment.ended = last
-                return [SyncReport(step, index, "empty", captured=step).without(pending.exclusions)]
-            fragment.tokens = 0.0
-            fragment.history.rate_sum = 0.0
+            return self._send(self._plan(index, step, verdict, later, last=last), scope)
+
+    def _send(self, pending: InFlight, scope: CommitScope) -> list[SyncReport]:
+        """Send the pseudo-gradient in the work buffer, and finish the outer step unless it overlaps with training."""
+        index = pending.fragment
+        step = pending.captured
+        fragment = self.fragments[index]
+        fabric = self._fabric
+        has_residuals = pending.last and fragment.final_feedback is not None and fragment.merges > 0
+        if not any(pending.weights.values()) and not has_residuals:
             fragment.owed_since = 0
-            seed = (step * len(self.fragments) + index) * fabric.clusters + fabric.cluster
-            gradients = None if self._gradients is None else self._gradients()
-            OuterAverage(fragment, pending, self._rounds).start(seed, gradients)
-            self._pending = pending
-            if pending.due <= step:
-                return self._vote_and_apply(step, scope, arrived=self._wait_for_mean())
+            fragment.ended = pending.last
+            return [SyncReport(step, index, "empty", captured=step).without(pending.exclusions)]
+        fragment.tokens = 0.0
+        fragment.history.rate_sum = 0.0
+        fragment.owed_since = 0
+        seed = (step * len(self.fragments) + index) * fabric.clusters + fabric.cluster
+        gradients = None if self._gradients is None else self._gradients()
+        OuterAverage(fragment, pending, self._rounds).start(seed, gradients)
+        self._pending = pending
+        if pending.due <= step:
+            return self._vote_and_apply(step, scope, arrived=self._wait_for_mean())
         return []
 
     def _plan(
@@ -324,27 +337,37 @@ class ParameterSync:
         `arrived` is this rank's own result. The clusters share their results in a vote, so that either all apply the
         step or none does.
         """
-        pending, fabric = self._pending, self._fabric
+        pending = self._pending
         assert pending is not None
-        fragment = self.fragments[pending.fragment]
         self._pending = None
+        verdict = scope.vote(OK if arrived else FAILED, self._result_values(pending, arrived=arrived))
+        if verdict.outcome == FAILED:
+            return [self._abandon(pending, step)]
+        self._compare_weights(step, pending, verdict)
+        result = self._result(pending, verdict)
+        if self._holds:
+            self._held = (pending, result)
+            return []
+        return [self._apply(self.fragments[pending.fragment], pending, result, step)]
+
+    def _result_values(self, pending: InFlight, *, arrived: bool) -> list[float]:
+        """Return this cluster's numbers for the vote that `OuterResult` reads. Collective over the cluster."""
+        fabric = self._fabric
         square = torch.tensor([pending.mean_square if arrived else 0.0], dtype=torch.float64)
         total = int(fabric.cluster_sum(torch.tensor([pending.checksum])))
         numbers = [*fabric.cluster_sum(square).tolist(), *pending.lost, total >> 32, total & 0xFFFFFFFF]
-        verdict = scope.vote(OK if arrived else FAILED, [float(number) for number in numbers])
-        if verdict.outcome == FAILED:
-            return [self._abandon(pending, step)]
-        result = OuterResult(fabric, self.among, pending, verdict)
-        if names := result.find_mismatch():
+        return [float(number) for number in numbers]
+
+    def _result(self, pending: InFlight, verdict: VoteResult) -> OuterResult:
+        return OuterResult(self._fabric, self.among, pending, verdict)
+
+    def _compare_weights(self, step: int, pending: InFlight, verdict: VoteResult) -> None:
+        if names := self._result(pending, verdict).find_mismatch():
             self._health.record_fault(Fault.STATE)
             raise FleetError(
                 f"after step {step} clusters {names} hold different global weights; "
                 "restart all clusters from their last common checkpoint"
             )
-        if self._holds:
-            self._held = (pending, result)
-            return []
-        return [self._apply(fragment, pending, result, step)]
 
     def _abandon(self, pending: InFlight, step: int, reason: str = "") -> SyncReport:
         fragment = self.fragments[pending.fragment]
@@ -379,9 +402,12 @@ class ParameterSync:
         fragment.share = pending.share_of(self._fabric.cluster) or fragment.share
         settle_residual(fragment.feedback, True)
         if self._fabric.cluster in self.among:
-            fragment.update_local_weights(self._masters(), 0.0 if pending.last else self._rounds.mix)
+            self._update_local_weights(fragment, pending)
             self._masters_changed = True
         return report
+
+    def _update_local_weights(self, fragment: DiLoCoFragment, pending: InFlight) -> None:
+        fragment.update_local_weights(self._masters(), 0.0 if pending.last else self._rounds.mix)
 
     def _wait_for_mean(self) -> bool:
         """Wait for the mean pseudo-gradient of the outer step in flight. Return whether this rank has a valid one."""

@@ -53,6 +53,7 @@ class Rounds:
             `contributors` only over those that sent the element.
         check_every: the number of outer steps of a fragment between checks that all clusters have the same global
             weights. 0 disables the check.
+        requantize: whether three or more clusters average compressed updates as in `RequantizedMean`.
     """
 
     every: int
@@ -63,6 +64,7 @@ class Rounds:
     weights: str = "tokens"
     divide_by: DivideBy = "clusters"
     check_every: int = 10
+    requantize: bool = False
 
 
 class DiLoCoFragment:

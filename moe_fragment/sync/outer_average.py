@@ -14,7 +14,7 @@ from functools import partial
 import torch
 
 from moe_fragment.codecs import ErrorFeedback
-from moe_fragment.fabric.collectives import all_gather, all_reduce, butterfly
+from moe_fragment.fabric.collectives import all_reduce, butterfly
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.fabric.side_rail import RunCollective
 from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
@@ -136,7 +136,7 @@ class OuterAverage:
             if self._weight
             else torch.empty(0, dtype=torch.uint8)
         )
-        arrived, payloads = run(all_gather, sent, "trunk", tuple(pending.weights))
+        arrived, payloads = run(reducer.collective(pending.weights, seed), sent)
         del sent  # lets `decode` free the memory
         if not arrived or self._fabric.cluster not in pending.weights:
             pending.mean.zero_()

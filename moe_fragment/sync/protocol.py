@@ -90,6 +90,14 @@ class SyncStrategy(Protocol):
         """
         return
 
+    def cancel_in_flight(self) -> None:
+        """Drop the outer step in flight if the next one can send its update instead."""
+        return
+
+    def request_full_sync(self) -> None:
+        """Ask that the next outer step does not overlap with training, and so merges all steps. Not collective."""
+        return
+
     def mark_unsynced(self) -> None:
         """Record that a step has been trained, so that an earlier final sync no longer counts. Not collective.
 

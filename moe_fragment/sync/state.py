@@ -20,7 +20,7 @@ FEEDBACK, LOST = "error_feedback", "error_pending"
 SERVED, SERVED_VELOCITY = "served_weight", "served_velocity"
 """Checkpoint tensor kinds for the parameter server's global weights and outer momentum."""
 PUSHED = "pushed_weight"
-"""Checkpoint tensor kind for the local weights as of a push that the parameter server has not answered yet."""
+"""Checkpoint tensor kind for the local weights as of an update that was sent, and whose result is not applied yet."""
 IN_FLIGHT = "in_flight"
 """Checkpoint tensor kind for a mean pseudo-gradient that will be applied at a later step."""
 

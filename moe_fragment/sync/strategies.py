@@ -1,4 +1,4 @@
-"""The four implementations of `SyncStrategy`: gradient all-reduce, gossip averaging, DiLoCo and asynchronous sync."""
+"""The implementations of `SyncStrategy`: gradient all-reduce, gossip, DiLoCo, overlapped and asynchronous sync."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from moe_fragment.sync.diloco_groups import run_in_turn, run_jointly
 from moe_fragment.sync.diloco_state import Rounds
 from moe_fragment.sync.divergence_guard import Guard
 from moe_fragment.sync.outer_optimizer import OuterSGD
+from moe_fragment.sync.overlapped import OverlappedSync
 from moe_fragment.sync.protocol import Contains, SyncStrategy
 from moe_fragment.sync.replicas import ReplicaGroup, ReplicaLayout, replica_groups
 from moe_fragment.sync.report import SyncReport
@@ -42,6 +43,8 @@ def build_sync_strategy(config: SyncConfig, shards: ShardedState, fabric: Fabric
     if config.is_pairwise:
         return GossipStrategy(config, layout)
     try:
+        if config.traits.overlaps_interval:
+            return OverlappedStrategy(config, layout)
         return AsyncStrategy(config, layout) if config.is_asynchronous else DiLoCoStrategy(config, layout)
     except ConfigError:
         raise
@@ -68,6 +71,7 @@ class AllReduceStrategy(SyncStrategy):
                 error_feedback=config.error_feedback,
                 divide_by=config.divide_by,
                 among=group.among,
+                requantize=config.requantizes,
             )
             for group in groups
         ]
@@ -106,16 +110,7 @@ class DiLoCoStrategy(SyncStrategy):
 
     def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
         self.layout, guard = layout, config.guard
-        rounds = Rounds(
-            every=config.every,
-            outer=_outer_optimizer(config),
-            overlap=config.overlap,
-            mix=config.mix,
-            butterfly=config.traits.pairwise,
-            weights=config.weight_by,
-            divide_by=config.divide_by,
-            check_every=config.checksum_every,
-        )
+        rounds = _rounds(config)
         self.syncs = [
             ParameterSync(
                 _fragments(config, layout, group),
@@ -133,8 +128,7 @@ class DiLoCoStrategy(SyncStrategy):
             )
             for group in layout.groups
         ]
-        is_whole = len(self.syncs[0].fragments) == 1 and not config.overlap
-        self._run_groups = run_jointly if is_whole else run_in_turn
+        self._is_whole = len(self.syncs[0].fragments) == 1 and not config.overlap
 
     @property
     def in_flight(self) -> bool:
@@ -156,7 +150,7 @@ class DiLoCoStrategy(SyncStrategy):
         is_left_out = False
         for sync in self.syncs:
             sync.advance(step, tokens, last=last)
-        for report in self._run_groups(self.syncs, step, last=last):
+        for report in self._run_due(step, last=last):
             is_left_out = is_left_out or layout.fabric.cluster in report.poisoned
             yield report
         if is_left_out:
@@ -164,6 +158,10 @@ class DiLoCoStrategy(SyncStrategy):
                 sync.discard_local_progress()
             layout.shards.reset_moments()
             layout.health.record_restore()
+
+    def _run_due(self, step: int, *, last: bool) -> Iterator[SyncReport]:
+        run_groups = run_jointly if self._is_whole else run_in_turn
+        return run_groups(self.syncs, step, last=last)
 
     def fingerprint(self) -> dict[str, Any]:
         schedules = [sync.schedule() for sync in self.syncs]
@@ -179,6 +177,45 @@ class DiLoCoStrategy(SyncStrategy):
         _check_kind(state, rounds=len(self.syncs))
         for sync, metadata in zip(self.syncs, state["rounds"], strict=True):
             sync.restore(read, metadata)
+
+
+class OverlappedStrategy(DiLoCoStrategy):
+    """Averages the trunk and the replicated experts as one vector, while the next local steps run."""
+
+    def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
+        self.layout = layout
+        self._sync = OverlappedSync(
+            [layout.vector(_single_group(config, layout).sizes)],
+            _rounds(config),
+            masters=layout.shards.masters,
+            publish=layout.shards.publish_masters,
+            codec=_codec(config, layout),
+            error_feedback=config.error_feedback,
+            gradients=layout.shards.mean_gradients,
+            health=layout.health,
+        )
+        self.syncs = [self._sync]
+
+    def start(self, step: int) -> None:
+        self._sync.agree_on_unfinished()
+
+    def cancel_in_flight(self) -> None:
+        self._sync.cancel()
+
+    def request_full_sync(self) -> None:
+        self._sync.must_block = True
+
+    def _run_due(self, step: int, *, last: bool) -> Iterator[SyncReport]:
+        return self._sync.outer_steps(step, last=last)
+
+    def state_dict(self) -> dict[str, Any]:
+        # With an entry per replica group, as under `local_sgd`, a run can resume with either strategy.
+        state = super().state_dict()
+        return state | {"rounds": state["rounds"] * len(self.layout.groups)}
+
+    def load_state_dict(self, state: Mapping[str, Any], read: Reader, contains: Contains) -> None:
+        _check_kind(state, rounds=len(self.layout.groups))
+        self._sync.restore_with_unfinished(read, state["rounds"][0], contains)
 
 
 class GossipStrategy(SyncStrategy):
@@ -222,15 +259,8 @@ class AsyncStrategy(SyncStrategy):
     """Pushes updates to a parameter server without waiting for other clusters, as in Decoupled DiLoCo."""
 
     def __init__(self, config: SyncConfig, layout: ReplicaLayout) -> None:
-        self.layout, fabric, options = layout, layout.fabric, config.traits.options
-        for group in layout.groups:
-            if group.among != fabric.all_clusters:
-                names = " and ".join(fabric.names[cluster] for cluster in group.among)
-                raise ConfigError(
-                    f"sync.strategy: {config.strategy} requires each expert to be on exactly one cluster or on all "
-                    f"clusters, but some experts are replicated only on {names}"
-                )
-        sizes = {name: size for group in layout.groups for name, size in group.sizes.items()}
+        self.layout = layout
+        options = config.traits.options
         policy = Policy(
             _outer_optimizer(config),
             quorum=config.quorum,
@@ -240,7 +270,7 @@ class AsyncStrategy(SyncStrategy):
             staleness=config.staleness if "staleness" in options else None,
         )
         self.client = AsynchronousSync(
-            _fragments(config, layout, ReplicaGroup(fabric.all_clusters, sizes)),
+            _fragments(config, layout, _single_group(config, layout)),
             policy,
             every=config.every,
             by_pace=config.scale_interval_by_speed,
@@ -317,6 +347,35 @@ def _codec(config: SyncConfig, layout: ReplicaLayout) -> Codec:
     codec = config.build_codec()
     codec.accelerator = layout.shards.engine.device
     return codec
+
+
+def _rounds(config: SyncConfig) -> Rounds:
+    return Rounds(
+        every=config.every,
+        outer=_outer_optimizer(config),
+        overlap=config.overlap,
+        mix=config.mix,
+        butterfly=config.traits.pairwise,
+        weights=config.weight_by,
+        divide_by=config.divide_by,
+        check_every=config.checksum_every,
+        requantize=config.requantizes,
+    )
+
+
+def _single_group(config: SyncConfig, layout: ReplicaLayout) -> ReplicaGroup:
+    """Return the trunk and the replicated experts as one group, or raise `ConfigError` if their clusters differ."""
+    fabric = layout.fabric
+    for group in layout.groups:
+        if group.among != fabric.all_clusters:
+            names = " and ".join(fabric.names[cluster] for cluster in group.among)
+            advice = "" if config.is_asynchronous else "; use local_sgd, which can also resume this run"
+            raise ConfigError(
+                f"sync.strategy: {config.strategy} requires each expert to be on exactly one cluster or on all "
+                f"clusters, but some experts are replicated only on {names}{advice}"
+            )
+    sizes = {name: size for group in layout.groups for name, size in group.sizes.items()}
+    return ReplicaGroup(fabric.all_clusters, sizes)
 
 
 def _outer_optimizer(config: SyncConfig) -> OuterSGD:

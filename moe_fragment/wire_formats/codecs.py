@@ -13,11 +13,19 @@ from typing import Any
 from pydantic import ValidationError
 
 from moe_fragment.schema import FieldError, Section, explain, match_case
-from moe_fragment.wire_formats.codec_stages import STAGES, SparsifierOptions, ValueFormatOptions
+from moe_fragment.wire_formats.codec_stages import (
+    STAGES,
+    BlockScaledOptions,
+    FloatOptions,
+    SparsifierOptions,
+    ValueFormatOptions,
+)
 
 LOSSLESS = "fp32"
 """The value format that is used when no codec is configured."""
 _ALIASES = {"none": LOSSLESS}
+_MIN_REQUANTIZED_BITS = 4
+_MAX_REQUANTIZED_BLOCK = 1 << 20
 
 
 class CodecConfig:
@@ -55,6 +63,16 @@ class CodecConfig:
         if self.sparsifier is None:
             return self.values.bits
         return self.sparsifier.density * self.values.bits + self.sparsifier.index_bits
+
+    @property
+    def can_requantize(self) -> bool:
+        """Whether payloads can be cut into blocks, and are precise enough to hold a mean without error feedback."""
+        values = self.values
+        if self.sparse or self.lossless or self.value_bits < _MIN_REQUANTIZED_BITS:
+            return False
+        if isinstance(values, BlockScaledOptions):
+            return values.block is not None and values.block <= _MAX_REQUANTIZED_BLOCK
+        return isinstance(values, FloatOptions)
 
     def payload_bytes(self, size: int) -> int | None:
         """Return the encoded size of a vector of `size` elements, or None if it depends on the data."""

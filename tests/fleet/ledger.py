@@ -3,6 +3,9 @@
 The records form a graph whose nodes are hashes of the trainable weights. A step leads from one node to the next and
 adds the examples that had a gradient. An outer step joins the nodes of several clusters. Walking back from the final
 weights therefore passes exactly the steps that are in them, whatever was saved, restored or discarded on the way.
+
+After an overlapped outer step, a *rebase* leads from the new global weights to a cluster's own. It adds the examples of
+the steps that the cluster took during the transfer.
 """
 
 from __future__ import annotations
@@ -103,10 +106,14 @@ class Ledger:
             raise LedgerError(f"cluster {cluster} never reached the outer step {merge}")
         return str(offers[-1]["weights"])
 
-    def _local_steps(self, weights: str) -> tuple[str, Counter[int]]:
-        """Walk back to the last outer step. Return its weights, and the examples that were trained since."""
+    def _local_steps(self, weights: str, until: str = "") -> tuple[str, Counter[int]]:
+        """Walk back to `until` or the last outer step. Return its weights, and the examples that were trained since."""
         examples = Counter[int]()
         while weights != self._initial:
+            if not self._origins[weights]:  # A restarted rank does not know the labels.
+                weights = self._latest.get(weights, weights)
+            if weights == until:
+                break
             if not self._origins[weights]:
                 raise LedgerError(f"no observed step or outer step has produced the weights {weights}")
             origin = self._origins[weights][0]
@@ -114,9 +121,18 @@ class Ledger:
                 break
             if origin["kind"] == "corruption":
                 raise LedgerError(f"the model contains the corrupted weight of {origin['machine']}")
+            if origin["kind"] == "rebase":
+                examples += self._trained_during_transfer(origin)
             # A restart may repeat a step exactly. Each rank's part of it counts once.
             steps = [record for record in self._origins[weights] if record["kind"] == "step"]
             for batch in {step["rank"]: step["examples"] for step in steps}.values():
                 examples.update(batch)
             weights = origin["before"]
         return weights, examples
+
+    def _trained_during_transfer(self, rebase: Record) -> Counter[int]:
+        captured = self._offered(rebase["cluster"], rebase)
+        start, examples = self._local_steps(rebase["local"], until=captured)
+        if weights_of(start) != weights_of(captured):
+            raise LedgerError(f"the local weights of {rebase} do not descend from those that were sent")
+        return examples

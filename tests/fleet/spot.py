@@ -41,6 +41,13 @@ FLEET_SECRET = "the secret of a test fleet"
 Weights = dict[str, str]
 """A hash of each part of the trainable weights."""
 _REGIONS = ("aws:us-west-2", "gcp:us-central1", "azure:eastus", "lambda:us-east-1")
+OVERLAPPED = (
+    "sync.strategy=overlapped_local_sgd",
+    "sync.every=1",
+    "sync.codec=int4",
+    "sync.error_feedback=1.0",
+)
+"""Overrides that keep an outer step in flight at all times."""
 _SLOW_LINK = (
     "sync.strategy=local_sgd",
     "sync.every=10",

@@ -25,7 +25,10 @@ from torch import nn
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync import SyncReport
-from moe_fragment.sync.strategies import DiLoCoStrategy
+from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight
+from moe_fragment.sync.overlapped import OverlappedSync
+from moe_fragment.sync.sharded_state import is_expert
+from moe_fragment.sync.strategies import DiLoCoStrategy, OverlappedStrategy
 from tests.fleet.ledger import CONTROL_FILE, LEDGER_FILE, hash_values, split_parts, weights_of
 
 _CORRUPT_VALUE = 6.6e37
@@ -124,6 +127,10 @@ class _Observer:
             self._examples = []
             if self._should_corrupt(fabric):
                 self._corrupt(strategy)
+        self.record_offer(fabric, step)
+
+    def record_offer(self, fabric: Fabric, step: int) -> None:
+        """Record the weights with which this cluster enters an outer step."""
         for part in self._parts:
             _append(kind="offer", part=part.name, cluster=fabric.cluster, step=step, weights=part.observe())
 
@@ -151,24 +158,62 @@ class _Observer:
             if merged := [report for report in own if report.outcome == "merged"]:
                 part.record_update("merge", str(step), step=step, clusters=merged[-1].contributors)
 
+    def after_overlapped_merge(self, fragment: DiLoCoFragment, report: SyncReport) -> None:
+        """Record the new global weights, and the local ones that add this cluster's later steps to them."""
+        fabric = fragment.vector.fabric
+        own = [
+            (name, fragment.outer[start : start + size]) for name, _, size, start in fragment.vector.pieces()
+        ]
+        pieces = [piece for rank in fabric.cluster_gather(own) for piece in rank]
+        for part in self._parts:
+            fields = {"part": part.name, "step": report.captured}
+            merged = hash_values(
+                values for name, values in pieces if is_expert(name) == (part.name == "experts")
+            )
+            _append(kind="merge", after=merged, clusters=report.contributors, **fields)
+            local = part.state
+            if report.captured == report.step:
+                part.state = merged
+                continue
+            part.state = f"{weights_of(part.observe())}+rebased{fabric.cluster}.{report.step}"
+            _append(
+                kind="rebase", before=merged, after=part.state, local=local, cluster=fabric.cluster, **fields
+            )
+
 
 _observer = _Observer()
 _init = DiLoCoStrategy.__init__
 _after_step = DiLoCoStrategy.after_step
+_overlapped_init = OverlappedStrategy.__init__
+_apply = OverlappedSync._apply
 
 
 def _observed_init(self: DiLoCoStrategy, *arguments: Any, **options: Any) -> None:
-    _init(self, *arguments, **options)
+    (_overlapped_init if isinstance(self, OverlappedStrategy) else _init)(self, *arguments, **options)
     _observer.attach(self)
 
 
 def _observed_after_step(self: DiLoCoStrategy, step: int, tokens: float, **options: Any) -> Any:
     _observer.before_sync(self, step, tokens)
     reports = _after_step(self, step, tokens, **options)
-    _observer.after_sync(step, reports)
+    if not isinstance(self, OverlappedStrategy):
+        _observer.after_sync(step, reports)
     return reports
+
+
+def _observed_apply(
+    self: OverlappedSync, fragment: DiLoCoFragment, pending: InFlight, *arguments: Any
+) -> Any:
+    report = _apply(self, fragment, pending, *arguments)
+    self._publish()
+    _observer.after_overlapped_merge(fragment, report)
+    if pending.captured < report.step:  # The next outer step begins from here.
+        _observer.record_offer(fragment.vector.fabric, report.step)
+    return report
 
 
 DiLoCoStrategy.__init__ = _observed_init  # type: ignore[method-assign]
 DiLoCoStrategy.after_step = _observed_after_step  # type: ignore[method-assign]
+OverlappedStrategy.__init__ = _observed_init  # type: ignore[method-assign]
+OverlappedSync._apply = _observed_apply  # type: ignore[method-assign]
 nn.modules.module.register_module_forward_hook(_observer.after_module)

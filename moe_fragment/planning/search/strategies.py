@@ -37,6 +37,7 @@ SEARCH_GRIDS: Mapping[StrategyName, SearchGrid | None] = {
     "allreduce": SearchGrid(codecs=(None, "bf16")),
     "butterfly": SearchGrid(),
     "local_sgd": SearchGrid(every=(4, 16)),
+    "overlapped_local_sgd": None,  # Its loss has not been measured on a mixture of experts.
     "teleport": None,  # Its guard adapts the sync interval at run time.
     "diloco": SearchGrid(every=EVERY, codecs=(None, "bf16", "int8", "int4")),
     "streaming_diloco": SearchGrid(every=EVERY, codecs=("fp4",), fragments=FRAGMENTS, overlaps=OVERLAPS),
@@ -53,6 +54,7 @@ PLANNED = (*(name for name, tried in SEARCH_GRIDS.items() if tried), "pipeline")
 
 HAS_PUBLISHED_PENALTY: Mapping[str, bool] = {
     "local_sgd": False,
+    "overlapped_local_sgd": False,
     "teleport": False,
     "diloco": True,
     "streaming_diloco": True,

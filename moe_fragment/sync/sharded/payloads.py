@@ -60,7 +60,7 @@ def has_one_scale(codec: Codec) -> bool:
     )
 
 
-def _array_bytes(codec: Codec, size: int) -> tuple[int, int, int]:
+def array_bytes(codec: Codec, size: int) -> tuple[int, int, int]:
     """Return the bytes of (scales or codebooks, codes, indices) in the payload of `size` elements."""
     kept, indices = size, 0
     if isinstance(codec.sparsifier, TopK):
@@ -92,7 +92,7 @@ class _Plan:
 
 def _spliced_plan(vector: ShardedVector, codec: Codec) -> _Plan:
     intervals, one_scale = vector.rails.intervals, has_one_scale(codec)
-    arrays = [_array_bytes(codec, high - low) for low, high in intervals]
+    arrays = [array_bytes(codec, high - low) for low, high in intervals]
     starts = [0, *accumulate(size for sizes in arrays for size in sizes)]
     sent: list[list[FlatRun]] = [[] for _ in vector.layouts]
     received: list[list[FlatRun]] = [[] for _ in vector.layouts]
@@ -103,7 +103,7 @@ def _spliced_plan(vector: ShardedVector, codec: Codec) -> _Plan:
                 position = arrays[chunk.rail][0]
                 received[rank].append(FlatRun(starts[3 * chunk.rail], position, chunk.index, 0))
             bounds = [
-                (_array_bytes(codec, run.start - low), _array_bytes(codec, run.start + run.size - low))
+                (array_bytes(codec, run.start - low), array_bytes(codec, run.start + run.size - low))
                 for run in chunk.runs
             ]
             for array in range(3):

@@ -9,15 +9,16 @@ import pytest
 import torch
 import yaml
 
+from moe_fragment.launch.startup_phases import PHASES
 from moe_fragment.observe.layout import DROPPED, SYNC_POISONED
-from tests.fleet.commands import Command, no_leaked_processes
+from tests.fleet.commands import RUN_S, Command, no_leaked_processes, until
 from tests.fleet.finetuning import save_base
 from tests.fleet.harness import topology_of
 from tests.fleet.recovery import tally_script
 from tests.fleet.recovery.epoch_script import EXAMPLES, FATAL_STEP
 from tests.fleet.recovery.test_bad_cluster import check_result, named
-from tests.fleet.spot import OBSERVER, SpotFleet, write_examples
-from tests.patience import limits
+from tests.fleet.spot import OBSERVER, OVERLAPPED, SpotFleet, write_examples
+from tests.patience import limits, scale_wait
 from tests.s3 import BUCKET, s3
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -92,6 +93,38 @@ def test_the_survivor_trains_the_examples_of_a_lost_cluster(fleet):
     assert aws.events("run_length")[-1]["fields"] == {"last_step": aws.step}
     rates = [row["learning_rate"] for row in aws.rows("metrics")]
     assert rates[PLANNED_STEPS] > rates[-1], "the schedule follows the data"
+    assert_every_example_once(fleet)
+
+
+def test_an_update_in_flight_is_trained_again_if_its_cluster_is_lost(fleet):
+    fleet.overrides += [*OVERLAPPED, "fabric.heartbeat_timeout=12 s"]
+    aws, gcp = start(fleet, stall_after=14)
+    gcp.wait_for_step(14)
+    gcp.kill()
+    aws.control(stall_after=17)
+    aws.wait_for_step(17)
+    replacement = fleet.join("gcp")
+    until(lambda: replacement.phase >= PHASES.index("building the model"), RUN_S, lambda: replacement.output)
+    aws.control(stall_after=None, idle_s=scale_wait(1.0))
+    replacement.wait_for_step(18)
+    aws.control(idle_s=0.0)
+    finish(aws, replacement)
+    assert_every_example_once(fleet)
+
+
+@pytest.mark.parametrize("restarted", [("aws", "gcp"), ("aws",)], ids=["all", "one"])
+def test_a_checkpoint_with_an_update_in_flight_resumes_with_any_clusters(fleet, restarted):
+    fleet.overrides += [*OVERLAPPED, "fabric.heartbeat_timeout=12 s"]
+    machines = start(fleet, stall_after=14)
+    for machine in machines:
+        machine.wait_for_step(14)
+    until(lambda: all(machine.events("uploaded") for machine in machines), RUN_S, lambda: machines[0].output)
+    for machine in machines:
+        machine.kill()
+    overrides = (f"fabric.min_clusters_to_start={len(restarted)}", "fabric.start_timeout=1 s")
+    machines = [fleet.join(name, *overrides) for name in restarted]
+    finish(*machines)
+    assert machines[0].events("resumed")[0]["step"] == 10
     assert_every_example_once(fleet)
 
 

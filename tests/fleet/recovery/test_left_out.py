@@ -16,11 +16,13 @@ from moe_fragment.run_directory import CheckpointError, saved_steps
 from moe_fragment.status import fleet_status
 from moe_fragment.sync.sharded_state import is_expert
 from tests.fleet.finetuning import SLOW_LINK, finetune_recipe, save_base
-from tests.train.runs import recipe_for, run_on, train, train_poisoned
+from tests.fleet.harness import NAMES
+from tests.train.runs import EVERYWHERE, recipe_for, run_on, train, train_poisoned
 
 STRATEGIES = {
     "local_sgd": SLOW_LINK["sync"],
     "streaming": {"strategy": "streaming_diloco", "every": 4, "fragments": 2},
+    "overlapped": {"strategy": "overlapped_local_sgd", "codec": "int4", "error_feedback": 1.0},
     "parameter_server": {"strategy": "parameter_server", "every": 3, "staleness": 1},
 }
 
@@ -56,7 +58,7 @@ def test_cluster_with_one_bad_expert_is_left_out_of_all_groups_and_restored(flee
     faulty, (healthy,) = fleets(2, 1).run(train_with_a_corrupt_moment, recipe)
     reports = faulty[0][0]
     step = reports[0][0]
-    if strategy == "parameter_server":
+    if strategy in ("overlapped", "parameter_server"):
         assert reports == [(step, False, [0])]
     else:
         assert reports == healthy[0] == [(step, False, [0]), (step, True, [0])]
@@ -130,3 +132,38 @@ def test_exploded_weights_are_neither_exported_nor_resumed(fleets, tmp_path, rec
     assert fleets(2, 1).run(train, recipe) == [[2, 2], [2]]
     assert "NaN or beyond" in messages(run, "went_back")[0]
     assert all(torch.isfinite(tensor).all() for tensor in whole_state(open_checkpoints(run)).values())
+
+
+def train_with_a_bad_batch(rank, recipe):
+    """Give the batch of ada's third step a NaN gradient whenever it is read. Return the steps that were skipped."""
+    skipped = []
+    with run_on(rank, recipe) as run:
+        data = run.fleet._loop.data
+        shards = run.fleet._loop.executor.shards
+        gradient = shards.gradient
+        bad = set()
+
+        def poison(flat):
+            indices = data._state.ledger.next_indices()
+            if run.fleet.progress.step == 2:
+                bad.add(indices["ada"][0])
+            return gradient(flat) * (torch.nan if bad & set(indices[NAMES[rank.place.cluster]]) else 1.0)
+
+        with mock.patch.object(shards, "gradient", poison):
+            for step in run.fleet.steps():
+                with step:
+                    step.forward_backward()
+                skipped += [] if step.committed else [step.index + 1]
+        return skipped, data._state.ledger.skipped
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strategy", ["local_sgd", "overlapped_local_sgd"])
+@pytest.mark.parametrize("exchange", ["local", "tokens"])
+def test_a_bad_batch_is_given_up_although_every_step_is_synchronized(fleets, tmp_path, strategy, exchange):
+    sections = {**(EVERYWHERE if exchange == "local" else {}), "sync": {"strategy": strategy, "every": 1}}
+    recipe = recipe_for(tmp_path, sizes=(1, 1), steps=8, max_skipped_steps=3, sections=sections)
+    (ada,), (bob,) = fleets(1, 1).run(train_with_a_bad_batch, recipe)
+    assert ada[0] == [3]
+    assert bob[0] == ([] if exchange == "local" else [3])
+    assert ada[1] == bob[1] == ({"ada": 3} if exchange == "local" else {"ada": 3, "bob": 2})

@@ -310,3 +310,17 @@ def test_launch_ends_when_the_awaited_cluster_cannot_return(home):
     assert command.wait() == 1, command.output
     assert "text.txt" in command.output
     assert saved_steps(home / "run" / "ada")[-1] == events(home, "run", "waiting")[0]["step"]
+
+
+@slow
+def test_awaited_cluster_rejoins_without_a_restart_although_an_outer_step_was_in_flight(home):
+    sections = {"experts": {"on_cluster_loss": "wait"}, "sync": {"strategy": "overlapped_local_sgd"}}
+    command = launch(home, recipe_for(home, sizes=(1, 1), sections=sections, **ENDLESS))
+    wait_for(command, lambda: saved_steps(home / "run" / "bob"))
+    signal_cluster(home, "bob", signal.SIGKILL)
+    wait_for(command, lambda: events(home, "run", "joined"))
+    step = events(home, "run", "joined")[0]["step"]
+    wait_for(command, lambda: saved_steps(home / "run" / "bob")[-1] > step + 2)
+    assert not events(home, "run", "stopped")
+    command.process.terminate()
+    assert command.wait() == 130, command.output

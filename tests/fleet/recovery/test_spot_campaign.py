@@ -15,7 +15,7 @@ from benchmarks.fault_tolerance.spot import run_episodes
 from benchmarks.fault_tolerance.spot_starter import run_campaign
 from moe_fragment.coordination import SECRET
 from tests import seaweedfs
-from tests.fleet.spot import FLEET_SECRET
+from tests.fleet.spot import FLEET_SECRET, OVERLAPPED
 
 EPISODES = (
     spot_episodes.fault_during_startup,
@@ -41,9 +41,12 @@ def test_no_saved_step_is_lost_and_no_job_fails(tmp_path: Path, monkeypatch: pyt
 @pytest.mark.extended
 @pytest.mark.timeout(7200)
 @pytest.mark.skipif(bool(seaweedfs.MISSING), reason=seaweedfs.MISSING)
-def test_recipe_of_init_trains_each_example_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("sync", [(), OVERLAPPED], ids=["blocking", "overlapped"])
+def test_recipe_of_init_trains_each_example_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sync
+) -> None:
     faults = int(os.environ.get("SPOT_FAULTS", "40"))
     monkeypatch.setenv(SECRET, FLEET_SECRET)
     with seaweedfs.seaweedfs(monkeypatch.setenv) as server:
-        survived = run_campaign(tmp_path, server.url, faults, os.environ.get("SPOT_SEED", "1"))
+        survived = run_campaign(tmp_path, server.url, faults, os.environ.get("SPOT_SEED", "1"), sync)
     assert survived.total() == faults

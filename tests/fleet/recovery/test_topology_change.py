@@ -34,6 +34,7 @@ SECTIONS: dict[str, dict[str, Any]] = {
         **EVERYWHERE,
         "sync": {"strategy": "streaming_diloco", "every": 4, "fragments": 2, "overlap": 1, "codec": "int8"},
     },
+    "overlapped": {**EVERYWHERE, "sync": {"strategy": "overlapped_local_sgd", "every": 2, "codec": "int8"}},
     "replicas": {"sync": {"strategy": "diloco", "every": 4}, "experts": {"exchange": "replicas"}},
 }
 SECTIONS |= {"lora-frozen-experts": SECTIONS["diloco"], "lora-replicas": SECTIONS["replicas"]}

@@ -122,6 +122,7 @@ def test_failed_outer_step_changes_nothing_and_the_last_is_retried(fleets: Fleet
     [
         {"strategy": "streaming_diloco", "every": 4, "fragments": 2, "overlap": 1},
         {"strategy": "decoupled", "every": 4, "fragments": 2},
+        {"strategy": "overlapped_local_sgd"},
     ],
     ids=lambda sync: sync["strategy"],
 )

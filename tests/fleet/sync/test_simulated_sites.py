@@ -22,6 +22,18 @@ CASES = {
         {"strategy": "local_sgd", "every": 2, "codec": "int4", "error_feedback": 1.0},
         Method(every=2, codec="int4"),
     ),
+    "requantized gradients": (
+        {"codec": "int4", "error_feedback": 1.0, "requantize": True},
+        Method(codec="int4", requantizes=True),
+    ),
+    "overlapped": (
+        {"strategy": "overlapped_local_sgd", "codec": "int4", "error_feedback": 1.0},
+        Method(every=1, overlap=1, codec="int4", requantizes=True),
+    ),
+    "overlapped every 3 steps": (
+        {"strategy": "overlapped_local_sgd", "every": 3},
+        Method(every=3, overlap=3),
+    ),
     "signs every 3 steps": (
         {"strategy": "local_sgd", "every": 3, "codec": "sign", "error_feedback": 1.0},
         Method(every=3, codec="sign"),
@@ -40,7 +52,8 @@ class RecipeTask:
         self.factors = [factor for factor in self.model.parameters() if factor.requires_grad]
         weights = parameters_to_vector(self.factors).detach()
         vector_to_parameters(torch.arange(len(weights), dtype=torch.float32), self.factors)
-        groups = factor_groups(self.model, adapters_of(recipe)).values()
+        self.is_merged = recipe.sync.traits.overlaps_interval
+        groups = factor_groups(self.model, adapters_of(recipe), is_merged=self.is_merged).values()
         self.group_sizes = [sum(view.numel() for view in group) for group in groups]
         self.order = torch.cat([view.flatten() for group in groups for view in group]).long()
         self.initial_weights = weights[self.order]
@@ -54,9 +67,11 @@ class RecipeTask:
         return Backward(loss.item(), count, gradient[self.order])
 
 
-def final_weights(home, fields):
+def final_weights(home, fields, *, is_merged):
     state = state_of(home, fields, STEPS)
-    keys = sorted((key for key in state if key.startswith("ada weight ")), key=lambda key: ("#" in key, key))
+    keys = sorted(key for key in state if key.startswith("ada weight "))
+    if not is_merged:
+        keys.sort(key=lambda key: "#" in key)
     return torch.cat([state[key] for key in keys])
 
 
@@ -86,6 +101,10 @@ def test_simulation_matches_a_fleet(fleets, tmp_path, sizes, case):
     }
     actual = losses_of(tmp_path, fields)
     update = simulation.weights - task.initial_weights
-    error = (final_weights(tmp_path, fields) - simulation.weights).norm() / update.norm()
+    errors = (final_weights(tmp_path, fields, is_merged=task.is_merged) - simulation.weights).abs()
     assert actual == pytest.approx(expected, abs=1e-5)
-    assert error < 1e-4
+    if method.requantizes and method.every:
+        # A mean on the boundary between two codes may round either way, and no error feedback makes up for that.
+        assert errors.max() < recipe.train.learning_rate / 4
+        errors = errors.sort().values[: -len(errors) // 1000]
+    assert errors.norm() / update.norm() < 1e-4

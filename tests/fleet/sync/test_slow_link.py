@@ -60,7 +60,7 @@ class SimulatedCluster:
         return sent
 
 
-def factor_groups(model, adapters):
+def factor_groups(model, adapters, *, is_merged=False):
     """Return views of the trunk's and the experts' factors, in the order in which the fleet encodes them."""
     groups = {"trunk": {}, "experts": {}}
     for adapter in adapters.by_weight.values():
@@ -74,6 +74,8 @@ def factor_groups(model, adapters):
         for expert in range(shape[0]):
             groups["experts"][f"{adapter.a}#{expert}"] = a.view(shape)[expert]
             groups["experts"][f"{adapter.b}#{expert}"] = b[:, expert :: shape[0]]
+    if is_merged:
+        groups = {"all": groups["trunk"] | groups["experts"]}
     return {group: [factors[name] for name in sorted(factors)] for group, factors in groups.items()}
 
 

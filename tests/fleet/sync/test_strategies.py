@@ -20,6 +20,7 @@ STRATEGIES: dict[str, dict[str, Any]] = {
     "butterfly, parameters": {"strategy": "butterfly", "every": 3},
     "mixing": {"strategy": "butterfly", "rounds": "one", "every": 3},
     "local_sgd": {"strategy": "local_sgd", "every": 3, "codec": "int4", "error_feedback": 0.9},
+    "overlapped": {"strategy": "overlapped_local_sgd", "codec": "int4", "error_feedback": 1.0},
     "teleport": {"strategy": "teleport", "every": 4},
     "diloco": {"strategy": "diloco", "every": 3, "outer": OUTER},
     "pursuit": {"strategy": "local_sgd", "every": 3, "codec": "pursuit", "error_feedback": 0.9},
@@ -39,7 +40,7 @@ LAYOUTS: dict[str, dict[str, Any]] = {
 }
 
 
-SPREAD = ("allreduce", "butterfly, parameters", "pursuit", "streaming_diloco", "decoupled")
+SPREAD = ("allreduce", "butterfly, parameters", "pursuit", "overlapped", "streaming_diloco", "decoupled")
 """One strategy per communication pattern, which determines how it interacts with expert parallelism."""
 
 

@@ -45,6 +45,14 @@ RESUME_CASES: dict[str, tuple[dict[str, Any], str, tuple[int, ...]]] = {
         "zero3-bf16",
         (1, 2, 4, 5),
     ),
+    "overlapped": (
+        {
+            **EVERYWHERE,
+            "sync": {"strategy": "overlapped_local_sgd", "every": 2, "codec": "int4", "error_feedback": 1.0},
+        },
+        "zero3-bf16",
+        (2, 5),
+    ),
     "sparseloco": (
         {**EVERYWHERE, "sync": {"preset": "sparseloco", "every": 3}},
         "zero1-fp32",

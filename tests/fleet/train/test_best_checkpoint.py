@@ -212,8 +212,13 @@ def test_cluster_that_evaluates_alone_blocks_nobody(run, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("placement", [{}, REPLICATED], ids=["pinned", "replicated"])
-def test_streaming_diloco_evaluates_what_it_exports_and_trains_the_same_weights(run, tmp_path, placement):
-    sections = {**placement, "sync": STREAMING}
+@pytest.mark.parametrize(
+    "sync", [STREAMING, {"strategy": "overlapped_local_sgd"}], ids=["streaming", "overlapped"]
+)
+def test_overlapping_syncs_evaluate_what_they_export_and_train_the_same_weights(
+    run, tmp_path, placement, sync
+):
+    sections = {**placement, "sync": sync}
     run(Script({}, steps=9, sections=sections, train={"eval_every": 0}), home=tmp_path / "plain")
     script = Script({}, steps=9, sections=sections, train={"checkpoint_every": 100}, crash_after=7)
     run(script, [SaveInEvaluation()])
