@@ -16,6 +16,7 @@ from benchmarks import fleet
 from benchmarks.fleet import Rank, Wiring
 from benchmarks.planning.predicted_settings import EXPERTS, MODELS, Compute, Messages, Setting, Workload
 from benchmarks.relay import Network
+from moe_fragment.settings.sync import SyncConfig
 
 LEARNING_RATE = 1e-5
 """Small enough that routing stays uniform."""
@@ -45,7 +46,6 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
     from moe_fragment.settings.deepspeed import load_deepspeed_config
     from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
     from moe_fragment.settings.sections import ExpertsConfig
-    from moe_fragment.sync import SyncConfig
 
     chosen = MODELS[work.model]
     torch.manual_seed(0)
@@ -184,6 +184,8 @@ def steps(rank: Rank, work: Workload, first: int, count: int, attempt: int) -> d
                 raise RuntimeError(f"sync of step {step + 1} is {sync.outcome}: {sync.reason}")
         waits.append(report.wan_wait_s + rank.fabric.clock.reset().exposed_s)
         ends.append(time.monotonic())
+    if stepper.sync.in_flight:
+        stepper.sync.state_dict()  # waits for the last transfer, whose bytes count too
     stepper.statistics.drain()
     sent = {key: traffic.sent + traffic.sent_framing for key, traffic in rank.fabric.meter.drain().items()}
     return {"ends": ends, "sent": sent, "waits": waits}
@@ -297,7 +299,7 @@ def measure(setting: Setting, network: Network | None = None) -> dict[str, Any]:
     every = math.lcm(work.exchange_every, 1 if setting.sync == NEVER else setting.every)
     warm_up = -(-(SETTLING if work.link_share else WARM_UP) * work.exchange_every // every) * every
     count = counted(every)
-    side = bool(setting.sync.get("overlap") or setting.sync.get("overlap_grad_reduce"))
+    side = SyncConfig.model_validate(setting.sync).needs_side_rail
     wiring = Wiring(sizes=work.sizes, links=setting.links(), network=network, side=side)
     with fleet.start(wiring) as (group,):
         group.run(build, work, setting.sync, setting.exchange)

@@ -15,6 +15,7 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.parameters import training_flops_per_token
 from moe_fragment.planning.fleet import Fleet, Path, Site
 from moe_fragment.planning.job import Job
+from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.topology import Topology
 
 VOCABULARY = 2048
@@ -28,6 +29,11 @@ RELAYED = (
     "uneven placement",
     "wide DiLoCo int8",
     "wide local SGD, local routing",
+    "overlapped int4",
+    "overlapped int4, slow",
+    "four, overlapped int4",
+    "four, overlapped int4, slow",
+    "four, requantized gradients",
 )
 """Settings that are also run on really delayed links."""
 BUCKETED = (
@@ -39,7 +45,7 @@ BUCKETED = (
     "wide local SGD, local routing",
 )
 """Settings of two clusters that are also run with the kernel's token bucket."""
-WIRE = {None: "fp32", "bf16": "bf16", "int8": "int8, fp32 scale per 128"}
+WIRE = {None: "fp32", "bf16": "bf16", "int8": "int8, fp32 scale per 128", "int4": "int4, fp32 scale per 128"}
 """Maps a recipe's codec names to the planner's notation."""
 
 
@@ -174,6 +180,7 @@ class Setting:
             fragments=self.sync.get("fragments", 1),
             overlap=self.sync.get("overlap", 0),
             codec=WIRE[self.sync.get("codec")],
+            requantize=SyncConfig.model_validate(self.sync).requantizes,
             early=self.sync.get("overlap_grad_reduce", False),
             exchange=self.exchange,  # type: ignore[arg-type]
             exchange_every=work.exchange_every,
@@ -239,6 +246,18 @@ OUTER = {"learning_rate": 0.4}
 STREAM = {"strategy": "streaming_diloco", "every": 8, "fragments": 2, "outer": OUTER}
 DILOCO = {"strategy": "diloco", "every": 4, "outer": OUTER}
 LOCAL_SGD = {"strategy": "local_sgd", "every": 4}
+OVERLAPPED = {"strategy": "overlapped_local_sgd", "codec": "int4", "error_feedback": 1.0}
+
+
+def mostly_asleep(clusters: int) -> Workload:
+    """Return a replicated workload whose step takes half a second, but leaves the cores idle as a GPU would."""
+    return Workload(
+        model="small",
+        sizes=(1,) * clusters,
+        batches=(1,) * clusters,
+        pinned=(0,) * clusters,
+        pauses_s=(0.08,) * clusters,
+    )
 
 
 def settings_for(
@@ -317,6 +336,19 @@ SETTINGS = (
         "tokens",
         ("fractional budget", "100 Mbit/s", "4 ms", LOCAL_SGD),
         ("fractional budget, far", "50 Mbit/s", "40 ms", LOCAL_SGD),
+    ),
+    *settings_for(
+        mostly_asleep(2),
+        "local",
+        ("overlapped int4", "100 Mbit/s", "100 ms", OVERLAPPED),
+        ("overlapped int4, slow", "5 Mbit/s", "100 ms", OVERLAPPED),
+    ),
+    *settings_for(
+        mostly_asleep(4),
+        "local",
+        ("four, overlapped int4", "100 Mbit/s", "100 ms", OVERLAPPED),
+        ("four, overlapped int4, slow", "2 Mbit/s", "100 ms", OVERLAPPED),
+        ("four, requantized gradients", "20 Mbit/s", "100 ms", {"codec": "int4", "requantize": True}),
     ),
     Setting(name="allreduce, jitter", workload=SMALL, bandwidth="100 Mbit/s", rtt="30 ms", jitter="10 ms"),
     Setting(

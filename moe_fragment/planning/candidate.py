@@ -51,6 +51,8 @@ class Candidate:
     """Encoding of sync payloads, in the notation of `cost_model.wire_bytes`."""
     error_feedback: bool | None = None
     """Whether the sync keeps a compression residual. By default, it does if the codec requires one."""
+    requantize: bool = False
+    """Whether the mean of three or more compressed updates is compressed too (`sync.requantize`)."""
     outer_momentum: bool | None = None
     """Whether the outer optimizer has momentum. The default depends on the strategy."""
     early: bool = False
@@ -114,6 +116,16 @@ class Candidate:
     def has_local_steps(self) -> bool:
         """Whether the strategy takes optimizer steps between syncs."""
         return self.strategy != "pipeline" and STRATEGIES[self.strategy].has_local_steps
+
+    @property
+    def overlaps_interval(self) -> bool:
+        """Whether each sync runs in the background until the next one."""
+        return self.strategy != "pipeline" and STRATEGIES[self.strategy].overlaps_interval
+
+    @property
+    def is_requantized(self) -> bool:
+        """Whether compressed updates are averaged by a reduce-scatter and an all-gather."""
+        return self.requantize and len(self.batches) > 2
 
     @property
     def has_outer_momentum(self) -> bool:

@@ -11,7 +11,7 @@ import math
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.layout import cluster_partition
 from moe_fragment.planning.cost_model.model_state import MASTER_BYTES, moments_bytes
-from moe_fragment.planning.cost_model.outer_state import FP32_BYTES, outer_copies
+from moe_fragment.planning.cost_model.outer_state import FP32_BYTES, has_error_feedback, outer_copies
 from moe_fragment.planning.cost_model.parameters import count_synced
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
@@ -111,5 +111,8 @@ def _checkpoint_bytes(job: Job, fleet: Fleet, candidate: Candidate, cluster: int
     if not site.blocks_on_checkpoints:
         return 0.0, 0.0
     inner = _parameters(job, candidate, cluster) * (MASTER_BYTES + moments_bytes(job.optimizer == "muon"))
-    outer = count_synced(job.model, candidate.replicated) * FP32_BYTES * outer_copies(candidate, cluster)
+    copies = outer_copies(candidate, cluster)
+    if copies and candidate.overlaps_interval:  # The mean in flight, and the residuals before and after it.
+        copies += 1 + 2 * has_error_feedback(candidate)
+    outer = count_synced(job.model, candidate.replicated) * FP32_BYTES * copies
     return inner + outer, (inner + outer) / site.ranks

@@ -93,9 +93,10 @@ def compute_change(job: Job, site: Site, candidate: Candidate, cluster: int, *, 
 
 def refresh_steps(job: Job, candidate: Candidate) -> int:
     """Return the number of steps between updates of a read-only copy of another cluster's expert."""
-    return job.replica_refresh_every or (
-        candidate.every if candidate.has_local_steps else ALL_REDUCE_REFRESH_STEPS
-    )
+    default = candidate.every if candidate.has_local_steps else ALL_REDUCE_REFRESH_STEPS
+    if candidate.overlaps_interval:
+        default = max(default, ALL_REDUCE_REFRESH_STEPS)
+    return job.replica_refresh_every or default
 
 
 def refresh_bytes(job: Job, candidate: Candidate) -> np.ndarray:

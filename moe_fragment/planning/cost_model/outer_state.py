@@ -16,6 +16,8 @@ from moe_fragment.settings.sync import all_reduce_windows
 FP32_BYTES = 4
 FEEDBACK_BELOW_BITS = 3.0
 """Codecs with fewer bits per parameter than this require error feedback."""
+_REQUANTIZED_PAYLOADS = 3
+"""A gateway's own payload, its pieces, and the pieces that it receives."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,6 +40,8 @@ def outer_copies(candidate: Candidate, cluster: int) -> int:
     optimizer = 1 + candidate.has_outer_momentum  # The global weights and their momentum.
     if strategy.asynchronous:  # Only the server runs the outer optimizer.
         return 1 + (optimizer if cluster == 0 else 0)
+    if strategy.overlaps_interval:  # The local weights as of the last sync.
+        return optimizer + 1
     return optimizer if strategy.has_local_steps else 0
 
 
@@ -74,7 +78,7 @@ def outer_state(
 
     * Gradient all-reduce: none.
     * Local SGD: 4 bytes.
-    * DiLoCo: 8 bytes.
+    * Overlapped local SGD and DiLoCo: 8 bytes.
     * Asynchronous strategies: 4 bytes. The parameter server on cluster 0 needs another 4 bytes, or 8 with momentum.
 
     The buffers hold one fragment. Below ZeRO-3, a rank's shard consists of whole layers, so a rank with fewer of the
@@ -111,7 +115,9 @@ def outer_state(
     else:
         buffers = fragment * strategy.has_local_steps  # The pseudo-gradient. Gradients are read in place.
         if bits < 32:  # The rank's encoded shard, and every cluster's payload for the rail.
-            buffers += payload + clusters * rail_payload
+            buffers += (
+                payload + (_REQUANTIZED_PAYLOADS if candidate.is_requantized else clusters) * rail_payload
+            )
         else:  # One part of the all-reduce as gathered from the ranks, and the peers' messages for it.
             buffers += window * ((ranks > 1) + 1 - 1 / clusters)
     return OuterState(

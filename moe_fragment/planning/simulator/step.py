@@ -22,7 +22,7 @@ from moe_fragment.planning.simulator.passes import passes
 from moe_fragment.planning.simulator.pipeline import PipelineEngine
 from moe_fragment.planning.simulator.reference import ReferenceEngine
 from moe_fragment.planning.simulator.reference_pass import reference_pass
-from moe_fragment.planning.simulator.sync import payloads, push_bytes, send_schedule, work_s
+from moe_fragment.planning.simulator.sync import blocking_work_s, payloads, push_bytes, send_schedule, work_s
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
 from moe_fragment.settings.strategies import STRATEGIES
@@ -91,6 +91,8 @@ class Simulator:
         self._uses_cache = not plain and trace is None
         self._vote = self.links.messages(float(COMMIT_VOTE_BYTES * self.links.rails))
         fragments = [size / self._fragments for size in self.traffic.domains]
+        if candidate.overlaps_interval:
+            fragments = [sum(fragments)]
         self._parts = [
             [self.links.messages(payload) for payload in payloads(candidate, part, len(self.now))]
             for part in fragments
@@ -207,7 +209,9 @@ class Simulator:
         self.now = self.now + self.traffic.optimizer_s
         self._record_span("optimizer", before)
         before, voted_s = self.now, self.waits["meeting"]
-        if self.candidate.strategy in PARAMETER:
+        if self.candidate.overlaps_interval:
+            self._sync_overlapped(index + 1)
+        elif self.candidate.strategy in PARAMETER:
             self._sync(index + 1)
         elif self.candidate.strategy in ASYNCHRONOUS:
             self._push(index + 1)
@@ -339,6 +343,21 @@ class Simulator:
                 else:
                     self._reduce(messages)
                     self._commit_vote()
+
+    def _sync_overlapped(self, done: int) -> None:
+        """Simulate the one vote that ends a sync and begins the next, which then runs for a whole interval."""
+        every = self.candidate.every
+        if done % every:
+            return
+        for arrival in self.due.pop(done, ()):
+            self.now = np.maximum(self.now, arrival)
+        blocking_s = blocking_work_s(sum(self.traffic.domains), self.fleet)
+        self.now = self.now + blocking_s
+        self._commit_vote()
+        arrival = self.now + self._work_s[0] - blocking_s
+        for messages in self._parts[0]:
+            arrival = self.links.exchange(arrival, messages, "trunk sync", side=True)
+        self._add_due(done + every, arrival)
 
     def _push(self, done: int) -> None:
         """Simulate an asynchronous sync after `done` steps.

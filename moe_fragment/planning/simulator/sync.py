@@ -37,7 +37,7 @@ def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
         per_parameter = PUSH_S
     if bits_per_parameter(candidate.codec) < FP32_BITS:
         contributions = 1 if candidate.strategy in ASYNCHRONOUS else clusters
-        per_parameter += ENCODE_S + DECODE_S * contributions
+        per_parameter += ENCODE_S + DECODE_S * (2 if candidate.is_requantized else contributions)
     on_ranks = 0.0
     if is_sharded(candidate):  # Gateways still sum uncompressed values, or transfer the server's replies.
         is_uncompressed = (
@@ -45,8 +45,16 @@ def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
         )
         on_ranks = per_parameter - SUM_S * is_uncompressed
     on_gateway = (per_parameter - on_ranks) / fleet.rails
+    if candidate.is_requantized:  # A gateway decodes its piece of each update, and encodes their mean.
+        on_gateway += (DECODE_S + ENCODE_S / clusters) / fleet.rails
     seconds = np.array([(on_ranks / site.ranks + on_gateway) / site.host_speed for site in fleet.sites])
     return np.asarray(size / (FP32_BITS / 8) * seconds)
+
+
+def blocking_work_s(size: float, fleet: Fleet) -> np.ndarray:
+    """Return the part of `work_s` that an overlapped sync cannot hide: reading and updating the weights."""
+    seconds = np.array([(ROUND_S - SUM_S) / site.ranks / site.host_speed for site in fleet.sites])
+    return np.asarray(size / (FP32_BITS / 8) * seconds * (len(fleet.sites) > 1))
 
 
 def payloads(candidate: Candidate, size: float, clusters: int) -> list[float | np.ndarray]:
@@ -66,6 +74,8 @@ def payloads(candidate: Candidate, size: float, clusters: int) -> list[float | n
         return [size / clusters] * 2  # reduce-scatter, all-gather
     if candidate.codec == "bf16" and candidate.strategy in GRADIENT and clusters > 2:
         return [size / 2 / clusters] * 2  # Cheaper than an all-gather of whole tensors.
+    if candidate.is_requantized:
+        return [size / FP32_BITS * bits / clusters] * 2
     return [size / FP32_BITS * bits]  # Encoded tensors are all-gathered and summed locally.
 
 

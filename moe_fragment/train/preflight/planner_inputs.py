@@ -162,6 +162,7 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
         overlap=sync.overlap,
         codec=f"{read_codec(sync.codec).bits:g}-bit",
         error_feedback=sync.error_feedback is not None,
+        requantize=sync.requantizes,
         outer_momentum=sync.outer.momentum > 0,
         early=sync.overlap_grad_reduce,
         exchange=recipe.experts.exchange,
