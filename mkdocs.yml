@@ -110,6 +110,7 @@ nav:
   - Benchmarks:
       - benchmarks/index.md
       - benchmarks/task.md
+      - benchmarks/sites.md
       - benchmarks/training.md
       - benchmarks/dispatch.md
       - benchmarks/replicas.md
