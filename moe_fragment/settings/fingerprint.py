@@ -12,6 +12,7 @@ from moe_fragment.settings.train import TrainConfig
 _UNHASHED_DEFAULTS = {
     "recipe model.adapter": None,
     "recipe model.expert_quantization": "none",
+    "recipe sync.requantize": None,
     "recipe train.early_stopping_patience": None,
     "recipe train.keep_best_checkpoint": True,
     "recipe train.objective": None,
