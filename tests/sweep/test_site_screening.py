@@ -44,7 +44,7 @@ def trained(task, method, sites):
     "method",
     [
         Method(every=1, overlap=1),
-        Method(every=3, overlap=2, codec="sign", requantizes=True),
+        Method(every=3, overlap=2, codec="sign"),
         Method(every=4, overlap=1, codec="int4", growth_steps=3),
     ],
 )
