@@ -287,3 +287,26 @@ def test_one_more_step_after_the_final_outer_step_is_merged(
     assert not torch.equal(after["ada weight model.norm.weight"], before["ada weight model.norm.weight"])
     exported = whole_state(open_checkpoints(tmp_path / "run"))
     assert torch.equal(exported["model.norm.weight"], after["ada weight model.norm.weight"])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(240)
+@pytest.mark.parametrize("first", ["local_sgd", "overlapped_local_sgd"])
+def test_a_run_resumes_with_or_without_overlap(fleets: Fleets, tmp_path: Path, first: str) -> None:
+    """The checkpoint precedes the first finished outer step, so all its local progress must survive the change."""
+    (second,) = {"local_sgd", "overlapped_local_sgd"} - {first}
+
+    def recipe(name: str, strategy: str, every: int) -> dict[str, Any]:
+        sections = {**EVERYWHERE, "sync": {"strategy": strategy, "every": every}}
+        return recipe_for(tmp_path, name=name, sections=sections, steps=3, checkpoint_every=1)
+
+    whole = recipe("whole", "local_sgd", 3)
+    fleets(2, 1).run(train, whole)
+    before = recipe("changed", first, 2 if first == "overlapped_local_sgd" else 3)
+    fleets(2, 1).run(train_to, before, 2)
+    assert any(" in_flight " in key for key in state_of(tmp_path, before, 2)) == (second == "local_sgd")
+    assert {began for ranks in fleets(2, 1).run(train, recipe("changed", second, 3)) for began in ranks} == {
+        2
+    }
+    expected = whole_state(open_checkpoints(tmp_path / "whole"))
+    torch.testing.assert_close(whole_state(open_checkpoints(tmp_path / "changed")), expected)
