@@ -7,6 +7,7 @@ METHODS = {
     EXACT: Method(),
     # A recipe can select these.
     "sign-10": Method(every=10, codec="sign"),
+    "int8-gradients-requantized": Method(codec="int8", requantizes=True),
     "int4-gradients": Method(codec="int4"),
     "int4-gradients-requantized": Method(codec="int4", requantizes=True),
     "int4-2": Method(every=2, codec="int4"),

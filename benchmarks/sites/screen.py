@@ -26,7 +26,7 @@ from benchmarks.sites.simulation import Simulation
 from moe_fragment.observe.paired_comparison import margin_of_error
 from moe_fragment.settings.train import TrainConfig
 
-RECORDED = ROOT / "benchmarks" / "sites" / "screening.csv"
+RECORDED = ROOT / "notebooks" / "recorded" / "sites" / "screening.csv"
 WARMUP_STEPS = 3
 COLUMNS = {
     "split": "{split}",

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from moe_fragment.viz.views.placement import PlaceView
     from moe_fragment.viz.views.planning import PlanView
     from moe_fragment.viz.views.sentence import SentenceView
+    from moe_fragment.viz.views.sites import SitesView
     from moe_fragment.viz.views.task import TaskView
     from moe_fragment.viz.views.traffic import TrafficView
     from moe_fragment.viz.views.training import Training
@@ -37,6 +38,7 @@ __all__ = [
     "PlanView",
     "Run",
     "SentenceView",
+    "SitesView",
     "TaskView",
     "TrafficView",
     "Training",
@@ -56,6 +58,7 @@ _MODULES = {
     "PlanView": "moe_fragment.viz.views.planning",
     "Run": "moe_fragment.viz.run",
     "SentenceView": "moe_fragment.viz.views.sentence",
+    "SitesView": "moe_fragment.viz.views.sites",
     "TaskView": "moe_fragment.viz.views.task",
     "TrafficView": "moe_fragment.viz.views.traffic",
     "Training": "moe_fragment.viz.views.training",

@@ -89,6 +89,17 @@ def test_exchange_view_draws_the_recorded_runs(lab: Lab) -> None:
 
 
 @pytest.mark.timeout(200)
+def test_sites_view_draws_the_recorded_runs(lab: Lab) -> None:
+    recorded = SWEEP.with_name("sites")
+    notebook = lab.open("from moe_fragment.viz import SitesView", f"SitesView({str(recorded)!r})")
+    notebook.run()
+    for name in ("loss", "accuracy", "link", "throughput"):
+        notebook.drawn(name)
+        expect(notebook.panel(name)).to_contain_text("overlapped")
+    notebook.close()
+
+
+@pytest.mark.timeout(200)
 def test_task_view_draws_the_recorded_runs(lab: Lab) -> None:
     recorded = SWEEP.with_name("task") / "snips"
     notebook = lab.open("from moe_fragment.viz import TaskView", f"TaskView({str(recorded)!r})")

@@ -1,8 +1,11 @@
-"""The manual shows the recorded results of the task benchmark."""
+"""The manual shows the recorded results of the task benchmark and of the screening."""
 
 import pytest
 
+from benchmarks.sites.screen import RECORDED as SCREENING
 from benchmarks.task.run import RECORDED, markdown_table
+from moe_fragment.viz.data.sites import read_site_results
+from moe_fragment.viz.figures.sites import summary
 
 ROOT = RECORDED.parents[2]
 
@@ -14,3 +17,10 @@ def test_manual_shows_every_recorded_study(study):
 
 def test_readme_shows_the_main_study():
     assert markdown_table(RECORDED / "snips") in (ROOT / "README.md").read_text()
+
+
+def test_manual_shows_the_screening_of_sites():
+    table = summary(read_site_results(SCREENING))
+    manual = (ROOT / "docs/benchmarks/sites.md").read_text()
+    for row in (table.headings, *table.rows):
+        assert f"| {' | '.join(row)} |" in manual
