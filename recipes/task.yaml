@@ -3,7 +3,7 @@ name: task
 
 model:
   pretrained: ibm-granite/granite-3.1-1b-a400m-instruct
-  lora: {r: 16, lora_alpha: 32} # attention and routed experts, as `moe-fragment init` chooses
+  lora: {r: 16, lora_alpha: 32} # attention and routed experts
 
 data:
   domains:

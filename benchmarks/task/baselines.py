@@ -11,6 +11,7 @@ import torch
 from huggingface_hub import constants as hub_constants
 
 from benchmarks.task.data import Example, read_chats, write_chats
+from benchmarks.task.shared_factors import shared_factors
 from benchmarks.train.finetune import rows_in_training_order, sft_trainer
 from moe_fragment import Recipe
 from moe_fragment.data.tokenizer import run_tokenizer
@@ -72,4 +73,8 @@ def trl(recipe: Recipe, test_file: Path, at_most: int) -> Scores:
         return score_examples(load_for_scoring(directory), examples)
 
 
-BASELINES: dict[str, Callable[[Recipe, Path, int], Scores]] = {"untuned": untuned, "trl": trl}
+BASELINES: dict[str, Callable[[Recipe, Path, int], Scores]] = {
+    "untuned": untuned,
+    "trl": trl,
+    "shared-rank-4": shared_factors,
+}

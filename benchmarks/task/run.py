@@ -38,7 +38,9 @@ class Study(NamedTuple):
 
 
 STUDIES = {
+    "four-sites": Study(HERE / "four-sites.yaml"),
     "screening": Study(HERE / "screening.yaml"),
+    "adapters": Study(HERE / "adapters.yaml", baselines=("shared-rank-4",)),
     "snips": Study("task", baselines=("trl", "untuned")),
     "by-intent": Study(HERE / "by-intent.yaml"),
     "banking77": Study("task", ("test_examples=770",)),
