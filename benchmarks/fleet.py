@@ -48,6 +48,7 @@ class Wiring:
         links: per-pair links in topology format, instead of `bandwidth` and `rtt`.
         network: runs each cluster in a network namespace with real packet delays instead of emulation.
         side: whether to connect a side rail for overlapped syncs.
+        store_url: the address of a local S3 server, through whose bucket the clusters communicate.
     """
 
     sizes: tuple[int, ...]
@@ -58,6 +59,7 @@ class Wiring:
     links: tuple[dict[str, Any], ...] = ()
     network: Network | None = None
     side: bool = False
+    store_url: str | None = None
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -67,7 +69,8 @@ class Wiring:
     @property
     def emulated(self) -> bool:
         """Whether the fabric emulates slow links."""
-        return self.network is None and (self.bandwidth is not None or bool(self.links))
+        is_real = self.network is not None or self.store_url is not None
+        return not is_real and (self.bandwidth is not None or bool(self.links))
 
     def address(self, cluster: int) -> str:
         """Return the address at which a cluster's ranks are reachable."""
@@ -236,9 +239,17 @@ def _join(wiring: Wiring, cluster: int, local_rank: int, port: int, coordinator:
     from moe_fragment.fabric import FabricConfig, connect
 
     topology = wiring.topology()
+    config = FabricConfig(emulate=wiring.emulated)
+    if wiring.store_url is not None:
+        from tests.s3 import BUCKET, client_environment
+
+        os.environ.update(client_environment(wiring.store_url))
+        # The coordinator's port is unique to this group.
+        coordinator = f"s3://{BUCKET}/group-{coordinator.rpartition(':')[2]}"
+        config = FabricConfig(object_store=coordinator)
     fabric = connect(
         topology,
-        FabricConfig(emulate=wiring.emulated),
+        config,
         cluster=wiring.names[cluster],
         coordinator=coordinator,
         facts={"sizes": list(wiring.sizes)},

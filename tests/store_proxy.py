@@ -1,9 +1,10 @@
-"""An HTTP proxy on loopback that gives one site its own faulty route to an S3 server."""
+"""An HTTP proxy on loopback that gives one site its own faulty or slow route to an S3 server."""
 
 from __future__ import annotations
 
 import contextlib
 import http.client
+import math
 import threading
 import time
 from http import HTTPStatus
@@ -23,6 +24,10 @@ class StoreProxy:
         """The `time.monotonic()` value until which writes and deletions are denied."""
         self.is_cut_until_s = 0.0
         """The `time.monotonic()` value until which connections are closed without an answer."""
+        self.delay_s = 0.0
+        """The round-trip time that is added to each request."""
+        self.bytes_per_s = math.inf
+        """The bandwidth of each request."""
         self.server = urlsplit(server_url).netloc
         self._listener = _Listener(("127.0.0.1", 0), _Handler)
         self._listener.proxy = self
@@ -66,9 +71,11 @@ class _Handler(BaseHTTPRequestHandler):
             self._answer(HTTPStatus.FORBIDDEN, [("Content-Type", "application/xml")], _DENIAL, len(_DENIAL))
         else:
             headers = {name: value for name, value in self.headers.items() if name.lower() != "expect"}
+            time.sleep(proxy.delay_s / 2 + size / proxy.bytes_per_s)
             self._upstream.request(self.command, self.path, body, headers)
             response = self._upstream.getresponse()
             content = response.read()
+            time.sleep(proxy.delay_s / 2 + len(content) / proxy.bytes_per_s)
             length = int(response.headers.get("Content-Length", len(content)))
             self._answer(response.status, response.getheaders(), content, length)
 

@@ -147,9 +147,12 @@ def held_experts(work: Workload, names: tuple[str, ...]) -> dict[str, list[int]]
 
 
 def slow_down(model: Any, pause_s: float) -> None:
-    """Let a model sleep in every decoder layer, twice as long in backward."""
+    """Let a model sleep in every decoder layer, twice as long in backward.
+
+    A step begins with a pause, so that a background sync finds a free core, as it does beside a GPU.
+    """
     for layer in model.model.layers:
-        layer.register_forward_hook(lambda *_: time.sleep(pause_s))
+        layer.register_forward_pre_hook(lambda *_: time.sleep(pause_s))
         layer.register_full_backward_hook(lambda *_: time.sleep(2 * pause_s))
 
 
@@ -288,8 +291,8 @@ def counted(every: int) -> int:
     return max(-(-LEAST_STEPS // every), LEAST_PERIODS) * every
 
 
-def measure(setting: Setting, network: Network | None = None) -> dict[str, Any]:
-    """Measure a setting in its steady state, on `network` or on emulated links.
+def measure(setting: Setting, network: Network | None = None, store_url: str | None = None) -> dict[str, Any]:
+    """Measure a setting in its steady state, on `network`, through the S3 server at `store_url`, or on emulated links.
 
     Returns:
         The median `step_s`, the bytes `sent` per step by (source, target, channel), the largest `wan_wait_s` of any
@@ -300,7 +303,7 @@ def measure(setting: Setting, network: Network | None = None) -> dict[str, Any]:
     warm_up = -(-(SETTLING if work.link_share else WARM_UP) * work.exchange_every // every) * every
     count = counted(every)
     side = SyncConfig.model_validate(setting.sync).needs_side_rail
-    wiring = Wiring(sizes=work.sizes, links=setting.links(), network=network, side=side)
+    wiring = Wiring(sizes=work.sizes, links=setting.links(), network=network, side=side, store_url=store_url)
     with fleet.start(wiring) as (group,):
         group.run(build, work, setting.sync, setting.exchange)
         group.run(steps, work, 0, warm_up, 0)

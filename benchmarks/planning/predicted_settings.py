@@ -13,6 +13,7 @@ from typing import Any
 from benchmarks.fleet import NAMES
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.parameters import training_flops_per_token
+from moe_fragment.planning.cost_model.wire_bytes import describe_codec
 from moe_fragment.planning.fleet import Fleet, Path, Site
 from moe_fragment.planning.job import Job
 from moe_fragment.settings.sync import SyncConfig
@@ -45,8 +46,6 @@ BUCKETED = (
     "wide local SGD, local routing",
 )
 """Settings of two clusters that are also run with the kernel's token bucket."""
-WIRE = {None: "fp32", "bf16": "bf16", "int8": "int8, fp32 scale per 128", "int4": "int4, fp32 scale per 128"}
-"""Maps a recipe's codec names to the planner's notation."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,6 +74,7 @@ class Model:
 
 MODELS = {
     "small": Model(hidden=96, layers=2, sequence=128),
+    "short": Model(hidden=96, layers=2, sequence=8),
     "wide": Model(hidden=256, layers=4, sequence=256),
 }
 
@@ -179,7 +179,7 @@ class Setting:
             every=self.every,
             fragments=self.sync.get("fragments", 1),
             overlap=self.sync.get("overlap", 0),
-            codec=WIRE[self.sync.get("codec")],
+            codec=describe_codec(self.sync.get("codec")),
             requantize=SyncConfig.model_validate(self.sync).requantizes,
             early=self.sync.get("overlap_grad_reduce", False),
             exchange=self.exchange,  # type: ignore[arg-type]

@@ -100,6 +100,8 @@ class Path:
     """Egress price per 10^9 bytes."""
     source: str = ""
     """Origin of the bandwidth, such as a measurement or the topology."""
+    request_s: float | None = None
+    """The duration of a small request, if the path leads through an object store. `one_way_s` accounts for it."""
 
 
 @dataclass(frozen=True, kw_only=True)

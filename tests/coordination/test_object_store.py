@@ -152,7 +152,7 @@ def digest_of(connection: socket.socket) -> str:
 
 def test_bytes_arrive_in_order_and_nothing_stays(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Both sides send more objects than can be in flight, and end-of-file follows all earlier data."""
-    monkeypatch.setattr(streams, "_OBJECT_BYTES", 2**18)
+    monkeypatch.setattr(streams, "OBJECT_BYTES", 2**18)
     initiator, acceptor = endpoints(address)
     data = bytes(range(256)) * 2**13
     ours = initiator.connect(acceptor.address)
@@ -203,7 +203,7 @@ def test_streams_survive_a_store_outage(
     server: S3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The store fails for a while, responds slowly and lists objects late. The timeout clock pauses meanwhile."""
-    monkeypatch.setattr(streams, "_OBJECT_BYTES", 2**18)
+    monkeypatch.setattr(streams, "OBJECT_BYTES", 2**18)
     initiator, acceptor = endpoints(f"s3://{BUCKET}/{tmp_path.name}")
     data = bytes(range(256)) * 2**13
     monkeypatch.setattr(server, "slow_s", 0.05)

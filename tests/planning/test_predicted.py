@@ -20,7 +20,6 @@ from benchmarks.planning.predicted_settings import (
     RELAYED,
     SETTINGS,
     TOP_K,
-    WIRE,
     Compute,
     Messages,
     Setting,
@@ -30,7 +29,7 @@ from benchmarks.planning.predicted_settings import (
 from moe_fragment import planning
 from moe_fragment.placement import place_experts
 from moe_fragment.planning.cost_model.parameters import count
-from moe_fragment.planning.cost_model.wire_bytes import wire_bytes
+from moe_fragment.planning.cost_model.wire_bytes import describe_codec, wire_bytes
 
 MESSAGES = Messages(1e-3, 5e8)
 
@@ -95,8 +94,8 @@ def test_candidate_matches_the_run_settings(setting: Setting) -> None:
 def test_codec_sizes_match_the_planner(size: int) -> None:
     from moe_fragment.codecs import parse_codec
 
-    for name, wire in WIRE.items():
-        assert parse_codec(name).payload_bytes(size) == wire_bytes(size, wire)
+    for name in (None, "bf16", "int8", "int4"):
+        assert parse_codec(name).payload_bytes(size) == wire_bytes(size, describe_codec(name))
 
 
 def test_fleet_combines_configured_links_and_measurements() -> None:

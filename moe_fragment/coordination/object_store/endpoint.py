@@ -1,7 +1,7 @@
 """A process's endpoint in an object store: it polls one inbox folder and routes the objects to their connections.
 
 Polling is fast after recent traffic and slows down when idle. The poll interval is about one fifth of the idle time,
-up to about `_MAX_POLL_S`. Heartbeats do not count as traffic.
+up to about `MAX_POLL_S`. Heartbeats do not count as traffic.
 """
 
 from __future__ import annotations
@@ -16,13 +16,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 from moe_fragment.coordination.object_store.client import StoreClient
 from moe_fragment.coordination.object_store.stream import Stream
+from moe_fragment.settings.object_store import IDLE_FRACTION, MAX_POLL_S, MIN_POLL_S
 
 FOLDER = "to"
 """The folder that holds one inbox per process."""
-_MIN_POLL_S, _MAX_POLL_S = 0.1, 5.0
 _POLLS_PER_TIMEOUT = 10
 """The minimum number of inbox polls per heartbeat timeout."""
-_IDLE_FRACTION = 0.2
 _HEARTBEAT_BYTES = 8
 """Messages up to this size are treated as heartbeats, which are a length prefix followed by `{}`."""
 _THREADS = 16
@@ -42,7 +41,7 @@ class StoreEndpoint:
         """The random id that other processes use to connect to this endpoint."""
         self._client = client
         self._folder = f"{FOLDER}/{self.address}"
-        self._max_poll_s = min(_MAX_POLL_S, heartbeat_s / _POLLS_PER_TIMEOUT)
+        self._max_poll_s = min(MAX_POLL_S, heartbeat_s / _POLLS_PER_TIMEOUT)
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="store")
         self._lock = threading.Lock()
         self._streams: dict[str, Stream] = {}
@@ -96,9 +95,9 @@ class StoreEndpoint:
             except ConnectionError:  # this process is leaving the fleet
                 return
             quiet_s = time.monotonic() - self._last_traffic_s
-            self._wakeup.wait(min(max(_IDLE_FRACTION * quiet_s - _MIN_POLL_S, 0.0), self._max_poll_s))
+            self._wakeup.wait(min(max(IDLE_FRACTION * quiet_s - MIN_POLL_S, 0.0), self._max_poll_s))
             self._wakeup.clear()
-            time.sleep(_MIN_POLL_S)
+            time.sleep(MIN_POLL_S)
 
     def _route(self, names: list[str]) -> None:
         """Notify each connection of the data that has arrived for it in the object store.

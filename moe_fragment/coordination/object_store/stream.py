@@ -19,11 +19,10 @@ from concurrent.futures import Executor, Future
 from moe_fragment.coordination.object_store.client import ClosedError, StoreClient
 from moe_fragment.coordination.protocol import hang_up, readable
 from moe_fragment.coordination.secret import AuthenticationError
+from moe_fragment.settings.object_store import BATCH_WINDOW_S, OBJECT_BYTES
 
 log = logging.getLogger(__name__)
 
-_BATCH_WINDOW_S = 0.02
-_OBJECT_BYTES = 8 * 2**20
 _MAX_IN_FLIGHT = 4
 """The maximum number of concurrent object transfers in each direction."""
 _READ_BYTES = 2**18
@@ -98,7 +97,7 @@ class Stream:
                     break
                 self._on_traffic(len(part) - 1)
                 name = f"{self._outgoing}{number:08d}"
-                if len(part) <= _OBJECT_BYTES:
+                if len(part) <= OBJECT_BYTES:
                     self._client.write(name, part)  # inline, so heartbeats do not queue behind large uploads
                 else:
                     if len(uploads) == _MAX_IN_FLIGHT:
@@ -116,7 +115,7 @@ class Stream:
         ends with this object.
         """
         part = bytearray([_MORE])
-        while len(part) <= _OBJECT_BYTES and (len(part) == 1 or readable(self._served, _BATCH_WINDOW_S)):
+        while len(part) <= OBJECT_BYTES and (len(part) == 1 or readable(self._served, BATCH_WINDOW_S)):
             try:
                 more = self._served.recv(_READ_BYTES)
             except OSError:

@@ -7,6 +7,7 @@ from functools import cached_property
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.availability import needs_all_clusters, policy_goodputs, should_stop_all
+from moe_fragment.planning.cost_model.bucket import request_usd_per_step
 from moe_fragment.planning.cost_model.checkpoints import interval_s, pause_s
 from moe_fragment.planning.cost_model.cluster_loss import ClusterLoss, cluster_loss
 from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
@@ -212,11 +213,12 @@ class PlanRow:
 
     @property
     def traffic_usd_per_hour(self) -> float:
-        """The hourly cost of egress traffic between the clusters. Links without a price are free."""
-        steps = 3600 * self.goodput / self.prediction.step_s
-        return steps * sum(
-            self.fleet.paths[pair].usd_per_gb * sent / 1e9 for pair, sent in self.prediction.wan_bytes.items()
-        )
+        """The hourly cost of egress and of a bucket's requests. Links without a price are free."""
+        step_s = self.prediction.step_s
+        sent = self.prediction.wan_bytes
+        egress_usd = sum(self.fleet.paths[pair].usd_per_gb * size / 1e9 for pair, size in sent.items())
+        requests_usd = request_usd_per_step(self.fleet, self.candidate, step_s, sum(sent.values()))
+        return 3600 * self.goodput / step_s * (egress_usd + requests_usd)
 
     @property
     def usd_per_hour(self) -> float | None:

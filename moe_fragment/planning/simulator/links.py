@@ -14,6 +14,7 @@ import numpy as np
 from moe_fragment.planning.cost_model.contention import fair_shares, jitter_at_barrier
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.simulator.trace import Trace
+from moe_fragment.settings.object_store import OBJECT_BYTES
 
 FRAME_BYTES = 48
 """Header bytes per message. Each rail sends one message per peer, even with an empty payload."""
@@ -59,6 +60,7 @@ class Links:
         """The time at which each link becomes idle, for the foreground and the background queue."""
         self.sent = np.zeros((count, count))
         """Total bytes sent on each link, including headers."""
+        self._is_stored = any(path.request_s is not None for path in fleet.paths.values())
         self._off_diagonal = ~np.eye(count, dtype=bool)
         self._shares: dict[object, float] = {}
 
@@ -73,6 +75,8 @@ class Links:
             shares = size / np.maximum(size.sum(axis=1, keepdims=True), 1.0)
             rate = np.minimum(rate, np.maximum(shares, 1e-12) * self.egress[:, None])
         extra_s = np.where(self._off_diagonal, self.delay + self.overhead, -np.inf)
+        if self._is_stored:  # A reader cannot begin before the first object is complete.
+            extra_s = extra_s + np.minimum(size, OBJECT_BYTES) / rate
         return Messages(size, size / rate, extra_s)
 
     def exchange(

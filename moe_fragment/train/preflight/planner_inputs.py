@@ -13,6 +13,7 @@ from pydantic import ValidationError
 
 from moe_fragment.planning import fleet_of
 from moe_fragment.planning.candidate import Candidate, Engine
+from moe_fragment.planning.cost_model.bucket import through_bucket
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.layouts import Layouts
@@ -32,8 +33,6 @@ from moe_fragment.wire_formats.quantization_config import published_format
 
 _PLACEHOLDER_CPU_TFLOPS = 0.05
 _PLACEHOLDER_GPU_TFLOPS = 50.0
-_OBJECT_STORE_DELAY_S = 0.25
-"""The assumed time until a reader sees an object that another cluster has written."""
 
 
 def with_pretrained(recipe: Recipe, pretrained: str) -> Recipe:
@@ -264,11 +263,7 @@ def fleet_from_recipe(recipe: Recipe, job: Job) -> tuple[Fleet, list[str]]:
         topology, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate
     )
     if recipe.object_store_path is not None:
-        paths = {
-            pair: replace(path, one_way_s=path.one_way_s + _OBJECT_STORE_DELAY_S)
-            for pair, path in fleet.paths.items()
-        }
-        fleet = replace(fleet, paths=paths, by_rails={})
+        fleet = through_bucket(fleet)
     return fleet, unknown
 
 
