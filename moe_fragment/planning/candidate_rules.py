@@ -32,9 +32,14 @@ CANDIDATE_FIELDS = {
 _UNCOMPRESSED = ("fp32", "float32", "32-bit")
 
 
-def allows(candidate: Candidate, *, object_store: bool = False, **changes: Any) -> bool:
-    """Return whether the rules allow `candidate` with `changes` to its fields, optionally through an object store."""
-    return _find_conflict(_read_fields(candidate, changes), object_store, "") is None
+def allows(
+    candidate: Candidate, *, object_store: bool = False, failover: bool = False, **changes: Any
+) -> bool:
+    """Return whether the rules allow `candidate` with `changes` to its fields.
+
+    `object_store` and `failover` say whether the recipe sets `fabric.object_store` and `fabric.failover_after`.
+    """
+    return _find_conflict(_read_fields(candidate, changes), "", object_store, failover) is None
 
 
 def allows_exchange(job: Job, exchange: str) -> bool:
@@ -45,7 +50,7 @@ def allows_exchange(job: Job, exchange: str) -> bool:
 
 def check_options(candidate: Candidate, cluster: str = "", **changes: Any) -> None:
     """Raise `FieldError`, with the name of a field of `Candidate`, if one cluster's options cannot be combined."""
-    if conflict := _find_conflict(_read_fields(candidate, changes), False, cluster):
+    if conflict := _find_conflict(_read_fields(candidate, changes), cluster):
         raise FieldError(CANDIDATE_FIELDS[conflict.option.setting], conflict.message)
 
 
@@ -62,12 +67,16 @@ def _read_fields(candidate: Candidate, changes: dict[str, Any]) -> tuple[Any, ..
 
 
 @lru_cache(maxsize=4096)
-def _find_conflict(fields: tuple[Any, ...], object_store: bool, cluster: str) -> Conflict | None:
+def _find_conflict(
+    fields: tuple[Any, ...], cluster: str, object_store: bool = False, failover: bool = False
+) -> Conflict | None:
     values = dict(zip(CANDIDATE_FIELDS, fields, strict=True))
     if values["sync.codec"] in _UNCOMPRESSED:
         del values["sync.codec"]
     if object_store:
         values[options.OBJECT_STORE.key] = True
+    if failover:
+        values[options.AUTOMATIC_FAILOVER.key] = True
     if values["sync.strategy"] == "pipeline":
         # The planner writes a cross-cluster pipeline as a strategy with local routing.
         values[options.CROSS_CLUSTER_PIPELINE.key] = True

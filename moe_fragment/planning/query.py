@@ -16,6 +16,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
 
 from moe_fragment.planning.catalogue.models import find_model, models
+from moe_fragment.planning.cost_model.bucket import through_bucket
 from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.model_config import read_model_config, resolve_pretrained
@@ -64,6 +65,10 @@ class PlanQuery:
     fleet: Topology | None = None
     """The topology that the recipe defines."""
     emulated: bool = False
+    object_store: bool = False
+    """Whether the recipe's clusters communicate through a bucket."""
+    failover: bool = False
+    """Whether the recipe sets `fabric.failover_after`."""
 
     def with_recipe(self, job: Job, fleet: Topology, *, emulated: bool) -> PlanQuery:
         """Return a copy of the query that takes its defaults from a recipe.
@@ -137,7 +142,7 @@ class PlanQuery:
         with _progress() as progress:
             return plan(
                 job,
-                fleet,
+                through_bucket(fleet) if self.object_store else fleet,
                 notes=(*notes, *fleet_notes, *stale_measurement_notes(topology, datetime.date.today())),
                 left_out=left_out,
                 objective=objective,
@@ -147,6 +152,8 @@ class PlanQuery:
                 together=together,
                 recompute=recompute,
                 offload=offload,
+                object_store=self.object_store,
+                failover=self.failover,
                 progress=progress,
             )
 

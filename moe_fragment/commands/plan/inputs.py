@@ -32,7 +32,13 @@ def apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[Pl
     job = job_from_recipe(recipe, query.full_topology() if query.topology else None)
     job = with_lengths(job, recipe, find_sample(recipe))
     query = query.with_recipe(job, recipe.fleet(), emulated=recipe.fabric.emulate)
-    return replace(query, streams=query.streams or recipe.fabric.streams), recipe
+    query = replace(
+        query,
+        streams=query.streams or recipe.fabric.streams,
+        object_store=recipe.object_store_path is not None,
+        failover=recipe.fabric.failover_after_s is not None,
+    )
+    return query, recipe
 
 
 def describe_model(config: Mapping[str, Any]) -> ModelShape | None:

@@ -126,6 +126,7 @@ Strategy = Annotated[
         help="Consider only this strategy for training across clusters. Repeat the option to allow "
         "several. Default: all. `allreduce` averages gradients in every step. `butterfly` averages "
         "gradients through pairwise exchanges. `local_sgd` averages parameters every few steps. "
+        "`overlapped_local_sgd` does so while training continues, and is planned only for LoRA. "
         "`diloco` adds an outer optimizer to local SGD. `streaming_diloco` syncs one part of the "
         "model at a time while training continues. `decoupled` sends one part at a time to a server "
         "asynchronously. `parameter_server` sends the whole trunk to a server asynchronously. "

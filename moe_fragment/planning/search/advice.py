@@ -9,6 +9,7 @@ from moe_fragment.planning.cost_model.checkpoints import interval_steps, peer_re
 from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.search.fine_tuning import learning_rate_factor
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.units import format_duration, format_rate, format_size
@@ -109,6 +110,7 @@ def advice(job: Job, fleet: Fleet, rows: Sequence[PlanRow], objective: str) -> t
         *_dispatch(best, rows),
         *_masking(best, rows),
         *_replicas(best),
+        *_learning_rate(best),
         *_left_out(fleet, best, rows, objective),
         *_speedup(best, rows),
         *_failures(best),
@@ -229,6 +231,14 @@ def _replicas(best: PlanRow) -> Iterator[str]:
         yield f"Each start, resume and rejoin first sends the frozen replicas, which takes {format_duration(seconds)}"
     for fix in dict.fromkeys(loss.fix for loss in best.cluster_losses.values() if loss.fix):
         yield f"To keep training while a cluster is lost, {fix}"
+
+
+def _learning_rate(best: PlanRow) -> Iterator[str]:
+    if (factor := round(learning_rate_factor(best.job, best.candidate), 1)) > 1:
+        yield (
+            f"Set train.learning_rate to {factor:g} times that of exact training, because averaging shortens the "
+            "updates; the predicted loss assumes this"
+        )
 
 
 def _left_out(fleet: Fleet, best: PlanRow, rows: Sequence[PlanRow], objective: str) -> Iterator[str]:

@@ -61,6 +61,7 @@ PRETRAINED_MASKING = 3.510 / 3.185 - 1
 charged for any fraction, because masking a quarter already made the gradients unrelated to the true ones."""
 REPLICA_QUANTIZATION = {"none": 0.0, "int8": 0.0011, "int4": 3.203 / 3.185 - 1}
 """Relative loss increase of that model with quantized replicas: on one batch for int8, and after 30 steps for int4."""
+_PRECISION = 0.05
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,9 +74,9 @@ class Penalty:
     """Techniques in the plan that may raise the loss further but have no published figure."""
     source: str
     interval: tuple[float, float] | None = None
-    """The range of the change in a fine-tune's test loss, if similar runs have been measured."""
+    """The 95 % interval of the mean change in test loss, if similar fine-tunes have been measured."""
     not_measured: str = ""
-    """What puts the plan outside the evidence, such as `on 4 clusters`. `relative` then only serves to rank it."""
+    """What puts the plan outside the evidence, such as `on 12 clusters`. `relative` then only serves to rank it."""
     from_tasks: float = 0.0
     """The part of `relative` that was measured on answers, whose loss falls faster with tokens than that of text."""
 
@@ -84,8 +85,14 @@ class Penalty:
         if self.not_measured:
             return f"not measured {self.not_measured}"
         if self.interval is not None:
-            return f"{self.interval[0]:+.0%} to {self.interval[1]:+.0%}, judging by {fine_tuning.SOURCE}"
+            change = f"about {self.rounded:.0%} higher" if self.rounded else "about the same"
+            return f"{change}, judging by {fine_tuning.SOURCE}"
         return f"{self.relative:.1%} higher" if self.relative else ""
+
+    @property
+    def rounded(self) -> float:
+        """`relative` in steps of 5 %, which is the precision of the measured fine-tunes."""
+        return _PRECISION * round(self.relative / _PRECISION)
 
     @property
     def tokens_factor(self) -> float:
@@ -168,7 +175,8 @@ def _drifts(candidate: Candidate) -> bool:
 
 
 def _fine_tuning_penalty(job: Job, candidate: Candidate) -> Penalty:
-    if not _drifts(candidate) and not candidate.uses_replicas:
+    is_screened = candidate.quantizes_gradients and fine_tuning.replicates_adapters(job, candidate)
+    if not _drifts(candidate) and not candidate.uses_replicas and not is_screened:
         return replace(_NO_PENALTY, not_measured=_lossy_transfer(job, candidate))
     loss = fine_tuning.fine_tuning_loss(job, candidate)
     is_asynchronous = candidate.strategy != "pipeline" and STRATEGIES[candidate.strategy].asynchronous
@@ -193,7 +201,7 @@ def _lossy_transfer(job: Job, candidate: Candidate) -> str:
         return "with quantized activations"
     if candidate.every > 1:
         return f"with {candidate.every} steps between syncs"
-    return "with quantized gradients" if bits_per_parameter(candidate.codec) < 16 else ""
+    return "with quantized gradients" if candidate.quantizes_gradients else ""
 
 
 def _pretraining_penalty(job: Job, candidate: Candidate) -> Penalty:

@@ -9,7 +9,7 @@ from types import MappingProxyType
 from typing import Literal, get_args
 
 from moe_fragment.planning.candidate import Candidate, PlannedStrategy
-from moe_fragment.planning.candidate_rules import allows_exchange
+from moe_fragment.planning.candidate_rules import allows, allows_exchange
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Fleet
@@ -88,6 +88,8 @@ def plan(
     together: bool = False,
     recompute: bool | None = None,
     offload: bool | None = None,
+    object_store: bool = False,
+    failover: bool = False,
     progress: Callable[[str, float], None] = lambda part, done: None,
 ) -> Plan:
     """Search for configurations that train `job` on `fleet` or a subset of it, and rank them.
@@ -112,6 +114,8 @@ def plan(
         recompute: whether to use activation checkpointing. None lets the search choose.
         offload: whether to offload the optimizer. With None, offloading is considered if host memory sizes are known,
             or if no other plan fits in memory.
+        object_store: consider only plans that can communicate through a bucket. `fleet` must include its delays.
+        failover: consider only plans that support `fabric.failover_after`.
         progress: called with the name of the current phase and its completed fraction.
 
     Raises:
@@ -131,6 +135,11 @@ def plan(
         return not (
             (crosses and strategies and candidate.strategy not in strategies)
             or (crosses and exchange and candidate.exchange not in exchange)
+            or (
+                crosses
+                and (object_store or failover)
+                and not allows(candidate, object_store=object_store, failover=failover)
+            )
             or (together and len(candidate.batches) < len(fleet.sites))
         )
 

@@ -94,7 +94,7 @@ def _format_loss(penalty: Penalty) -> str:
     if penalty.not_measured:
         return "?"
     if penalty.interval is not None:
-        return f"{100 * penalty.interval[0]:+.0f}..{penalty.interval[1]:+.0%}"
+        return f"~{penalty.rounded:.0%}"
     return (">=" if penalty.unknown else "") + (f"{penalty.relative:.1%}" if penalty.relative else "0")
 
 

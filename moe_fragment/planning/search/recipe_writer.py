@@ -302,6 +302,8 @@ def _sync(row: PlanRow) -> dict[str, Any]:
     }
     if has_error_feedback(c):
         values["error_feedback"] = 1.0
+    if c.is_requantized and not c.overlaps_interval:  # Overlapped local SGD has it by default.
+        values["requantize"] = True
     assert c.strategy != "pipeline", "a cross-cluster pipeline has no sync section"
     known = STRATEGIES[c.strategy].options
     given = {field: value for field, value in values.items() if field in known and value is not None}

@@ -35,6 +35,7 @@ _MIN_OUTER_STEPS = 20
 _EXACT_STRATEGIES = (ALL_REDUCE, "pipeline")
 _PRETRAINING_STRATEGIES = ("diloco", "streaming_diloco")
 _AVERAGING: Final = "local_sgd"
+_AVERAGING_STRATEGIES = (_AVERAGING, "overlapped_local_sgd")
 _MAX_DOUBLINGS = 6
 
 
@@ -154,9 +155,8 @@ def fits_fleet(job: Job, fleet: Fleet, *, object_store: bool = False, pipelines:
 
 def is_exact(candidate: Candidate) -> bool:
     """Return whether a configuration computes the gradients of single-process training, up to rounding."""
-    return (
-        candidate.strategy in _EXACT_STRATEGIES and not candidate.uses_replicas and not candidate.masked_steps
-    )
+    is_lossy = candidate.quantizes_gradients or candidate.uses_replicas or candidate.masked_steps
+    return candidate.strategy in _EXACT_STRATEGIES and not is_lossy
 
 
 def replicates_model(candidate: Candidate) -> bool:
@@ -166,7 +166,7 @@ def replicates_model(candidate: Candidate) -> bool:
 
 def _search(job: Job, fleet: Fleet, scope: Scope, *, offload: bool | None) -> Search:
     steps = job.steps
-    local_step_strategies = (_AVERAGING,) if prefers_averaging(job) else _PRETRAINING_STRATEGIES
+    local_step_strategies = _AVERAGING_STRATEGIES if prefers_averaging(job) else _PRETRAINING_STRATEGIES
 
     def is_allowed(candidate: Candidate) -> bool:
         if len(candidate.batches) == 1:
@@ -180,7 +180,7 @@ def _search(job: Job, fleet: Fleet, scope: Scope, *, offload: bool | None) -> Se
         if scope.object_store and not allows(candidate, object_store=True):
             return False
         if candidate.strategy in _EXACT_STRATEGIES:
-            return candidate.codec in ("fp32", job.dtype)
+            return candidate.codec in ("fp32", job.dtype) or candidate.quantizes_gradients
         longest_interval = max(min(EVERY), steps / _MIN_OUTER_STEPS)
         return candidate.strategy in local_step_strategies and candidate.every <= longest_interval
 
@@ -245,14 +245,15 @@ def _is_nearly_as_good(row: PlanRow, best: PlanRow) -> bool:
     return row_s - best_s <= NEGLIGIBLE_S and extra_usd <= _NEGLIGIBLE_USD
 
 
-def _tier(row: PlanRow, best: PlanRow) -> int:
+def _tier(row: PlanRow, best: PlanRow) -> tuple[int, float]:
     """Rank the plans that are nearly as good as the one with the least burden by their quality; lower is better.
 
-    Exact plans lead, and among them a pipeline is last, because any failure stops it. Next are plans that train every
-    expert on all clusters' tokens.
+    Exact plans lead, and among them a pipeline is last, because any failure stops it. Next are quantized gradients, and
+    then local steps that train every expert on all clusters' tokens.
     """
-    if not _is_nearly_as_good(row, best):
-        return 3
-    if is_exact(row.candidate):
-        return 1 if row.candidate.strategy == "pipeline" else 0
-    return 3 if row.candidate.exchange == "replicas" else 2
+    candidate = row.candidate
+    if not _is_nearly_as_good(row, best) or candidate.uses_replicas:
+        return 4, 0.0
+    if is_exact(candidate):
+        return 1 if candidate.strategy == "pipeline" else 0, 0.0
+    return 3 if candidate.has_local_steps else 2, row.penalty.relative if is_fine_tuning(row.job) else 0.0

@@ -13,6 +13,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from moe_fragment.planning.cost_model.cluster_loss import describe_losses
+from moe_fragment.planning.cost_model.outer_state import has_error_feedback
 from moe_fragment.planning.cost_model.parameters import count, count_trainable, training_flops_per_token
 from moe_fragment.planning.search.advice import dispatches_tokens, format_usd, summarize, wait_label
 from moe_fragment.planning.search.planner import Plan
@@ -80,6 +81,8 @@ def row_json(row: PlanRow) -> dict[str, Any]:
             "fragments": c.fragments,
             "overlap": c.overlap,
             "codec": c.codec,
+            "error_feedback": has_error_feedback(c),
+            "requantize": c.is_requantized,
         },
         "inside": {
             "zero": c.zero,
@@ -209,7 +212,8 @@ def _listed(plan: Plan, shown: int) -> list[tuple[int, PlanRow]]:
 
 def _kind(row: PlanRow) -> object:
     c = row.candidate
-    sync = "outer step" if c.strategy in PARAMETER else c.strategy
+    is_outer_step = c.strategy in PARAMETER and not c.overlaps_interval
+    sync = "outer step" if is_outer_step else (c.strategy, c.quantizes_gradients)
     return len(row.clusters) == 1, sync, c.exchange, c.exchange_every, any(c.pinned), c.replicated > 0
 
 
@@ -222,7 +226,7 @@ def _baseline(row: PlanRow) -> str:
     c = row.candidate
     if len(row.clusters) == 1:
         return "alone"
-    if c.strategy in (ALL_REDUCE, "pipeline") and not any(c.pinned):
+    if c.strategy in (ALL_REDUCE, "pipeline") and not any(c.pinned) and not c.quantizes_gradients:
         return c.strategy
     if c.exchange == "replicas" or c.masked_steps == 1:
         return c.exchange

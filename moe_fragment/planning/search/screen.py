@@ -19,7 +19,7 @@ from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT
 from moe_fragment.planning.simulator.links import Links
-from moe_fragment.planning.simulator.sync import payloads, work_s
+from moe_fragment.planning.simulator.sync import blocking_work_s, payloads, work_s
 from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
 
 
@@ -139,6 +139,10 @@ class Screen:
         transfer_s, work = self._sync_s(candidate)
         if every_step:
             return base + transfer_s + work
+        if candidate.overlaps_interval:
+            blocking_s = float(blocking_work_s(sum(self._traffic.domains), self._fleet).max())
+            hidden_s = max(candidate.every * base, transfer_s + work - blocking_s)
+            return (hidden_s + blocking_s + self._vote_s) / candidate.every
         per_round = candidate.fragments * (max(0.0, transfer_s - candidate.overlap * base) + 2 * self._vote_s)
         return base + (per_round + work) / candidate.every
 
@@ -149,6 +153,8 @@ class Screen:
         what the gateways spend on all pieces together.
         """
         key, domains = (candidate.strategy, candidate.codec, candidate.fragments), self._traffic.domains
+        if candidate.overlaps_interval:
+            domains = (sum(domains),)
         if key not in self._syncs:
             transfer_s = sum(
                 self._transfer(payload)

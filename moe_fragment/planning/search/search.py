@@ -70,6 +70,7 @@ BASELINES: tuple[Callable[[Screened], bool], ...] = (
     lambda entry: (
         len(entry.fleet.sites) > 1
         and entry.candidate.strategy == ALL_REDUCE
+        and not entry.candidate.quantizes_gradients
         and not any(entry.candidate.pinned)
     ),
     lambda entry: entry.candidate.strategy == "pipeline",
@@ -400,7 +401,8 @@ class Search:
         if len(self._fleet.sites) == 1:
             return family(c)
         placement = "one" if not any(c.pinned) else "half" if c.replicated else "pinned"
-        return entry.fleet.sites, c.strategy, c.exchange, c.exchange_every, placement
+        fidelity = c.codec if c.quantizes_gradients else "", c.every if c.overlaps_interval else 0
+        return entry.fleet.sites, c.strategy, fidelity, c.exchange, c.exchange_every, placement
 
     def _predict(self, fleet: Fleet, candidate: Candidate) -> PlanRow:
         return make_row(self._job, fleet, candidate, predict(self._job, fleet, candidate))

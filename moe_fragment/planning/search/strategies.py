@@ -31,13 +31,17 @@ class SearchGrid:
     fragments: tuple[int, ...] = (1,)
     """Fragment counts, which are capped at the model's number of layers."""
     overlaps: tuple[int, ...] = (0,)
+    error_feedback: tuple[str, ...] = ()
+    """The codecs that get error feedback although they do not require it."""
+    requantize: bool = False
+    """Whether those codecs are used with `sync.requantize`."""
 
 
 SEARCH_GRIDS: Mapping[StrategyName, SearchGrid | None] = {
     "allreduce": SearchGrid(codecs=(None, "bf16")),
     "butterfly": SearchGrid(),
     "local_sgd": SearchGrid(every=(4, 16)),
-    "overlapped_local_sgd": None,  # Its loss has not been measured on a mixture of experts.
+    "overlapped_local_sgd": None,  # Its loss has been measured only on adapters.
     "teleport": None,  # Its guard adapts the sync interval at run time.
     "diloco": SearchGrid(every=EVERY, codecs=(None, "bf16", "int8", "int4")),
     "streaming_diloco": SearchGrid(every=EVERY, codecs=("fp4",), fragments=FRAGMENTS, overlaps=OVERLAPS),
@@ -47,9 +51,19 @@ SEARCH_GRIDS: Mapping[StrategyName, SearchGrid | None] = {
 """The search grid of each strategy, or None if the planner skips the strategy."""
 AVERAGING_GRID = SearchGrid(every=(4, 10, 30, 100), codecs=("int8", "int4"))
 """Replaces the grid of `local_sgd` for fine-tunes and short runs."""
-ADAPTER_GRID = SearchGrid(every=AVERAGING_GRID.every, codecs=(*AVERAGING_GRID.codecs, "sign"))
-"""Replaces it if every cluster trains all adapters, where one bit per value was measured."""
-PLANNED = (*(name for name, tried in SEARCH_GRIDS.items() if tried), "pipeline")
+ADAPTER_GRIDS: Mapping[StrategyName, SearchGrid] = {
+    "allreduce": SearchGrid(
+        codecs=(None, "bf16", "int8", "int4"), error_feedback=("int8", "int4"), requantize=True
+    ),
+    "overlapped_local_sgd": SearchGrid(
+        every=(1, 2, 3), codecs=("int4",), error_feedback=("int4",), requantize=True
+    ),
+    "local_sgd": SearchGrid(
+        every=AVERAGING_GRID.every, codecs=("int8", "int4", "sign"), error_feedback=("int4",)
+    ),
+}
+"""The grids that apply instead if every cluster trains all adapters, where these codecs were measured."""
+PLANNED = (*(name for name, tried in {**SEARCH_GRIDS, **ADAPTER_GRIDS}.items() if tried), "pipeline")
 """The values that `plan --strategy` accepts."""
 
 HAS_PUBLISHED_PENALTY: Mapping[str, bool] = {

@@ -13,9 +13,9 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows
 from moe_fragment.planning.cost_model.wire_bytes import describe_codec
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.search.fine_tuning import is_fine_tuning, trains_adapters
+from moe_fragment.planning.search.fine_tuning import is_fine_tuning, replicates_adapters
 from moe_fragment.planning.search.strategies import (
-    ADAPTER_GRID,
+    ADAPTER_GRIDS,
     AVERAGING_GRID,
     EVERY,
     SEARCH_GRIDS,
@@ -68,8 +68,9 @@ def search_grids(job: Job, candidate: Candidate) -> Mapping[StrategyName, Search
     """Return the sync settings to try for a job with the expert placement of `candidate`."""
     if not prefers_averaging(job):
         return SEARCH_GRIDS
-    replicates_adapters = trains_adapters(job) and not any(candidate.pinned)
-    return {**SEARCH_GRIDS, "local_sgd": ADAPTER_GRID if replicates_adapters else AVERAGING_GRID}
+    if replicates_adapters(job, candidate):
+        return {**SEARCH_GRIDS, **ADAPTER_GRIDS}
+    return {**SEARCH_GRIDS, "local_sgd": AVERAGING_GRID}
 
 
 def strategies(
@@ -96,6 +97,7 @@ def strategies(
         ):
             rare = strategy.has_local_steps and LEAST_ROUNDS * every > steps
             late = overlap and not strategy.asynchronous and overlap * parts >= every
+            has_feedback = codec in grid.error_feedback
             if not rare and not late:
                 yield replace(
                     candidate,
@@ -104,6 +106,8 @@ def strategies(
                     fragments=parts,
                     overlap=overlap,
                     codec=describe_codec(codec),
+                    error_feedback=has_feedback or None,
+                    requantize=has_feedback and grid.requantize,
                 )
 
 

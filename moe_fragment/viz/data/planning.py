@@ -237,4 +237,5 @@ def ranked(result: Plan | None, extra: Sequence[PlanRow], objective: PlanObjecti
 
 def _kind(row: PlanRow) -> object:
     candidate = row.candidate
-    return row.method, candidate.exchange, candidate.exchange_every, any(candidate.pinned)
+    sync = row.method, candidate.quantizes_gradients
+    return sync, candidate.exchange, candidate.exchange_every, any(candidate.pinned)

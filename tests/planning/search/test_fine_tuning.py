@@ -1,18 +1,25 @@
 """The planner's loss estimates for fine-tuning rest on the recorded runs, and claim nothing beyond them."""
 
+import itertools
+import re
 from dataclasses import replace
 
-import pandas as pd
 import pytest
 
-from benchmarks.task.run import RECORDED
+from benchmarks.sites.screen import RECORDED
 from docs.fleets import lora_job
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.search.advice import summarize
+from moe_fragment.planning.search.fine_tuning import learning_rate_factor
 from moe_fragment.planning.search.loss_penalty import penalty
 from moe_fragment.planning.search.ranking_table import cells
-from moe_fragment.planning.search.recommend import recommend
+from moe_fragment.planning.search.recommend import Scope, is_exact, rank_plans, recommend
+from moe_fragment.planning.search.screen import Screen
 from moe_fragment.planning.search.variants import search_grids
+from moe_fragment.planning.simulator import predict
+from moe_fragment.planning.sites import HOST_SPEED
+from moe_fragment.viz.data.sites import read_site_results
+from tests.planning.search.fleets import fleet, site
 from tests.planning.search.fleets import job as new_model
 from tests.planning.test_frozen_replicas import PAIR, frozen_experts
 
@@ -26,16 +33,12 @@ SLOW_LINK = Candidate(
     exchange="local",
 )
 REPLICAS = replace(SLOW_LINK, codec="fp32", pinned=(32, 32), replicated=0, exchange="replicas")
-RUNS = {
-    "slow-link": SLOW_LINK,
-    "sign-10": SLOW_LINK,
-    "sign-6": replace(SLOW_LINK, every=6),
-    "owner-only": replace(REPLICAS, strategy="allreduce", every=1),
-    "stale-replicas": replace(REPLICAS, strategy="allreduce", every=1),
-    "local-steps": REPLICAS,
-    "outer-momentum": replace(REPLICAS, strategy="diloco"),
-    "int4": replace(REPLICAS, strategy="diloco", codec="int4"),
-}
+GRADIENTS = replace(
+    SLOW_LINK, strategy="allreduce", every=1, codec="int4", error_feedback=True, requantize=True
+)
+OVERLAPPED = replace(GRADIENTS, strategy="overlapped_local_sgd")
+INT8 = "int8-gradients-requantized"
+SCREENED = {"int4-gradients-requantized": GRADIENTS, "int4-1-overlapped": OVERLAPPED, "sign-10": SLOW_LINK}
 
 
 @pytest.fixture(scope="module")
@@ -48,36 +51,67 @@ def lasting(job, steps, **fields):
     return job.model_copy(update={"tokens": steps and steps * job.tokens_per_step})
 
 
-@pytest.mark.parametrize("table", sorted(RECORDED.glob("*/table.csv")), ids=lambda path: path.parent.name)
-def test_stated_range_contains_every_paired_run(lora, table):
-    rows = pd.read_csv(table)
-    exact = rows[rows["run"] == "exact"]
-    if table.parent.name == "by-intent" and exact.empty:
-        pytest.skip("no paired exact run is recorded; run `python -m benchmarks.task.run by-intent DATA`")
-    pairs = rows[rows["run"].isin(RUNS)].merge(exact, on="seed", suffixes=("", "_exact"))
-    assert len(pairs)
-    for run in pairs.itertuples():
-        low, high = penalty(lasting(lora, run.steps), RUNS[run.run]).interval
-        assert low < run.test_loss / run.test_loss_exact - 1 < high, (run.run, run.seed)
+def on_clusters(candidate, clusters):
+    return replace(candidate, batches=(8,) * clusters, pinned=(0,) * clusters)
+
+
+def equal_fleet(clusters, **path):
+    return fleet(*(site(f"c{index}", host_speed=HOST_SPEED) for index in range(clusters)), **path)
+
+
+@pytest.mark.parametrize(("method", "sites"), [*itertools.product(SCREENED, [2, 4, 8]), (INT8, 8)])
+def test_stated_change_is_that_of_five_paired_seeds(lora, method, sites):
+    results = read_site_results(RECORDED)
+    recorded = results[method][sites]
+    change = recorded.loss_change
+    candidate = replace(GRADIENTS, codec="int8") if method == INT8 else SCREENED[method]
+    low, high = penalty(lasting(lora, 100), on_clusters(candidate, sites)).interval
+    assert recorded.seeds >= 5
+    assert [100 * low, 100 * high] == pytest.approx(
+        [change.mean - change.margin, change.mean + change.margin], abs=0.15
+    )
+
+
+@pytest.mark.parametrize("sites", [2, 4, 8])
+def test_learning_rate_grows_as_in_the_screening(lora, sites):
+    results = read_site_results(RECORDED)
+    tuned = (
+        results["int4-1-overlapped"][sites].learning_rate
+        / results["int4-gradients-requantized"][2].learning_rate
+    )
+    assert learning_rate_factor(lora, on_clusters(OVERLAPPED, sites)) == pytest.approx(tuned, rel=0.02)
+    assert learning_rate_factor(lora, on_clusters(GRADIENTS, sites)) == 1
+    assert learning_rate_factor(lora, replace(on_clusters(SLOW_LINK, sites), strategy="diloco")) == 1
+
+
+def test_small_cluster_adds_little_to_the_penalty(lora):
+    uneven = replace(SLOW_LINK, batches=(63, 1))
+    assert 0 < penalty(lora, uneven).relative < 0.1 * penalty(lora, SLOW_LINK).relative
+
+
+def test_penalty_grows_with_the_delay_of_updates(lora):
+    modes = [GRADIENTS, OVERLAPPED, replace(OVERLAPPED, every=3), SLOW_LINK, replace(SLOW_LINK, every=30)]
+    penalties = [penalty(lora, on_clusters(mode, 8)).relative for mode in modes]
+    assert penalties == sorted(set(penalties))
 
 
 @pytest.mark.parametrize(
-    ("steps", "fields", "changes", "reason"),
+    ("fields", "changes", "reason"),
     [
-        (5000, {}, {}, "for 5,000 steps"),
-        (8, {}, {}, "for 8 steps"),
-        (None, {}, {}, "for an open-ended run"),
-        (30, {"dpo": "lora"}, {}, "for DPO"),
-        (30, {"optimizer": "muon"}, {}, "with muon"),
-        (30, {}, {"batches": (16,) * 4, "pinned": (0,) * 4}, "on 4 clusters"),
-        (30, {}, {"every": 15}, "with 15 steps between syncs"),
-        (30, {}, {"codec": "0.3-bit"}, "with this codec"),
-        (30, {}, {"strategy": "parameter_server"}, "for this mode of fine-tuning"),
-        (30, {}, {"strategy": "allreduce", "every": 1}, "with quantized gradients"),
+        ({"dpo": "lora"}, {}, "for DPO"),
+        ({"optimizer": "muon"}, {}, "with muon"),
+        ({}, {"batches": (8,) * 12, "pinned": (0,) * 12}, "on 12 clusters"),
+        ({}, {"every": 15}, "with 15 steps between syncs"),
+        ({}, {"codec": "0.3-bit"}, "with this codec"),
+        ({}, {"every": 2}, "with this codec"),
+        ({}, {"codec": "int4"}, "without error feedback"),
+        ({}, {"strategy": "allreduce", "every": 1}, "with this codec"),
+        ({}, {"strategy": "parameter_server"}, "for this mode of fine-tuning"),
+        ({}, {"pinned": (32, 32), "replicated": 0, "exchange": "replicas"}, "with frozen replicas"),
     ],
 )
-def test_no_figure_is_stated_outside_the_evidence(lora, steps, fields, changes, reason):
-    result = penalty(lasting(lora, steps, **fields), replace(SLOW_LINK, **changes))
+def test_no_figure_is_stated_outside_the_evidence(lora, fields, changes, reason):
+    result = penalty(lasting(lora, 100, **fields), replace(SLOW_LINK, **changes))
     assert result.describe() == f"not measured {reason}"
     assert result.interval is None
 
@@ -89,7 +123,10 @@ def test_no_figure_is_stated_outside_the_evidence(lora, steps, fields, changes, 
 def test_results_on_adapters_are_not_applied_to_full_weights(make_job, reason):
     job = lasting(make_job(is_pretrained=True), 30)
     assert penalty(job, SLOW_LINK).describe() == f"not measured for {reason}"
-    assert "sign" not in search_grids(job, SLOW_LINK)["local_sgd"].codecs
+    grids = search_grids(job, SLOW_LINK)
+    assert "sign" not in grids["local_sgd"].codecs
+    assert "int4" not in grids["allreduce"].codecs
+    assert grids["overlapped_local_sgd"] is None
 
 
 def test_scaling_laws_are_quoted_only_for_long_runs_from_scratch():
@@ -110,14 +147,39 @@ def test_outer_momentum_ranks_below_averaging(lora, steps):
 @pytest.mark.parametrize("steps", [30, 100, 1000, None])
 def test_local_steps_do_not_lower_the_penalty_of_frozen_replicas(lora, steps):
     job = lasting(lora, steps)
-    assert 1 < penalty(job, RUNS["stale-replicas"]).tokens_factor <= penalty(job, REPLICAS).tokens_factor
+    gradients = replace(REPLICAS, strategy="allreduce", every=1)
+    assert 1 < penalty(job, gradients).tokens_factor <= penalty(job, REPLICAS).tokens_factor
 
 
-def test_measured_mode_is_recommended_for_a_slow_link(lora):
+def test_most_exact_mode_that_the_link_hides_is_recommended(lora):
+    job = lasting(lora, 5000, batch=2048)
+    rates = [1e10, 1e8, 5e7, 3e7, 2e7, 1e7, 3e6, 1e6]
+    scope = Scope(placements="replicated")
+    rows = [rank_plans(job, equal_fleet(4, bytes_per_s=rate), scope)[0] for rate in rates]
+    names = list(dict.fromkeys(row.name for row in rows))
+    assert is_exact(rows[0].candidate)
+    ladder = ["synchronous int8", "synchronous int4", "overlapped local SGD int4", "local SGD H=10 sign"]
+    assert [name for name in names if name in ladder] == ladder
+    penalties = [row.penalty.relative for row in rows]
+    assert penalties == sorted(penalties)
+    for row in rows:
+        assert is_exact(row.candidate) == (not row.penalty.describe())
+
+
+def test_measured_mode_is_described_by_one_figure(lora):
     best = recommend(lasting(lora, 50), PAIR.at(1e6)).rows[0]
     assert (best.name, best.placement) == ("local SGD H=10 sign", "all replicated")
-    assert "judging by LoRA fine-tunes" in summarize(best)
-    assert ".." in cells(best)["loss"]
+    assert re.search(r"loss about \d+% higher, judging by LoRA fine-tunes", summarize(best))
+    assert re.fullmatch(r"~\d+%", cells(best)["loss"])
+
+
+@pytest.mark.parametrize("bytes_per_s", [1e7, 1e8, 1e10])
+@pytest.mark.parametrize("mode", [GRADIENTS, OVERLAPPED, replace(OVERLAPPED, every=3)])
+def test_screen_agrees_with_the_simulator(lora, mode, bytes_per_s):
+    links = equal_fleet(4, bytes_per_s=bytes_per_s)
+    candidate = on_clusters(mode, 4)
+    simulated_s = predict(lora, links, candidate).step_s
+    assert Screen(lora, links, candidate).step_s(candidate) == pytest.approx(simulated_s, rel=0.05)
 
 
 def test_larger_batch_does_not_shorten_a_run_of_fixed_steps(lora):
