@@ -44,7 +44,7 @@ means more than 2 x {FLEETS[-1][1]}. The run trains LoRA of rank {LORA_RANK} on 
 reports. T4 and V100 GPUs have no bf16, so they train in fp32 and need more memory; the other columns assume bf16.
 
 The smallest fleet often needs a cross-cluster pipeline, and has no room for failover.
-[`init`](../../how-to/init.md) plans for your own data and machines; it chooses a rank from 16 down to 4.
+[`init`](../../how-to/init.md) plans for your own data and machines; it chooses rank 4 or 2 for these models.
 It also tries optimizer offloading, which can fit a smaller fleet.
 
 """

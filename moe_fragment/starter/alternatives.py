@@ -14,13 +14,17 @@ from pathlib import Path
 from typing import Literal, TypeVar
 
 from moe_fragment.data.lengths import LengthSample
+from moe_fragment.planning.cost_model.parameters import count_trainable
 from moe_fragment.planning.fleet import Fleet
+from moe_fragment.planning.search.fine_tuning import replicates_adapters
 from moe_fragment.planning.search.recommend import is_exact
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.shape import ModelShape
 from moe_fragment.settings.files import apply_overrides
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.shipped import RECIPE_FILE
+from moe_fragment.starter.adapter_rank import default_rank
+from moe_fragment.starter.objective import planned_learning_rate
 from moe_fragment.starter.variants import Variant, VariantPlanner
 from moe_fragment.starter.workload import truncated_fraction
 from moe_fragment.train.preflight.data_lengths import sampled_job
@@ -90,6 +94,9 @@ def init_alternatives(planner: VariantPlanner, chosen: Variant) -> Iterator[Alte
 
     def targets(value: str) -> Alternative:
         variant = replace(chosen, drops_expert_adapters=True)
+        if chosen.rank is not None and not planner.request.decides("model.lora.r"):
+            trunk = count_trainable(planner.job(chosen).model).trunk
+            variant = replace(variant, rank=default_rank(trunk / chosen.rank))
         remark = "adapts no routed experts, like model.lora.target_modules=[q_proj,...]"
         return _with_smaller_adapter(
             planner, chosen, variant, remark, f"model.lora.target_parameters={value}"
@@ -156,12 +163,11 @@ def launch_alternatives(
     if len(row.clusters) == 1:
         return
 
-    def changed(field: str, remark: str, *values: object) -> Iterator[Alternative]:
+    def changed(field: str, remark: str, *values: object, also: Sequence[str] = ()) -> Iterator[Alternative]:
         def predict(value: object) -> Alternative:
-            override = f"{field}={value}"
-            return _compare(
-                row, _predict_with(recipe, override, sample, row.job.model, fleet), "launch", remark, override
-            )
+            overrides = (f"{field}={value}", *also)
+            other = _predict_with(recipe, overrides, sample, row.job.model, fleet)
+            return _compare(row, other, "launch", remark, *overrides)
 
         return _mildest(predict, values)
 
@@ -172,6 +178,7 @@ def launch_alternatives(
         longest = math.ceil(min(intervals[-1], steps))
         intervals = [*(value for value in intervals if value < longest), longest]
         yield from changed("sync.every", "rarer syncs raise the loss", *intervals)
+    if candidate.has_local_steps and not candidate.overlaps_interval:
         remark = "overlaps syncs with training, but its outer momentum can raise the loss"
         overlapped = (changed("sync.strategy", remark, name) for name in ("streaming_diloco", "decoupled"))
         yield from itertools.islice(itertools.chain.from_iterable(overlapped), 1)
@@ -179,7 +186,12 @@ def launch_alternatives(
         field = "cross_cluster_pipeline.activation_quantization"
         yield from changed(field, "rounds activations and their gradients", "int8", "int4_int8")
     else:
-        yield from changed("sync.codec", "rounds the updates", "int8", "int4")
+        also = []
+        if replicates_adapters(row.job, candidate) and recipe.sync.error_feedback is None:
+            also.append("sync.error_feedback=1.0")
+            if len(row.clusters) > 2:
+                also.append("sync.requantize=true")
+        yield from changed("sync.codec", "rounds the updates", "int8", "int4", also=also)
     if candidate.uses_replicas:
         intervals = [factor * max(10, candidate.every) for factor in (3, 10, 100)]
         yield from changed("experts.replica_refresh_every", "the replicas are older", *intervals)
@@ -196,10 +208,16 @@ def launch_alternatives(
         yield from (replace(option, is_harmful=True) for option in changed("placement.policy", masks, "even"))
 
     modes = [(_compare(row, other, "launch", _describe_mode(other)), other) for other in others]
-    best, plan = max(modes, key=lambda pair: pair[0].gain, default=(None, row))
-    if best is not None and best.gain >= CLEAR_GAIN:
-        overrides = overrides_between(written_fields(recipe), fields_with_plan(recipe, plan))
-        yield replace(best, overrides=tuple(overrides))
+    for option, plan in sorted(modes, key=lambda pair: pair[0].gain, reverse=True):
+        if option.gain < CLEAR_GAIN:
+            return
+        fields = fields_with_plan(recipe, plan)
+        if recipe.train.learning_rate == planned_learning_rate(recipe, row):
+            fields["train"]["learning_rate"] = planned_learning_rate(recipe, plan)
+        overrides = tuple(overrides_between(written_fields(recipe), fields))
+        if _with_overrides(recipe, overrides) is not None:
+            yield replace(option, overrides=overrides)
+            return
 
 
 def _mildest(predict: Callable[[Value], Alternative], values: Sequence[Value]) -> Iterator[Alternative]:
@@ -240,14 +258,24 @@ def _compare(
     return Alternative(overrides=overrides, command=command, remark=remark, speedup=speedup, saving=saving)
 
 
-def _predict_with(
-    recipe: Recipe, override: str, sample: LengthSample, shape: ModelShape, fleet: Fleet
-) -> PlanRow | None:
-    """Predict a recipe with an override, or return None if its other settings rule that out."""
+def _with_overrides(recipe: Recipe, overrides: Sequence[str]) -> Recipe | None:
+    """Return a recipe with overrides, or None if its other settings rule them out."""
     fields = written_fields(recipe)
     try:
-        apply_overrides(fields, Path(RECIPE_FILE), [override])
-        changed = Recipe.from_dict(fields)
+        apply_overrides(fields, Path(RECIPE_FILE), overrides)
+        return Recipe.from_dict(fields)
+    except ValueError:
+        return None
+
+
+def _predict_with(
+    recipe: Recipe, overrides: Sequence[str], sample: LengthSample, shape: ModelShape, fleet: Fleet
+) -> PlanRow | None:
+    """Predict a recipe with overrides, or return None if the recipe or the planner refuses them."""
+    changed = _with_overrides(recipe, overrides)
+    if changed is None:
+        return None
+    try:
         job = sampled_job(changed, sample, shape).model_copy(update={"max_length": None})
         return predict_recipe(changed, job, fleet)
     except ValueError:
@@ -257,7 +285,10 @@ def _predict_with(
 def _describe_mode(row: PlanRow) -> str:
     if row.candidate.uses_replicas:
         return "with frozen replicas, each pinned expert learns from only one cluster's data"
-    return f"{row.name}, {row.placement}, {'exact' if is_exact(row.candidate) else 'not exact'}"
+    quality = "exact" if is_exact(row.candidate) else "not exact"
+    if row.penalty.interval is not None and row.penalty.rounded:
+        quality = f"about {row.penalty.rounded:.0%} more test loss than exact training"
+    return f"{row.name}, {row.placement}, {quality}"
 
 
 def _describe_workload(planner: VariantPlanner, chosen: Variant, variant: Variant) -> str:

@@ -29,11 +29,17 @@ from moe_fragment.settings.data import PREFERENCE
 from moe_fragment.settings.hybrid import kernel_extras
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.storage_paths import OBJECT_STORE_FOLDER
+from moe_fragment.starter.adapter_rank import DEFAULT_RANK, with_default_rank
 from moe_fragment.starter.alternatives import Alternative, init_alternatives, launch_alternatives, tradeoffs
-from moe_fragment.starter.objective import default_learning_rate, objective_fields, preference_datasets
+from moe_fragment.starter.objective import (
+    default_learning_rate,
+    objective_fields,
+    planned_learning_rate,
+    preference_datasets,
+)
 from moe_fragment.starter.request import Request
 from moe_fragment.starter.validation import with_evaluation, with_samples
-from moe_fragment.starter.variants import RANKS, Variant, VariantPlanner
+from moe_fragment.starter.variants import Variant, VariantPlanner
 from moe_fragment.starter.workload import choose_batch, choose_epochs, sequence_lengths
 from moe_fragment.topology import Topology
 from moe_fragment.train.model_builder import build_meta_model, configuration_of
@@ -113,7 +119,7 @@ def propose(request: Request) -> Proposal:
 
 def _default_fields(request: Request) -> dict[str, Any]:
     topology = request.hardware.topology
-    adapters: dict[str, Any] = {"lora": {"r": RANKS[0]}}
+    adapters: dict[str, Any] = {"lora": {"r": DEFAULT_RANK}}
     if request.adapter is not None or request.sets("model.adapter"):
         adapters = {"adapter": request.adapter}
     fields: dict[str, Any] = {
@@ -176,7 +182,9 @@ def _plan(recipe: Recipe, request: Request) -> Proposal:
     lengths = sequence_lengths(sample, getattr(text_config, "max_position_embeddings", None))
     if request.is_placeholder_data or request.sets("data.sequence_length"):
         lengths = [recipe.data.sequence_length]
-    fleet, _ = _fleet_of(recipe, _job_of(recipe, sample))
+    job = _job_of(recipe, sample)
+    fleet, _ = _fleet_of(recipe, job)
+    recipe = with_default_rank(recipe, request, job.model)
     if request.sets(*PLANNED_SECTIONS):
         return _complete(_with_length(recipe, request, sample, lengths[0]), request, sample)
     scope = scope_of(recipe)
@@ -230,7 +238,8 @@ def _complete(
     job = _job_of(recipe, sample, shape)
     fleet, unknown_speeds = _fleet_of(recipe, job)
     row = predict_recipe(recipe, job, fleet)
-    recipe = request.update(recipe, "train", **_schedule(recipe, row))
+    learning_rate = planned_learning_rate(recipe, row)
+    recipe = request.update(recipe, "train", learning_rate=learning_rate, **_schedule(recipe, row))
     if steps := count_steps(recipe, row):
         recipe = with_evaluation(recipe, request, row, sample, steps)
     else:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from moe_fragment.data.lengths import holds_pairs
+from moe_fragment.planning.search.fine_tuning import learning_rate_factor
+from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.objectives import SFT
 from moe_fragment.settings.recipe import Recipe
@@ -29,6 +31,11 @@ def default_learning_rate(recipe: Recipe) -> float:
     """Return the usual peak learning rate of the recipe's objective."""
     objective = recipe.objective
     return objective.full_learning_rate if recipe.model.lora is None else objective.lora_learning_rate
+
+
+def planned_learning_rate(recipe: Recipe, row: PlanRow) -> float:
+    """Return the usual learning rate, adapted to the sync strategy of the plan `row`."""
+    return float(f"{learning_rate_factor(row.job, row.candidate) * default_learning_rate(recipe):.2g}")
 
 
 def objective_fields(recipe: Recipe) -> dict[str, Any]:

@@ -13,8 +13,8 @@ import yaml
 from moe_fragment.schema import dump_yaml
 from moe_fragment.shipped import RECIPE_FILE
 from moe_fragment.starter.finetune import Proposal
+from moe_fragment.starter.objective import default_learning_rate
 from moe_fragment.starter.request import Request
-from moe_fragment.starter.variants import RANKS
 from moe_fragment.starter.workload import truncated_fraction
 from moe_fragment.train.preflight.planned_recipe import written_fields
 
@@ -59,13 +59,17 @@ _REASONS = {
     "experts.interleave": "parts of a micro-batch; one computes while another is sent",
     "experts.expert_parallel": "each GPU holds only a part of its cluster's experts",
     "sync.strategy=allreduce": "averages gradients in every step; syncing less often gains little",
+    "sync.strategy=overlapped_local_sgd": "not exact: updates are averaged while the next steps run",
     "sync.strategy": "not exact: local steps, because a sync in every step would be too slow",
     "sync.every": "steps between syncs; more wait less, but raise the loss",
     "sync.fragments": "parts of the model, which are synced in turn",
     "sync.overlap": "training steps that hide the transfer of a part",
     "sync.codec=sign": "one bit per value",
     "sync.error_feedback": "what the codec loses is added to the next update",
+    "sync.codec=int8": "eight bits per value",
+    "sync.codec=int4": "four bits per value",
     "sync.codec": "compresses the updates",
+    "sync.requantize": "compresses the mean too, so that more clusters add little traffic",
     "cross_cluster_pipeline.layers": "exact: each cluster holds only some layers",
     "cross_cluster_pipeline.activation_quantization": "activations cross the link unchanged",
     "cross_cluster_pipeline.warmup_micro_batches": "further micro-batches in flight hide the latency",
@@ -135,11 +139,17 @@ def _specific_reasons(proposal: Proposal) -> dict[str, str]:
     method = "without" if recipe.model.lora is None else "with"
     reasons["train.objective"] = f"the data suits {objective.title}"
     reasons["train.learning_rate"] = f"usual for {objective.title} {method} LoRA; decays along a cosine"
+    if recipe.train.learning_rate > (usual := default_learning_rate(recipe)):
+        reasons["train.learning_rate"] = f"above the usual {usual:g}, because averaging shortens the updates"
     reasons |= {f"train.{name}": reason for name, reason in objective.fields}
+    if proposal.row is not None and proposal.row.candidate.quantizes_gradients:
+        reasons["sync.strategy=allreduce"] = "not exact: sums quantized gradients in every step"
     if objective.uses_pairs:
         reasons |= _PAIR_REASONS
-    if recipe.model.lora is not None and recipe.model.lora.r < RANKS[0]:
-        reasons["model.lora.r"] = f"rank {RANKS[0]} may learn more, but is slower or does not fit"
+    for tradeoff in proposal.tradeoffs:
+        field, _, rank = tradeoff.overrides[0].partition("=")
+        if field == "model.lora.r":
+            reasons[field] = f"rank {rank} may learn more, but is slower or does not fit"
     sample = proposal.sample
     if sample is not None and not sample.is_examples:
         reasons["data.sequence_length"] = "tokens; plain text fills every sequence"

@@ -15,6 +15,8 @@ from moe_fragment.data.lengths import LengthSample
 from moe_fragment.data.report import FALSE_LABEL, KTO_ADVICE
 from moe_fragment.launch.platforms.deployment import platform_field
 from moe_fragment.launch.platforms.lookup import platform_of
+from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
+from moe_fragment.planning.search.loss_penalty import Penalty
 from moe_fragment.planning.search.quantization import describe_quantization
 from moe_fragment.planning.search.recommend import is_exact
 from moe_fragment.planning.search.result import PlanRow
@@ -49,6 +51,7 @@ def estimates(proposal: Proposal) -> dict[str, Any]:
     return {
         "steps": steps,
         "is_exact": is_exact(row.candidate),
+        "loss_increase": None if row.penalty.not_measured else row.penalty.relative,
         "expert_quantization": proposal.recipe.model.expert_quantization,
         "lora_rank": lora.r if lora else None,
         "packing": proposal.recipe.data.packing,
@@ -85,9 +88,9 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
         f", packed into sequences of {data.sequence_length:,}" if data.packing and sample.is_examples else ""
     )
     yield f"data    {rows}{kind} of {fmean(sample.lengths):,.0f} tokens on average{packed}"
-    yield f"mode    {row.method}, {row.placement} ({'exact' if figures['is_exact'] else 'not exact'})"
-    if loss := row.penalty.describe():
-        yield f"loss    against exact training: {loss}"
+    yield f"mode    {_describe_method(row)}, {row.placement} ({'exact' if figures['is_exact'] else 'not exact'})"
+    if loss := _describe_loss(row.penalty):
+        yield f"loss    {loss}"
     yield f"layout  {row.inside}"
     if quantization := describe_quantization(row.job):
         yield f"weights {quantization}"
@@ -116,6 +119,31 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
             continue
         command = "jobs" if option.command == "launch" and _needs_jobs(proposal) else option.command
         yield f"option  {_describe_gain(option)} ({option.remark}): add to {command} {shlex.join(option.overrides)}"
+
+
+def _describe_method(row: PlanRow) -> str:
+    candidate = row.candidate
+    width = bits_per_parameter(candidate.codec)
+    bits = int(width) if width >= 1 else round(width, 2)  # Block scales add a fraction of a bit.
+    if candidate.quantizes_gradients:
+        return f"{row.method} with {bits}-bit gradients"
+    if not candidate.has_local_steps or len(row.clusters) == 1:
+        return row.method
+    interval = "after every step" if candidate.every == 1 else f"every {candidate.every:,} steps"
+    return f"{row.method} with {bits}-bit updates {interval}"
+
+
+def _describe_loss(penalty: Penalty) -> str:
+    """Say in one sentence what quality to expect, or nothing if it is that of exact training."""
+    if penalty.not_measured:
+        return f"may be higher than with exact training; it was {penalty.describe()}"
+    if penalty.interval is None:
+        return penalty.describe() and f"expect it to be {penalty.describe()} than with exact training"
+    if not penalty.rounded:
+        return f"expect about the same test loss as with exact training, as in {penalty.source}"
+    return (
+        f"expect about {penalty.rounded:.0%} more test loss than with exact training, as in {penalty.source}"
+    )
 
 
 def _gpus_without_bf16(proposal: Proposal) -> str:
@@ -186,7 +214,7 @@ def summary_notes(proposal: Proposal) -> Iterator[str]:
     row = proposal.row
     better = describe_single_cluster(row, proposal.alone) if row is not None else ""
     if better and not proposal.unknown_speeds:
-        yield better[0].lower() + better[1:]
+        yield f"{better[0].lower()}{better[1:]}, so run init again with only that cluster"
     clusters = proposal.recipe.fleet().clusters
     if not proposal.unknown_speeds and any(cluster.region for cluster in clusters):
         yield "default prices are the lowest listed by any provider; large clouds charge several times as much"

@@ -29,8 +29,9 @@ from moe_fragment.train.model_builder import configuration_of
 from moe_fragment.train.preflight.data_lengths import sampled_job, with_workload
 from moe_fragment.train.preflight.planned_recipe import written_fields
 
-RANKS = (16, 8, 4)
-"""The LoRA ranks that `init` chooses from, the default first."""
+_MAX_HALVINGS = 2
+"""How often the default rank may be halved."""
+_MIN_RANK = 2
 _PADDING = 1.25
 """A plan may enlarge its batch by about this factor, so that every rank has data."""
 
@@ -69,8 +70,10 @@ class VariantPlanner:
             sequence_length=recipe.data.sequence_length,
             batch=recipe.train.global_batch_size if request.decides("train.global_batch_size") else None,
         )
-        is_rank_free = self.default.rank == RANKS[0] and not request.decides("model.lora.r")
-        self.ranks: tuple[int | None, ...] = RANKS if is_rank_free else (self.default.rank,)
+        self.ranks: tuple[int | None, ...] = (self.default.rank,)
+        if self.default.rank is not None and not request.decides("model.lora.r"):
+            halved = (self.default.rank // 2**halvings for halvings in range(1, _MAX_HALVINGS + 1))
+            self.ranks += tuple(rank for rank in halved if rank >= _MIN_RANK)
         self.quantizations = tuple(variant.expert_quantization for variant in jobs_to_try(job))
         self.may_pack = _may_pack(request, recipe, sample) and not packing_obstacle(
             configuration, recipe.model.attention

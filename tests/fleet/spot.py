@@ -54,7 +54,7 @@ _SLOW_LINK = (
     "sync.codec=sign",
     "sync.error_feedback=1.0",
 )
-"""What the planner chooses for a real model. A tiny one has smaller updates and much shorter steps."""
+"""What the planner chooses for a real model on the slowest links. A tiny one has much smaller updates."""
 _TAIL_BYTES = 1 << 14
 """More than two rows of the metrics log."""
 

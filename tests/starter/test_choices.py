@@ -13,7 +13,7 @@ from moe_fragment.planning.search.adapters import with_scaled_adapters
 from moe_fragment.settings.deepspeed import offloads
 from moe_fragment.settings.model import LoraConfig, ModelConfig
 from moe_fragment.settings.recipe import Recipe
-from tests.starter.workspace import BUCKET, FLEETS, GPT_OSS_MXFP4, QWEN, SHAPES, TINY, write_chats
+from tests.starter.workspace import BUCKET, FLEETS, GPT_OSS_MXFP4, GRANITE, QWEN, SHAPES, TINY, write_chats
 from tests.train.runs import ROOT
 
 INIT = ("init", "tune", "--data=chats.jsonl", "--model")
@@ -22,13 +22,13 @@ slow = pytest.mark.slow
 
 @slow
 def test_small_gpu_gets_a_smaller_adapter_instead_of_optimizer_offload(run):
-    options = ("--cluster=H100:80GB", "train.epochs=300")
+    options = ("--cluster=H100:72GB", "train.epochs=300")
     out = run(*INIT, QWEN, *options).out
     recipe = Recipe.load("tune")
     assert not offloads(recipe.deepspeed_config("local"))
-    assert recipe.model.lora.r < 16
-    assert re.search(r"trade +LoRA of rank \d may learn less .* model\.lora\.r=16", out)
-    assert "rank 16 may learn more" in Path("tune/recipe.yaml").read_text()
+    assert recipe.model.lora.r == 2
+    assert re.search(r"trade +LoRA of rank 2 may learn less .* model\.lora\.r=4", out)
+    assert "rank 4 may learn more" in Path("tune/recipe.yaml").read_text()
 
     run("init", "full", "--data=chats.jsonl", "--model", QWEN, *options, "model.lora.r=16")
     recipe = Recipe.load("full")
@@ -80,17 +80,10 @@ def test_packed_steps_are_predicted(run):
 
 @slow
 def test_named_override_has_the_stated_effect(run):
-    before = json.loads(run(*INIT, QWEN, *FLEETS["two-clouds"], "train.epochs=100", "--json").out)
+    options = (QWEN, "--topology=distant.yaml", "train.epochs=1000")
+    before = json.loads(run(*INIT, *options, "--json").out)
     (option,) = (option for option in before["alternatives"] if "target_parameters" in option["overrides"][0])
-    again = (
-        "init",
-        "again",
-        "--data=chats.jsonl",
-        "--model",
-        QWEN,
-        *FLEETS["two-clouds"],
-        "train.epochs=100",
-    )
+    again = ("init", "again", "--data=chats.jsonl", "--model", *options)
     after = json.loads(run(*again, *option["overrides"], "--json").out)
     assert before["time_s"] / after["time_s"] == pytest.approx(option["speedup"], rel=0.15)
     for option in before["alternatives"]:
@@ -107,6 +100,15 @@ def test_scaled_adapters_have_the_parameters_of_built_ones(lora, experts):
     built = shape_of(configuration, ModelConfig(pretrained=TINY, lora=lora))
     scaled = with_scaled_adapters(default, trunk=0.25, experts=experts)
     assert (scaled.trainable, scaled.counted) == (built.trainable, built.counted)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("overrides", "rank"), [((), 4), (("model.lora.target_parameters=[]",), 16), (("model.lora.r=32",), 32)]
+)
+def test_default_rank_is_low_only_if_the_adapters_are_large(run, overrides, rank):
+    written = json.loads(run(*INIT, GRANITE, "--cluster=H100", *overrides, "--json").out)
+    assert (written["lora_rank"], written["tradeoffs"]) == (rank, [])
 
 
 def test_rtx_3090_has_a_time_and_a_cost(run):

@@ -2,6 +2,7 @@
 
 import json
 import math
+import re
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from moe_fragment.planning import plan
 from moe_fragment.schema import load_yaml
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.train.preflight.data_lengths import read_sample, sampled_job
 from moe_fragment.train.preflight.planner_inputs import fleet_from_recipe
 from moe_fragment.train.preflight.review import predict_recipe
@@ -16,6 +18,7 @@ from tests.starter.workspace import BUCKET, FLEETS, GPT_OSS, GRANITE, QWEN, TINY
 from tests.train.runs import ROOT
 
 INIT = ("init", "tune", "--data=chats.jsonl", "--model")
+FOUR_SITES = ROOT / "benchmarks/task/four-sites.yaml"
 CASES = [
     pytest.param(model, fleet, marks=() if (model, fleet) == (QWEN, "two-clouds") else pytest.mark.slow)
     for model in (GRANITE, QWEN, GPT_OSS)
@@ -91,23 +94,71 @@ def test_exact_mode_is_preferred_and_a_better_single_cluster_is_named(run):
 def test_short_run_through_a_bucket_syncs_several_times(run):
     run(*INIT, TINY, *FLEETS["two-clouds"], "train.steps=8")
     recipe = Recipe.load("tune")
-    assert (recipe.sync.strategy, recipe.sync.every) == ("local_sgd", 2)
+    assert (recipe.sync.strategy, recipe.sync.every) == ("overlapped_local_sgd", 1)
     assert recipe.sync.fitted(steps=8, inner_momentum=0.9).outer.momentum == 0
     assert recipe.remote_storage_path == "s3://mine/tune"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("model", [GRANITE, QWEN])
-def test_recipe_for_two_clouds_has_the_benchmarked_settings(run, model):
-    assert "not measured for 1,000 steps" in run(*INIT, model, *FLEETS["two-clouds"], "train.steps=1000").out
-    assert "judging by LoRA" in run("launch", "tune", "train.steps=35", "--dry-run", "--json").out
-    runs = {run["name"]: run for run in load_yaml(ROOT / "recipes/sweeps/task.yaml")["runs"]}
-    recipe = load_yaml(Path("tune/recipe.yaml"))
-    assert runs["slow-link"]["set"] == {
-        "placement.policy": recipe["placement"]["policy"],
-        "experts.exchange": recipe["experts"]["exchange"],
-        "sync": recipe["sync"],
+@pytest.mark.parametrize(
+    ("bandwidth", "name", "loss"),
+    [
+        ("100 Gbit/s", None, None),
+        ("38 Mbit/s", "int4-gradients", "about 5% more test loss than with"),
+        ("15 Mbit/s", "overlapped", r"about \d+% more test loss than with"),
+    ],
+)
+def test_four_sites_get_the_most_exact_benchmarked_mode_that_their_link_hides(run, bandwidth, name, loss):
+    topology = {
+        "clusters": [
+            {"name": f"site{index}", "processes": 1, "accelerator": "l40s", "start": {"skypilot": {}}}
+            for index in range(4)
+        ],
+        "links": [{"between": "all", "bandwidth": bandwidth, "rtt": "30 ms"}],
+        "coordinator": "coordinator.invalid:29400",
     }
+    Path("four.yaml").write_text(json.dumps(topology))
+    workload = ("train.steps=5000", "train.global_batch_size=256", "model.lora.r=4")
+    out = run(*INIT, GRANITE, "--topology=four.yaml", *workload).out
+    recipe = Recipe.load("tune")
+    assert "alone" not in out
+    if name is None:
+        assert "(exact)" in out
+        assert "\nloss " not in out
+        return
+    assert re.search(f"\nloss +expect {loss} exact training", out)
+    (study,) = (run["set"] for run in load_yaml(FOUR_SITES)["runs"] if run["name"] == name)
+    assert recipe.sync.model_dump() == SyncConfig.model_validate(study["sync"]).model_dump()
+    base_rate = float(load_yaml(ROOT / "recipes/task.yaml")["train"]["learning_rate"])
+    factor = float(study.get("train.learning_rate", base_rate)) / base_rate
+    assert recipe.train.learning_rate == pytest.approx(2e-4 * factor)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("failover", [False, True])
+def test_plan_for_a_recipe_with_a_bucket_can_be_written(run, failover):
+    run(*INIT, GRANITE, *FLEETS["two-clouds"], "train.steps=1000")
+    overrides = ["fabric.failover_after=30min", "sync.strategy=local_sgd"] * failover
+    out = run("plan", "tune/recipe.yaml", *overrides, "--together", "--json", "--write=planned.yaml").out
+    strategies = {plan["sync"]["strategy"] for plan in json.loads(out)["strategies"]}
+    assert "allreduce" not in strategies
+    assert ("overlapped_local_sgd" in strategies) != failover
+    assert Recipe.load("planned.yaml").sync.traits.has_local_steps
+
+
+def test_quantized_gradients_are_not_called_exact(run):
+    out = run(*INIT, TINY, "--topology=distant.yaml", "placement.policy=replicated", "sync.codec=int8").out
+    assert "synchronous with 8-bit gradients, all replicated (not exact)" in out
+
+
+def test_learning_rate_rises_with_local_steps_unless_it_is_given(run):
+    clouds = [
+        f"--cluster=aws:{region}:8xH100" for region in ("us-west-2", "us-east-1", "us-east-2", "eu-west-1")
+    ]
+    run(*INIT, TINY, *clouds, BUCKET)
+    assert "learning_rate: 0.00028 # above the usual 0.0002" in Path("tune/recipe.yaml").read_text()
+    run("init", "given", "--data=chats.jsonl", "--model", TINY, *clouds, BUCKET, "train.learning_rate=1e-3")
+    assert Recipe.load("given").train.learning_rate == 1e-3
 
 
 def test_gpu_count_that_a_cloud_does_not_offer_is_reported(run):

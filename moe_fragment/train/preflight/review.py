@@ -37,6 +37,8 @@ from moe_fragment.units import format_duration, format_size
 
 _SAMPLED_ROWS = 256
 _MAX_WAITING = 0.5
+_MIN_FLEET_GAIN = 1.1
+"""Other clusters add nothing unless they make training faster by this factor."""
 
 
 @dataclass(frozen=True)
@@ -142,11 +144,12 @@ def predict_recipe(recipe: Recipe, job: Job, fleet: Fleet) -> PlanRow:
 
 
 def describe_single_cluster(together: PlanRow, alone: PlanRow | None) -> str:
-    """Say that one cluster would be better than the whole fleet, or return an empty string if it would not."""
-    if alone is None or alone.useful_tokens_per_s < together.useful_tokens_per_s:
+    """Say that one cluster would do as well as the whole fleet, or return an empty string if it would not."""
+    if alone is None or together.useful_tokens_per_s > _MIN_FLEET_GAIN * alone.useful_tokens_per_s:
         return ""
     speedup = alone.useful_tokens_per_s / together.useful_tokens_per_s
-    return f"Cluster {alone.clusters[0]} alone would reach the same loss {speedup:,.1f} times as fast"
+    speed = f"{speedup:,.1f} times as fast" if speedup > _MIN_FLEET_GAIN else "about as fast"
+    return f"Cluster {alone.clusters[0]} alone would reach the same loss {speed}"
 
 
 def _memory_problems(row: PlanRow) -> Iterator[str]:
