@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
-from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
 from moe_fragment.planning.job import Job
 from moe_fragment.settings.sections import ExchangeMode
 from moe_fragment.settings.strategies import STRATEGIES, StrategyName
@@ -122,11 +121,6 @@ class Candidate:
     def overlaps_interval(self) -> bool:
         """Whether each sync runs in the background until the next one."""
         return self.strategy != "pipeline" and STRATEGIES[self.strategy].overlaps_interval
-
-    @property
-    def quantizes_gradients(self) -> bool:
-        """Whether several clusters sum gradients with fewer than 16 bits per value."""
-        return len(self.batches) > 1 and not self.has_local_steps and bits_per_parameter(self.codec) < 16
 
     @property
     def is_requantized(self) -> bool:

@@ -10,6 +10,7 @@ from typing import Any
 
 import yaml
 
+from moe_fragment.planning.cost_model.outer_state import quantizes_gradients
 from moe_fragment.schema import dump_yaml
 from moe_fragment.shipped import RECIPE_FILE
 from moe_fragment.starter.finetune import Proposal
@@ -142,7 +143,7 @@ def _specific_reasons(proposal: Proposal) -> dict[str, str]:
     if recipe.train.learning_rate > (usual := default_learning_rate(recipe)):
         reasons["train.learning_rate"] = f"above the usual {usual:g}, because averaging shortens the updates"
     reasons |= {f"train.{name}": reason for name, reason in objective.fields}
-    if proposal.row is not None and proposal.row.candidate.quantizes_gradients:
+    if proposal.row is not None and quantizes_gradients(proposal.row.candidate):
         reasons["sync.strategy=allreduce"] = "not exact: sums quantized gradients in every step"
     if objective.uses_pairs:
         reasons |= _PAIR_REASONS

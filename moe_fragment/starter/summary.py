@@ -15,6 +15,7 @@ from moe_fragment.data.lengths import LengthSample
 from moe_fragment.data.report import FALSE_LABEL, KTO_ADVICE
 from moe_fragment.launch.platforms.deployment import platform_field
 from moe_fragment.launch.platforms.lookup import platform_of
+from moe_fragment.planning.cost_model.outer_state import quantizes_gradients
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
 from moe_fragment.planning.search.loss_penalty import Penalty
 from moe_fragment.planning.search.quantization import describe_quantization
@@ -125,7 +126,7 @@ def _describe_method(row: PlanRow) -> str:
     candidate = row.candidate
     width = bits_per_parameter(candidate.codec)
     bits = int(width) if width >= 1 else round(width, 2)  # Block scales add a fraction of a bit.
-    if candidate.quantizes_gradients:
+    if quantizes_gradients(candidate):
         return f"{row.method} with {bits}-bit gradients"
     if not candidate.has_local_steps or len(row.clusters) == 1:
         return row.method

@@ -52,6 +52,12 @@ def has_error_feedback(candidate: Candidate) -> bool:
     return bits_per_parameter(candidate.codec) < FEEDBACK_BELOW_BITS
 
 
+def quantizes_gradients(candidate: Candidate) -> bool:
+    """Return whether several clusters sum gradients with fewer than 16 bits per value."""
+    sums_gradients = len(candidate.batches) > 1 and not candidate.has_local_steps
+    return sums_gradients and bits_per_parameter(candidate.codec) < 16
+
+
 def is_sharded(candidate: Candidate) -> bool:
     """Return whether all ranks of a cluster share the sync's state and work, instead of only its gateways."""
     if candidate.strategy == "pipeline":

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.outer_state import has_error_feedback
+from moe_fragment.planning.cost_model.outer_state import has_error_feedback, quantizes_gradients
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
 from moe_fragment.planning.job import Job
@@ -115,7 +115,7 @@ def fine_tuning_loss(job: Job, candidate: Candidate) -> FineTuningLoss:
 def _sync_change(candidate: Candidate) -> Change:
     """Interpolate between the measured methods by the number of clusters and by the delay of updates."""
     clusters = _effective_clusters(candidate)
-    if candidate.quantizes_gradients:
+    if quantizes_gradients(candidate):
         table = INT8_GRADIENTS if bits_per_parameter(candidate.codec) >= 8 else INT4_GRADIENTS
         return _on_clusters(table, clusters)
     if not candidate.has_local_steps:

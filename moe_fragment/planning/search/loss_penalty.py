@@ -19,6 +19,7 @@ import numpy as np
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.dispatch_traffic import dispatch_counts
+from moe_fragment.planning.cost_model.outer_state import quantizes_gradients
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
 from moe_fragment.planning.job import Job
@@ -175,7 +176,7 @@ def _drifts(candidate: Candidate) -> bool:
 
 
 def _fine_tuning_penalty(job: Job, candidate: Candidate) -> Penalty:
-    is_screened = candidate.quantizes_gradients and fine_tuning.replicates_adapters(job, candidate)
+    is_screened = quantizes_gradients(candidate) and fine_tuning.replicates_adapters(job, candidate)
     if not _drifts(candidate) and not candidate.uses_replicas and not is_screened:
         return replace(_NO_PENALTY, not_measured=_lossy_transfer(job, candidate))
     loss = fine_tuning.fine_tuning_loss(job, candidate)
@@ -201,7 +202,7 @@ def _lossy_transfer(job: Job, candidate: Candidate) -> str:
         return "with quantized activations"
     if candidate.every > 1:
         return f"with {candidate.every} steps between syncs"
-    return "with quantized gradients" if candidate.quantizes_gradients else ""
+    return "with quantized gradients" if quantizes_gradients(candidate) else ""
 
 
 def _pretraining_penalty(job: Job, candidate: Candidate) -> Penalty:

@@ -12,6 +12,7 @@ from typing import Final, Literal
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows
 from moe_fragment.planning.cost_model.layout import stage_ranks
+from moe_fragment.planning.cost_model.outer_state import quantizes_gradients
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.fine_tuning import MEASURED_EVERY, is_fine_tuning
@@ -155,7 +156,7 @@ def fits_fleet(job: Job, fleet: Fleet, *, object_store: bool = False, pipelines:
 
 def is_exact(candidate: Candidate) -> bool:
     """Return whether a configuration computes the gradients of single-process training, up to rounding."""
-    is_lossy = candidate.quantizes_gradients or candidate.uses_replicas or candidate.masked_steps
+    is_lossy = quantizes_gradients(candidate) or candidate.uses_replicas or candidate.masked_steps
     return candidate.strategy in _EXACT_STRATEGIES and not is_lossy
 
 
@@ -180,7 +181,7 @@ def _search(job: Job, fleet: Fleet, scope: Scope, *, offload: bool | None) -> Se
         if scope.object_store and not allows(candidate, object_store=True):
             return False
         if candidate.strategy in _EXACT_STRATEGIES:
-            return candidate.codec in ("fp32", job.dtype) or candidate.quantizes_gradients
+            return candidate.codec in ("fp32", job.dtype) or quantizes_gradients(candidate)
         longest_interval = max(min(EVERY), steps / _MIN_OUTER_STEPS)
         return candidate.strategy in local_step_strategies and candidate.every <= longest_interval
 

@@ -13,7 +13,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from moe_fragment.planning.cost_model.cluster_loss import describe_losses
-from moe_fragment.planning.cost_model.outer_state import has_error_feedback
+from moe_fragment.planning.cost_model.outer_state import has_error_feedback, quantizes_gradients
 from moe_fragment.planning.cost_model.parameters import count, count_trainable, training_flops_per_token
 from moe_fragment.planning.search.advice import dispatches_tokens, format_usd, summarize, wait_label
 from moe_fragment.planning.search.planner import Plan
@@ -213,7 +213,7 @@ def _listed(plan: Plan, shown: int) -> list[tuple[int, PlanRow]]:
 def _kind(row: PlanRow) -> object:
     c = row.candidate
     is_outer_step = c.strategy in PARAMETER and not c.overlaps_interval
-    sync = "outer step" if is_outer_step else (c.strategy, c.quantizes_gradients)
+    sync = "outer step" if is_outer_step else (c.strategy, quantizes_gradients(c))
     return len(row.clusters) == 1, sync, c.exchange, c.exchange_every, any(c.pinned), c.replicated > 0
 
 
@@ -226,7 +226,7 @@ def _baseline(row: PlanRow) -> str:
     c = row.candidate
     if len(row.clusters) == 1:
         return "alone"
-    if c.strategy in (ALL_REDUCE, "pipeline") and not any(c.pinned) and not c.quantizes_gradients:
+    if c.strategy in (ALL_REDUCE, "pipeline") and not any(c.pinned) and not quantizes_gradients(c):
         return c.strategy
     if c.exchange == "replicas" or c.masked_steps == 1:
         return c.exchange

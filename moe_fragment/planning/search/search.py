@@ -16,6 +16,7 @@ from moe_fragment.planning.cost_model.availability import availability
 from moe_fragment.planning.cost_model.compute import token_s
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behind
 from moe_fragment.planning.cost_model.layout import stage_ranks
+from moe_fragment.planning.cost_model.outer_state import quantizes_gradients
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.layouts import Layouts, family
@@ -70,7 +71,7 @@ BASELINES: tuple[Callable[[Screened], bool], ...] = (
     lambda entry: (
         len(entry.fleet.sites) > 1
         and entry.candidate.strategy == ALL_REDUCE
-        and not entry.candidate.quantizes_gradients
+        and not quantizes_gradients(entry.candidate)
         and not any(entry.candidate.pinned)
     ),
     lambda entry: entry.candidate.strategy == "pipeline",
@@ -401,7 +402,7 @@ class Search:
         if len(self._fleet.sites) == 1:
             return family(c)
         placement = "one" if not any(c.pinned) else "half" if c.replicated else "pinned"
-        fidelity = c.codec if c.quantizes_gradients else "", c.every if c.overlaps_interval else 0
+        fidelity = c.codec if quantizes_gradients(c) else "", c.every if c.overlaps_interval else 0
         return entry.fleet.sites, c.strategy, fidelity, c.exchange, c.exchange_every, placement
 
     def _predict(self, fleet: Fleet, candidate: Candidate) -> PlanRow:

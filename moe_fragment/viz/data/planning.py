@@ -15,6 +15,7 @@ import numpy as np
 from moe_fragment.planning import Plan, plan, predict
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
+from moe_fragment.planning.cost_model.outer_state import quantizes_gradients
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.method_comparison import (
@@ -237,5 +238,5 @@ def ranked(result: Plan | None, extra: Sequence[PlanRow], objective: PlanObjecti
 
 def _kind(row: PlanRow) -> object:
     candidate = row.candidate
-    sync = row.method, candidate.quantizes_gradients
+    sync = row.method, quantizes_gradients(candidate)
     return sync, candidate.exchange, candidate.exchange_every, any(candidate.pinned)
