@@ -16,7 +16,14 @@ from benchmarks import fleet
 from benchmarks.planning import predicted_runs
 from benchmarks.planning.delayed_bucket import delayed_bucket, measure_service_s
 from benchmarks.planning.predicted import fast_links, links_of
-from benchmarks.planning.predicted_settings import Compute, Messages, Setting, Workload, fleet_of
+from benchmarks.planning.predicted_settings import (
+    Compute,
+    Messages,
+    Setting,
+    Workload,
+    fleet_of,
+    mostly_asleep,
+)
 from moe_fragment import planning
 from moe_fragment.planning.cost_model.bucket import through_bucket
 from moe_fragment.planning.fleet import Fleet
@@ -50,14 +57,8 @@ COLUMNS = {
 
 
 def workload(clusters: int) -> Workload:
-    """Return a replicated workload whose step takes half a second."""
-    return Workload(
-        model="short",
-        sizes=(1,) * clusters,
-        batches=(1,) * clusters,
-        pinned=(0,) * clusters,
-        pauses_s=(0.08,) * clusters,
-    )
+    """Return a workload that mostly sleeps, with sequences so short that they take little compute."""
+    return replace(mostly_asleep(clusters), model="short")
 
 
 def settings(links: str, clusters: int) -> list[Setting]:
