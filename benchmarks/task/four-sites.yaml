@@ -17,6 +17,9 @@ set:
 
 runs:
   - name: exact
+  - name: int8-gradients
+    set:
+      sync: {codec: int8, error_feedback: 1.0, requantize: true}
   - name: int4-gradients
     set:
       sync: {codec: int4, error_feedback: 1.0, requantize: true}
@@ -24,5 +27,9 @@ runs:
     set:
       sync: {strategy: overlapped_local_sgd, codec: int4, error_feedback: 1.0}
       train.learning_rate: 7e-4 # `init` raises it by this factor on four clusters
+  - name: one-cluster # the same number of steps with a quarter of the batch
+    set:
+      topology: {clusters: [{name: alpha, processes: 1}]}
+      train.global_batch_size: 2
   - name: rank-16
     set: {model.lora.r: 16}
