@@ -75,7 +75,7 @@ class Member:
             coordinator sees, which differs behind NAT.
         heartbeat_timeout_s: how long a gateway may be silent before it is considered lost.
         patience_s: the timeout for the initial connection.
-        gone: called with (cluster, reason) when a cluster's heartbeats stop.
+        gone: called with (cluster, reason) when a cluster's heartbeats stop, or when this cluster is dismissed.
         absent: called with (cluster, reason, rendezvous number) when a cluster drops out between a rendezvous and
             connecting to its peers.
         activity: tracks when this gateway and its peers last made progress. Heartbeats carry this information.
@@ -134,6 +134,7 @@ class Member:
         self._publication: Message = {}
         self._last_request = 0
         self._rejection = ""
+        self._is_dismissed = False
         self._left = False
         self._lost_at_s: float | None = None
         self._outages_s: list[float] = []
@@ -368,6 +369,7 @@ class Member:
         if "refused" in reply:
             channel.close()
             if reply.get("dismissed"):
+                self._is_dismissed = True
                 self._on_interrupted(reply["refused"])
             raise FleetError(reply["refused"])
         self._session.record_registration(reply)
@@ -424,7 +426,8 @@ class Member:
                     self._reconnect()
                 except FleetError as refused:
                     self._reject(str(refused))
-                    if self._transport.failure:
+                    # A cluster that was cut off may have missed that its peers closed their links.
+                    if self._transport.failure or self._is_dismissed:
                         self._on_lost(self._cluster, str(refused))
                     return
                 next_beat_s, last_seen_s = time.monotonic(), self._transport.now()

@@ -163,6 +163,23 @@ def test_restarted_coordinator_does_not_continue_from_the_dropped_side() -> None
 
 
 @pytest.mark.slow
+def test_cluster_that_was_dropped_while_cut_off_stops_waiting_for_its_peers() -> None:
+    """In a bucket, the objects that closed its links have been deleted with its inbox."""
+    heartbeat_s = scale_timeout(1.0)
+    coordinator = Coordinator(2, heartbeat_timeout_s=heartbeat_s)
+    losses = []
+    ada = member(coordinator, "ada", heartbeat_timeout_s=heartbeat_s)
+    bob = member(coordinator, "bob", heartbeat_timeout_s=heartbeat_s, gone=lambda *loss: losses.append(loss))
+    at_once(lambda: rendezvous(ada, 1), lambda: rendezvous(bob, 1))
+    with pytest.MonkeyPatch.context() as link:
+        cut_off(bob, link)
+        assert [*rendezvous(ada, 2, least=1).reports] == ["ada"]
+    until(lambda: losses, 30.0, lambda: "its links were not aborted")
+    shut_down(coordinator, ada, bob)
+    assert losses == [("bob", "the fleet has continued without cluster bob")]
+
+
+@pytest.mark.slow
 def test_survivor_keeps_its_lease_while_the_coordinator_is_known_to_be_down() -> None:
     heartbeat_s = scale_timeout(2.0)
     coordinator = Coordinator(2, heartbeat_timeout_s=heartbeat_s)
