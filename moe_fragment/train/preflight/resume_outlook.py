@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from moe_fragment.catalog.restore import Policy, plan_restore
@@ -16,6 +17,15 @@ from moe_fragment.schema import ConfigError, load_yaml
 from moe_fragment.settings.epochs import DataRecord, check_resumable, files_changed, total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.stage import describe_new_stage
+from moe_fragment.settings.sync import SyncConfig
+
+_SYNC_KINDS = {
+    "": "a gradient all-reduce",
+    "rounds": "local SGD or DiLoCo",
+    "again": "pairwise averaging",
+    "pushed": "an asynchronous strategy",
+}
+"""The strategies that cannot resume from each other, by the key under which a manifest has their state."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +47,7 @@ def resume_outlook(recipe: Recipe, preview: Mapping[str, Any]) -> Outlook:
     step = _resume_step(recipe)
     if not step:
         return Outlook(0, steps, _describe_bucket(recipe))
+    _check_sync(recipe, step)
     has_new_data = _has_new_data(recipe, preview)
     if steps is not None:
         _check_length(recipe, step, steps, has_new_data=has_new_data)
@@ -111,19 +122,47 @@ def _check_length(recipe: Recipe, step: int, steps: int, *, has_new_data: bool) 
                 f"raise train.steps. {describe_new_stage(recipe)}"
             )
         return
+    if (saved := _find_manifest(recipe, step)) is None:
+        return
+    directory, manifest = saved
+    state = DataState.from_json(manifest.progress().data_state)
+    check_resumable(
+        recipe.with_steps(steps), directory, state.count_full_steps(step, recipe.train.global_batch_size)
+    )
+    if has_new_data and step < state.last_step:
+        raise ConfigError(
+            f"data: the training data or its settings changed since step {step}, so run {recipe.name} would skip "
+            f"some examples and repeat others. Restore the data to finish its epochs. {describe_new_stage(recipe)}"
+        )
+
+
+def _check_sync(recipe: Recipe, step: int) -> None:
+    """Refuse a sync strategy that cannot use the checkpoint's sync state, as the ranks would."""
+    if (saved := _find_manifest(recipe, step)) is None:
+        return
+    _, manifest = saved
+    written = next((key for key in _SYNC_KINDS if key and manifest.sync[key]), "")
+    if written != _sync_state_key(recipe.sync):
+        raise ConfigError(
+            f"sync.strategy: the checkpoint of step {step:,} was written with {_SYNC_KINDS[written]}, so "
+            f"{recipe.sync.strategy} cannot resume from it; restore the previous sync settings. "
+            f"{describe_new_stage(recipe)}"
+        )
+
+
+def _sync_state_key(config: SyncConfig) -> str:
+    if config.is_gradient:
+        return ""
+    if config.is_pairwise:
+        return "again"
+    return "pushed" if config.is_asynchronous else "rounds"
+
+
+def _find_manifest(recipe: Recipe, step: int) -> tuple[Path, Manifest] | None:
+    """Return the directory and the manifest of the first cluster that has this step on this machine."""
     for cluster in recipe.fleet().names:
         directory = recipe.run_directory / cluster
-        if step not in saved_steps(directory):
-            continue
-        path = checkpoint_path(directory, step)
-        manifest = Manifest.from_json(read_manifest(path)[0], str(path / MANIFEST))
-        state = DataState.from_json(manifest.progress().data_state)
-        check_resumable(
-            recipe.with_steps(steps), directory, state.count_full_steps(step, recipe.train.global_batch_size)
-        )
-        if has_new_data and step < state.last_step:
-            raise ConfigError(
-                f"data: the training data or its settings changed since step {step}, so run {recipe.name} would skip "
-                f"some examples and repeat others. Restore the data to finish its epochs. {describe_new_stage(recipe)}"
-            )
-        return
+        if step in saved_steps(directory):
+            path = checkpoint_path(directory, step)
+            return directory, Manifest.from_json(read_manifest(path)[0], str(path / MANIFEST))
+    return None

@@ -77,6 +77,9 @@ def test_dpo_continues_a_finished_run(tmp_path, monkeypatch):
     command(tmp_path, "launch", "tune")
     assert outlook().message == "Run tune has finished at step 10, so a launch trains nothing."
     assert outlook("train.epochs=2").message.endswith("checkpoint of step 10, and trains 10 more steps.")
+    assert outlook("sync.codec=int8").steps_left == 0
+    with pytest.raises(ConfigError, match="written with a gradient all-reduce, so local_sgd cannot resume"):
+        outlook("sync.strategy=local_sgd")
 
     write_examples(tmp_path / "next-week.jsonl", 42, first=100)
     next_week = "data.domains.train.files=next-week.jsonl"
