@@ -83,6 +83,23 @@ def tradeoffs(planner: VariantPlanner, chosen: Variant) -> Iterator[Alternative]
         )
 
 
+def mode_tradeoffs(recipe: Recipe, row: PlanRow, others: Sequence[PlanRow]) -> Iterator[Alternative]:
+    """If the proposed mode is known to raise the loss, yield the fastest other plan with at most half the increase."""
+    if row.penalty.interval is None or not row.penalty.rounded:
+        return
+    known = (plan for plan in others if is_exact(plan.candidate) or plan.penalty.interval is not None)
+    better = (plan for plan in known if plan.penalty.relative <= row.penalty.relative / 2)
+    for plan in sorted(better, key=lambda plan: plan.tokens_per_s, reverse=True):
+        if overrides := _overrides_for_plan(recipe, row, plan):
+            increase = plan.penalty.rounded
+            effect = (
+                f"raise the test loss by only about {increase:.0%}" if increase else "not raise the test loss"
+            )
+            remark = f"a more exact mode would {effect}"
+            yield _compare(row, plan, "launch", remark, *overrides)
+            return
+
+
 def init_alternatives(planner: VariantPlanner, chosen: Variant) -> Iterator[Alternative]:
     """Yield the clear gains that need a new plan. The settings that the user has chosen are left alone."""
 
@@ -211,13 +228,18 @@ def launch_alternatives(
     for option, plan in sorted(modes, key=lambda pair: pair[0].gain, reverse=True):
         if option.gain < CLEAR_GAIN:
             return
-        fields = fields_with_plan(recipe, plan)
-        if recipe.train.learning_rate == planned_learning_rate(recipe, row):
-            fields["train"]["learning_rate"] = planned_learning_rate(recipe, plan)
-        overrides = tuple(overrides_between(written_fields(recipe), fields))
-        if _with_overrides(recipe, overrides) is not None:
+        if overrides := _overrides_for_plan(recipe, row, plan):
             yield replace(option, overrides=overrides)
             return
+
+
+def _overrides_for_plan(recipe: Recipe, row: PlanRow, plan: PlanRow) -> tuple[str, ...]:
+    """Return the overrides that turn a recipe with the plan `row` into `plan`, or none if it rules them out."""
+    fields = fields_with_plan(recipe, plan)
+    if recipe.train.learning_rate == planned_learning_rate(recipe, row):
+        fields["train"]["learning_rate"] = planned_learning_rate(recipe, plan)
+    overrides = tuple(overrides_between(written_fields(recipe), fields))
+    return () if _with_overrides(recipe, overrides) is None else overrides
 
 
 def _mildest(predict: Callable[[Value], Alternative], values: Sequence[Value]) -> Iterator[Alternative]:
@@ -284,7 +306,7 @@ def _predict_with(
 
 def _describe_mode(row: PlanRow) -> str:
     if row.candidate.uses_replicas:
-        return "with frozen replicas, each pinned expert learns from only one cluster's data"
+        return "with frozen replicas, each pinned expert learns from only one cluster's data, at an unmeasured loss"
     quality = "exact" if is_exact(row.candidate) else "not exact"
     if row.penalty.interval is not None and row.penalty.rounded:
         quality = f"about {row.penalty.rounded:.0%} more test loss than exact training"
@@ -295,5 +317,7 @@ def _describe_workload(planner: VariantPlanner, chosen: Variant, variant: Varian
     fraction = truncated_fraction(planner.sample, variant.sequence_length)
     if variant.sequence_length < chosen.sequence_length and fraction:
         return f"truncates {fraction:.1%} of the examples"
+    if variant.sequence_length < chosen.sequence_length and planner.sample.is_examples:
+        return "holds every sampled example, but may truncate others"
     steps = planner.job(variant).steps
     return f"leaves {steps:,.0f} steps" if math.isfinite(steps) else "changes the tokens per step"

@@ -30,7 +30,13 @@ from moe_fragment.settings.hybrid import kernel_extras
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.storage_paths import OBJECT_STORE_FOLDER
 from moe_fragment.starter.adapter_rank import DEFAULT_RANK, with_default_rank
-from moe_fragment.starter.alternatives import Alternative, init_alternatives, launch_alternatives, tradeoffs
+from moe_fragment.starter.alternatives import (
+    Alternative,
+    init_alternatives,
+    launch_alternatives,
+    mode_tradeoffs,
+    tradeoffs,
+)
 from moe_fragment.starter.objective import (
     default_learning_rate,
     objective_fields,
@@ -73,6 +79,8 @@ class Proposal:
     sample: LengthSample | None = None
     row: PlanRow | None = None
     alone: PlanRow | None = None
+    is_planned: bool = True
+    """False if the user has overridden one of the sections that are planned together."""
     unknown_speeds: Sequence[str] = ()
     warnings: Sequence[str] = ()
     extras: Sequence[str] = ()
@@ -163,6 +171,8 @@ def _default_fields(request: Request) -> dict[str, Any]:
     if len(topology.names) > 1 and ("fabric" in fields or request.sets("fabric.object_store")):
         fields["sync"] = {"strategy": "local_sgd", "every": MEASURED_EVERY}
         fields["experts"] = {"exchange": "replicas"}
+        if request.sets("sync.strategy") and request.build(fields).sync.traits.overlaps_interval:
+            del fields["sync"]["every"]
     return fields
 
 
@@ -186,7 +196,9 @@ def _plan(recipe: Recipe, request: Request) -> Proposal:
     fleet, _ = _fleet_of(recipe, job)
     recipe = with_default_rank(recipe, request, job.model)
     if request.sets(*PLANNED_SECTIONS):
-        return _complete(_with_length(recipe, request, sample, lengths[0]), request, sample)
+        recipe = _with_length(recipe, request, sample, lengths[0])
+        recipe = _with_replicated_adapters(recipe, request, sample, fleet)
+        return replace(_complete(recipe, request, sample), is_planned=False)
     scope = scope_of(recipe)
     for length in lengths:
         planner = VariantPlanner(request, _with_length(recipe, request, sample, length), sample, fleet, scope)
@@ -199,6 +211,17 @@ def _with_length(recipe: Recipe, request: Request, sample: LengthSample, length:
     recipe = request.update(recipe, "data", sequence_length=length)
     recipe = request.update(recipe, "train", epochs=choose_epochs(recipe, sample))
     return request.update(recipe, "train", global_batch_size=choose_batch(recipe, sample))
+
+
+def _with_replicated_adapters(recipe: Recipe, request: Request, sample: LengthSample, fleet: Fleet) -> Recipe:
+    """Train all adapters on every cluster if the user has chosen only how to sync them, and the model fits."""
+    has_adapters = recipe.model.lora is not None or recipe.model.adapter is not None
+    is_placed = request.sets("placement", "experts", "cross_cluster_pipeline")
+    if not has_adapters or is_placed or not request.sets("sync") or len(fleet.sites) == 1:
+        return recipe
+    sections = {"placement": {"policy": "replicated"}, "experts": {"exchange": "local"}}
+    replicated = request.build(written_fields(recipe) | sections)
+    return recipe if predict_recipe(replicated, _job_of(replicated, sample), fleet).too_full else replicated
 
 
 def _job_of(recipe: Recipe, sample: LengthSample, shape: ModelShape | None = None) -> Job:
@@ -223,12 +246,12 @@ def _plan_variant(planner: VariantPlanner, chosen: Variant, fleet: Fleet) -> Pro
     proposal = _complete(request.build(planned.fields), request, sample, job.model)
     assert proposal.row is not None
     alternatives: list[Alternative] = []
+    trades = list(tradeoffs(planner, chosen))
     if not proposal.unknown_speeds and proposal.recipe.fleet().has_accelerators:
+        trades += mode_tradeoffs(proposal.recipe, proposal.row, recommendation.rows)
         alternatives += init_alternatives(planner, chosen)
         alternatives += launch_alternatives(proposal.recipe, proposal.row, recommendation.rows, sample, fleet)
-    return replace(
-        proposal, alone=planned.alone, tradeoffs=list(tradeoffs(planner, chosen)), alternatives=alternatives
-    )
+    return replace(proposal, alone=planned.alone, tradeoffs=trades, alternatives=alternatives)
 
 
 def _complete(

@@ -136,6 +136,8 @@ def _specific_reasons(proposal: Proposal) -> dict[str, str]:
     reasons = {"deepspeed": f"ZeRO-{zero}{stages} inside each cluster, in bf16 if all support it"}
     held_out = f"{100 * recipe.data.eval_fraction:g}%"
     reasons["data.domains.train.files"] = f"the last {held_out} is held out, unless you add eval_files"
+    if getattr(recipe.data.domains.get("train"), "eval_files", None):
+        reasons["data.domains.train.files"] = "the training data"
     objective = recipe.objective
     method = "without" if recipe.model.lora is None else "with"
     reasons["train.objective"] = f"the data suits {objective.title}"

@@ -26,6 +26,7 @@ from moe_fragment.starter.evaluation_cost import dispatch_s, generated_token_s
 from moe_fragment.starter.finetune import Proposal, count_steps
 from moe_fragment.starter.validation import evaluated_sequences, predicted_fraction
 from moe_fragment.starter.workload import truncated_fraction
+from moe_fragment.train.preflight.planned_recipe import PLANNED_SECTIONS
 from moe_fragment.train.preflight.review import describe_single_cluster
 from moe_fragment.train.sampling import can_generate
 from moe_fragment.units import format_duration, format_size
@@ -118,8 +119,12 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
         if option.is_harmful:
             yield f"avoid   {shlex.join(option.overrides)} would be {_describe_gain(option)}, but {option.remark}"
             continue
-        command = "jobs" if option.command == "launch" and _needs_jobs(proposal) else option.command
-        yield f"option  {_describe_gain(option)} ({option.remark}): add to {command} {shlex.join(option.overrides)}"
+        yield f"option  {_describe_gain(option)} ({option.remark}): {_describe_use(proposal, option)}"
+
+
+def _describe_use(proposal: Proposal, option: Alternative) -> str:
+    command = "jobs" if option.command == "launch" and _needs_jobs(proposal) else option.command
+    return f"add to {command} {shlex.join(option.overrides)}"
 
 
 def _describe_method(row: PlanRow) -> str:
@@ -191,7 +196,8 @@ def _describe_cost(row: PlanRow, figures: dict[str, Any]) -> str:
 
 
 def _describe_restoring(proposal: Proposal, option: Alternative) -> str:
-    undo = f"to avoid that, add to init {shlex.join(option.overrides)}"
+    purpose = "to avoid that" if option.command == "init" else "for that"
+    undo = f"{purpose}, {_describe_use(proposal, option)}"
     if option.speedup is None:
         return f"{undo}, which does not fit with the other settings"
     if proposal.unknown_speeds:
@@ -216,6 +222,11 @@ def summary_notes(proposal: Proposal) -> Iterator[str]:
     better = describe_single_cluster(row, proposal.alone) if row is not None else ""
     if better and not proposal.unknown_speeds:
         yield f"{better[0].lower()}{better[1:]}, so run init again with only that cluster"
+    if not proposal.is_planned:
+        yield (
+            f"the mode and the layout were not planned, because you override one of {', '.join(PLANNED_SECTIONS)}; "
+            "check them above"
+        )
     clusters = proposal.recipe.fleet().clusters
     if not proposal.unknown_speeds and any(cluster.region for cluster in clusters):
         yield "default prices are the lowest listed by any provider; large clouds charge several times as much"

@@ -19,12 +19,24 @@ from tests.train.runs import ROOT
 
 INIT = ("init", "tune", "--data=chats.jsonl", "--model")
 FOUR_SITES = ROOT / "benchmarks/task/four-sites.yaml"
+LONG_RUN = ("train.steps=5000", "train.global_batch_size=256", "model.lora.r=4")
 CASES = [
     pytest.param(model, fleet, marks=() if (model, fleet) == (QWEN, "two-clouds") else pytest.mark.slow)
     for model in (GRANITE, QWEN, GPT_OSS)
     for fleet in FLEETS
     if (model, fleet) != (GPT_OSS, "rtx-4090")
 ]
+
+
+def four_sites(bandwidth):
+    return {
+        "clusters": [
+            {"name": f"site{index}", "processes": 1, "accelerator": "l40s", "start": {"skypilot": {}}}
+            for index in range(4)
+        ],
+        "links": [{"between": "all", "bandwidth": bandwidth, "rtt": "30 ms"}],
+        "coordinator": "coordinator.invalid:29400",
+    }
 
 
 @pytest.mark.parametrize("epochs", [3, pytest.param(500, marks=pytest.mark.slow)])
@@ -109,17 +121,8 @@ def test_short_run_through_a_bucket_syncs_several_times(run):
     ],
 )
 def test_four_sites_get_the_most_exact_benchmarked_mode_that_their_link_hides(run, bandwidth, name, loss):
-    topology = {
-        "clusters": [
-            {"name": f"site{index}", "processes": 1, "accelerator": "l40s", "start": {"skypilot": {}}}
-            for index in range(4)
-        ],
-        "links": [{"between": "all", "bandwidth": bandwidth, "rtt": "30 ms"}],
-        "coordinator": "coordinator.invalid:29400",
-    }
-    Path("four.yaml").write_text(json.dumps(topology))
-    workload = ("train.steps=5000", "train.global_batch_size=256", "model.lora.r=4")
-    out = run(*INIT, GRANITE, "--topology=four.yaml", *workload).out
+    Path("four.yaml").write_text(json.dumps(four_sites(bandwidth)))
+    out = run(*INIT, GRANITE, "--topology=four.yaml", *LONG_RUN).out
     recipe = Recipe.load("tune")
     assert "alone" not in out
     if name is None:
@@ -149,6 +152,32 @@ def test_plan_for_a_recipe_with_a_bucket_can_be_written(run, failover):
 def test_quantized_gradients_are_not_called_exact(run):
     out = run(*INIT, TINY, "--topology=distant.yaml", "placement.policy=replicated", "sync.codec=int8").out
     assert "synchronous with 8-bit gradients, all replicated (not exact)" in out
+
+
+def test_chosen_sync_strategy_gets_replicated_adapters_and_its_own_interval(run):
+    clouds = [f"--cluster=aws:{region}:8xH100" for region in ("us-west-2", "us-east-1")]
+    out = run(*INIT, TINY, *clouds, BUCKET, "sync.strategy=overlapped_local_sgd", "sync.codec=int4").out
+    assert "overlapped local SGD with 4-bit updates after every step, all replicated" in out
+    assert "note: the mode and the layout were not planned" in out
+
+
+@pytest.mark.slow
+def test_chosen_sync_strategy_keeps_experts_pinned_if_they_do_not_fit(run):
+    hosts = [f"--cluster=ssh:{host}.invalid:2xL4" for host in ("ada", "bob", "cyd", "dan")]
+    out = run(*INIT, QWEN, *hosts, "sync.strategy=local_sgd").out
+    assert "pinned" in out
+
+
+@pytest.mark.slow
+def test_mode_that_raises_the_loss_comes_with_a_more_exact_one(run):
+    Path("four.yaml").write_text(json.dumps(four_sites("2 Mbit/s")))
+    written = json.loads(run(*INIT, GRANITE, "--topology=four.yaml", *LONG_RUN, "--json").out)
+    (trade,) = (trade for trade in written["tradeoffs"] if trade["command"] == "launch")
+    assert trade["speedup"] < 1
+    recipe = Recipe.load("tune", trade["overrides"])
+    job = sampled_job(recipe, read_sample(recipe))
+    row = predict_recipe(recipe, job, fleet_from_recipe(recipe, job)[0])
+    assert row.penalty.relative <= written["loss_increase"] / 2
 
 
 def test_learning_rate_rises_with_local_steps_unless_it_is_given(run):
