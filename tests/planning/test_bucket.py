@@ -29,6 +29,17 @@ def test_requests_cost_about_what_a_server_counted():
     assert 5 * request_usd_per_step(bucket, LOCAL_SGD, 3600 / 5, 0.0) == pytest.approx(0.017, rel=0.6)
 
 
+def test_message_waits_for_the_latest_listing_of_all_clusters():
+    """With instant requests, listings are 100 ms apart. The latest of two takes 2/3 of that, and of four 4/5."""
+    delays_s = [
+        through_bucket(fleet(*(site(f"c{index}") for index in range(clusters)), one_way_s=0.0), 0.0)
+        .paths[0, 1]
+        .one_way_s
+        for clusters in (2, 4)
+    ]
+    assert delays_s == pytest.approx([0.02 + 0.1 * 2 / 3, 0.02 + 0.1 * 4 / 5])
+
+
 def test_only_a_bucket_has_a_price_on_free_links():
     small = job(batch=4)
     direct, stored = (

@@ -22,8 +22,8 @@ SERVICE_S = 0.05
 WRITE_USD = 5e-6
 """The price of a PUT or LIST request in S3 Standard, us-east-1. Deletion is free."""
 READ_USD = 4e-7
-_REQUESTS_PER_MESSAGE = 2.5
-"""The writer's request counts until it reaches the store. The reader then finishes a listing, and reads the object."""
+_REQUESTS_PER_MESSAGE = 2.0
+"""The way of a write to the store, the way of a listing back from it, and a whole read."""
 
 
 def through_bucket(fleet: Fleet, service_s: float = SERVICE_S) -> Fleet:
@@ -31,15 +31,21 @@ def through_bucket(fleet: Fleet, service_s: float = SERVICE_S) -> Fleet:
 
     A request's round trip to such a bucket takes as long as one direction of the direct link.
     """
-    paths = {
-        pair: replace(
-            path,
-            one_way_s=BATCH_WINDOW_S + MIN_POLL_S / 2 + _REQUESTS_PER_MESSAGE * (path.one_way_s + service_s),
-            request_s=path.one_way_s + service_s,
-        )
-        for pair, path in fleet.paths.items()
-    }
+    paths = {}
+    for pair, path in fleet.paths.items():
+        request_s = path.one_way_s + service_s
+        paths[pair] = replace(path, one_way_s=_message_s(request_s, len(fleet.sites)), request_s=request_s)
     return replace(fleet, paths=paths, by_rails={})
+
+
+def _message_s(request_s: float, clusters: int) -> float:
+    """Return the time until the last cluster has read a small message, because a collective waits for it.
+
+    Each cluster's next listing is uniformly distributed over the poll period. The latest of n such times has a mean of
+    n / (n + 1) periods.
+    """
+    listing_s = (MIN_POLL_S + request_s) * clusters / (clusters + 1)
+    return BATCH_WINDOW_S + listing_s + _REQUESTS_PER_MESSAGE * request_s
 
 
 def request_usd_per_step(fleet: Fleet, candidate: Candidate, step_s: float, sent_bytes: float) -> float:
