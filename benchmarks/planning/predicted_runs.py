@@ -279,6 +279,30 @@ def measure_compute(work: Workload, exchange: str) -> tuple[Compute, float]:
     return Compute(tuple(max(next(seconds) for _ in range(size)) for size in work.sizes)), timed.others
 
 
+def measure_lockstep(work: Workload, every: int) -> Compute:
+    """Measure the step time of clusters that wait for each other after `every` steps, but transfer nothing.
+
+    They then need the machine's cores at the same moments, whereas independent clusters drift apart.
+    """
+    with fleet.start(Wiring(sizes=work.sizes)) as (group,):
+        group.run(build, work, NEVER, "local")
+        group.run(steps, work, 0, WARM_UP, 0)
+        timed = undisturbed(group, steps_in_lockstep, work, every, counted(every))
+    each = zip(*(periods(ends, 1) for ends in timed.answers), strict=True)
+    return Compute((statistics.median(map(max, each)) / every,) * len(work.sizes))
+
+
+def steps_in_lockstep(rank: Rank, work: Workload, every: int, count: int, attempt: int) -> list[float]:
+    """Train `count` steps with a vote after each `every` of them, and return the times of the votes."""
+    ends = [time.monotonic()]
+    for first in range(WARM_UP + attempt * count, WARM_UP + (attempt + 1) * count, every):
+        steps(rank, work, first, every, 0)
+        with rank.fabric.commit_scope(first + every) as scope:
+            scope.vote()
+        ends.append(time.monotonic())
+    return ends
+
+
 def computed_s(answer: Mapping[str, Any], every: int) -> float:
     """Return a rank's median step time without WAN waits. Uses whole periods, as dispatch steps take longer."""
     waited = [0.0, *itertools.accumulate(answer["waits"])]

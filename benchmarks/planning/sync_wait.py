@@ -2,7 +2,7 @@
 
 Links are delayed by a relay between network namespaces (needs root), or lead through a local SeaweedFS bucket with
 added latency. A step mostly sleeps, as it would wait for a GPU. The wait is the time that a sync interval takes beyond
-its compute. The machine should be idle.
+that of clusters which only wait for each other on loopback. The machine should be idle.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Any
 
 from benchmarks import fleet
@@ -76,9 +77,16 @@ def settings(links: str, clusters: int) -> list[Setting]:
     ]
 
 
-def compare(links: str, setting: Setting, compute: Compute, planned: Fleet, step_s: float) -> dict[str, Any]:
+@cache
+def compute_of(clusters: int, every: int) -> Compute:
+    """Measure the step time without transfers."""
+    return predicted_runs.measure_lockstep(workload(clusters), every)
+
+
+def compare(links: str, setting: Setting, planned: Fleet, step_s: float) -> dict[str, Any]:
     """Return a setting's row. Clusters that outnumber this machine's cores are planned with slower hosts."""
     clusters = setting.workload.clusters
+    compute = compute_of(clusters, setting.every)
     host_speed = min(1.0, len(os.sched_getaffinity(0)) / clusters)
     planned = replace(planned, sites=tuple(replace(site, host_speed=host_speed) for site in planned.sites))
     prediction = planning.predict(setting.workload.job(), planned, setting.candidate())
@@ -97,27 +105,30 @@ def compare(links: str, setting: Setting, compute: Compute, planned: Fleet, step
     return row
 
 
-def measure_relayed(chosen: Sequence[Setting], compute: Compute) -> Iterator[dict[str, Any]]:
+def measure_relayed(chosen: Sequence[Setting]) -> Iterator[dict[str, Any]]:
     """Yield the rows of settings with the same workload, on direct links."""
     sizes = chosen[0].workload.sizes
     with fast_links(len(sizes), "relay") as network:
         messages, _ = predicted_runs.measure_messages(sizes, network)
     for setting in chosen:
+        compute = compute_of(len(sizes), setting.every)
         with links_of(setting, "relay") as network:
             measured = predicted_runs.measure(setting, network)
-        yield compare("relay", setting, compute, fleet_of(setting, compute, messages), measured["step_s"])
+        yield compare("relay", setting, fleet_of(setting, compute, messages), measured["step_s"])
 
 
-def measure_stored(chosen: Sequence[Setting], compute: Compute) -> Iterator[dict[str, Any]]:
+def measure_stored(chosen: Sequence[Setting]) -> Iterator[dict[str, Any]]:
     """Yield the rows of settings with the same workload, through a bucket that is halfway between the clusters."""
+    clusters = chosen[0].workload.clusters
     with delayed_bucket() as proxy:
         service_s = measure_service_s(proxy)
         for setting in chosen:
+            compute = compute_of(clusters, setting.every)
             direct = fleet_of(setting, compute, Messages(message_s=0.0, bytes_per_s=float("inf")))
             proxy.delay_s = direct.paths[0, 1].one_way_s
             proxy.bytes_per_s = direct.paths[0, 1].bytes_per_s
             measured = predicted_runs.measure(setting, store_url=proxy.url)
-            yield compare("bucket", setting, compute, through_bucket(direct, service_s), measured["step_s"])
+            yield compare("bucket", setting, through_bucket(direct, service_s), measured["step_s"])
 
 
 def main() -> None:
@@ -128,9 +139,8 @@ def main() -> None:
     measure = {"relay": measure_relayed, "bucket": measure_stored}
     rows = []
     for clusters in options.clusters:
-        compute, _ = predicted_runs.measure_compute(workload(clusters), "local")
         for links in options.links:
-            rows += measure[links](settings(links, clusters), compute)
+            rows += measure[links](settings(links, clusters))
     fleet.answer("sync_wait", {"rows": rows}, fleet.table(COLUMNS, rows), as_json=options.json)
 
 
