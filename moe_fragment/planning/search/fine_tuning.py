@@ -27,7 +27,7 @@ class Change(NamedTuple):
     margin: float
 
 
-INT8_GRADIENTS = {8: Change(0.006, 0.033)}
+INT8_GRADIENTS = {2: Change(0.005, 0.026), 4: Change(0.008, 0.009), 8: Change(0.006, 0.033)}
 """Gradients in int8, by the number of clusters. This and the next three tables are from `benchmarks.sites.screen`."""
 INT4_GRADIENTS = {2: Change(0.041, 0.024), 4: Change(0.044, 0.025), 8: Change(0.056, 0.024)}
 """Gradients in int4."""

@@ -37,8 +37,12 @@ GRADIENTS = replace(
     SLOW_LINK, strategy="allreduce", every=1, codec="int4", error_feedback=True, requantize=True
 )
 OVERLAPPED = replace(GRADIENTS, strategy="overlapped_local_sgd")
-INT8 = "int8-gradients-requantized"
-SCREENED = {"int4-gradients-requantized": GRADIENTS, "int4-1-overlapped": OVERLAPPED, "sign-10": SLOW_LINK}
+SCREENED = {
+    "int8-gradients-requantized": replace(GRADIENTS, codec="int8"),
+    "int4-gradients-requantized": GRADIENTS,
+    "int4-1-overlapped": OVERLAPPED,
+    "sign-10": SLOW_LINK,
+}
 
 
 @pytest.fixture(scope="module")
@@ -59,13 +63,12 @@ def equal_fleet(clusters, **path):
     return fleet(*(site(f"c{index}", host_speed=HOST_SPEED) for index in range(clusters)), **path)
 
 
-@pytest.mark.parametrize(("method", "sites"), [*itertools.product(SCREENED, [2, 4, 8]), (INT8, 8)])
+@pytest.mark.parametrize(("method", "sites"), [*itertools.product(SCREENED, [2, 4, 8])])
 def test_stated_change_is_that_of_five_paired_seeds(lora, method, sites):
     results = read_site_results(RECORDED)
     recorded = results[method][sites]
     change = recorded.loss_change
-    candidate = replace(GRADIENTS, codec="int8") if method == INT8 else SCREENED[method]
-    low, high = penalty(lasting(lora, 100), on_clusters(candidate, sites)).interval
+    low, high = penalty(lasting(lora, 100), on_clusters(SCREENED[method], sites)).interval
     assert recorded.seeds >= 5
     assert [100 * low, 100 * high] == pytest.approx(
         [change.mean - change.margin, change.mean + change.margin], abs=0.15
