@@ -9,7 +9,21 @@ runs:
   # Tokens travel to their experts, and gradients are summed in every step.
   - name: exact
 
-  # Every cluster trains all adapters. Their updates are averaged every 10 steps, with one bit per value.
+  # Every cluster trains all adapters. Their gradients are summed in four bits per value.
+  - name: int4-gradients
+    set:
+      placement.policy: replicated
+      experts.exchange: local
+      sync: {codec: int4, error_feedback: 1.0, requantize: true}
+
+  # Their updates are averaged in four bits per value, while the next step runs.
+  - name: overlapped
+    set:
+      placement.policy: replicated
+      experts.exchange: local
+      sync: {strategy: overlapped_local_sgd, codec: int4, error_feedback: 1.0}
+
+  # Their updates are averaged every 10 steps, with one bit per value.
   - name: slow-link
     set:
       placement.policy: replicated
