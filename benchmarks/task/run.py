@@ -29,10 +29,9 @@ EXAMPLES_FILE = "examples.csv"
 
 
 class Study(NamedTuple):
-    """A sweep, and the overrides with which it is run."""
+    """A sweep, and the runs without a fleet that it is compared with."""
 
-    sweep: str | Path
-    overrides: tuple[str, ...] = ()
+    sweep: Path
     baselines: tuple[str, ...] = ()
     """Keys of `BASELINES`, which use the recipe of the sweep's first job."""
 
@@ -41,19 +40,13 @@ STUDIES = {
     "four-sites": Study(HERE / "four-sites.yaml"),
     "screening": Study(HERE / "screening.yaml"),
     "adapters": Study(HERE / "adapters.yaml", baselines=("shared-rank-4",)),
-    "snips": Study("task", baselines=("trl", "untuned")),
-    "by-intent": Study(HERE / "by-intent.yaml"),
-    "banking77": Study("task", ("test_examples=770",)),
-    "banking77-short": Study("task", ("test_examples=770", "train.steps=35")),
+    "snips": Study(HERE / "snips.yaml", baselines=("trl", "untuned")),
 }
 
 
 def load_study(name: str, data: Path, out: Path) -> Sweep:
     """Return the sweep of a study on the files in `data`."""
-    study = STUDIES[name]
-    return Sweep.load(
-        study.sweep, [f"name={name}", f"out={out}", f"data.data_dir={data.resolve()}", *study.overrides]
-    )
+    return Sweep.load(STUDIES[name].sweep, [f"name={name}", f"out={out}", f"data.data_dir={data.resolve()}"])
 
 
 def is_recorded(directory: Path, run: str, seed: int) -> bool:

@@ -101,10 +101,10 @@ def test_sites_view_draws_the_recorded_runs(lab: Lab) -> None:
 
 @pytest.mark.timeout(200)
 def test_task_view_draws_the_recorded_runs(lab: Lab) -> None:
-    recorded = SWEEP.with_name("task") / "snips"
+    recorded = SWEEP.with_name("task") / "four-sites"
     notebook = lab.open("from moe_fragment.viz import TaskView", f"TaskView({str(recorded)!r})")
     notebook.run()
     for name in ("accuracy", "loss", "curves", "time"):
         notebook.drawn(name)
-        expect(notebook.panel(name)).to_contain_text("slow-link")
+        expect(notebook.panel(name)).to_contain_text("overlapped")
     notebook.close()

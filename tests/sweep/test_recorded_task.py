@@ -16,7 +16,7 @@ def test_manual_shows_every_recorded_study(study):
 
 
 def test_readme_shows_the_main_study():
-    assert markdown_table(RECORDED / "snips") in (ROOT / "README.md").read_text()
+    assert markdown_table(RECORDED / "four-sites") in (ROOT / "README.md").read_text()
 
 
 def test_manual_shows_the_screening_of_sites():
