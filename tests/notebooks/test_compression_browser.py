@@ -1,4 +1,4 @@
-"""Browser tests for `CompressionView` and `ExchangeView`. Training new runs is covered in `test_live_browser`."""
+"""Browser tests for the views of the compression notebook. Training new runs is covered in `test_live_browser`."""
 
 from __future__ import annotations
 
@@ -78,33 +78,22 @@ def test_controls_and_clicks_change_the_drawing(lab: Lab, tmp_path: Path) -> Non
 
 
 @pytest.mark.timeout(200)
-def test_exchange_view_draws_the_recorded_runs(lab: Lab) -> None:
-    recorded = SWEEP.with_name("exchange")
-    notebook = lab.open("from moe_fragment.viz import ExchangeView", f"ExchangeView({str(recorded)!r})")
+@pytest.mark.parametrize(
+    ("view", "folder", "panels", "run"),
+    [
+        ("ExchangeView", "exchange", ("loss", "traffic", "memory", "relative"), "frozen-replicas"),
+        ("SitesView", "sites", ("loss", "accuracy", "link", "throughput"), "overlapped"),
+        ("TaskView", "task/four-sites", ("accuracy", "loss", "curves", "time"), "overlapped"),
+    ],
+    ids=["exchange", "sites", "task"],
+)
+def test_view_draws_the_recorded_runs(
+    lab: Lab, view: str, folder: str, panels: tuple[str, ...], run: str
+) -> None:
+    recorded = SWEEP.parent / folder
+    notebook = lab.open(f"from moe_fragment.viz import {view}", f"{view}({str(recorded)!r})")
     notebook.run()
-    for name in ("loss", "traffic", "memory", "relative"):
+    for name in panels:
         notebook.drawn(name)
-        expect(notebook.panel(name)).to_contain_text("frozen-replicas")
-    notebook.close()
-
-
-@pytest.mark.timeout(200)
-def test_sites_view_draws_the_recorded_runs(lab: Lab) -> None:
-    recorded = SWEEP.with_name("sites")
-    notebook = lab.open("from moe_fragment.viz import SitesView", f"SitesView({str(recorded)!r})")
-    notebook.run()
-    for name in ("loss", "accuracy", "link", "throughput"):
-        notebook.drawn(name)
-        expect(notebook.panel(name)).to_contain_text("overlapped")
-    notebook.close()
-
-
-@pytest.mark.timeout(200)
-def test_task_view_draws_the_recorded_runs(lab: Lab) -> None:
-    recorded = SWEEP.with_name("task") / "four-sites"
-    notebook = lab.open("from moe_fragment.viz import TaskView", f"TaskView({str(recorded)!r})")
-    notebook.run()
-    for name in ("accuracy", "loss", "curves", "time"):
-        notebook.drawn(name)
-        expect(notebook.panel(name)).to_contain_text("overlapped")
+        expect(notebook.panel(name)).to_contain_text(run)
     notebook.close()
