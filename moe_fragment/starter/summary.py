@@ -117,9 +117,9 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
         yield f"trade   {option.remark}; {_describe_restoring(proposal, option)}"
     for option in sorted(proposal.alternatives, key=lambda option: option.is_harmful):
         if option.is_harmful:
-            yield f"avoid   {shlex.join(option.overrides)} would be {_describe_gain(option)}, but {option.remark}"
+            yield f"avoid   {shlex.join(option.overrides)} would be {describe_gain(option)}, but {option.remark}"
             continue
-        yield f"option  {_describe_gain(option)} ({option.remark}): {_describe_use(proposal, option)}"
+        yield f"option  {describe_gain(option)} ({option.remark}): {_describe_use(proposal, option)}"
 
 
 def _describe_use(proposal: Proposal, option: Alternative) -> str:
@@ -208,9 +208,15 @@ def _describe_restoring(proposal: Proposal, option: Alternative) -> str:
     return f"{undo}, which takes {effect} with the other settings"
 
 
-def _describe_gain(option: Alternative) -> str:
+def describe_gain(option: Alternative) -> str:
+    """Say how an override changes the speed, and the cost if that changes by another factor."""
     assert option.speedup is not None, "only overrides that fit are suggested"
-    gain = f"{option.speedup:,.1f} times as fast"
+    if round(option.speedup, 1) > 1:
+        gain = f"{option.speedup:,.1f} times as fast"
+    elif round(1 / option.speedup, 1) > 1:
+        gain = f"{1 / option.speedup:,.1f} times as slow"
+    else:
+        gain = "about as fast"
     if option.saving is not None and not math.isclose(option.saving, option.speedup, rel_tol=0.03):
         gain += f", at {1 / option.saving:.0%} of the cost"
     return gain

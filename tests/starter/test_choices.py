@@ -13,6 +13,8 @@ from moe_fragment.planning.search.adapters import with_scaled_adapters
 from moe_fragment.settings.deepspeed import offloads
 from moe_fragment.settings.model import LoraConfig, ModelConfig
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.starter.alternatives import Alternative
+from moe_fragment.starter.summary import describe_gain
 from tests.starter.workspace import BUCKET, FLEETS, GPT_OSS_MXFP4, GRANITE, QWEN, SHAPES, TINY, write_chats
 from tests.train.runs import ROOT
 
@@ -187,3 +189,16 @@ def test_commands_and_claims_of_fit_in_the_readme_are_cases_of_the_benchmark():
     for model, fleet in claims:
         assert any(name.endswith(f"/{model}") for name in overrides.MODELS)
         assert fleets[" ".join(fleet.split())] in overrides.FLEETS
+
+
+@pytest.mark.parametrize(
+    ("speedup", "saving", "expected"),
+    [
+        (2.0, 2.0, "2.0 times as fast"),
+        (1.02, 2.0, "about as fast, at 50% of the cost"),
+        (0.5, 2.0, "2.0 times as slow, at 50% of the cost"),
+    ],
+)
+def test_cheaper_option_states_its_speed(speedup, saving, expected):
+    option = Alternative(overrides=(), command="launch", remark="", speedup=speedup, saving=saving)
+    assert describe_gain(option) == expected
