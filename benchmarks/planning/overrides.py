@@ -231,7 +231,13 @@ def _gain(override: str, command: str, proposed: PlanRow, row: PlanRow) -> Gain:
 @contextlib.contextmanager
 def _without_advice() -> Iterator[None]:
     """Skip the parts of `init` that do not affect its recipe."""
-    advice = ("init_alternatives", "launch_alternatives", "tradeoffs", "mode_tradeoffs")
+    advice = (
+        "init_alternatives",
+        "same_mode_alternatives",
+        "launch_alternatives",
+        "tradeoffs",
+        "mode_tradeoffs",
+    )
     silent = {name: lambda *_: () for name in advice}
     with mock.patch.multiple(
         finetune, review_recipe=lambda *_: None, best_single_cluster=lambda *_: None, **silent

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, TypeVar
@@ -36,6 +36,8 @@ CLEAR_GAIN = 1.3
 _SMALLER_RANKS = (8, 4, 2, 1)
 _LARGER_FACTORS = (2, 4, 16)
 _MIN_STEPS = 2
+_SMALLER_ADAPTER = "a smaller adapter may learn less"
+_NO_EXPERT_ADAPTERS = "adapts no routed experts, like model.lora.target_modules=[q_proj,...]"
 
 Value = TypeVar("Value")
 
@@ -104,9 +106,8 @@ def init_alternatives(planner: VariantPlanner, chosen: Variant) -> Iterator[Alte
     """Yield the clear gains that need a new plan. The settings that the user has chosen are left alone."""
 
     def rank(value: int) -> Alternative:
-        remark = "a smaller adapter may learn less"
         return _with_smaller_adapter(
-            planner, chosen, replace(chosen, rank=value), remark, f"model.lora.r={value}"
+            planner, chosen, replace(chosen, rank=value), _SMALLER_ADAPTER, f"model.lora.r={value}"
         )
 
     def targets(value: str) -> Alternative:
@@ -114,9 +115,8 @@ def init_alternatives(planner: VariantPlanner, chosen: Variant) -> Iterator[Alte
         if chosen.rank is not None and not planner.request.decides("model.lora.r"):
             trunk = count_trainable(planner.job(chosen).model).trunk
             variant = replace(variant, rank=default_rank(trunk / chosen.rank))
-        remark = "adapts no routed experts, like model.lora.target_modules=[q_proj,...]"
         return _with_smaller_adapter(
-            planner, chosen, variant, remark, f"model.lora.target_parameters={value}"
+            planner, chosen, variant, _NO_EXPERT_ADAPTERS, f"model.lora.target_parameters={value}"
         )
 
     def quantization(variant: Variant) -> Alternative:
@@ -146,6 +146,36 @@ def init_alternatives(planner: VariantPlanner, chosen: Variant) -> Iterator[Alte
     yield from _mildest(quantization, [replace(chosen, quantization=name) for name in smaller])
     for variants in _workloads(planner, chosen):
         yield from _mildest(workload, variants)
+
+
+def same_mode_alternatives(
+    planner: VariantPlanner, chosen: Variant, recipe: Recipe, row: PlanRow, named: Sequence[Alternative]
+) -> Iterator[Alternative]:
+    """Yield the clear gains that need the proposed mode, for the fields that `named` does not change.
+
+    If less is synced per token, `init` may spend the gain on a more exact mode. `launch` keeps the mode of `recipe`.
+    """
+    named_fields = {override.partition("=")[0] for option in named for override in option.overrides}
+
+    def changed(field: str, remark: str, variants: Mapping[object, Variant]) -> Iterator[Alternative]:
+        def predict(value: object) -> Alternative:
+            override = f"{field}={value}"
+            shape = planner.job(variants[value]).model
+            other = _predict_with(recipe, [override], planner.sample, shape, row.fleet)
+            return _compare(row, other, "launch", remark, override)
+
+        if field not in named_fields and not planner.request.decides(field):
+            yield from _mildest(predict, list(variants))
+
+    if chosen.rank is not None:
+        ranks = [rank for rank in _SMALLER_RANKS if rank < chosen.rank]
+        yield from changed("model.lora.r", _SMALLER_ADAPTER, {r: replace(chosen, rank=r) for r in ranks})
+    if chosen.rank is not None and not planner.request.decides("model.lora.target_modules"):
+        without_experts = replace(chosen, drops_expert_adapters=True)
+        yield from changed("model.lora.target_parameters", _NO_EXPERT_ADAPTERS, {"[]": without_experts})
+    if planner.may_pack and not chosen.packing:
+        packed = replace(chosen, packing=True, batch=recipe.train.global_batch_size)
+        yield from changed("data.packing", _describe_workload(planner, chosen, packed), {"true": packed})
 
 
 def _workloads(planner: VariantPlanner, chosen: Variant) -> Iterator[list[Variant]]:
@@ -195,7 +225,10 @@ def launch_alternatives(
         longest = math.ceil(min(intervals[-1], steps))
         intervals = [*(value for value in intervals if value < longest), longest]
         yield from changed("sync.every", "rarer syncs raise the loss", *intervals)
-    if candidate.has_local_steps and not candidate.overlaps_interval:
+    if candidate.overlaps_interval:
+        remark = "lets clusters run at their own speed, but its outer momentum can raise the loss"
+        yield from changed("sync.strategy", remark, "decoupled")
+    elif candidate.has_local_steps:
         remark = "overlaps syncs with training, but its outer momentum can raise the loss"
         overlapped = (changed("sync.strategy", remark, name) for name in ("streaming_diloco", "decoupled"))
         yield from itertools.islice(itertools.chain.from_iterable(overlapped), 1)
@@ -208,7 +241,10 @@ def launch_alternatives(
             also.append("sync.error_feedback=1.0")
             if len(row.clusters) > 2:
                 also.append("sync.requantize=true")
-        yield from changed("sync.codec", "rounds the updates", "int8", "int4", also=also)
+        codecs = [changed("sync.codec", "rounds the updates", "int8", "int4", also=also)]
+        if candidate.has_local_steps and replicates_adapters(row.job, candidate):
+            codecs.append(changed("sync.codec", "one bit per value raises the loss", "sign"))
+        yield from itertools.islice(itertools.chain.from_iterable(codecs), 1)
     if candidate.uses_replicas:
         intervals = [factor * max(10, candidate.every) for factor in (3, 10, 100)]
         yield from changed("experts.replica_refresh_every", "the replicas are older", *intervals)

@@ -35,6 +35,7 @@ from moe_fragment.starter.alternatives import (
     init_alternatives,
     launch_alternatives,
     mode_tradeoffs,
+    same_mode_alternatives,
     tradeoffs,
 )
 from moe_fragment.starter.objective import (
@@ -249,7 +250,9 @@ def _plan_variant(planner: VariantPlanner, chosen: Variant, fleet: Fleet) -> Pro
     trades = list(tradeoffs(planner, chosen))
     if not proposal.unknown_speeds and proposal.recipe.fleet().has_accelerators:
         trades += mode_tradeoffs(proposal.recipe, proposal.row, recommendation.rows)
-        alternatives += init_alternatives(planner, chosen)
+        replanned = list(init_alternatives(planner, chosen))
+        alternatives += replanned
+        alternatives += same_mode_alternatives(planner, chosen, proposal.recipe, proposal.row, replanned)
         alternatives += launch_alternatives(proposal.recipe, proposal.row, recommendation.rows, sample, fleet)
     return replace(proposal, alone=planned.alone, tradeoffs=trades, alternatives=alternatives)
 

@@ -174,6 +174,17 @@ def test_no_unnamed_override_is_much_faster_or_cheaper(model, fleet):
     assert result["factor"] <= overrides.LIMIT, result["override"]
 
 
+@slow
+@pytest.mark.parametrize("model", [GRANITE, QWEN])
+@pytest.mark.usefixtures("run")
+def test_short_run_on_a_slow_link_names_the_gains_within_its_mode(model):
+    write_chats(Path("short.jsonl"), rows=2_000, longest=200)
+    with overrides.remembered_inputs():
+        result = overrides.run_case(model, "two-clouds", "short.jsonl")
+    assert any("overlapped local SGD" in line for line in result["output"] if line.startswith("mode"))
+    assert result["factor"] <= overrides.LIMIT, result["override"]
+
+
 def test_commands_and_claims_of_fit_in_the_readme_are_cases_of_the_benchmark():
     readme = (ROOT / "README.md").read_text().replace("\\\n", " ")
     commands = re.findall(r"moe-fragment init .*", readme)
