@@ -268,20 +268,22 @@ def test_training_continues_during_encoding(fleets: Fleets) -> None:
 
 @small_chunks()
 def fail_on_one_rail(rank: Rank, spec: Any, fault: str, overlap: int) -> None:
-    shard, name = Shard(rank), "all_gather" if spec else "all_reduce"
-    sync, transfer = shard.sync(spec, overlap), getattr(outer_average, name)
+    shard = Shard(rank)
+    sync = shard.sync(spec, overlap)
+    module, name = (compressed_mean, "all_gather") if spec else (outer_average, "all_reduce")
+    transfer = getattr(module, name)
 
-    def faulty(rail: Any, *arguments: Any) -> Any:
+    def faulty(rail: Any, *arguments: Any, **options: Any) -> Any:
         if (rank.place.cluster, rank.place.rank) != (0, 1):
-            return transfer(rail, *arguments)
+            return transfer(rail, *arguments, **options)
         if fault == "link":
             rail.drop()
-        own, other = transfer(rail, *arguments)
+        own, other = transfer(rail, *arguments, **options)
         return [own, other[:9] if fault == "size" else torch.cat([other[:-1], other.new_tensor([255])])]
 
     assert shard.steps(sync, 1, 2) == ["merged"]
     before = whole_state(rank, sync)
-    with mock.patch.object(outer_average, name, faulty):
+    with mock.patch.object(module, name, faulty):
         assert shard.steps(sync, 3, 4) == ["failed"]
     assert_equal(whole_state(rank, sync), before)
     assert {*shard.steps(sync, 5, 6)} == {"merged"}
