@@ -119,7 +119,7 @@ def test_running_cluster_saves_before_it_restarts_for_a_late_one(tmp_path):
         early, late = initialize(tmp_path, *bucket_options(tmp_path))
         directory = tmp_path / "runs" / "tune"
         running = run(tmp_path, "join", "tune", early, *endless)
-        until(lambda: "step 1 of" in running.output, 120, lambda: running.output)
+        until(lambda: " of 100000, loss" in running.output, 120, lambda: running.output)
         memory_bytes = 0.7 * RunLog(directory).steps["peak_memory_bytes"].max()
         joining = run(tmp_path, "join", "tune", late, *endless, memory_bytes=memory_bytes)
         commands = (running, joining)
