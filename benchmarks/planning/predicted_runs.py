@@ -14,7 +14,8 @@ import psutil
 
 from benchmarks import fleet
 from benchmarks.fleet import Rank, Wiring
-from benchmarks.planning.predicted_settings import EXPERTS, MODELS, Compute, Messages, Setting, Workload
+from benchmarks.planning.predicted_models import EXPERTS, MODELS, VOCABULARY
+from benchmarks.planning.predicted_settings import Compute, Messages, Setting, Workload
 from benchmarks.relay import Network
 from moe_fragment.settings.sync import SyncConfig
 
@@ -142,7 +143,6 @@ def batches_of(rank: Rank, work: Workload, step: int) -> list[Any]:
     """Return one step's micro-batches of random tokens."""
     import torch
 
-    from benchmarks.planning.predicted_settings import VOCABULARY
     from moe_fragment.models.loss import Batch
 
     generator = torch.Generator().manual_seed(1000 * step + rank.place)

@@ -12,14 +12,12 @@ import pytest
 
 from benchmarks.fleet import read_rows
 from benchmarks.planning import predicted
+from benchmarks.planning.predicted_models import EXPERTS, MODELS, TOP_K
 from benchmarks.planning.predicted_runs import held_experts, periods
 from benchmarks.planning.predicted_settings import (
     BUCKETED,
-    EXPERTS,
-    MODELS,
     RELAYED,
     SETTINGS,
-    TOP_K,
     Compute,
     Messages,
     Setting,
