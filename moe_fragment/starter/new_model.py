@@ -52,7 +52,7 @@ _REASONS = {
     "max_position_embeddings": "the longest sequence",
     "decoder_sparse_step": "only every n-th layer has experts, so tokens cross the links less often",
     "intermediate_size": "width of the MLP in the other layers",
-    "moe_latent_size": "tokens travel to their experts at this width",
+    "moe_latent_size": "tokens are dispatched at this width",
     "num_experts": "per MoE layer; they hold most of the parameters",
     "num_experts_per_tok": "more of them if they are narrow",
     "moe_intermediate_size": "inner width of an expert",

@@ -84,8 +84,8 @@ class FragmentMoeBlock(nn.Module):
         return output + self.shared_experts(hidden_states) if self.config.num_shared_experts else output
 
 
-class FragmentMoeModel(qwen3.Qwen3MoeModel):
-    """The decoder without a language-model head."""
+class FragmentMoePreTrainedModel(qwen3.Qwen3MoePreTrainedModel):
+    """The settings that both model classes share."""
 
     config_class = FragmentMoeConfig
     _keep_in_fp32_modules_strict: ClassVar = ["e_score_correction_bias"]
@@ -93,6 +93,10 @@ class FragmentMoeModel(qwen3.Qwen3MoeModel):
     @classmethod
     def _can_set_experts_implementation(cls) -> bool:
         return True
+
+
+class FragmentMoeModel(FragmentMoePreTrainedModel, qwen3.Qwen3MoeModel):
+    """The decoder without a language-model head."""
 
     def __init__(self, config: FragmentMoeConfig) -> None:
         qwen3.Qwen3MoePreTrainedModel.__init__(self, config)
@@ -116,15 +120,8 @@ class FragmentMoeModel(qwen3.Qwen3MoeModel):
         self.post_init()
 
 
-class FragmentMoeForCausalLM(qwen3.Qwen3MoeForCausalLM):
+class FragmentMoeForCausalLM(FragmentMoePreTrainedModel, qwen3.Qwen3MoeForCausalLM):
     """The decoder with a language-model head."""
-
-    config_class = FragmentMoeConfig
-    _keep_in_fp32_modules_strict: ClassVar = ["e_score_correction_bias"]
-
-    @classmethod
-    def _can_set_experts_implementation(cls) -> bool:
-        return True
 
     def __init__(self, config: FragmentMoeConfig) -> None:
         qwen3.Qwen3MoePreTrainedModel.__init__(self, config)

@@ -43,7 +43,7 @@ class Sites:
 
 
 def plan_designs(design: Design, sites: Sites) -> dict[str, PlannedDesign | None]:
-    """Return the best plan of `design` and of each alternative, or None where nothing fits. Tokens travel in int8."""
+    """Return the best plan of `design` and of each alternative, or None where nothing fits. Dispatch is in int8."""
     plain = replace(design, sparse_step=1, latent_size=None)
     return {DESIGNED: _planner(plain, sites).plan(design), **_alternatives(plain, sites)}
 
