@@ -14,8 +14,8 @@ No built-in class combines latent experts with rotary attention.
 | softmax | yes | no shared experts | Qwen3-MoE |
 | softmax | no | no shared experts, no dense layers, `norm_topk_prob` set | Mixtral |
 | softmax | no | Mixtral's conditions are not met | Qwen2-MoE |
-| sigmoid | yes | dense layers come first | Dots1 |
-| sigmoid | no | dense layers come first | Glm4Moe |
+| sigmoid | either | dense layers come first, no `attention_bias` | Glm4Moe |
+| sigmoid | yes | dense layers come first, `attention_bias` set | Dots1 |
 | sigmoid | yes | other dense layers, `norm_topk_prob` set, shared experts, no expert groups | HYV3 |
 """
 
@@ -148,10 +148,12 @@ def _sigmoid(config: FragmentMoeConfig) -> tuple[PreTrainedConfig, Callable[[Sta
         "topk_group": config.topk_group,
         "attention_bias": config.attention_bias,
     }
-    if config.qk_norm:
+    if (
+        config.attention_bias
+    ):  # Glm4Moe has no output bias. It is preferred because vLLM no longer runs Dots1.
         builtin: PreTrainedConfig = Dots1Config(**_common(config), **sizes, sliding_window=None)
     else:
-        builtin = Glm4MoeConfig(**_common(config), **sizes, use_qk_norm=False, num_mtp_layers=0)
+        builtin = Glm4MoeConfig(**_common(config), **sizes, use_qk_norm=config.qk_norm, num_mtp_layers=0)
         assert builtin.rope_parameters is not None
         builtin.rope_parameters["partial_rotary_factor"] = 1.0
     return builtin, partial(_to_grouped_sigmoid, config)

@@ -37,7 +37,8 @@ SOFTMAX = {"scoring": "softmax", "router_bias": False, "routed_scaling_factor": 
 YARN = {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 16}
 FROM_SCRATCH = {
     "qwen3-yarn": ("qwen3", {"rope_scaling": YARN}),
-    "as-dots1": ("fragment", {}),
+    "as-dots1": ("fragment", {"attention_bias": True}),
+    "as-glm4-normalized": ("fragment", {}),
     "as-glm4": ("fragment", {"qk_norm": False}),
     "as-qwen2": ("fragment", SOFTMAX),
     "as-qwen3": ("fragment", SOFTMAX | {"qk_norm": True, "num_shared_experts": 0}),

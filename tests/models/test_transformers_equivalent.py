@@ -32,7 +32,7 @@ FAMILIES: dict[str, tuple[str, dict[str, Any]]] = {
         {"num_hidden_layers": 6, "decoder_sparse_step": 2, "mlp_only_layers": [3]},
     ),
     "qwen2-few": ("Qwen2MoeForCausalLM", {"qk_norm": False, "mlp_only_layers": [1]}),
-    "dots1-last": ("Dots1ForCausalLM", {"decoder_sparse_step": 2}),
+    "glm4-last": ("Glm4MoeForCausalLM", {"decoder_sparse_step": 2}),
     "hy-first": (
         "HYV3ForCausalLM",
         {"mlp_only_layers": [1], "attention_bias": True, "num_shared_experts": 2},
@@ -50,13 +50,19 @@ FAMILIES: dict[str, tuple[str, dict[str, Any]]] = {
     "mixtral": ("MixtralForCausalLM", {"qk_norm": False, "head_dim": 16}),
     "qwen2": ("Qwen2MoeForCausalLM", {"qk_norm": False, "norm_topk_prob": False, "first_k_dense": 1}),
     "qwen2-shared": ("Qwen2MoeForCausalLM", {"qk_norm": False, "num_shared_experts": 2}),
-    "dots1": (
-        "Dots1ForCausalLM",
+    "glm4-normalized": (
+        "Glm4MoeForCausalLM",
         {"num_shared_experts": 2, "router_bias": True, "routed_scaling_factor": 2.5, "first_k_dense": 1},
     ),
     "dots1-groups": (
         "Dots1ForCausalLM",
-        {"n_group": 4, "topk_group": 2, "num_experts_per_tok": 3, "router_bias": True},
+        {
+            "n_group": 4,
+            "topk_group": 2,
+            "num_experts_per_tok": 3,
+            "router_bias": True,
+            "attention_bias": True,
+        },
     ),
     "dots1-routed-only": ("Dots1ForCausalLM", {"norm_topk_prob": False, "attention_bias": True}),
     "glm4": (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -33,8 +33,8 @@ def serve_model(exported: Exported, base: Pretrained | None) -> list[Serving]:
     out = exported.path
     if exported.needs_remote_code:
         return [Serving(server, note="no server implements FragmentMoe") for server in SERVERS]
-    family = _read_json(out / "config.json")["model_type"]
-    note = "" if family in FAMILIES else f"if it implements {exported.architecture}"
+    config = _read_json(out / "config.json")
+    note = "" if config["model_type"] in FAMILIES else f"if it implements {exported.architecture}"
     gguf = out / "model.gguf"
     # Unless told otherwise, vLLM casts fp32 weights to bf16, llama.cpp to fp16, and SGLang to either of them.
     lossy = exported.fidelity.lossy_casts
@@ -44,11 +44,24 @@ def serve_model(exported: Exported, base: Pretrained | None) -> list[Serving]:
     )
     llama_server = _shell(["llama-server", "--model", gguf, *_llama_cpp_stop_options(out, base)])
     llama_cpp_note = note if base else "if its converter knows the architecture and the tokenizer"
-    return [
+    servings = [
         Serving(VLLM, [_shell(["vllm", "serve", out, *options])], note),
         Serving(SGLANG, [_shell(["sglang", "serve", "--model-path", out, *options])], note),
         Serving(LLAMA_CPP, [convert, llama_server], llama_cpp_note),
     ]
+    unable = _servers_without_dense_layers(config)
+    reason = f"its {exported.architecture} does not support this pattern of dense and MoE layers"
+    return [Serving(entry.server, note=reason) if entry.server in unable else entry for entry in servings]
+
+
+def _servers_without_dense_layers(config: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the servers that would expect experts in a dense layer, as of vLLM 0.36.0 and SGLang 1.0.1."""
+    if config["model_type"] in ("qwen2_moe", "qwen3_moe"):
+        has_dense_layers = config.get("mlp_only_layers") or config.get("decoder_sparse_step", 1) > 1
+        return (SGLANG,) if has_dense_layers else ()
+    if config["model_type"] == "hy_v3" and "first_k_dense_replace" not in config:
+        return (VLLM, SGLANG)
+    return ()
 
 
 def serve_adapter(server: str, out: Path, base: Pretrained, rank: int, keys: Iterable[str]) -> Serving:

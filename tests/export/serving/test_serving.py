@@ -20,7 +20,8 @@ from moe_fragment.export.serving.layouts import FAMILIES, LLAMA_CPP, SGLANG, VLL
 from moe_fragment.export.serving.quantized_bases import quantization_limit
 from tests.export.serving.exports import TARGETS, commands
 from tests.fleet.quantized import save_twins
-from tests.train.published import finetune, offline_hub, publish, tensors_of
+from tests.train.published import checkpoint_with_noise, finetune, offline_hub, publish, tensors_of
+from tests.train.runs import load, recipe_for
 
 HOME = Path()
 BASE = Path("base")
@@ -74,6 +75,21 @@ def test_merged_export_prints_commands() -> None:
     serving = json.loads("".join(printed("--out", "out", "--json")))["serving"]
     assert {tensor.dtype for tensor in tensors_of(Path("out")).values()} == {torch.float32}
     assert serving[0] == {"server": "vLLM", "commands": ["vllm serve out"], "note": ""}
+
+
+@pytest.mark.parametrize(
+    ("model", "config", "servers"),
+    [
+        ("fragment", {}, {VLLM, SGLANG}),
+        ("fragment", {"mlp_only_layers": [1]}, set()),
+        ("qwen3", {"decoder_sparse_step": 2}, {VLLM}),
+    ],
+)
+def test_no_command_for_a_server_that_expects_experts_in_a_dense_layer(
+    model: str, config: dict[str, Any], servers: set[str]
+) -> None:
+    checkpoint_with_noise(load(recipe_for(Path.cwd(), model=model, config=config)))
+    assert {entry.server for entry in export("run", OUT).serving if entry.commands} - {LLAMA_CPP} == servers
 
 
 def test_commands_name_revision_rank_and_stop_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
