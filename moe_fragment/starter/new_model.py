@@ -50,6 +50,7 @@ _REASONS = {
     "num_key_value_heads": "larger models share each among four query heads",
     "head_dim": "width of a head",
     "max_position_embeddings": "the longest sequence",
+    "initializer_range": "falls with the square root of the width (arXiv:1910.05895)",
     "decoder_sparse_step": "only every n-th layer has experts, so tokens cross the links less often",
     "intermediate_size": "width of the MLP in the other layers",
     "moe_latent_size": "tokens are dispatched at this width",

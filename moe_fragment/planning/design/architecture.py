@@ -131,6 +131,7 @@ class Design:
             "num_key_value_heads": heads // 4 if heads >= 8 and heads % 4 == 0 else heads,
             "head_dim": head_dim,
             "max_position_embeddings": self.context,
+            "initializer_range": float(f"{math.sqrt(2 / (5 * width)):.2g}"),  # arXiv:1910.05895
         }
         if dense_layers := self.num_layers - self.moe_layers:
             in_moe_layers = self.moe_layers * (3 * inner * (top_k * latent + width) + projections)
