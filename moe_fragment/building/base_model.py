@@ -15,6 +15,7 @@ from typing import Any
 from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.checkpoint.format import AdapterRecord, BaseRecord, Manifest
+from moe_fragment.checkpoint.vocabulary_record import OTHER_VOCABULARY
 from moe_fragment.data.tokenizer import vocabulary_size
 from moe_fragment.export.stages import STAGES_FILE
 from moe_fragment.models.pretrained.adapter import StoredAdapter
@@ -144,13 +145,24 @@ def check_same_base(config: FleetConfig, model: ModelConfig, base: Pretrained | 
     """
     for path, manifest in _latest_manifests(config):
         if difference := _difference(manifest.base, model, base):
-            location = str(path)
-            if path.match(UPLOADED_MANIFEST) and config.train.remote_storage:
-                location = f"step {manifest.step} of run {config.name} in {config.train.remote_storage}"
+            location = _describe_location(config, path, manifest.step)
             raise CheckpointError(
                 f"{location}: this checkpoint was trained with {difference}; restore the original model settings "
                 "and weights, or set another `name` to start a new run"
             )
+
+
+def check_same_vocabulary(config: FleetConfig, tokenizer: PreTrainedTokenizerBase) -> None:
+    """Raise `CheckpointError` if the run's checkpoints were trained with other token ids."""
+    for path, manifest in _latest_manifests(config):
+        if manifest.vocabulary and manifest.vocabulary.conflicts_with(tokenizer):
+            raise CheckpointError(f"{_describe_location(config, path, manifest.step)}: {OTHER_VOCABULARY}")
+
+
+def _describe_location(config: FleetConfig, path: Path, step: int) -> str:
+    if path.match(UPLOADED_MANIFEST) and config.train.remote_storage:
+        return f"step {step} of run {config.name} in {config.train.remote_storage}"
+    return str(path)
 
 
 def _difference(record: BaseRecord | None, config: ModelConfig, base: Pretrained | None) -> str | None:

@@ -9,7 +9,7 @@ import torch
 from moe_fragment.backends.deepspeed.pipeline.stages import pipeline_layers
 from moe_fragment.backends.deepspeed.tensor_parallel.plan import check_splittable
 from moe_fragment.backends.expert_kernel import check_kernel
-from moe_fragment.building.base_model import check_same_base, open_base
+from moe_fragment.building.base_model import check_same_base, check_same_vocabulary, open_base
 from moe_fragment.building.initial_adapter import check_adapter_base
 from moe_fragment.building.models import build_meta_model, model_configuration
 from moe_fragment.building.spec import ModelSpec
@@ -50,6 +50,7 @@ def check_buildable(config: FleetConfig, spec: ModelSpec, topology: Topology) ->
     check_same_base(config, settings, base)
     configuration = model_configuration(settings, tokenizer) if base is None else base.config
     if tokenizer is not None:
+        check_same_vocabulary(config, tokenizer)
         check_vocabulary_size(settings, configuration, tokenizer)
     model = build_meta_model(configuration, settings.attention)
     _check_pipelines(model, config, topology)

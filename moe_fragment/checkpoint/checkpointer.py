@@ -29,6 +29,7 @@ from moe_fragment.checkpoint.retention import ProtectedSteps
 from moe_fragment.checkpoint.snapshot import rank_tensors, restore_rank, sync_reader
 from moe_fragment.checkpoint.train_state import TrainState
 from moe_fragment.checkpoint.user_state import Stateful, collect_user_state, read_user_state, serialize
+from moe_fragment.checkpoint.vocabulary_record import OTHER_VOCABULARY
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.peft_support import peft_configs
 from moe_fragment.models.pretrained.loading import GENERATION
@@ -235,6 +236,7 @@ class Checkpointer:
             chain=state.info.pipeline_layers,
             base=state.info.base,
             objective=state.objective,
+            vocabulary=state.vocabulary,
             frozen=state.info.frozen,
             compute_dtype=state.info.compute_dtype,
             user_state=user_state,
@@ -313,6 +315,9 @@ class Checkpointer:
                 f"{checkpoint.path}: was trained with the objective {recorded}, and cannot resume with "
                 f"{state.objective}; start a new stage from this run, under another name"
             )
+        vocabulary = checkpoint.manifest.vocabulary
+        if vocabulary and vocabulary != state.vocabulary and vocabulary.conflicts_with(state.tokenizer):
+            raise CheckpointError(f"{checkpoint.path}: {OTHER_VOCABULARY}")
         cluster = checkpoint.manifest.cluster if as_source else self._name
         placement = None if as_source else state.placement
         check_compatible(checkpoint, cluster, placement, state.shards.canonical_sizes, state.info.config)

@@ -33,6 +33,7 @@ from moe_fragment.checkpoint.health import CheckpointHealth
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.rank_file import CHUNK_BYTES, RankFile, Tensors, write_rank_file
 from moe_fragment.checkpoint.retention import fsync_path, keep_only, promote_checkpoint, prune
+from moe_fragment.checkpoint.vocabulary_record import VocabularyRecord
 from moe_fragment.data.data_state import DataState
 from moe_fragment.placement import Placement, PlacementError
 from moe_fragment.run_directory import (
@@ -169,6 +170,8 @@ class Manifest:
     """The evaluation of this step. The key is omitted if the step had none that can be compared with others."""
     validation: dict[str, Any] = field(default_factory=dict)
     """See `Progress.validation`. The key is omitted before the run's first evaluation."""
+    vocabulary: VocabularyRecord | None = None
+    """Identifies the tokenizer's vocabulary. The key is omitted if that is unknown."""
 
     def progress(self) -> Progress:
         """Return a copy of the training progress that this checkpoint recorded."""
@@ -213,6 +216,8 @@ class Manifest:
             fields["health"] = asdict(self.health)
         if self.evaluation is not None:
             fields["evaluation"] = asdict(self.evaluation)
+        if self.vocabulary is not None:
+            fields["vocabulary"] = asdict(self.vocabulary)
         return {**fields, "placement": self.placement.to_dict(), "base": base}
 
     @staticmethod
@@ -243,6 +248,7 @@ _OPTIONAL_KEYS = (
     "data_state",
     "evaluation",
     "validation",
+    "vocabulary",
 )
 _FIELDS = TypeAdapter(Manifest)
 

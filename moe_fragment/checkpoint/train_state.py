@@ -9,6 +9,7 @@ from typing import Any
 from moe_fragment.catalog.parts import Parts, held_parts
 from moe_fragment.checkpoint.format import BaseRecord
 from moe_fragment.checkpoint.frozen_record import FrozenRecord
+from moe_fragment.checkpoint.vocabulary_record import VocabularyRecord
 from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.materialize import InitialWeights
 from moe_fragment.placement import Placement
@@ -73,6 +74,8 @@ class TrainState:
     """See `Manifest.objective`."""
     settings_fingerprint: str = ""
     """See `Identity.settings`."""
+    vocabulary: VocabularyRecord | None = None
+    """See `Manifest.vocabulary`."""
 
     def parts_of(self, clusters: Collection[str]) -> Parts:
         """Return the experts, or the layers of a cross-cluster pipeline, that any of `clusters` holds."""

@@ -25,6 +25,7 @@ from transformers import (
     PreTrainedTokenizerFast,
 )
 from transformers.models.auto.tokenization_auto import get_tokenizer_config
+from transformers.utils import CHAT_TEMPLATE_FILE
 
 from moe_fragment.run_directory import (
     latest_manifest,
@@ -54,6 +55,11 @@ def load_tokenizer(
     """
     if name == BYTES:
         return byte_tokenizer()
+    if name.startswith(("/", "./", "../")) and not Path(name).exists():
+        raise ConfigError(
+            f"{field}: {name!r} cannot be loaded, because it does not exist on this machine; copy it there, or "
+            f"set {field} to a copy. Every export of a run includes its tokenizer"
+        )
     try:
         tokenizer: PreTrainedTokenizerBase = AutoTokenizer.from_pretrained(
             name,
@@ -218,7 +224,10 @@ def byte_tokenizer() -> PreTrainedTokenizerFast:
 
 
 def export_tokenizer(source: Path, out: Path) -> None:
-    """Copy a saved tokenizer, rewriting its configuration so that both transformers 4 and 5 can load it."""
+    """Copy a saved tokenizer, rewriting its configuration so that both transformers 4 and 5 can load it.
+
+    A tokenizer with a chat template recognizes special tokens in text, as it does when training renders a chat.
+    """
     shutil.copytree(source, out, dirs_exist_ok=True)
     path = out / "tokenizer_config.json"
     config = json.loads(path.read_text())
@@ -226,6 +235,9 @@ def export_tokenizer(source: Path, out: Path) -> None:
         config["tokenizer_class"] = "PreTrainedTokenizerFast"
     if isinstance(config.get("extra_special_tokens"), list):
         config["additional_special_tokens"] = config.pop("extra_special_tokens")
+    has_template = config.get("chat_template") or (out / CHAT_TEMPLATE_FILE).exists()
+    if has_template and config.get("split_special_tokens"):
+        config["split_special_tokens"] = False
     path.write_text(json.dumps(config, indent=2, ensure_ascii=False) + "\n")
 
 

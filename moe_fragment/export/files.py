@@ -10,6 +10,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from huggingface_hub import list_repo_files
+from transformers.utils import CHAT_TEMPLATE_FILE
 
 from moe_fragment.data.tokenizer import (
     export_tokenizer,
@@ -131,9 +132,10 @@ def _replaced_tokenizer_files(names: list[str], base: Path, out: Path) -> list[s
 
 
 def _convert_tokenizer_config(path: Path) -> None:
-    """Rewrite `tokenizer_config.json` if transformers 4 could not read it."""
+    """Rewrite `tokenizer_config.json` if `export_tokenizer` changes it."""
     with TemporaryDirectory() as source, TemporaryDirectory() as target:
-        shutil.copy(path, source)
+        for file in (path, *path.parent.glob(CHAT_TEMPLATE_FILE)):
+            shutil.copy(file, source)
         export_tokenizer(Path(source), Path(target))
         converted = Path(target, path.name).read_bytes()
     if json.loads(converted) != json.loads(path.read_bytes()):

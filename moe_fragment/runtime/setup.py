@@ -13,6 +13,7 @@ from moe_fragment.backends.base import Backend
 from moe_fragment.backends.expert_kernel import select_kernel
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
+from moe_fragment.checkpoint.vocabulary_record import VocabularyRecord
 from moe_fragment.fabric import Fabric, FleetConfigError
 from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.models.attention.recurrent.warning import slow_recurrence_warning
@@ -244,6 +245,7 @@ def build_state(
         info=info,
         shapes={name: shape for shapes in by_rank for name, shape in shapes.items() if name in trained},
         tokenizer=tokenizer,
+        vocabulary=VocabularyRecord.of(tokenizer),
         data_fingerprint=data_fingerprint,
         lockstep=executor.lockstep,
         masks_lost_experts=context.config.mode.masks_lost_experts,

@@ -16,7 +16,7 @@ def test_exported_model_stops(fleets, tmp_path):
     recipe["train"] |= {"steps": 20, "learning_rate": 0.02}
     fleets(2, 1).run(train, recipe)
     out = export(tmp_path / "run", tmp_path / "out").path
-    tokenizer = AutoTokenizer.from_pretrained(out, split_special_tokens=False)
+    tokenizer = AutoTokenizer.from_pretrained(out)
     prompt = tokenizer.apply_chat_template(turns("42"), add_generation_prompt=True, return_tensors="pt")
     output = load_plain(out).generate(**prompt, max_new_tokens=8)
     assert tokenizer.decode(output[0, prompt["input_ids"].shape[1] :]) == "A<eot>"
