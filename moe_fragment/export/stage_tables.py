@@ -13,11 +13,17 @@ _UNKNOWN = "unknown"
 
 def describe_objective(stage: Stage) -> str | None:
     """Return the objective's name in a sentence. The name of a TRL trainer, such as `kto`, is an acronym."""
-    if stage.objective == "sft" and stage.method == "from scratch":
+    is_plain_text = stage.datasets and all(map(_is_plain_text, stage.datasets))
+    if stage.objective == "sft" and (is_plain_text or stage.method == "from scratch"):
         return "next-token prediction"
     if stage.objective in OBJECTIVES:
         return OBJECTIVES[stage.objective].title
     return stage.objective and stage.objective.upper()
+
+
+def _is_plain_text(dataset: StageDataset) -> bool:
+    """Plain text has no examples, and a stream has no size. Earlier releases recorded only sequences."""
+    return dataset.examples is None and (dataset.held_out is not None or dataset.sequences is None)
 
 
 def stages_table(stages: Sequence[Stage]) -> str:

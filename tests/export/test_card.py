@@ -15,7 +15,8 @@ from moe_fragment.catalog.evaluation import Evaluation
 from moe_fragment.checkpoint.format import AdapterRecord, Checkpoint, checkpoint_path, save
 from moe_fragment.export import export
 from moe_fragment.export.publishing import number_clusters, redact, upload_command
-from moe_fragment.export.stages import parse_stages, write_stages
+from moe_fragment.export.stage_tables import describe_objective
+from moe_fragment.export.stages import Stage, StageDataset, parse_stages, write_stages
 from moe_fragment.settings.data_record import DataRecord, DatasetSummary
 from tests.export import test_outage
 from tests.train.published import finetune, offline_hub, publish
@@ -152,3 +153,18 @@ def test_upload_command_names_a_valid_repository(name):
     validate_repo_id(repository)
     assert Path(path) == Path(name)
     assert not path.startswith("-")
+
+
+@pytest.mark.parametrize(
+    ("dataset", "expected"),
+    [
+        ({"sequences": 9, "held_out": 1}, "next-token prediction"),
+        ({}, "next-token prediction"),
+        ({"examples": 9, "sequences": 9, "held_out": 1}, "supervised fine-tuning"),
+        ({"sequences": 9}, "supervised fine-tuning"),
+    ],
+    ids=["text", "stream", "chats", "earlier release"],
+)
+def test_continued_pretraining_is_not_called_supervised(dataset: dict[str, int], expected: str) -> None:
+    stage = Stage(objective="sft", method="full fine-tuning", datasets=[StageDataset(name="a", **dataset)])
+    assert describe_objective(stage) == expected
