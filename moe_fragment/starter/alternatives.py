@@ -252,7 +252,8 @@ def launch_alternatives(
         yield from changed(
             "experts.dispatch_quantization", "rounds the dispatched tokens", "int8", "int4_int8"
         )
-    masks = "masks other clusters' experts, which ruins a pretrained model"
+    harm = "ruins a pretrained model" if recipe.model.pretrained else "hides them from most tokens"
+    masks = f"masks other clusters' experts, which {harm}"
     if any(candidate.pinned):
         yield from (
             replace(option, is_harmful=True) for option in changed("experts.exchange", masks, "local")

@@ -97,8 +97,11 @@ class ModelDesigner:
                 f"estimated to reach the same loss {smaller.speedup_over(chosen):.1f} times as fast; for that, add "
                 f"to init model.config.num_experts={shape.num_experts}"
             )
-        pipeline = planner.pipeline(plain) if chosen.row.candidate.strategy != "pipeline" else None
-        if pipeline and NEARLY_AS_FAST * pipeline.burden < chosen.burden:
+        if chosen.is_pipeline:
+            return
+        # This is the plan that the override gives. It is no pipeline if that would save only minutes.
+        pipeline = replace(planner, scope=replace(planner.scope, survives_cluster_loss=False)).plan(plain)
+        if pipeline and pipeline.is_pipeline and NEARLY_AS_FAST * pipeline.burden < chosen.burden:
             yield (
                 f"a pipeline across the clusters is estimated to reach the same loss "
                 f"{pipeline.speedup_over(chosen):.1f} times as fast, but stops while any cluster is lost; for that, "

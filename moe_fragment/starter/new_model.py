@@ -94,8 +94,10 @@ def propose_new_model(request: Request, tokenizer_directory: Path, report: Calla
         chosen = designer.for_budget() if request.size is None else designer.for_size(request.size)
         notes += designer.notes(chosen)
         tokens = designer.tokens(chosen)
+        if request.budget is not None and request.budget.tokens(chosen.row) > 2 * (tokens or math.inf):
+            notes.append("the text is too small to use the budget; more text would give a better model")
         vocab_size = chosen.design.vocab_size
-        survives_cluster_loss = not designer.allows_pipeline and chosen.row.candidate.strategy != "pipeline"
+        survives_cluster_loss = not designer.allows_pipeline and not chosen.is_pipeline
         _add_design(fields, chosen, request, recipe)
         reasons |= {f"model.config.{name}": reason for name, reason in _REASONS.items()}
     else:

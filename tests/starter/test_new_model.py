@@ -60,6 +60,11 @@ def test_model_that_no_site_holds_gets_few_latent_layers_and_its_alternatives(ru
 
 
 @slow
+def test_short_run_is_not_told_of_a_pipeline_that_the_override_would_not_give(run):
+    assert "note: a pipeline" not in run(*NEW, "--size=60B", four_sites("25 Gbit/s"), "train.steps=17").out
+
+
+@slow
 def test_slow_link_names_a_smaller_replicated_model(run):
     out = run(*NEW, "--size=60B", four_sites("1 Gbit/s"), LONG).out
     size, override = re.search(
@@ -102,6 +107,7 @@ def test_small_text_limits_what_a_budget_buys(run):
     written = json.loads(run(*NEW, "--budget=10d", "--cluster=H100", "--json").out)
     assert written["parameters"] < 3e6
     assert written["time_s"] < 3600
+    assert any("too small to use the budget" in note for note in written["notes"])
 
 
 @slow

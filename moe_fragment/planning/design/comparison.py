@@ -31,6 +31,11 @@ class PlannedDesign:
         """Whether the plan keeps the whole model and its optimizer in the device memory of every cluster."""
         return replicates_model(self.row.candidate) and not self.row.candidate.offload
 
+    @property
+    def is_pipeline(self) -> bool:
+        """Whether the plan divides the layers among the clusters."""
+        return self.row.candidate.strategy == "pipeline"
+
     def speedup_over(self, other: PlannedDesign) -> float:
         """Estimate how many times as fast as `other` this design reaches the same loss."""
         speeds = [each.row.useful_tokens_per_s * leverage(each.design) for each in (self, other)]

@@ -88,6 +88,8 @@ class Penalty:
         if self.interval is not None:
             change = f"about {self.rounded:.0%} higher" if self.rounded else "about the same"
             return f"{change}, judging by {fine_tuning.SOURCE}"
+        if 0 < self.relative < 0.001:
+            return "less than 0.1% higher"
         return f"{self.relative:.1%} higher" if self.relative else ""
 
     @property
