@@ -1,8 +1,8 @@
 """Compare architectures at equal active parameters and tokens.
 
 Every run is written by `init` and trained by `launch`, on the text from `benchmarks.architecture.data`. It takes about
-20 CPU minutes, and resumes if it is interrupted. Runs that are already recorded are skipped, and several processes may
-add to one record. Choose learning rates on seed 10, and then compare the variants on seeds 0 to 2.
+20 CPU minutes, or 50 on four sites, and resumes if it is interrupted. Runs that are already recorded are skipped, and
+several processes may add to one record. Seed 10 is for tuning, and seeds 0 to 2 are for comparing the variants.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ STEPS = 2000
 BATCH = 24
 LENGTH = 128
 EVAL_SEQUENCES = 2048
+RATE_FACTOR = 1.5
+"""Shorter runs of `few-half` on the tuning seed did best between one and three times the rate that `init` chooses."""
 SYNC = {"strategy": "diloco", "every": 30}
 """What `init` chooses for 60B parameters on four sites of eight H100s, at 10 Gbit/s and 30 ms."""
 _PINNED = {"placement.policy": "even", "experts.exchange": "tokens", "experts.dispatch_quantization": "int8"}
@@ -137,7 +139,8 @@ def render(rows: pd.DataFrame) -> str:
     )
     results = [dict(zip(HEADINGS, result.cells(), strict=True)) for result in architecture_results(rows)]
     columns = {heading: f"{{{heading}}}" for heading in HEADINGS}
-    return f"{tuning.to_string(na_rep='', float_format='%.4f')}\n\n{table(columns, results)}"
+    by_rate = [] if tuning.empty else [tuning.to_string(na_rep="", float_format="%.4f")]
+    return "\n\n".join([*by_rate, table(columns, results)])
 
 
 def main(argv: list[str] | None = None) -> None:
@@ -145,7 +148,7 @@ def main(argv: list[str] | None = None) -> None:
     parser.add_argument("--data", type=Path, help="the folder of text")
     parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=[], metavar="VARIANT")
     parser.add_argument("--fleet", default=ONE_PROCESS, choices=[ONE_PROCESS, "four-sites"])
-    parser.add_argument("--rate-factors", nargs="+", type=float, default=[1.0])
+    parser.add_argument("--rate-factors", nargs="+", type=float, default=[RATE_FACTOR])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     parser.add_argument("--out", type=Path, default=Path("runs/architecture"), help="where the runs are kept")
     parser.add_argument("--record", type=Path, default=RECORDED, help="the CSV file of the results")

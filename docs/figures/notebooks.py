@@ -12,7 +12,7 @@ from tests.notebooks.execute import HOME, folder
 from tests.notebooks.lab import Lab
 
 FIGURES = Path(__file__).parent
-VIEWS = {"2-routing-traffic": 0, "3-compression": 0, "8-diagnose": 2}
+VIEWS = {"2-routing-traffic": 0, "3-compression": 0, "8-diagnose": 2, "9-design-a-model": 0}
 """Index of the view to capture per notebook. The default is the last view."""
 
 

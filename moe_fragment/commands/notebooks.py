@@ -27,7 +27,7 @@ def notebooks(
     """Copy the example notebooks and open them in JupyterLab.
 
     The notebooks cover a first run, routing traffic, compression, planning, comparing runs, fine-tuning, fault
-    tolerance and diagnosis. Their recorded runs are copied too. Existing files are never overwritten.
+    tolerance, diagnosis and model design. Their recorded runs are copied too. Existing files are never overwritten.
 
     \b
       moe-fragment notebooks

@@ -20,7 +20,7 @@ arXiv:2507.17702 finds a factor of 7 for a model that activates 3 % of its exper
 """
 _SHARE_BY_STEP = {1: 1.0, 6: 0.8}
 _SHARE_BY_NARROWING = {1: 1.0, 2: 0.95, 4: 0.9}
-"""Both tables are assumptions. The small model of `benchmarks.architecture.study` keeps far less."""
+"""Both tables are assumptions. Single runs of `benchmarks.architecture.study` scatter widely around them."""
 
 
 def gain_share(design: Design) -> float:
