@@ -32,7 +32,7 @@ BATCH = 24
 LENGTH = 128
 EVAL_SEQUENCES = 2048
 RATE_FACTOR = 1.5
-"""Shorter runs of `few-half` on the tuning seed did best between one and three times the rate that `init` chooses."""
+"""Chosen by judgement, for all variants: shorter runs of a smaller model did better above the rate from `init`."""
 SYNC = {"strategy": "diloco", "every": 30}
 """What `init` chooses for 60B parameters on four sites of eight H100s, at 10 Gbit/s and 30 ms."""
 _PINNED = {"placement.policy": "even", "experts.exchange": "tokens", "experts.dispatch_quantization": "int8"}

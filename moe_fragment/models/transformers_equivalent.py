@@ -148,9 +148,8 @@ def _sigmoid(config: FragmentMoeConfig) -> tuple[PreTrainedConfig, Callable[[Sta
         "topk_group": config.topk_group,
         "attention_bias": config.attention_bias,
     }
-    if (
-        config.attention_bias
-    ):  # Glm4Moe has no output bias. It is preferred because vLLM no longer runs Dots1.
+    # Glm4Moe is preferred because vLLM no longer runs Dots1, but its attention has no output bias.
+    if config.attention_bias:
         builtin: PreTrainedConfig = Dots1Config(**_common(config), **sizes, sliding_window=None)
     else:
         builtin = Glm4MoeConfig(**_common(config), **sizes, use_qk_norm=config.qk_norm, num_mtp_layers=0)
