@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from moe_fragment.models.fragmented import Fragmented
+from moe_fragment.prose import join_names
 from moe_fragment.units import format_size
 
 
@@ -18,7 +19,7 @@ def quantization_notes(fragmented: Fragmented, *, is_requantized: bool, shards_w
     size_bytes = sum(weight.payloads.nbytes for weight in weights)
     notes = []
     if elements:
-        formats = " and ".join(sorted({weight.layout.name for weight in weights}))
+        formats = join_names(sorted({weight.layout.name for weight in weights}))
         notes.append(
             f"the routed experts of the first rank take {format_size(size_bytes)} in {formats} "
             f"({size_bytes / elements:.3f} bytes per weight)"

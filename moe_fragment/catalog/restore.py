@@ -18,6 +18,7 @@ from moe_fragment.catalog.identity import Identity, Start
 from moe_fragment.catalog.ownership import check_ownership
 from moe_fragment.catalog.pieces import Catalog, Kind, Piece
 from moe_fragment.catalog.states import State, find_states
+from moe_fragment.prose import join_names
 from moe_fragment.run_directory import CheckpointError
 
 _MAX_MASKED_STEPS = 200
@@ -271,7 +272,7 @@ def _refusal(catalog: Catalog, state: State | None) -> RestoreError:
         return RestoreError(f"{damage}the run has no other checkpoint: use a new run name to start over")
     suppliers = {source.piece.cluster for source in state.sources}
     others = [name for name in state.trunk.clusters if name not in state.members]
-    lost = " and ".join([name for name in others if name not in suppliers] or others)
+    lost = join_names([name for name in others if name not in suppliers] or others)
     unit = "layers" if state.trunk.is_pipeline else "experts"
     return RestoreError(
         f"{damage}cluster {lost} has no checkpoint for step {state.step}, and {state.missing.bit_count()} of its "
@@ -289,7 +290,7 @@ def _check_retirement(
         return
     names = ",".join(retired)
     problem = (
-        f"the recipe removes {' and '.join(retired)}, whose experts of step {state.step} are on no remaining "
+        f"the recipe removes {join_names(retired)}, whose experts of step {state.step} are on no remaining "
         f"cluster. To transfer these experts, first run the previous topology with placement.hand_over=[{names}]"
     )
     if assignment.initial:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from moe_fragment.catalog.pieces import Catalog
 from moe_fragment.catalog.restore import Plan, newest_healthy_state
 from moe_fragment.catalog.states import State, find_states
+from moe_fragment.prose import join_names
 
 
 def stale_warnings(state: State) -> list[str]:
@@ -56,12 +57,10 @@ def later_step_warnings(catalog: Catalog, plan: Plan, logged_step: int, advice: 
         return [*warnings, f"{omitted} left out: step {latest:,} was saved, but is not here. {advice}"]
     message = f"{omitted} left out."
     if newest.lacking:
-        message = (
-            f"{omitted} left out: cluster {' and '.join(newest.lacking)} lacks step {latest:,}. {advice}"
-        )
+        message = f"{omitted} left out: cluster {join_names(newest.lacking)} lacks step {latest:,}. {advice}"
     elif newest.trunk.is_masked and newest.stale:
-        message = f"{omitted} left out: the experts of cluster {' and '.join(newest.stale)} were masked."
+        message = f"{omitted} left out: the experts of cluster {join_names(newest.stale)} were masked."
     if newest.is_restorable:
-        stale = " and ".join(f"{name}'s experts of step {older:,}" for name, older in newest.stale.items())
+        stale = join_names(f"{name}'s experts of step {older:,}" for name, older in newest.stale.items())
         message += f" Pass --step {latest} to get it{f' with {stale}' if stale else ''}."
     return [*warnings, message]

@@ -12,6 +12,7 @@ import typer
 
 from moe_fragment.commands import Json, Overrides, print_json, shipped_or_file
 from moe_fragment.commands.script import Script, with_script
+from moe_fragment.prose import join_names
 
 if TYPE_CHECKING:
     from moe_fragment.doctor import Diagnosis
@@ -188,7 +189,7 @@ def _print(diagnosis: Diagnosis, *, installation_only: bool) -> None:
         *(gpus or ["no GPU"]),
         *([f"driver {facts['driver']}"] if facts["driver"] else []),
     ]
-    runs = f", which runs {' and '.join(diagnosis.clusters)}" if diagnosis.clusters else ""
+    runs = f", which runs {join_names(diagnosis.clusters)}" if diagnosis.clusters else ""
     print(f"{diagnosis.host}{runs}\n  {', '.join(versions)}\n  {', '.join(resources)}")
     if (link := diagnosis.link) is not None:
         rates = f"{format_rate(link.there_bytes_per_s)}, back {format_rate(link.back_bytes_per_s)}"

@@ -21,6 +21,7 @@ from moe_fragment.commands import (
 from moe_fragment.commands.export import best_export_command, path_argument
 from moe_fragment.commands.script import Script, with_script
 from moe_fragment.import_speedup import heavy_imports
+from moe_fragment.prose import join_names
 from moe_fragment.shipped import shipped
 
 if TYPE_CHECKING:
@@ -142,7 +143,7 @@ def _print_outcome(recipe: Path, config: FleetConfig, overrides: list[str], outc
     stop = EarlyStop.of_run(Path(run))
     if stop is not None:
         print(f"{stop.message}. To train on, raise the patience")
-    if retiring := " and ".join(config.placement.hand_over):
+    if retiring := join_names(config.placement.hand_over):
         print(f"next: remove {retiring} from the topology, and launch without placement.hand_over")
     elif outcome["elsewhere"]:
         print(f"next: moe-fragment collect {shlex.join([path_argument(recipe), *overrides])}")

@@ -22,6 +22,7 @@ from moe_fragment.coordination.protocol import FleetError, Message, MessageSocke
 from moe_fragment.coordination.secret import authenticate, fleet_secret
 from moe_fragment.coordination.session import Session
 from moe_fragment.coordination.tls_socket import Connection
+from moe_fragment.prose import join_names
 from moe_fragment.topology.address import join_address
 from moe_fragment.units import format_duration
 
@@ -339,7 +340,7 @@ class Member:
             return FleetError(f"{lost}{few}")
         missing = [name for name in among if name not in reply["said"]]
         return FleetTimeoutError(
-            f"cluster {' and '.join(missing)} {lacks} within {timeout_s:g} s ({setting}); "
+            f"cluster {join_names(missing)} {lacks} within {timeout_s:g} s ({setting}); "
             f"{len(reply['here'])} of {len(self._names)} clusters are connected"
         )
 

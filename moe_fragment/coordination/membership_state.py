@@ -27,6 +27,7 @@ from moe_fragment.coordination.cluster_registry import ClusterRegistry
 from moe_fragment.coordination.protocol import Message
 from moe_fragment.coordination.quorum_chain import QuorumChain, QuorumLog, QuorumRecord
 from moe_fragment.coordination.records import AllGather, ClusterState, Gateway, RendezvousRequest, Request
+from moe_fragment.prose import join_names
 
 RECONNECT_GRACE_S = 1.0
 """How long a cluster may be disconnected before it is considered lost."""
@@ -335,7 +336,7 @@ class MembershipState(ClusterRegistry):
         self._pending[cluster] = entry
         if (entry.misses or entry.gives_up) and not entry.joins:
             # Peers may still be waiting for this cluster to connect its links for the last quorum.
-            missed = " and ".join(sorted(entry.misses))
+            missed = join_names(sorted(entry.misses))
             reason = f"it cannot reach cluster {missed}" if missed else "it requested a new rendezvous"
             self.broadcast(cluster, {"absent": cluster, "why": reason, "meeting": self.quorum_id})
         self.resolve()
@@ -479,7 +480,7 @@ class MembershipState(ClusterRegistry):
         """Let the members wait for their missing peers, which may know a later quorum. A replaced peer never will."""
         if replaced := [name for name in self._chain.current.attempts if name not in members]:
             self._reset(
-                f"the coordinator and cluster {' and '.join(replaced)} have restarted while the other clusters could "
+                f"the coordinator and cluster {join_names(replaced)} have restarted while the other clusters could "
                 "not reach the coordinator, so the fleet starts again from its checkpoints"
             )
         else:
@@ -542,7 +543,7 @@ class MembershipState(ClusterRegistry):
         while broken:
             # Evict the cluster with the most broken links. On a tie, evict the one that joined later.
             evicted = max(present, key=lambda name: (sum(name in pair for pair in broken), order.index(name)))
-            others = " and ".join(
+            others = join_names(
                 sorted(name for pair in broken if evicted in pair for name in pair if name != evicted)
             )
             reasons[evicted] = f"it and cluster {others} cannot reach each other"

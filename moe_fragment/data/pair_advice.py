@@ -9,6 +9,7 @@ from moe_fragment.data.cells import RowError
 from moe_fragment.data.messages import CONVERSATION_COLUMNS, as_messages, parse_messages
 from moe_fragment.data.pair_formats import NAMED_ANSWERS, PROMPT_COLUMNS, PairFormat, find_pair_format
 from moe_fragment.data.report import ignore, is_filled
+from moe_fragment.prose import join_names
 
 
 def check_example(cells: Mapping[str, Any], name: str, keys: tuple[str, ...], *, is_requested: bool) -> None:
@@ -27,7 +28,7 @@ def check_example(cells: Mapping[str, Any], name: str, keys: tuple[str, ...], *,
 
 def pair_error(cells: Mapping[str, Any], pair_format: PairFormat, setting: str | None = None) -> RowError:
     """Return the error for a row of `pair_format`. `setting` reads its chosen answer; the default is a mapping."""
-    names = " and ".join(map(repr, pair_format.columns[-2:]))
+    names = join_names(map(repr, pair_format.columns[-2:]))
     text = f"the row has preference data in {names}; set the dataset's `format: preference` to train with DPO"
     setting = setting or _chosen_mapping(cells, pair_format)
     return RowError(f"{text}. To train on the chosen answers alone, set `{setting}`" if setting else text)

@@ -31,6 +31,7 @@ from moe_fragment.data.report import (
     report_unused,
     unused_column,
 )
+from moe_fragment.prose import join_names
 from moe_fragment.settings.data import MAPPED, PREFERENCE
 
 log = logging.getLogger(__name__)
@@ -252,7 +253,7 @@ def missing_columns(row: Mapping[str, Any], row_format: str, columns: ColumnMap 
     options: dict[str, str] = {}
     for keys, name in _FORMATS.items():
         if row_format in ("auto", name) and name != PREFERENCE:
-            options.setdefault(name, " and ".join(map(repr, keys)))
+            options.setdefault(name, join_names(map(repr, keys)))
     return RowError(
         f"missing required columns: expected {', or '.join(options.values())}; {found}; {MAPPING_ADVICE}"
     )

@@ -14,13 +14,13 @@ import pandas as pd
 
 from moe_fragment.diagnosis.evidence import (
     Evidence,
-    join_names,
     local_std,
     step_ranges,
     trailing_median,
     true_steps,
 )
 from moe_fragment.observe import STEP_SKIPPED, SYNC_POISONED, SYNC_REFUSED
+from moe_fragment.prose import join_names
 from moe_fragment.settings.recipe import Recipe
 
 Kind = Literal["loss", "norm", "drift", "not_finite", "starving", "little", "slow"]

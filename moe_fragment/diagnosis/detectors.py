@@ -19,7 +19,6 @@ from moe_fragment.diagnosis.evidence import (
     Event,
     Evidence,
     as_float,
-    join_names,
     local_std,
     step_ranges,
     trailing_median,
@@ -28,6 +27,7 @@ from moe_fragment.diagnosis.evidence import (
 from moe_fragment.diagnosis.outages import find_outages
 from moe_fragment.observe import STEP_DISCARDED, SYNC_FAILED, SYNC_REFUSED
 from moe_fragment.observe.layout import WEIGHTS_CHANGED
+from moe_fragment.prose import join_names
 
 _LOSS_RTOL = {32: 1e-3, 16: 3e-2}
 """Relative tolerance for the loss of the same sequence on different devices, by floating-point width in bits."""

@@ -158,9 +158,3 @@ def true_steps(mask: pd.Series) -> list[int]:
 def format_steps(first: int, last: int) -> str:
     """Format an inclusive range as `step 3` or `steps 3 to 7`."""
     return f"step {first}" if first == last else f"steps {first} to {last}"
-
-
-def join_names(names: Iterable[str]) -> str:
-    """Join names as `a, b and c`."""
-    *first, last = [*names] or [""]
-    return f"{', '.join(first)} and {last}" if first else last

@@ -19,10 +19,11 @@ from moe_fragment.diagnosis.advice import advise
 from moe_fragment.diagnosis.anomalies import Anomaly, find_anomalies, is_benign_spike
 from moe_fragment.diagnosis.causes import CAUSES, RESPONSES, Suspect
 from moe_fragment.diagnosis.detectors import find_suspects, recomputations
-from moe_fragment.diagnosis.evidence import Evidence, join_names
+from moe_fragment.diagnosis.evidence import Evidence
 from moe_fragment.diagnosis.stragglers import find_stragglers
 from moe_fragment.observe import RunLog
 from moe_fragment.observe.log_warnings import log_warnings
+from moe_fragment.prose import join_names
 
 _AFTERMATH_STEPS = 12
 _PERSISTENT_CAUSES = ("flipped_bit", "wrong_rate")

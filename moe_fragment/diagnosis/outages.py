@@ -10,10 +10,11 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from moe_fragment.diagnosis.causes import Suspect
-from moe_fragment.diagnosis.evidence import Evidence, format_steps, join_names, step_ranges
+from moe_fragment.diagnosis.evidence import Evidence, format_steps, step_ranges
 from moe_fragment.observe import outages
 from moe_fragment.observe.absences import Absence
 from moe_fragment.observe.layout import GONE, REPLICA_AGE
+from moe_fragment.prose import join_names
 from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.units import format_duration
 

@@ -6,8 +6,9 @@ import math
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
-from moe_fragment.diagnosis.evidence import Evidence, join_names, true_steps
+from moe_fragment.diagnosis.evidence import Evidence, true_steps
 from moe_fragment.observe import RunLog
+from moe_fragment.prose import join_names
 
 ReplayMode = Literal["exact", "uncompressed", "elsewhere"]
 _RTOL = 1e-4

@@ -22,6 +22,7 @@ from moe_fragment.export.result import Exported
 from moe_fragment.export.stage_tables import data_table, describe_objective, escape, stages_table
 from moe_fragment.export.stages import STAGES_FILE, Stage, write_stages
 from moe_fragment.models.pretrained.loading import GENERATION, Pretrained
+from moe_fragment.prose import join_names
 
 _INHERITED = ("license", "license_name", "license_link", "language", "pipeline_tag")
 _DEQUANTIZING_CONFIGS = {
@@ -90,7 +91,7 @@ def _introduction(exported: Exported, stages: Sequence[Stage], *, fits_base: boo
         subject += f" based on {stage.base_model}"
     objective = f" by {name}" if (name := describe_objective(stage)) else ""
     earlier = [name for name in map(describe_objective, stages[:-1]) if name]
-    history = f", after {' and '.join(dict.fromkeys(earlier))}" if earlier else ""
+    history = f", after {join_names(dict.fromkeys(earlier))}" if earlier else ""
     return escape(f"{subject}, trained{objective} with moe_fragment {__version__}{history}.")
 
 

@@ -14,6 +14,7 @@ from moe_fragment.export.finetuned import FineTunedModel
 from moe_fragment.export.requantization import measure_requantization, sample_experts
 from moe_fragment.export.result import Exported, Fidelity
 from moe_fragment.export.rounding import HALF_DTYPES, WRITTEN, Rounder, UpdateMeter, dtype_name, evenly_spaced
+from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError, load_yaml
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.fleet import FleetConfig
@@ -71,7 +72,7 @@ def report_merged(
                 f"{casts[computed]:.0%} of their update; for the model that was evaluated, load them in {computed}"
             )
     elif dtype not in HALF_DTYPES and (lossy_casts := [key for key in casts if _is_lossy(casts[key])]):
-        losses = " and ".join(f"{casts[key]:.0%} in {key}" for key in lossy_casts)
+        losses = join_names(f"{casts[key]:.0%} in {key}" for key in lossy_casts)
         warnings.append(
             f"a cast changes the update, leaving {losses}. Servers cast fp32 weights by default, so load them in "
             "float32, or export with --dtype bf16, whose stochastic rounding keeps the update"

@@ -31,6 +31,7 @@ from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.models.pretrained.source import HeadersUnavailableError
 from moe_fragment.models.pretrained.weight_mapping import StoredWeights, TensorGroup
 from moe_fragment.models.trainable import select_trainable
+from moe_fragment.prose import join_names
 from moe_fragment.settings.model import ModelConfig
 from moe_fragment.settings.replica_formats import BLOCK_FORMATS
 
@@ -198,7 +199,7 @@ def _check_ties(weights: StoredWeights, names: Set[str]) -> None:
     for aliases in weights.tied.values():
         if len(separate := sorted(names & set(aliases))) > 1:
             raise CheckpointError(
-                f"the trained model has separate weights {' and '.join(separate)}, which its configuration ties; "
+                f"the trained model has separate weights {join_names(separate)}, which its configuration ties; "
                 "set model.config.tie_word_embeddings = False in the script, and start a new run"
             )
 

@@ -20,6 +20,7 @@ from moe_fragment.models.lora import initial_factor
 from moe_fragment.models.meta_init import DeferredInit, DeferredWeights
 from moe_fragment.models.pretrained.adapter import StoredAdapter
 from moe_fragment.models.pretrained.loading import Pretrained
+from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError, load_yaml
 from moe_fragment.settings.model import ModelConfig
 
@@ -55,7 +56,7 @@ class UnsavedExperts:
                 raise stored.error("has changed since")
         except ConfigError as error:
             raise MissingBaseError(
-                f"cluster {' and '.join(self._manifest.absent)} never saved its experts, so the export needs the "
+                f"cluster {join_names(self._manifest.absent)} never saved its experts, so the export needs the "
                 f"adapter that the run started from ({error}). Restore it, or resume the run with all clusters"
             ) from None
         with torch.device("meta"):
@@ -69,7 +70,7 @@ class UnsavedExperts:
             return InitialExperts(weights.model, weights, is_pretrained=True, keep=False)
         if self._manifest.model.get("_name_or_path") or is_script_run(self._directory):
             raise CheckpointError(
-                f"cluster {' and '.join(self._manifest.absent)} never saved its experts, and their initial weights "
+                f"cluster {join_names(self._manifest.absent)} never saved its experts, and their initial weights "
                 f"are not available. Pass the model that training started from {BASE_OPTION}, or resume the run with "
                 "all clusters"
             )

@@ -18,6 +18,7 @@ from moe_fragment.export.publishing import HUB_ID
 from moe_fragment.export.stages import STAGES_FILE, Stage, StageDataset, StageValidation, parse_stages
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.observe.layout import LOSS_METRIC, RunLogError
+from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError, FieldError, load_yaml
 from moe_fragment.settings.data import PREFERENCE
 from moe_fragment.settings.data_record import DataRecord
@@ -123,7 +124,7 @@ def _method(manifest: Manifest, base: Pretrained | None) -> str:
     record = manifest.base
     if manifest.peft:
         kinds = sorted({str(config.get("peft_type")) for config in manifest.peft.values()})
-        return " and ".join("LoRA" if kind == "LORA" else kind for kind in kinds)
+        return join_names("LoRA" if kind == "LORA" else kind for kind in kinds)
     if record is not None and record.lora is not None:
         return "LoRA"
     if record is None and base is None and not manifest.model.get("_name_or_path"):

@@ -25,6 +25,7 @@ from moe_fragment.coordination.tls_socket import Connection, TlsSocket
 from moe_fragment.fabric.listener import ConnectionId, Listener
 from moe_fragment.fabric.rekeying import ConnectionSequence
 from moe_fragment.fabric.wire import CLOSE, FRAME_BYTES, Frame
+from moe_fragment.prose import join_names
 
 _MAX_REASON_BYTES = 1000
 _STRIPE_BYTES = 1 << 18
@@ -400,7 +401,7 @@ def move(
             for link in (unsent | awaited) - {waiting[fd] for fd, _ in ready}:
                 link.check_reachable()
         if not ready and activity.remaining_s(moved_at_s, timeout_s) <= 0:
-            names = " and ".join(sorted({link.name for link in awaited or unsent}))
+            names = join_names(sorted({link.name for link in awaited or unsent}))
             raise LinkError(f"cluster {names} {'sent' if awaited else 'read'} nothing for {timeout_s:g} s")
         for link in dict.fromkeys(waiting[fd] for fd, _ in ready):
             if link in unsent and link.write(may_read=may_read):

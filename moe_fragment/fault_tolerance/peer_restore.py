@@ -44,6 +44,7 @@ from moe_fragment.fault_tolerance.donors import Donation, plan_donations
 from moe_fragment.fault_tolerance.rail_transfer import EXPECTED_ERRORS, root_cause, transfer
 from moe_fragment.fault_tolerance.topology_change import TopologyChange
 from moe_fragment.placement import Placement
+from moe_fragment.prose import join_names
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.sync.saved_state import with_new_expert_groups
 from moe_fragment.sync.strategies import without_local_progress
@@ -140,7 +141,7 @@ class PeerRestore:
         pieces = [donation.piece for donation in donations]
         current = [piece for piece in pieces if piece.step == self._step and piece.kind is not Kind.BACKUP]
         stale = [piece for piece in pieces if piece not in current]
-        donors = " and ".join(piece.cluster for piece in current if piece.cluster != self._name)
+        donors = join_names(piece.cluster for piece in current if piece.cluster != self._name)
         if not current:
             message = f"resumed from step {self._step}"
         elif current[0].cluster == self._name:

@@ -13,6 +13,7 @@ from moe_fragment.catalog.states import State
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import Manifest
 from moe_fragment.fabric import FleetConfigError, FleetError
+from moe_fragment.prose import join_names
 from moe_fragment.settings.cluster_list import describe_change
 from moe_fragment.sync.saved_state import with_clusters
 
@@ -42,7 +43,7 @@ class TopologyChange:
         if absent := [name for index, name in enumerate(names) if index not in fabric.present]:
             raise FleetError(
                 f"the recipe {describe_change(before, names)}; this change needs every cluster in the new list, but "
-                f"{' and '.join(absent)} did not join; start each missing cluster, or remove it from the topology"
+                f"{join_names(absent)} did not join; start each missing cluster, or remove it from the topology"
             )
         local = []
         for manifest in manifests:

@@ -25,6 +25,7 @@ import psutil
 
 from moe_fragment.launch.parent_watch import LAUNCH_PID, is_alive
 from moe_fragment.launch.startup_phases import write_log
+from moe_fragment.prose import join_names
 
 _POLL_INTERVAL_S = 2.0
 
@@ -92,7 +93,7 @@ class Watchdog:
         while not (dead := self.dead()) and time.monotonic() < deadline:
             time.sleep(0.05)
         if dead:
-            names = " and ".join(map(str, dead))
+            names = join_names(map(str, dead))
             write_log(f"moe-fragment: {names} died, so {self.this} is exiting")
 
     def _wait_for_signal(self) -> None:

@@ -40,6 +40,7 @@ from moe_fragment.launch.restart_policy import RestartPolicy
 from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.launch.topology_change import ChangeRelay, hand_over_if_needed, stop_running_launcher
 from moe_fragment.observe.follow import is_waiting
+from moe_fragment.prose import join_names
 from moe_fragment.remote_storage.record import is_uploaded
 from moe_fragment.run_directory import (
     LockHeldError,
@@ -285,7 +286,7 @@ def _failed_for_restart(launcher: Launcher) -> bool:
 
 
 def _start_message(config: FleetConfig, topology: Topology) -> str:
-    ranks = " and ".join(f"{n} ({size})" for n, size in zip(topology.names, topology.sizes, strict=True))
+    ranks = join_names(f"{n} ({size})" for n, size in zip(topology.names, topology.sizes, strict=True))
     links = ", joined by emulated links" if config.fabric.emulate else ""
     return f"starting clusters {ranks}{links}\ntheir output is in {config.run_directory}/CLUSTER/launcher.log"
 
@@ -385,7 +386,7 @@ def _run_attempt(
                 report = progress.note if progress else write_log
                 unfinished = "saved and uploaded" if config.remote_storage_path else "saved"
                 report(
-                    f"killing cluster {' and '.join(saving)}, which has not {unfinished} after "
+                    f"killing cluster {join_names(saving)}, which has not {unfinished} after "
                     f"{format_duration(stop_timeout_s)}; raise its grace_period in the topology"
                 )
                 raise KeyboardInterrupt

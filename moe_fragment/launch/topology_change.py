@@ -21,6 +21,7 @@ from moe_fragment.coordination.change_request import running_clusters
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import environment
 from moe_fragment.placement import Placement
+from moe_fragment.prose import join_names
 from moe_fragment.run_directory import lock_holder, make_directory, read_change_stop, stored_clusters
 from moe_fragment.schema import load_json
 from moe_fragment.settings.cluster_list import check_cluster_list
@@ -109,12 +110,12 @@ def hand_over_if_needed(
     path.write_text(previous.dump(), encoding="utf-8")
     if previous.run_directory.resolve() != run.resolve():  # the run was copied or moved
         return
-    report(f"starting the previous topology, so that {' and '.join(pending)} can hand over its experts")
+    report(f"starting the previous topology, so that {join_names(pending)} can hand over its experts")
     try:
         attempt(path, previous)
     except LaunchError as error:
         raise LaunchError(
-            f"{error}\nThe topology is unchanged. The experts of {' and '.join(pending)} could not be handed over. "
+            f"{error}\nThe topology is unchanged. The experts of {join_names(pending)} could not be handed over. "
             "Repeat the command to try again. If a removed cluster is gone for good, add "
             f"placement.retire_from_backup=[{','.join(removed)}] to take the experts from a backup"
         ) from None

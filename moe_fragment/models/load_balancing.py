@@ -20,6 +20,7 @@ from moe_fragment.models.loss import transformers_auxiliary_weight
 from moe_fragment.models.moe_layers import expert_layers
 from moe_fragment.models.router import reset_router_load, router_load, routers, update_router_bias
 from moe_fragment.models.selection_bias import selection_biases
+from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.model import ModelConfig
 
@@ -153,7 +154,7 @@ def balancing_method(model: Any, bias_rate: float | None = None) -> str | None:
     else:
         loss = transformers_auxiliary_weight(model) > 0
         bias = any(selection_biases(model, layers, layers[0].module.num_experts))
-    return " and ".join(["loss"] * loss + ["bias"] * (bias and bias_rate != 0)) or None
+    return join_names(["loss"] * loss + ["bias"] * (bias and bias_rate != 0)) or None
 
 
 def describe_missing_balance(model: Any) -> str:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.observe.layout import EVENTS_FILE, PEER_RESTORED
+from moe_fragment.prose import join_names
 
 _NEGLIGIBLE_FRACTION = 0.01
 """Experts that missed less than this fraction of the run's steps, and have been trained since, are not reported."""
@@ -78,9 +79,7 @@ def recovery_advice(clusters: Sequence[str]) -> str:
 
     The user can let these clusters rejoin, or move their experts to the remaining clusters.
     """
-    return (
-        f"Let {' and '.join(clusters)} rejoin, or launch with placement.failed_over=[{','.join(clusters)}]."
-    )
+    return f"Let {join_names(clusters)} rejoin, or launch with placement.failed_over=[{','.join(clusters)}]."
 
 
 def read_events(run: Path) -> dict[str, list[dict[str, Any]]]:

@@ -8,6 +8,7 @@ from moe_fragment.observe import outages
 from moe_fragment.observe.expert_age import recovery_advice, staleness_warnings
 from moe_fragment.observe.layout import UNTRAINED
 from moe_fragment.observe.merged_log import MergedLog
+from moe_fragment.prose import join_names
 
 
 def log_warnings(log: MergedLog, step: int | None = None) -> list[str]:
@@ -64,6 +65,6 @@ def _ongoing_outages(log: MergedLog, last: int) -> Iterator[str]:
     for wait in outages.waits(log):
         if wait.continued_from is None and wait.step >= last:
             yield (
-                f"Training paused after step {wait.step:,} to wait for cluster {' and '.join(wait.clusters)}. "
+                f"Training paused after step {wait.step:,} to wait for cluster {join_names(wait.clusters)}. "
                 f"{recovery_advice(wait.clusters)}"
             )

@@ -157,7 +157,7 @@ def _waits_of(events: list[Any]) -> Iterator[Wait]:
     start = stop = None
     for event in [*events, None]:
         if event and event.kind in _AWAITED and (match := _AWAITED[event.kind].search(event.message)):
-            awaited |= dict.fromkeys(match[1].split(" and "))
+            awaited |= dict.fromkeys(re.split(", | and ", match[1]))
             start = start or event
         elif start and event and event.kind in _STOPPED:
             stop = stop or event

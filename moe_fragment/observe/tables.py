@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from moe_fragment.prose import join_names
 from moe_fragment.units import format_duration, format_size
 
 TIMES = {
@@ -141,7 +142,7 @@ def interruptions(summary: Mapping[str, Any]) -> TextTable:
     rows = []
     for wait in summary.get("waits", ()):
         step, continued = wait["step"], wait["continued_from"]
-        text = f"waited for {' and '.join(wait['clusters']) or 'a pipeline stage'}"
+        text = f"waited for {join_names(wait['clusters']) or 'a pipeline stage'}"
         if continued is None:
             text += ", and has not continued"
         elif continued < step:

@@ -17,6 +17,7 @@ from pydantic import BaseModel, ValidationError
 from moe_fragment.catalog.ownership import ForeignRunError
 from moe_fragment.coordination.protocol import FleetError
 from moe_fragment.observe.layout import METRICS_FILE
+from moe_fragment.prose import join_names
 from moe_fragment.remote_storage.bucket import Bucket, DamagedObjectError, OutageError, RemoteStorageError
 from moe_fragment.remote_storage.index import ClusterIndex
 from moe_fragment.units import format_duration
@@ -64,7 +65,7 @@ def wait_until_unused(
     watched = {cluster: _Watch(bucket, cluster) for cluster in clusters}
     has_reported = False
     while watched := {cluster: watch for cluster, watch in watched.items() if watch.is_alive()}:
-        names = " and ".join(watched)
+        names = join_names(watched)
         if any(watch.is_training for watch in watched.values()):
             raise ForeignRunError(
                 f"{bucket.address} is in use by another fleet, which is training; nothing was changed. Stop that "

@@ -19,6 +19,7 @@ from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import FAILED, OK, FleetError
 from moe_fragment.observe.layout import FAILOVER_REPLICAS, MASKED, REPLICAS
 from moe_fragment.placement import Placement
+from moe_fragment.prose import join_names
 from moe_fragment.replicas.policy import ReplicaPolicy, Report
 from moe_fragment.replicas.sources import ReplicaSources, Source
 from moe_fragment.replicas.store import ReplicaStore, Servers
@@ -76,7 +77,7 @@ def assign_servers(
                 raise NoReplicaError(
                     f"frozen replicas of {len(experts)} lost experts per layer do not fit in the free device "
                     f"memory of cluster "
-                    f"{' and '.join(placement.clusters[cluster] for cluster in offer)} "
+                    f"{join_names(placement.clusters[cluster] for cluster in offer)} "
                     "(replicas of unquantized experts are smallest with experts.replica_quantization=int4)"
                 )
             *_, server = min((-offer[cluster], counts[cluster], cluster) for cluster in fitting)
@@ -241,7 +242,7 @@ class ReplicaFailover(ReplicaPolicy):
         return {cluster: list(map(int, vote.values_CV[cluster])) for cluster in vote.present}
 
     def _names(self, clusters: Sequence[int]) -> str:
-        return " and ".join(self._fabric.names[cluster] for cluster in clusters)
+        return join_names(self._fabric.names[cluster] for cluster in clusters)
 
     def scalars(self, step: int) -> dict[str, float]:
         return {FAILOVER_REPLICAS: self._count, **self._store.scalars(step)} if self._count else {}

@@ -15,6 +15,7 @@ from collections.abc import Collection
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import Fabric
+from moe_fragment.prose import join_names
 from moe_fragment.runtime.rank import RankInfo
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.topology import Topology
@@ -96,7 +97,7 @@ class BatchBalancer:
             return ""
         self._timings_s.clear()
         self._fabric.sequence_time_s, self._fabric.sequence_times_s = 0.0, ()
-        shares = " and ".join(f"{self._topology.names[index]} {after[index]}" for index in readers)
+        shares = join_names(f"{self._topology.names[index]} {after[index]}" for index in readers)
         return f"the batch was rebalanced by speed: {shares} sequences per step"
 
     def _per_rank(self, cluster: int, share: int) -> int:

@@ -14,6 +14,7 @@ from moe_fragment.fault_tolerance.rejoin import Rejoin
 from moe_fragment.fault_tolerance.restore import StartListener
 from moe_fragment.fault_tolerance.resume import NoCommonCheckpointError, Resume
 from moe_fragment.observe.layout import WAITING
+from moe_fragment.prose import join_names
 from moe_fragment.replicas.policy import ReplicaPolicy
 from moe_fragment.run_directory import read_failed_over, write_failed_over
 from moe_fragment.runtime.context import RunContext
@@ -160,7 +161,7 @@ class ContinuePolicy(RecoveryPolicy):
             if not logged:
                 self._executor.sync.cancel_in_flight()  # so that the cluster can be admitted when it returns
                 self._saver.save_once(scheduled=False)
-            absent = " and ".join(
+            absent = join_names(
                 name for index, name in enumerate(fabric.names) if index not in fabric.present
             )
             message = f"saved step {step} and waiting for cluster {absent}, because {problem}"
@@ -219,7 +220,7 @@ class ContinuePolicy(RecoveryPolicy):
         `step` is the step at which they resume. With asynchronous sync, this cluster may already be at a later step.
         """
         names = [self._fabric.names[cluster] for cluster in joining]
-        subject = f"cluster {' and '.join(names)}"
+        subject = f"cluster {join_names(names)}"
         self._membership.record_joining(joining)
         self._data.admit(self._fabric.present, joining)
         try:
@@ -276,7 +277,7 @@ class RollbackPolicy(RecoveryPolicy):
                 write_failed_over(
                     directory, [name for name in read_failed_over(directory) if name not in new]
                 )
-            return f"cluster {' and '.join(new)} has joined and needs layers"
+            return f"cluster {join_names(new)} has joined and needs layers"
         if joining and self._saver.has_valid_state:
             raise BrokenChainError(
                 "the cross-cluster pipeline cannot continue from its current state: one cluster restarted while "
@@ -305,7 +306,7 @@ class RollbackPolicy(RecoveryPolicy):
         lost = self._lost_stages()
         started_s = time.monotonic()
         while self._lost_stages():
-            self._check_wait(started_s, " and ".join(self._lost_stages()))
+            self._check_wait(started_s, join_names(self._lost_stages()))
             time.sleep(_POLL_S)
             with self._fabric.commit_scope(step) as scope:
                 scope.vote()

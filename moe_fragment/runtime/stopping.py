@@ -12,6 +12,7 @@ from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fault_tolerance.failover import Failover
 from moe_fragment.fault_tolerance.watchdog import Watchdog
 from moe_fragment.launch.preemption import AFTER_OUTER_STEP, NOW, STAY, PreemptionNotice
+from moe_fragment.prose import join_names
 from moe_fragment.run_directory import pop_restart_request, request_restart, write_failed_over
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.hooks import HookDispatcher
@@ -105,7 +106,7 @@ class StopControl:
             if self._rank.is_first:
                 write_failed_over(self._directory, [*self._config.placement.failed_over, *lost])
             part = self._config.mode.partition_unit
-            self.restart(f"the remaining clusters take over the {part} of cluster {' and '.join(lost)}")
+            self.restart(f"the remaining clusters take over the {part} of cluster {join_names(lost)}")
 
     def stop_if_leaving(self) -> None:
         """Raise `TrainingStopped` if a preemption explains the `FleetError` that has ended training. Not collective."""

@@ -24,6 +24,7 @@ from moe_fragment.catalog.parts import short_hash
 from moe_fragment.catalog.pieces import Catalog, Kind, Listing
 from moe_fragment.catalog.validation_record import ValidationRecord, dataset_names
 from moe_fragment.checkpoint.progress import Progress
+from moe_fragment.prose import join_names
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.model_saving.agreement import Agreement, SaveInterruptedError
@@ -198,7 +199,7 @@ class Validation:
         record = offers[next(iter(results))].record
         datasets = {name: result.dataset for name, result in results.items()}
         if unread := record.find_unread_data(datasets, self._fabric.names):
-            self._skip(f"its evaluation lacks the validation data of cluster {' and '.join(unread)}")
+            self._skip(f"its evaluation lacks the validation data of cluster {join_names(unread)}")
             return False
         state = self._checkpointer.state
         lacks_experts = state.parts_of(training) != state.parts_of(self._fabric.names)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from moe_fragment.prose import join_names
 from moe_fragment.run_directory import stored_clusters
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
@@ -13,7 +14,7 @@ def describe_change(before: Sequence[str], after: Sequence[str]) -> str:
     """Return a phrase such as `adds oslo and removes lima`."""
     changes = [f"adds {name}" for name in after if name not in before]
     changes += [f"removes {name}" for name in before if name not in after]
-    return " and ".join(changes) or f"reorders the clusters to {', '.join(after)}"
+    return join_names(changes) or f"reorders the clusters to {', '.join(after)}"
 
 
 def check_change(config: FleetConfig, before: Sequence[str]) -> None:

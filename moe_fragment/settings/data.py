@@ -10,6 +10,7 @@ from typing import Annotated, Any, ClassVar, Literal
 
 from pydantic import BaseModel, BeforeValidator, Field, field_validator, model_validator
 
+from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError, Count, FieldError, Section
 
 BYTES = "bytes"
@@ -231,7 +232,7 @@ class DataConfig(Section):
     def _check_domains(self) -> DataConfig:
         for name, domain in self.domains.items():
             if domain.source == "builtin" and name not in BUILTIN:
-                known = " and ".join(f"'{known}'" for known in BUILTIN)
+                known = join_names(f"'{known}'" for known in BUILTIN)
                 raise FieldError(
                     f"domains.{name}",
                     f"the built-in corpus has the datasets {known} only; for other data, set `source` to hub or files",

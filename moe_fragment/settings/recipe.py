@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Self
 
 from pydantic import Field, ValidationInfo, field_validator, model_validator
 
+from moe_fragment.prose import join_names
 from moe_fragment.schema import (
     ConfigError,
     FieldError,
@@ -120,7 +121,7 @@ class Recipe(FleetConfig):
                 raise FieldError(
                     "train.replay.rotate_clusters",
                     f"cannot rerun the step with micro-batches swapped between clusters: data.domains.{name} is "
-                    f"available only on {' and '.join(clusters)}. Replay the step without swapping",
+                    f"available only on {join_names(clusters)}. Replay the step without swapping",
                 )
         if self.train.epochs and self.data.streamed:
             raise ConfigError(

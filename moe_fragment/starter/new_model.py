@@ -19,6 +19,7 @@ from moe_fragment.planning.design.comparison import PlannedDesign
 from moe_fragment.planning.design.quality import gain_share
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.recommend import dispatches_tokens
+from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.dispatch_quantization import QUANTIZATION_NAMES
 from moe_fragment.settings.recipe import Recipe
@@ -160,7 +161,7 @@ def _designer(recipe: Recipe, request: Request, sample: LengthSample) -> ModelDe
     job = job_for(placeholder, sample, Design.of_size(MIN_PARAMETERS).shape)
     fleet, unknown_speeds = fleet_for(recipe, job)
     if request.budget is not None and unknown_speeds:
-        raise ConfigError(f"--budget: the speed of {' and '.join(unknown_speeds)} is unknown; use --size")
+        raise ConfigError(f"--budget: the speed of {join_names(unknown_speeds)} is unknown; use --size")
 
     def workload(design: Design) -> Job:
         tokens = None if request.budget is None else scaling.optimal_tokens(design.shape)

@@ -22,6 +22,7 @@ from moe_fragment.planning.search.loss_penalty import Penalty
 from moe_fragment.planning.search.quantization import describe_quantization
 from moe_fragment.planning.search.recommend import dispatches_tokens, is_exact
 from moe_fragment.planning.search.result import PlanRow
+from moe_fragment.prose import join_names
 from moe_fragment.starter.alternatives import Alternative
 from moe_fragment.starter.evaluation_cost import dispatch_s, generated_token_s
 from moe_fragment.starter.proposal import Proposal, count_steps
@@ -116,7 +117,7 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
     yield f"eval    {_describe_evaluation(proposal, row, sample)}"
     yield f"samples {_describe_samples(proposal, row)}"
     if proposal.unknown_speeds:
-        yield f"time    not predicted: the speed of {' and '.join(proposal.unknown_speeds)} is unknown"
+        yield f"time    not predicted: the speed of {join_names(proposal.unknown_speeds)} is unknown"
     elif figures["time_s"] is not None:
         yield f"time    about {format_duration(figures['time_s'])}, plus startup and download"
     if cost := _describe_cost(row, figures):
@@ -256,8 +257,8 @@ def summary_notes(proposal: Proposal) -> Iterator[str]:
         model = proposal.recipe.model
         names = dict.fromkeys((model.pretrained, model.adapter, proposal.recipe.data.tokenizer))
         local = [name for name in names if name and os.path.isdir(name)]
-        inputs = " and ".join(["the data", *local])
-        yield f"install the package on {' and '.join(remote)}, and copy {inputs} to the same path there"
+        inputs = join_names(["the data", *local])
+        yield f"install the package on {join_names(remote)}, and copy {inputs} to the same path there"
     if any(cluster.accelerator != "cpu" and not cluster.is_on_platform for cluster in clusters):
         for extra in proposal.extras:
             yield f"install the package with its `{extra}` extra, which has the fast GPU kernels of this model"

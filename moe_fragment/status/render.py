@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from moe_fragment.prose import join_names
 from moe_fragment.status.samples import render_samples
 from moe_fragment.units import format_duration
 
@@ -17,7 +18,7 @@ def render_status(status: Mapping[str, Any]) -> str:
     """Return the result of `fleet_status` as plain text."""
     clusters, headline = status["clusters"], f"{status['run']}: {status['state']}"
     if absent := [cluster["name"] for cluster in clusters if cluster["state"] == "absent"]:
-        headline += f" {'for' if status['state'] == 'waiting' else 'without'} {' and '.join(absent)}"
+        headline += f" {'for' if status['state'] == 'waiting' else 'without'} {join_names(absent)}"
     if not clusters:
         return headline
     rows = [
@@ -35,7 +36,7 @@ def render_status(status: Mapping[str, Any]) -> str:
     lines = [headline, *_table([*_facts(status)], 2), "", *_table([_HEADINGS, *rows], 2)]
     unseen = [cluster for cluster in clusters if cluster["step"] is None and cluster["state"] != "absent"]
     if unseen:
-        names = " and ".join(cluster["name"] for cluster in unseen)
+        names = join_names(cluster["name"] for cluster in unseen)
         lines += ["", f"There is no log of {names} here. The figures above cover only the other clusters."]
     lines += render_samples(status.get("samples", []))
     return "\n".join(lines)
@@ -67,7 +68,7 @@ def _facts(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         protection = "" if remote["encrypted"] else " (NOT ENCRYPTED)"
         yield label, f"{_checkpoint(remote['checkpoint'])}, in {remote['address']}{protection}"
     if (best := status.get("best")) and len(status["evaluations"]) != 1:
-        doubt = f" (not confirmed for {' and '.join(names)})" if (names := best["unconfirmed"]) else ""
+        doubt = f" (not confirmed for {join_names(names)})" if (names := best["unconfirmed"]) else ""
         yield (
             "best checkpoint",
             f"step {best['step']:,}, validation {best['metric']} {best['value']:.4f}{doubt}",
@@ -97,7 +98,7 @@ def _restorable(entry: Mapping[str, Any]) -> str:
     if entry.get("diverged"):
         notes.append("diverged")
     if entry["unconfirmed"]:
-        notes.append(f"not confirmed for {' and '.join(entry['unconfirmed'])}")
+        notes.append(f"not confirmed for {join_names(entry['unconfirmed'])}")
     for cluster, step in entry["stale_experts"].items():
         notes.append(
             f"{cluster}'s experts are from step {step:,}" if step else f"{cluster}'s experts are untrained"
@@ -108,7 +109,7 @@ def _restorable(entry: Mapping[str, Any]) -> str:
 def _checkpoint(checkpoint: Mapping[str, Any] | None) -> str:
     if checkpoint is None:
         return "none"
-    doubt = f" (not confirmed for {' and '.join(names)})" if (names := checkpoint["unconfirmed"]) else ""
+    doubt = f" (not confirmed for {join_names(names)})" if (names := checkpoint["unconfirmed"]) else ""
     return f"step {checkpoint['step']:,}, saved {_ago(checkpoint['age_s'])}{doubt}"
 
 

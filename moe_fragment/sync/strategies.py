@@ -10,6 +10,7 @@ import torch
 
 from moe_fragment.codecs import Codec
 from moe_fragment.fabric import Fabric
+from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fragments import max_fragments, split
 from moe_fragment.settings.sync import SyncConfig
@@ -368,7 +369,7 @@ def _single_group(config: SyncConfig, layout: ReplicaLayout) -> ReplicaGroup:
     fabric = layout.fabric
     for group in layout.groups:
         if group.among != fabric.all_clusters:
-            names = " and ".join(fabric.names[cluster] for cluster in group.among)
+            names = join_names(fabric.names[cluster] for cluster in group.among)
             advice = "" if config.is_asynchronous else "; use local_sgd, which can also resume this run"
             raise ConfigError(
                 f"sync.strategy: {config.strategy} requires each expert to be on exactly one cluster or on all "

@@ -8,6 +8,7 @@ from typing import Annotated, Any, Literal
 
 from pydantic import model_validator
 
+from moe_fragment.prose import join_names
 from moe_fragment.schema import FieldError, NonNegative, suggestion
 from moe_fragment.topology.measurements import MeasuredLink
 from moe_fragment.topology.quantities import UnitSection, duration_as, fraction_as, rate_as, yaml_names
@@ -151,7 +152,7 @@ def _one_way(entry: Mapping[str, Any]) -> float:
             "rtt", "expected a round-trip time such as '30 ms' (or `one_way` or `distance`), got nothing"
         )
     if len(given) > 1:
-        raise FieldError(given[1], f"expected only one of {', '.join(_DELAYS)}, got {' and '.join(given)}")
+        raise FieldError(given[1], f"expected only one of {', '.join(_DELAYS)}, got {join_names(given)}")
     try:
         return _DELAYS[given[0]](entry[given[0]])
     except ValueError as error:

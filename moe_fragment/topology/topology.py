@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 
 from pydantic import Field, ValidationError, model_validator
 
+from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError, Count, FieldError, Section, explain, load_yaml
 from moe_fragment.shipped import find
 from moe_fragment.topology.address import check_address
@@ -280,7 +281,7 @@ def _read_cluster(entry: object, base: Path) -> Cluster:
     given = [field for field in ("processes", "hosts", "hostfile") if entry.get(field) is not None]
     if len(given) > 1:
         raise FieldError(
-            given[1], f"expected only one of processes, hosts, hostfile, got {' and '.join(given)}"
+            given[1], f"expected only one of processes, hosts, hostfile, got {join_names(given)}"
         )
     if entry.get("hosts") == []:
         raise FieldError("hosts", "expected at least 1 entry, got 0")

@@ -16,6 +16,7 @@ from moe_fragment.data.sampling.domain import check_local_text
 from moe_fragment.data.tokenizer import bos_prefix, recorded_revisions, run_tokenizer
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.packing import batch_layout
+from moe_fragment.prose import join_names
 from moe_fragment.run_directory import (
     latest_manifest,
 )
@@ -94,7 +95,7 @@ def agree_on_data(recipe: Recipe, data: ClusterData, fabric: Fabric) -> tuple[Re
         if name not in data.records:
             raise ConfigError(
                 f"train.epochs: the size of data.domains.{name} is unknown, because no cluster that reads "
-                f"this dataset has joined (missing: {' and '.join(readers)}); start all clusters together "
+                f"this dataset has joined (missing: {join_names(readers)}); start all clusters together "
                 "once, or set train.steps"
             )
     sizes = {name: record.sequences for name, record in data.records.items()}

@@ -12,6 +12,7 @@ import pytest
 from moe_fragment.diagnosis import diagnose
 from moe_fragment.launch.replay import replay_launches
 from moe_fragment.observe import RunLog, report, tables
+from moe_fragment.prose import join_names
 from moe_fragment.run_directory import checkpoint_path, write_manifest
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.experts import MASKING_COST
@@ -61,6 +62,16 @@ def test_pipeline_outage_survives_the_rollback(tmp_path: Path) -> None:
     )
     add_events(run, "ada", (2000.0, 70, "joined", joined.replace("44", "77")))
     assert [wait["step"] for wait in report(run)["waits"]] == [44, 77], "a stage restarted unnoticed"
+
+
+@pytest.mark.parametrize("names", [join_names(["bob", "cyd", "dee"]), "bob and cyd and dee"])
+def test_wait_names_each_of_three_clusters(tmp_path: Path, names: str) -> None:
+    """The second spelling is that of earlier releases."""
+    run = write_log(tmp_path)
+    add_events(run, "ada", (100.0, 44, "waiting", WAIT.replace("beta", names)), (130.0, 44, "joined", ""))
+    (wait,) = report(run)["waits"]
+    assert list(wait["clusters"]) == ["bob", "cyd", "dee"]
+    assert tables.interruptions(report(run)).rows == (("waited for bob, cyd and dee", "44", "30 s"),)
 
 
 def test_coordinator_outage_explains_the_stall(tmp_path: Path) -> None:

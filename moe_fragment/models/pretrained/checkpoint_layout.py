@@ -20,6 +20,7 @@ from moe_fragment.models.pretrained.expert_tensors import (
     expert_series,
 )
 from moe_fragment.models.pretrained.tensors import LazyTensor, TensorMismatchError
+from moe_fragment.prose import join_names
 
 
 def fuse_experts(
@@ -99,4 +100,4 @@ def _unequal_projections(tensors: Mapping[str, LazyTensor], keys: list[str]) -> 
 
 
 def _describe(tensors: Mapping[str, LazyTensor], keys: list[str]) -> str:
-    return " and ".join(f"{key} of shape {list(tensors[key].shape)}" for key in keys)
+    return join_names(f"{key} of shape {list(tensors[key].shape)}" for key in keys)

@@ -21,6 +21,7 @@ from moe_fragment.planning.cost_model.memory import Memory
 from moe_fragment.planning.cost_model.parameters import count_trainable
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.prose import join_names
 from moe_fragment.settings.replica_formats import FAILOVER_MEMORY_FRACTION
 from moe_fragment.units import format_size
 
@@ -135,7 +136,7 @@ def _failover(
             "wait",
             f"{_WAIT}, because frozen replicas of its experts "
             f"({format_size(math.ceil(experts / sum(widths.values())) * size)} per rank) do not fit on "
-            f"{' and '.join(sites[i].name for i in sources)}",
+            f"{join_names(sites[i].name for i in sources)}",
             fix=f"{_smaller_replicas(job)}free device memory with more train.gradient_accumulation_steps",
         )
     served = Counter[int]()
@@ -149,8 +150,8 @@ def _failover(
     )
     return ClusterLoss(
         "replicas",
-        f"{' and '.join(added)} {'serves' if len(added) == 1 else 'serve'} its experts from frozen replicas of "
-        f"{' and '.join(_SOURCES[source] for source in used)} "
+        f"{join_names(added)} {'serves' if len(added) == 1 else 'serve'} its experts from frozen replicas of "
+        f"{join_names(_SOURCES[source] for source in used)} "
         f"({format_size(max(added.values()))} more memory per rank{condition})",
         used,
         added,

@@ -11,6 +11,7 @@ from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.fine_tuning import learning_rate_factor
 from moe_fragment.planning.search.result import PlanRow
+from moe_fragment.prose import join_names
 from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.units import format_duration, format_rate, format_size
 
@@ -136,7 +137,7 @@ def _time_and_cost(row: PlanRow) -> str:
 def _limits(job: Job, best: PlanRow) -> Iterator[str]:
     deadline = [format_duration(job.deadline_s)] if job.deadline_s else []
     budget = [f"{format_usd(job.budget_usd)} USD"] if job.budget_usd else []
-    limits = " and ".join(deadline + budget)
+    limits = join_names(deadline + budget)
     if not limits or job.tokens is None:
         return
     if best.excess == 1:

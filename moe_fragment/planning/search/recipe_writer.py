@@ -17,6 +17,7 @@ from moe_fragment.planning.search.advice import summarize
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.timeouts import raised_timeouts
 from moe_fragment.planning.search.variants import CODECS
+from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
 from moe_fragment.settings.data import PATH_FIELDS, DataConfig
 from moe_fragment.settings.deepspeed import is_bf16, offloads
@@ -142,7 +143,7 @@ def _keep_data_at_its_sites(data: dict[str, Any], recipe: Recipe, clusters: tupl
             is_other_site = not fleet.is_local and reader in fleet.names and "files" in domain
             if reader not in before[name] and (by_cluster or is_other_site):
                 raise ConfigError(
-                    f"data.domains.{name}: the dataset is on {' and '.join(before[name])}, but the best plan reads "
+                    f"data.domains.{name}: the dataset is on {join_names(before[name])}, but the best plan reads "
                     f"it on {reader}. Make the dataset available on {reader}, and add it to that cluster's "
                     "data.mixture. Alternatively, plan again with --together to use all clusters, and choose a "
                     "--strategy other than pipeline"
@@ -202,7 +203,7 @@ def recipe_sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, An
     """
     if row.obstacles:
         raise ConfigError(
-            f"the plan {row.name} needs {' and '.join(row.obstacles)}, which `moe-fragment launch` does not "
+            f"the plan {row.name} needs {join_names(row.obstacles)}, which `moe-fragment launch` does not "
             "support; choose another plan"
         )
     if row.too_full:

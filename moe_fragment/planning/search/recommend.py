@@ -25,6 +25,7 @@ from moe_fragment.planning.search.search import Search
 from moe_fragment.planning.search.strategies import EVERY
 from moe_fragment.planning.search.variants import LEAST_ROUNDS, prefers_averaging
 from moe_fragment.planning.simulator import predict
+from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.strategies import ALL_REDUCE
 
@@ -144,7 +145,7 @@ def _smallest_fleet(job: Job, fleet: Fleet, scope: Scope, *, least_doublings: in
         sites = tuple(replace(site, ranks=site.ranks * 2**doublings) for site in fleet.sites)
         larger = replace(fleet, sites=sites)
         if fits_fleet(job, larger, object_store=scope.object_store, pipelines=scope.pipelines):
-            return " and ".join(f"{site.ranks} x {site.accelerator} in {site.name}" for site in sites)
+            return join_names(f"{site.ranks} x {site.accelerator} in {site.name}" for site in sites)
     return ""
 
 

@@ -22,6 +22,7 @@ from moe_fragment.fabric import FAILED, OK
 from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_checkpoint
 from moe_fragment.fault_tolerance.rail_transfer import transfer
 from moe_fragment.fault_tolerance.storage import Storage
+from moe_fragment.prose import join_names
 from moe_fragment.remote_storage.bucket import OutageError
 from moe_fragment.run_directory import DOWNLOADS, CheckpointError, final_path, partial_path
 from moe_fragment.runtime.context import RunContext
@@ -137,7 +138,7 @@ class Collection:
         if missing:
             absent = [name for cluster, name in enumerate(fabric.names) if cluster not in fabric.present]
             raise SaveInterruptedError(
-                f"no remaining cluster has a copy of the weights of cluster {' and '.join(absent)}"
+                f"no remaining cluster has a copy of the weights of cluster {join_names(absent)}"
             )
         return selected
 

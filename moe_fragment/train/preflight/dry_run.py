@@ -18,6 +18,7 @@ from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.loss_penalty import penalty
 from moe_fragment.planning.search.quantization import describe_quantization
+from moe_fragment.prose import join_names
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.overlap import describe_overlap
 from moe_fragment.settings.recipe import Recipe
@@ -81,12 +82,12 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         notes.append(f"traffic and memory are not predicted: {error}")
     if prediction is not None and not review.problems and (full := prediction.fits(fleet)):
         notes.append(
-            f"the run does not fit the memory of {' and '.join(full)}; "
+            f"the run does not fit the memory of {join_names(full)}; "
             "use `moe-fragment plan` to find a configuration that fits"
         )
     if guessed:
         notes.append(
-            f"no time is predicted: the speed of {' and '.join(guessed)} is unknown; run `moe-fragment profile`"
+            f"no time is predicted: the speed of {join_names(guessed)} is unknown; run `moe-fragment profile`"
         )
     elif prediction is not None and refresh_falls_behind(job, fleet, candidate, prediction.step_s):
         notes.append(

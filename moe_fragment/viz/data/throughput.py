@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
+from moe_fragment.prose import join_names
 from moe_fragment.run_directory import read_total_steps
 from moe_fragment.settings.epochs import recorded_steps
 from moe_fragment.viz.data.progress import RunTracker
@@ -50,7 +51,7 @@ def current_status(run: RunTracker) -> RunStatus | None:
     # The median ignores the long gap before a resume.
     step_s = float(np.median(np.diff(last.time))) if len(last) > 1 else float("nan")
     missed = zip(run.run.clusters, last.metric("absent")[-1], strict=True)
-    missing = " and ".join(name for name, steps in missed if steps)
+    missing = join_names(name for name, steps in missed if steps)
     learned = last.metric("learned")[-1].sum()
     return RunStatus(
         step=run.complete,

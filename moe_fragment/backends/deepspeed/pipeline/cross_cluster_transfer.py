@@ -27,6 +27,7 @@ from moe_fragment.codecs.dispatch_quantization import VectorLayout
 from moe_fragment.data.batch import Batch
 from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.pipeline_transfer import PipelineReceiver, PipelineSender
+from moe_fragment.prose import join_names
 from moe_fragment.settings.dispatch_quantization import DISPATCH_FORMATS, RowFormats
 
 
@@ -99,7 +100,7 @@ class ClusterBoundary:
         if lost := [
             fabric.names[cluster] for cluster in self._partition.members if cluster not in fabric.present
         ]:
-            raise BrokenChainError(f"the cross-cluster pipeline has lost cluster {' and '.join(lost)}")
+            raise BrokenChainError(f"the cross-cluster pipeline has lost cluster {join_names(lost)}")
         formats = (self._rows.copied, self._rows.summed) if training else (DISPATCH_FORMATS["none"].copied,)
         self._batches = batches
         self._layouts = [VectorLayout(form, self._width, self._dtype) for form in formats]
