@@ -18,6 +18,7 @@ from moe_fragment.planning.design.architecture import MIN_PARAMETERS, Design
 from moe_fragment.planning.design.comparison import PlannedDesign
 from moe_fragment.planning.design.quality import gain_share
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.search.loss_penalty import SMALLEST
 from moe_fragment.planning.search.recommend import dispatches_tokens
 from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError
@@ -121,7 +122,7 @@ def propose_new_model(request: Request, tokenizer_directory: Path, report: Calla
         reasons={**proposal.reasons, **reasons},
         architecture=_describe(chosen.design) if chosen and not request.sets(*_OTHER_PATTERNS) else "",
         notes=notes,
-        warnings=[*proposal.warnings, *_length_warnings(proposal)],
+        warnings=[*proposal.warnings, *_length_warnings(proposal), *_sync_warnings(proposal)],
     )
 
 
@@ -233,4 +234,15 @@ def _length_warnings(proposal: Proposal) -> Iterator[str]:
         yield (
             f"the run has {format_count(tokens)} tokens, or {tokens / active:.2g} per active parameter; with fewer "
             f"than {scaling.TOKENS_PER_PARAMETER}, a smaller model reaches a lower loss for the same compute"
+        )
+
+
+def _sync_warnings(proposal: Proposal) -> Iterator[str]:
+    row = proposal.row
+    if row is None or len(row.clusters) == 1 or not row.candidate.has_local_steps:
+        return
+    if count(row.job.model).active_without_embedding < SMALLEST:
+        yield (
+            f"below {format_count(SMALLEST)} active parameters, local steps can cost more loss than the experts gain; "
+            "compare the run with one on a single cluster"
         )

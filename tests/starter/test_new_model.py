@@ -87,6 +87,15 @@ def test_model_that_fits_every_site_keeps_all_its_experts(run, fleet):
 
 
 @slow
+def test_small_model_is_warned_of_local_steps(run):
+    clouds = ("--cluster=aws:us-west-2:H100", "--cluster=gcp:us-central1:H100", BUCKET)
+    result = run(*NEW, "--size=20M", *clouds, LONG)
+    assert Recipe.load("new").sync.every > 1
+    assert "expect it to be at least" in result.out
+    assert "local steps can cost more loss than the experts gain" in result.err
+
+
+@slow
 def test_budget_decides_the_size_and_is_kept(run, monkeypatch):
     monkeypatch.setattr("moe_fragment.starter.pretraining.training_sequences", lambda *_: 1e10)
     sizes = []

@@ -27,6 +27,7 @@ from moe_fragment.planning.search import fine_tuning
 from moe_fragment.planning.search.strategies import HAS_PUBLISHED_PENALTY
 from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.settings.sync import FEW_OUTER_STEPS
+from moe_fragment.units import format_count
 
 DATA_PARALLEL = (18.129, -0.0953)
 DILOCO = {1: (18.363, -0.0961), 2: (18.768, -0.0969), 4: (19.762, -0.0992), 8: (21.051, -0.1018)}
@@ -34,6 +35,9 @@ DILOCO = {1: (18.363, -0.0961), 2: (18.768, -0.0969), 4: (19.762, -0.0992), 8: (
 SCALING = "Scaling laws for DiLoCo, arXiv:2503.09799"
 REPLICAS_EXPONENT = 0.0116
 """Exponent of the replica count in the joint fit of arXiv:2503.09799, used to extrapolate beyond 8 replicas."""
+SMALLEST = 35e6
+"""Parameter count of the smallest model in arXiv:2503.09799. Below it, the law is only a lower bound: it predicts a
+fraction of the loss increase that `benchmarks.architecture.study` finds for DiLoCo."""
 LARGEST = 1e10
 """Parameter count of the largest model in arXiv:2503.09799. The loss penalty is not extrapolated beyond this size."""
 FITTED_EVERY = 30
@@ -88,6 +92,8 @@ class Penalty:
         if self.interval is not None:
             change = f"about {self.rounded:.0%} higher" if self.rounded else "about the same"
             return f"{change}, judging by {fine_tuning.SOURCE}"
+        if self.unknown and self.relative >= 0.001:
+            return f"at least {self.relative:.1%} higher"
         if 0 < self.relative < 0.001:
             return "less than 0.1% higher"
         return f"{self.relative:.1%} higher" if self.relative else ""
@@ -224,6 +230,8 @@ def _pretraining_penalty(job: Job, candidate: Candidate) -> Penalty:
     source = f"{SCALING}; H: arXiv:2501.18512"
     if size > LARGEST:
         source += "; extrapolated from 10B"
+    if size < SMALLEST:
+        unknown.append(f"local steps below {format_count(SMALLEST)} active parameters")
     not_measured = "for continued pre-training" if job.is_pretrained else ""
     if bits_per_parameter(candidate.codec) < 4:
         not_measured = "with this codec"

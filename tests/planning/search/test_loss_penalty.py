@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from moe_fragment.planning.candidate import Candidate
+from moe_fragment.planning.design.architecture import Design
 from moe_fragment.planning.search.loss_penalty import (
     EVERY_EXPONENT,
     UNKNOWN_FACTOR,
@@ -75,6 +76,14 @@ def test_unpublished_penalty_doubles_the_tokens() -> None:
     assert unknown.unknown
     assert unknown.relative == known.relative
     assert unknown.tokens_factor == pytest.approx(UNKNOWN_FACTOR * known.tokens_factor)
+
+
+def test_law_is_only_a_lower_bound_below_its_smallest_model() -> None:
+    small = penalty(job(model=Design.of_size(50e6).shape), candidate())
+    large = penalty(job(model=Design.of_size(1e9).shape), candidate())
+    assert small.describe().startswith("at least")
+    assert not large.unknown
+    assert small.tokens_factor > UNKNOWN_FACTOR * large.tokens_factor
 
 
 @pytest.mark.parametrize(
