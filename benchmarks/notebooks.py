@@ -18,6 +18,7 @@ import numpy as np
 import psutil
 
 from benchmarks.fleet import command_line
+from moe_fragment.observe.layout import Schema
 from tests.viz.recorded import Recorded
 
 
@@ -32,10 +33,8 @@ def write(run_dir: Path, *, steps: int, clusters: int, layers: int, experts: int
             file.writelines(
                 json.dumps({**lines[(step - 1) % 100], "step": step}) + "\n" for step in range(1, steps + 1)
             )
-        schema = json.loads((directory / "schema.json").read_text())
-        for name, record in schema["records"].items():
-            form = np.dtype([("step", "<i8"), ("values", record["dtype"], tuple(record["shape"]))])
-            block = np.fromfile(directory / name, form)
+        for name, dtype in Schema.read(directory).records().items():
+            block = np.fromfile(directory / name, dtype)
             with (directory / name).open("wb") as file:
                 for first in range(0, steps, 100):
                     block["step"] = np.arange(first + 1, first + 101)

@@ -11,6 +11,7 @@ import numpy as np
 
 from benchmarks.architecture.study import RECORDED
 from moe_fragment.observe import RunLog
+from moe_fragment.observe.layout import Schema
 
 _STEPS = 30
 _UNCHANGED = ("schema.json", "placement.json", "topology.yaml")
@@ -26,10 +27,9 @@ def copy_steps(source: Path, target: Path, first_step: int) -> None:
     for name in _TABLES:
         lines = (source / name).read_text().splitlines(keepends=True)
         (target / name).write_text("".join(line for line in lines if json.loads(line)["step"] >= first_step))
-    formats = json.loads((source / "schema.json").read_text())["records"]
+    dtypes = Schema.read(source).records()
     for name in _ARRAYS:
-        dtype = np.dtype([("step", "<i8"), ("values", formats[name]["dtype"], tuple(formats[name]["shape"]))])
-        records = np.fromfile(source / name, dtype)
+        records = np.fromfile(source / name, dtypes[name])
         records[records["step"] >= first_step].tofile(target / name)
 
 

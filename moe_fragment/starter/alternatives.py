@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, TypeVar
@@ -231,7 +231,7 @@ def launch_alternatives(
     elif candidate.has_local_steps:
         remark = "overlaps syncs with training, but its outer momentum can raise the loss"
         overlapped = (changed("sync.strategy", remark, name) for name in ("streaming_diloco", "decoupled"))
-        yield from itertools.islice(itertools.chain.from_iterable(overlapped), 1)
+        yield from _first(overlapped)
     if candidate.strategy == "pipeline":
         field = "cross_cluster_pipeline.activation_quantization"
         yield from changed(field, "rounds activations and their gradients", "int8", "int4_int8")
@@ -244,7 +244,7 @@ def launch_alternatives(
         codecs = [changed("sync.codec", "rounds the updates", "int8", "int4", also=also)]
         if candidate.has_local_steps and replicates_adapters(row.job, candidate):
             codecs.append(changed("sync.codec", "one bit per value raises the loss", "sign"))
-        yield from itertools.islice(itertools.chain.from_iterable(codecs), 1)
+        yield from _first(codecs)
     if candidate.uses_replicas:
         intervals = [factor * max(10, candidate.every) for factor in (3, 10, 100)]
         yield from changed("experts.replica_refresh_every", "the replicas are older", *intervals)
@@ -277,6 +277,11 @@ def _overrides_for_plan(recipe: Recipe, row: PlanRow, plan: PlanRow) -> tuple[st
         fields["train"]["learning_rate"] = planned_learning_rate(recipe, plan)
     overrides = tuple(overrides_between(written_fields(recipe), fields))
     return () if _with_overrides(recipe, overrides) is None else overrides
+
+
+def _first(choices: Iterable[Iterator[Alternative]]) -> Iterator[Alternative]:
+    """Yield the first alternative that any of the choices has, without predicting the later ones."""
+    return itertools.islice(itertools.chain.from_iterable(choices), 1)
 
 
 def _mildest(predict: Callable[[Value], Alternative], values: Sequence[Value]) -> Iterator[Alternative]:
