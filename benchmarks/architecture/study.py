@@ -20,10 +20,19 @@ from typing import Any
 import pandas as pd
 from filelock import FileLock
 
-from benchmarks.architecture.variants import SITES, VARIANTS, model_config, planned_bytes
+from benchmarks.architecture.variants import ONE_SITE, SITES, VARIANTS, model_config, planned_bytes
 from benchmarks.fleet import ROOT, answer, command_line, say, table
 from moe_fragment.observe import RunLog
-from moe_fragment.observe.architecture_results import HEADINGS, ONE_PROCESS, TUNING_SEED, architecture_results
+from moe_fragment.observe.architecture_results import (
+    DENSE,
+    EVERY,
+    HEADINGS,
+    ONE_PROCESS,
+    TUNING_SEED,
+    architecture_results,
+    compared_runs,
+)
+from moe_fragment.observe.task_results import Estimate
 from moe_fragment.settings.recipe import Recipe
 
 RECORDED = ROOT / "notebooks" / "recorded" / "architecture" / "study.csv"
@@ -132,6 +141,20 @@ def record(path: Path, row: dict[str, Any], lock: Path) -> None:
         unfinished.replace(path)
 
 
+def differences(rows: pd.DataFrame) -> str:
+    """Tabulate each model's loss minus those of the alternatives, paired by seed."""
+    losses = {name: runs["loss"] for name, runs in compared_runs(rows).items()}
+    references = [name for name in (DENSE, ONE_SITE, EVERY) if name in losses]
+    cells = []
+    for name in (result.name for result in architecture_results(rows) if result.name != DENSE):
+        row = {"model": name}
+        for reference in references:
+            paired = (losses[name] - losses[reference]).dropna()
+            row[reference] = f"{Estimate.of(paired):+.3f}" if len(paired) and name != reference else ""
+        cells.append(row)
+    return table({"model": "{model}"} | {f"loss minus {name}": f"{{{name}}}" for name in references}, cells)
+
+
 def render(rows: pd.DataFrame) -> str:
     """Format the losses of the tuning seed by learning rate, and then the comparison on the other seeds."""
     tuning = rows[rows["seed"] == TUNING_SEED].pivot(
@@ -140,7 +163,7 @@ def render(rows: pd.DataFrame) -> str:
     results = [dict(zip(HEADINGS, result.cells(), strict=True)) for result in architecture_results(rows)]
     columns = {heading: f"{{{heading}}}" for heading in HEADINGS}
     by_rate = [] if tuning.empty else [tuning.to_string(na_rep="", float_format="%.4f")]
-    return "\n\n".join([*by_rate, table(columns, results)])
+    return "\n\n".join([*by_rate, table(columns, results), differences(rows)])
 
 
 def main(argv: list[str] | None = None) -> None:

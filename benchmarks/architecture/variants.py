@@ -10,6 +10,7 @@ from moe_fragment.planning.design.architecture import Design
 from moe_fragment.planning.design.traffic import dispatch_bytes
 
 SITES = 4
+ONE_SITE = "one-site"
 _EVERY = Design(hidden_size=64, num_layers=12, vocab_size=1024, expansion=8)
 _FEW = replace(_EVERY, sparse_step=6)
 DESIGNS = {
@@ -17,7 +18,7 @@ DESIGNS = {
     "few": _FEW,
     "few-half": replace(_FEW, latent_size=32),
     "few-quarter": replace(_FEW, latent_size=16),
-    "one-site": replace(_EVERY, expansion=_EVERY.expansion / SITES),
+    ONE_SITE: replace(_EVERY, expansion=_EVERY.expansion / SITES),
     "one-site-few-half": replace(_FEW, latent_size=32, expansion=_EVERY.expansion / SITES),
 }
 VARIANTS = (DENSE, *DESIGNS)

@@ -45,15 +45,21 @@ class ArchitectureResult:
         )
 
 
-def architecture_results(rows: pd.DataFrame) -> list[ArchitectureResult]:
-    """Return the results of the rows of `study.csv`, from the dense model to the best one.
-
-    Of a model's learning rates, the one with the most seeds counts. Only seeds that both references have are used.
-    """
+def compared_runs(rows: pd.DataFrame) -> dict[str, pd.DataFrame]:
+    """Return each model's rows of `study.csv`, by seed. Of its learning rates, the one with the most seeds counts."""
     tuned = {}
     for (variant, fleet), runs in rows[rows["seed"] != TUNING_SEED].groupby(["variant", "fleet"]):
         name = str(variant) if fleet == ONE_PROCESS else f"{variant}, on {fleet}"
         tuned[name] = max((group for _, group in runs.groupby("rate_factor")), key=len).set_index("seed")
+    return tuned
+
+
+def architecture_results(rows: pd.DataFrame) -> list[ArchitectureResult]:
+    """Return the results of the rows of `study.csv`, from the worst model to the best one.
+
+    Only seeds that both references have are used.
+    """
+    tuned = compared_runs(rows)
     if not {DENSE, EVERY} <= tuned.keys():
         return []
     dense = tuned[DENSE]["loss"]

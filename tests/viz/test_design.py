@@ -4,7 +4,7 @@ import pandas as pd
 import pytest
 
 from benchmarks import fleet
-from benchmarks.architecture import large_sites
+from benchmarks.architecture import large_sites, study
 from moe_fragment.viz import DesignView, ViewError
 
 COLUMNS = ["variant", "fleet", "rate_factor", "seed", "planned_bytes_per_token", "loss"]
@@ -38,6 +38,12 @@ def test_shares_of_the_gain_are_paired_by_seed(tmp_path):
         ("few", "2", "0.1", "75 ± 0"),
         ("every-layer", "2", "1", "100"),
     ]
+
+
+def test_loss_differences_are_paired_by_seed(tmp_path):
+    text = study.differences(pd.read_csv(write(tmp_path, RUNS) / "study.csv"))
+    assert "| few | -0.225 ± 0.953 | +0.075 ± 0.318 |" in text
+    assert "| few, on four-sites | -0.100 | +0.100 |" in text
 
 
 def test_controls_change_traffic_time_and_memory(tmp_path):
