@@ -32,7 +32,7 @@ from moe_fragment.data.tokenizer import load_tokenizer
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.settings.files import apply_overrides
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.starter import finetune, variants
+from moe_fragment.starter import finetune, plan, variants
 from moe_fragment.starter.hardware import find_hardware
 from moe_fragment.starter.request import Request
 from moe_fragment.starter.summary import estimates, summary_lines
@@ -239,8 +239,9 @@ def _without_advice() -> Iterator[None]:
         "mode_tradeoffs",
     )
     silent = {name: lambda *_: () for name in advice}
-    with mock.patch.multiple(
-        finetune, review_recipe=lambda *_: None, best_single_cluster=lambda *_: None, **silent
+    with (
+        mock.patch.multiple(plan, best_single_cluster=lambda *_: None, **silent),
+        mock.patch("moe_fragment.starter.proposal.review_recipe", return_value=None),
     ):
         yield
 
@@ -271,13 +272,13 @@ def remembered_inputs() -> Iterator[None]:
         return job, repr(fleet), scope
 
     with (
-        mock.patch.object(finetune, "describe_missing_hardware", return_value=""),
+        mock.patch.object(plan, "describe_missing_hardware", return_value=""),
         remember(base_model, "open_base", model_key),
         remember(model_builder, "open_base", model_key),
-        remember(finetune, "read_sample", data_key),
+        remember(plan, "read_sample", data_key),
         remember(finetune, "preference_datasets", data_key),
         remember(finetune, "build_meta_model", lambda config, attention: (id(config), attention)),
-        remember(finetune, "scope_of", lambda recipe: (recipe.model.pretrained, repr(recipe.fabric))),
+        remember(plan, "scope_of", lambda recipe: (recipe.model.pretrained, repr(recipe.fabric))),
         remember(variants, "rank_plans", search_key),
     ):
         yield
