@@ -215,7 +215,7 @@ def _within_budget(proposal: Proposal, request: Request, budget: Budget) -> Prop
 def _describe(design: Design) -> str:
     if gain_share(design) >= 1:
         return design.describe()
-    return f"{design.describe()}; this may give up much of what experts gain over a dense model"
+    return f"{design.describe()}; this may give up part of what experts gain over a dense model"
 
 
 def _length_warnings(proposal: Proposal) -> Iterator[str]:

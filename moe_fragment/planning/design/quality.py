@@ -18,9 +18,9 @@ _LEVERAGE_EXPONENT = 0.5
 
 arXiv:2507.17702 finds a factor of 7 for a model that activates 3 % of its experts.
 """
-_SHARE_BY_STEP = {1: 1.0, 6: 0.8}
+_SHARE_BY_STEP = {1: 1.0, 6: 0.95}
 _SHARE_BY_NARROWING = {1: 1.0, 2: 0.95, 4: 0.9}
-"""Both tables are assumptions. Single runs of `benchmarks.architecture.study` scatter widely around them."""
+"""Both tables round the means of `benchmarks.architecture.study`, except that a quarter of the width is assumed."""
 
 
 def gain_share(design: Design) -> float:
