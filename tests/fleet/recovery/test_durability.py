@@ -85,7 +85,7 @@ def test_a_refused_start_changes_nothing(fleets: Fleets, tmp_path: Path) -> None
         load(other | {"topology": {"clusters": [{"name": "bob", "processes": 1}]}})
     ) == ["ada", "bob"]
     with pytest.raises(
-        ConfigError, match=r"adds x and removes ada and removes bob\. .*: at least one cluster must stay"
+        ConfigError, match=r"adds x, removes ada and removes bob\. .*: at least one cluster must stay"
     ):
         check_cluster_list(load(other | {"topology": {"clusters": [{"name": "x", "processes": 1}]}}))
 
