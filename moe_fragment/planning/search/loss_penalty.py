@@ -36,7 +36,7 @@ SCALING = "Scaling laws for DiLoCo, arXiv:2503.09799"
 REPLICAS_EXPONENT = 0.0116
 """Exponent of the replica count in the joint fit of arXiv:2503.09799, used to extrapolate beyond 8 replicas."""
 SMALLEST = 35e6
-"""Parameter count of the smallest model in arXiv:2503.09799. Below it, the law is only a lower bound: it predicts a
+"""Parameter count of the smallest model in arXiv:2503.09799. Below it, the law is taken as a lower bound: it predicts a
 fraction of the loss increase that `benchmarks.architecture.study` finds for DiLoCo."""
 LARGEST = 1e10
 """Parameter count of the largest model in arXiv:2503.09799. The loss penalty is not extrapolated beyond this size."""
