@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import deepspeed
+from deepspeed.utils import groups
 from torch import nn
 
 from moe_fragment.backends.deepspeed.engine import ClusterEngine
@@ -111,6 +112,8 @@ def _initialize(
     if config["zero_optimization"].get("stage") == 3:
         isolate_input_jitter(shard.model)
     optimizer = optimizers.for_deepspeed()
+    # DeepSpeed would otherwise treat this engine as part of a pipeline that the process trained earlier.
+    groups.mpu = None
     with _keep_fp32_buffers(shard.model):
         engine, *_ = deepspeed.initialize(model=module, optimizer=optimizer, config=config)
     trim_heap()

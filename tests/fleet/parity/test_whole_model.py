@@ -104,3 +104,25 @@ def test_saved_model_equals_the_running_model_and_the_export(fleets, tmp_path, b
     if lora:
         export(tmp_path / "run", tmp_path / "exported-merged")
         assert_same_files(tmp_path / "merged", tmp_path / "exported-merged")
+
+
+def train_stage(rank, home, base, sections):
+    with manager(rank, home, sections) as fleet:
+        data = DataLoader(pairs(), collate_fn=collate)
+        fleet.prepare(fleet.build(base), test_custom_loss.OPTIMIZER, data=data, steps=2, sequence_length=16)
+        for step in fleet.steps():
+            with step:
+                step.forward_backward(ranking_loss, per="sample")
+        fleet.save_model(home / "saved")
+
+
+def test_earlier_pipeline_in_the_same_process_does_not_affect_a_run(fleets, tmp_path, base):
+    """DeepSpeed keeps a pipeline's process groups in a global variable, also after the manager has closed."""
+    sizes, pipeline = LAYOUTS["pipeline"]
+    zero3 = {"deepspeed": {"config": engine(3)}}
+    for name, sections in {"before": zero3, "pipeline": pipeline, "after": zero3}.items():
+        fleets(*sizes).run(train_stage, tmp_path / name, base, sections)
+    assert_same_files(tmp_path / "before/saved", tmp_path / "after/saved")
+    assert not torch.allclose(
+        load(tmp_path / "after/saved").lm_head.weight, load(base).lm_head.weight, atol=1e-4
+    )

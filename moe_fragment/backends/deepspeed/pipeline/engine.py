@@ -165,9 +165,8 @@ class PipelineClusterEngine(ClusterEngine):
 
     def destroy(self) -> None:
         super().destroy()
-        groups.mpu = (
-            None  # DeepSpeed would otherwise treat this process's next engine as part of this pipeline
-        )
+        # A later call of `deepspeed.initialize` by the user would otherwise inherit this pipeline's groups.
+        groups.mpu = None
 
 
 class PrunedStage:
