@@ -190,10 +190,10 @@ def _run_ranks(
         """Run the cluster until it exits, and return whether to start it again."""
         try:
             return supervisor.run(start_cluster, shutdown)
-        except ConfigError:
-            if not store.is_denied():
+        except ConfigError as error:
+            if not store.should_retry(error, progress.note if progress else report):
                 raise
-            supervisor.was_interrupted = True  # the ranks have taken a temporary denial for invalid input
+            supervisor.was_interrupted = True
             return True
 
     progress = None if quiet else ProgressLine(lambda: total_steps(config, cluster), config.name)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -113,6 +114,28 @@ def test_replacement_waits_out_denied_writes(fleet: SpotFleet, server: S3) -> No
     until(lambda: "for access" in replacement.output, RUN_S, lambda: replacement.output)
     server.error_for = lambda _: None
     assert replacement.wait() == 0, replacement.output
+
+
+def test_replacement_starts_again_after_a_denial_that_only_its_ranks_met(
+    fleet: SpotFleet, server: S3
+) -> None:
+    """The store allows every request again by the time that `join` sees the ranks' exit code 2."""
+    first = fleet.join("aws", START_SOON)
+    first.control(stall_after=2)
+    first.wait_for_step(2)
+    until(lambda: Bucket(fleet.address).attempts("aws"), RUN_S, lambda: first.output)
+    first.kill()
+    replacement = fleet.join("aws", START_SOON)
+    log = replacement.directory / "launcher.log"
+
+    def deny_first_probe(request: dict[str, Any]) -> str | None:
+        is_first_start = log.exists() and "access is denied" not in log.read_text()
+        return "AccessDenied" if is_first_start and "/probe-aws-" in request["PATH_INFO"] else None
+
+    server.error_for = deny_first_probe
+    assert replacement.wait() == 0, replacement.output
+    assert "cluster aws starts again, because remote storage denied access" in replacement.output
+    assert fleet.miscounted_examples(fleet.exported_weights(), 399) == {}
 
 
 def test_replacement_with_other_data_exits_with_2(fleet: SpotFleet) -> None:
