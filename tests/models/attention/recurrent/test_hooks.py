@@ -135,6 +135,10 @@ def test_a_layer_that_bypasses_the_wrappers_fails(monkeypatch):
     """Kernels from the hub replace the function that calls the convolution."""
     model, _ = build_hybrid("lfm2_moe")
     modeling = sys.modules[type(model).__module__]
+    if not hasattr(modeling, "causal_conv1d_forward"):
+        pytest.skip(
+            "this release of transformers has no function around the convolution for a kernel to replace"
+        )
     monkeypatch.setattr(
         modeling, "causal_conv1d_forward", lambda conv, x, *_, **__: conv(x)[..., : x.shape[2]]
     )
