@@ -49,12 +49,15 @@ class ClusterRegistry:
         state = self._states.get(gateway.cluster)
         return state is not None and state.gateways.get(gateway.rail) is gateway
 
-    def disconnect(self, gateway: Gateway, reason: str, *, permanent: bool = False) -> None:
+    def disconnect(
+        self, gateway: Gateway, reason: str, *, permanent: bool = False, has_left: bool = False
+    ) -> None:
         """Record that a gateway disconnected. If `permanent`, its cluster is lost without a grace period."""
         if not self._is_connected(gateway):
             return  # the gateway has already reconnected
         state = self._states[gateway.cluster]
         del state.gateways[gateway.rail]
+        state.has_left |= has_left
         if state.lost_at_s is None or permanent:
             state.lost_at_s = self._now() - (self._grace_s if permanent else 0.0)
             state.reason = reason
@@ -113,6 +116,7 @@ class ClusterRegistry:
         """Announce again which of the quorum's `members` are gone, for a gateway that was disconnected."""
         for name in self._states.keys() & members:
             self._states[name].loss_announced = False
+            self._states[name].silence_announced = False
             if not self._states[name].member:
                 self._replaced.add(name)
 
@@ -125,8 +129,21 @@ class ClusterRegistry:
             )
         self._replaced.clear()
         for name, reason in gone.items():
-            if not self._states[name].loss_announced:
-                self._states[name].loss_announced = True
-                never_connected = not self._states[name].attempt
-                absent = {"absent": name, "why": reason, "meeting": quorum_id, "silent": never_connected}
-                self.broadcast(name, absent)
+            state = self._states[name]
+            is_silent = self._is_silent(state)
+            if not state.loss_announced or (is_silent and not state.silence_announced):
+                state.loss_announced = True
+                state.silence_announced = is_silent
+                self.broadcast(
+                    name, {"absent": name, "why": reason, "meeting": quorum_id, "silent": is_silent}
+                )
+
+    def _is_silent(self, state: ClusterState) -> bool:
+        """Return whether peers on an object store should stop waiting for the messages of a lost cluster.
+
+        A disconnected member gets two grace periods, which on an object store equal the heartbeat timeout.
+        """
+        if not state.attempt:
+            return True
+        is_overdue = state.lost_at_s is not None and self._now() - state.lost_at_s >= 2 * self._grace_s
+        return state.member and is_overdue and not state.has_left

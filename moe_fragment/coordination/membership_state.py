@@ -123,7 +123,7 @@ class MembershipState(ClusterRegistry):
             self._reset(f"cluster {cluster} has restarted, so the fleet starts again")
         state = self._states.setdefault(gateway.cluster, ClusterState())
         if state.attempt != gateway.attempt:
-            if state.member and not state.attempt and not is_member:
+            if state.member and not is_member and not state.has_left:
                 self._replaced.add(gateway.cluster)
             state.member = is_member
             state.is_first_connection = not reconnects and not quorum_id
@@ -132,6 +132,8 @@ class MembershipState(ClusterRegistry):
             state.rails = rails
             state.lost_at_s = None
             state.loss_announced = False
+            state.silence_announced = False
+            state.has_left = False
             state.last_gather = {}
             self._pending.pop(gateway.cluster, None)
             for topic in self._topics.values():
@@ -225,9 +227,11 @@ class MembershipState(ClusterRegistry):
         super()._dismiss(cluster, reason)
         self._pending.pop(cluster, None)
 
-    def disconnect(self, gateway: Gateway, reason: str, *, permanent: bool = False) -> None:
+    def disconnect(
+        self, gateway: Gateway, reason: str, *, permanent: bool = False, has_left: bool = False
+    ) -> None:
         """Record that a gateway disconnected, and answer the requests that were waiting for its cluster."""
-        super().disconnect(gateway, reason, permanent=permanent)
+        super().disconnect(gateway, reason, permanent=permanent, has_left=has_left)
         self.resolve()
 
     def grant_lease(self, gateway: Gateway) -> bool:

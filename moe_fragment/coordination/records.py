@@ -56,6 +56,10 @@ class ClusterState:
     """The earliest time at which the cluster may rejoin after an eviction."""
     loss_announced: bool = False
     """Whether the other clusters have been notified that this cluster is lost."""
+    silence_announced: bool = False
+    """Whether they have also been told to stop waiting for its messages."""
+    has_left: bool = False
+    """Whether this attempt has said that it leaves, in which case it closes its links itself."""
     last_gather: Message = field(default_factory=dict)
     """The reply to this attempt's latest complete all-gather, in case it is lost with the connection."""
 

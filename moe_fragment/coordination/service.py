@@ -116,9 +116,8 @@ class CoordinatorService:
         """Record that a gateway has closed its connection."""
         if has_left or self._log is None:  # a leader also closes connections itself
             self.state.release_lease(gateway)
-        self.state.disconnect(
-            gateway, "it has left" if has_left else "its connection closed", permanent=has_left
-        )
+        reason = "it has left" if has_left else "its connection closed"
+        self.state.disconnect(gateway, reason, permanent=has_left, has_left=has_left)
 
     def tick(self) -> None:
         """Evict silent gateways, and answer what has become answerable. Must be called periodically."""

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from moe_fragment.coordination import Coordinator, FleetError
-from moe_fragment.coordination.membership_state import MembershipState
+from moe_fragment.coordination.membership_state import RECONNECT_GRACE_S, MembershipState
 from moe_fragment.coordination.protocol import Message
 from moe_fragment.coordination.records import Gateway, RendezvousRequest, Request
 from moe_fragment.fabric.membership import join_fleet
@@ -290,3 +290,51 @@ def test_new_coordinator_tells_all_survivors_that_a_member_was_replaced(order: t
     # A replacement that arrived first expects a new start, so it must begin again to join.
     assert bob.is_late == (order[0] != "bob")
     assert bool(bob.refusal) == (order[0] == "bob")
+
+
+def train_with_inbox() -> tuple[Fleet, list[Attempt], list[Message]]:
+    """Return a fleet that trains, its attempts, and the messages that ada receives from now on."""
+    fleet = Fleet()
+    attempts = fleet.train()
+    inbox: list[Message] = []
+    attempts[0].gateway.send = inbox.append
+    return fleet, attempts, inbox
+
+
+def silent_clusters(inbox: list[Message]) -> list[str]:
+    """Return the clusters whose links a gateway closes on an object store."""
+    return [message["absent"] for message in inbox if message.get("silent")]
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_peers_stop_waiting_for_a_member_that_dies_while_it_reconnects(is_replaced: bool) -> None:
+    """It has no connection whose heartbeats could stop, and an object store does not close its links."""
+    fleet, (_, bob, _), inbox = train_with_inbox()
+    fleet.state.disconnect(bob.gateway, "its connection closed")
+    fleet.wait(1.5 * RECONNECT_GRACE_S)
+    assert silent_clusters(inbox) == []
+    if is_replaced:
+        Attempt(fleet, "bob")
+    fleet.wait(0.0 if is_replaced else RECONNECT_GRACE_S)
+    assert silent_clusters(inbox) == ["bob"]
+    fleet.wait()
+    assert silent_clusters(inbox) == ["bob"]
+
+
+def test_member_that_reconnects_learns_of_an_eviction_that_it_has_missed() -> None:
+    fleet, (ada, bob, _), inbox = train_with_inbox()
+    fleet.state.disconnect(ada.gateway, "its connection closed")
+    fleet.state.disconnect(bob.gateway, "it was silent", permanent=True)
+    fleet.wait(1.5 * RECONNECT_GRACE_S)
+    fleet.state.register(ada.gateway, rails=1, quorum_id=1, members=NAMES, reconnects=True)
+    fleet.wait()
+    assert silent_clusters(inbox) == ["bob"]
+
+
+def test_links_of_a_member_that_has_left_stay_open_for_its_last_messages() -> None:
+    fleet, (_, bob, _), inbox = train_with_inbox()
+    fleet.state.disconnect(bob.gateway, "it has left", permanent=True, has_left=True)
+    fleet.wait()
+    Attempt(fleet, "bob")
+    fleet.wait()
+    assert [(message["absent"], message["silent"]) for message in inbox] == [("bob", False)]
