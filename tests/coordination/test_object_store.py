@@ -29,6 +29,7 @@ from moe_fragment.coordination.object_store import stream as streams
 from moe_fragment.coordination.secret import SECRET, AuthenticationError, read_exactly
 from moe_fragment.schema import ConfigError
 from tests.coordination.gateways import at_once
+from tests.fleet.commands import until
 from tests.patience import scale_timeout, scale_wait
 from tests.s3 import BUCKET, S3, s3
 
@@ -181,6 +182,30 @@ def test_bytes_arrive_in_order_and_nothing_stays(address: str, monkeypatch: pyte
         endpoint.close(scale_timeout(10.0))
     store = open_store(address)
     assert [store.names(f"to/{endpoint.address}") for endpoint in (initiator, acceptor)] == [[], []]
+
+
+def test_an_inbox_in_use_is_never_empty(tmp_path: Path) -> None:
+    """This also holds after the leader has cleared the inbox of a process that was disconnected."""
+    store = open_store(str(tmp_path))
+    initiator, acceptor = (StoreEndpoint(StoreClient(str(tmp_path), "secret"), 0.1) for _ in range(2))
+    inbox = f"to/{acceptor.address}"
+
+    def wait_for_placeholder() -> None:
+        until(lambda: store.names(inbox) == ["placeholder"], 10.0, lambda: str(store.names(inbox)))
+
+    with initiator.connect(acceptor.address) as ours:
+        ours.sendall(b"first")
+        with acceptor.accept() as theirs:
+            assert read_exactly(theirs, 5) == b"first"
+            wait_for_placeholder()
+            store.clear(inbox)
+            time.sleep(0.2)
+            ours.sendall(b"second")
+            assert read_exactly(theirs, 6) == b"second"
+            wait_for_placeholder()
+    for endpoint in (initiator, acceptor):
+        endpoint.close(scale_timeout(10.0))
+    assert store.names(inbox) == []
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ up to about `MAX_POLL_S`. Heartbeats do not count as traffic.
 
 from __future__ import annotations
 
+import math
 import queue
 import re
 import secrets
@@ -20,6 +21,10 @@ from moe_fragment.settings.object_store import IDLE_FRACTION, MAX_POLL_S, MIN_PO
 
 FOLDER = "to"
 """The folder that holds one inbox per process."""
+_PLACEHOLDER = "placeholder"
+"""An object that keeps an inbox from becoming empty. SeaweedFS deletes empty folders, and can lose a concurrent write
+to them: https://github.com/seaweedfs/seaweedfs/issues/10779.
+"""
 _POLLS_PER_TIMEOUT = 10
 """The minimum number of inbox polls per heartbeat timeout."""
 _HEARTBEAT_BYTES = 8
@@ -41,6 +46,8 @@ class StoreEndpoint:
         """The random id that other processes use to connect to this endpoint."""
         self._client = client
         self._folder = f"{FOLDER}/{self.address}"
+        self._heartbeat_s = heartbeat_s
+        self._placeholder_written_s = -math.inf
         self._max_poll_s = min(MAX_POLL_S, heartbeat_s / _POLLS_PER_TIMEOUT)
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="store")
         self._lock = threading.Lock()
@@ -91,13 +98,25 @@ class StoreEndpoint:
     def _poll(self) -> None:
         while not self._closed:
             try:
-                self._route(self._client.names(self._folder))
+                names = self._client.names(self._folder)
+                self._ensure_placeholder(names)
+                self._route(names)
             except ConnectionError:  # this process is leaving the fleet
                 return
             quiet_s = time.monotonic() - self._last_traffic_s
             self._wakeup.wait(min(max(IDLE_FRACTION * quiet_s - MIN_POLL_S, 0.0), self._max_poll_s))
             self._wakeup.clear()
             time.sleep(MIN_POLL_S)
+
+    def _ensure_placeholder(self, names: list[str]) -> None:
+        """Write the placeholder before the messages in `names` are deleted, unless the inbox has it.
+
+        The leader may have cleared the inbox since the last write. Listings may lag by up to the heartbeat timeout.
+        """
+        is_recent = time.monotonic() - self._placeholder_written_s < self._heartbeat_s
+        if names and _PLACEHOLDER not in names and not is_recent:
+            self._client.write(f"{self._folder}/{_PLACEHOLDER}", b"")
+            self._placeholder_written_s = time.monotonic()
 
     def _route(self, names: list[str]) -> None:
         """Notify each connection of the data that has arrived for it in the object store.
