@@ -31,7 +31,17 @@ from moe_fragment.coordination import SECRET
 from moe_fragment.launch.startup_phases import phase_of
 from tests.fleet.commands import RUN_S, Command, processes_in, until
 from tests.fleet.finetuning import save_base
-from tests.fleet.ledger import CONTROL_FILE, PARTS, Ledger, hash_values, read_records, split_parts, weights_of
+from tests.fleet.ledger import (
+    CONTROL_FILE,
+    LEDGER_FILE,
+    PARTS,
+    Ledger,
+    hash_values,
+    read_records,
+    split_parts,
+    weights_of,
+)
+from tests.patience import scale_wait
 from tests.warm import warm
 
 RUN = "tune"
@@ -165,6 +175,13 @@ class Machine:
         """Give the machine its preemption notice."""
         self.join.process.send_signal(signal.SIGTERM)
 
+    def print_stacks(self) -> None:
+        """Make the ranks in which `OBSERVER` has seen a step print the stacks of their threads to `output`."""
+        for process in processes_in(self.home):
+            if (self.home / LEDGER_FILE.format(process.pid)).exists():
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    process.send_signal(signal.SIGUSR1)
+
     def kill(self) -> None:
         """Kill all processes of the machine. They are suspended first, so that none reacts to another's death."""
         while processes := processes_in(self.home):
@@ -215,7 +232,11 @@ class SpotFleet:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type is not None:
+            for machine in self.machines:
+                machine.print_stacks()
+            time.sleep(scale_wait(1.0))
         for machine in self.machines:
             machine.kill()
 

@@ -8,13 +8,17 @@ states of the model by a hash of the trainable weights. Nothing here reads the p
 * `idle_s`: sleep for so long.
 * `stall_after`: block once this many steps are trained on this machine, until the key is changed.
 * `corrupt`: overwrite a weight with a huge value after the next step, once for each new number.
+
+SIGUSR1 makes a process print the stacks of its threads.
 """
 
 from __future__ import annotations
 
+import faulthandler
 import json
 import os
 import re
+import signal
 import time
 from pathlib import Path
 from typing import Any
@@ -217,3 +221,4 @@ DiLoCoStrategy.after_step = _observed_after_step  # type: ignore[method-assign]
 OverlappedStrategy.__init__ = _observed_init  # type: ignore[method-assign]
 OverlappedSync._apply = _observed_apply  # type: ignore[method-assign]
 nn.modules.module.register_module_forward_hook(_observer.after_module)
+faulthandler.register(signal.SIGUSR1, file=2)
