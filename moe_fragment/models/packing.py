@@ -11,7 +11,10 @@ compression. Information then leaks between examples without any error, so only 
 
 from __future__ import annotations
 
+from importlib import metadata
 from typing import Any
+
+from packaging.version import Version
 
 from moe_fragment.data.batch import Layout
 from moe_fragment.schema import ConfigError
@@ -65,6 +68,9 @@ PACKABLE_PER_DOCUMENT = frozenset({"afmoe", "gemma4_text", "gpt_oss"})
 PACKABLE_WITH_MASK = frozenset({"deepseek_v32", "glm_moe_dsa"})
 """Model types that support sequence packing, and whose sparse attention selects keys within transformers' mask."""
 
+SPARSE_MASK_IGNORES_POSITIONS = Version(metadata.version("transformers")).release >= (5, 26)
+"""Whether the installed transformers builds the mask of `PACKABLE_WITH_MASK` without `position_ids`."""
+
 HYBRID = frozenset(MIXERS) - {"qwen4_exp_text"}
 """Model types that combine dense attention with recurrent layers or convolutions."""
 
@@ -92,6 +98,8 @@ def packing_obstacle(configuration: Any, attention: str = "sdpa") -> str | None:
     if model_type in PACKABLE:
         return None
     if model_type in PACKABLE_WITH_MASK:
+        if SPARSE_MASK_IGNORES_POSITIONS:
+            return "since transformers 5.26, its sparse attention also selects keys from earlier examples"
         has_mask = attention in ("sdpa", "eager")
         return (
             None

@@ -15,7 +15,14 @@ from benchmarks.experts.families import small
 from moe_fragment.data.batch import EXAMPLE_START, NO_LOSS, PADDING, Batch
 from moe_fragment.integrations.checks import check_padding_free
 from moe_fragment.models.loss import micro_batch_losses
-from moe_fragment.models.packing import LEAKS, PACKABLE, PACKABLE_WITH_MASK, batch_layout, check_packing
+from moe_fragment.models.packing import (
+    LEAKS,
+    PACKABLE,
+    PACKABLE_WITH_MASK,
+    SPARSE_MASK_IGNORES_POSITIONS,
+    batch_layout,
+    check_packing,
+)
 from moe_fragment.schema import ConfigError
 
 EXAMPLES = torch.randint(0, 60, (26,), generator=torch.Generator().manual_seed(0)).split([5, 9, 4, 8])
@@ -81,11 +88,19 @@ def test_packed_and_unpacked_batches_give_the_same_loss(family: str) -> None:
 
 
 @pytest.mark.parametrize("family", sorted(PACKABLE_WITH_MASK))
-def test_sparse_attention_selects_keys_within_each_example(family: str) -> None:
+def test_sparse_attention_keeps_examples_apart_or_refuses_packing(family: str) -> None:
     model = build(family, index_topk=3, index_n_heads=16, index_head_dim=16)
-    check_packing(model.config, "sdpa")
-    batch = Batch.of(sequences(PACKED), 0, batch_layout(model.config, "sdpa"))
-    assert loss(model, batch) == reference_loss(model)
+    layout = batch_layout(model.config, "sdpa")
+    expected = reference_loss(model)
+    assert loss(model, Batch.of(sequences(UNPACKED), 0, layout)) == expected
+    packed_loss = loss(model, Batch.of(sequences(PACKED), 0, layout))
+    if SPARSE_MASK_IGNORES_POSITIONS:
+        assert packed_loss != expected
+        with pytest.raises(ConfigError, match=r"since transformers 5\.26, .*; set data\.packing: false$"):
+            check_packing(model.config, "sdpa")
+    else:
+        assert packed_loss == expected
+        check_packing(model.config, "sdpa")
 
 
 @pytest.mark.parametrize(
