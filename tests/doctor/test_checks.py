@@ -106,8 +106,8 @@ def old_deepspeed(bed: Bed) -> None:
 def incompatible_deepspeed_internals(bed: Bed) -> None:
     """Shadow DeepSpeed with a package that lacks the expected names, in a fresh process."""
     package = bed.home / "site" / "deepspeed"
-    kept = "get_accelerator = BackwardPass = RecvGrad = SendActivation = TrainSchedule = object\n"
-    for name in ("", "accelerator", "pipe", "runtime/pipe/schedule"):
+    kept = "get_accelerator = groups = BackwardPass = RecvGrad = SendActivation = TrainSchedule = object\n"
+    for name in ("", "accelerator", "pipe", "runtime/pipe/schedule", "utils"):
         (package / name).mkdir(parents=True, exist_ok=True)
         (package / name / "__init__.py").write_text(kept)
     bed.patch.setenv("PYTHONPATH", f"{package.parent}:{ROOT}")
