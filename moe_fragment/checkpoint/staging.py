@@ -88,7 +88,8 @@ class StagingBuffers:
             raise MemoryError(f"host memory for a snapshot cannot be allocated ({error})") from None
         with contextlib.suppress(OSError):
             memory.madvise(mmap.MADV_DONTFORK)  # a data loader's workers would keep old snapshots alive
-            memory.madvise(mmap.MADV_HUGEPAGE)
+            if hasattr(mmap, "MADV_HUGEPAGE"):  # some of conda's Python builds lack it
+                memory.madvise(mmap.MADV_HUGEPAGE)
         return torch.frombuffer(memory, dtype=torch.uint8)
 
 

@@ -8,11 +8,14 @@ however long the messages took. Clocks need to agree only in their rate.
 from __future__ import annotations
 
 import math
+import sys
 import time
 from collections import deque
 from collections.abc import Callable
 
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_LINUX_CLOCK_BOOTTIME = 7
+"""The value of `time.CLOCK_BOOTTIME`, which some of conda's Python builds lack."""
+_CLOCK = _LINUX_CLOCK_BOOTTIME if sys.platform == "linux" else time.CLOCK_MONOTONIC
 
 
 def lease_clock() -> float:
