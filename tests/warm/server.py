@@ -24,6 +24,8 @@ from tests import simulated_accelerator
 PRELOAD = ("moe_fragment.viz", "tests.warm.preload")
 _NETWORK = 0x40000000
 """The `CLONE_NEWNET` flag of `setns`."""
+_PIDFD_OPEN = 434
+"""The number of the system call `pidfd_open`."""
 SETTLED = ("DS_", "HF_", "OMP_", "TORCH", "TRANSFORMERS_")
 """Variables that libraries read on import. A process with different values must start cold."""
 _ADJUSTABLE = ("TORCHINDUCTOR_CACHE_DIR", "HF_TOKEN_PATH")
@@ -97,7 +99,7 @@ def _supervise(client: socket.socket, settled: Mapping[str, str]) -> None:
         _run_command(request["words"], request["environment"])
     for stream in (*streams, network):
         os.close(stream)
-    ended = os.pidfd_open(pid)
+    ended = _open_pidfd(pid)
     ready, _, _ = select.select([client, ended], [], [])
     if ended not in ready:
         with contextlib.suppress(ProcessLookupError):  # it has no group of its own yet
@@ -107,6 +109,14 @@ def _supervise(client: socket.socket, settled: Mapping[str, str]) -> None:
     with contextlib.suppress(BrokenPipeError):
         client.sendall(f"{os.waitstatus_to_exitcode(status)}\n".encode())
     os._exit(0)
+
+
+def _open_pidfd(pid: int) -> int:
+    """Return a descriptor that is readable once the process has exited. conda's Python may lack `os.pidfd_open`."""
+    descriptor = ctypes.CDLL(None, use_errno=True).syscall(_PIDFD_OPEN, pid, 0)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), f"pidfd_open failed for process {pid}")
+    return descriptor
 
 
 def _run_command(words: Sequence[str], environment: Mapping[str, str]) -> None:
