@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import subprocess
 import sys
+import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -37,18 +39,18 @@ class LocalClient(Client):
     def start(self, arguments: Sequence[str], secret_file: Path) -> None:
         """Run `moe-fragment` with `arguments` in a session of its own, so that it outlasts the terminal."""
         self.log.parent.mkdir(parents=True, exist_ok=True)
-        pid = os.posix_spawn(
-            sys.executable,
-            [sys.executable, "-m", "moe_fragment.cli", *arguments],
-            {**os.environ, SECRET_FILE: str(secret_file), _LOG: str(self.log)},
-            file_actions=[
-                (os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0),
-                (os.POSIX_SPAWN_OPEN, 1, self.log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666),
-                (os.POSIX_SPAWN_DUP2, 1, 2),
-            ],
-            setsid=True,
-        )
-        self.log.with_suffix(".pid").write_text(str(pid))
+        with self.log.open("ab") as output:
+            process = subprocess.Popen(
+                [sys.executable, "-m", "moe_fragment.cli", *arguments],
+                env={**os.environ, SECRET_FILE: str(secret_file), _LOG: str(self.log)},
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+        self.log.with_suffix(".pid").write_text(str(process.pid))
+        # A job that exits before this process would otherwise remain as a zombie.
+        threading.Thread(target=process.wait, daemon=True).start()
 
     def cancel(self) -> None:
         """Make the cluster save and leave."""
