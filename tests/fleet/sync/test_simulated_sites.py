@@ -103,8 +103,11 @@ def test_simulation_matches_a_fleet(fleets, tmp_path, sizes, case):
     update = simulation.weights - task.initial_weights
     errors = (final_weights(tmp_path, fields, is_merged=task.is_merged) - simulation.weights).abs()
     assert actual == pytest.approx(expected, abs=1e-5)
-    if method.requantizes and method.every:
-        # A mean on the boundary between two codes may round either way, and no error feedback makes up for that.
-        assert errors.max() < recipe.train.learning_rate / 4
+    quantizes_gradients = method.codec is not None and method.every is None
+    if quantizes_gradients or method.requantizes:
+        # A value on the boundary between two codes may round either way, depending on the CPU. Error feedback does
+        # not undo that: a requantized mean has none, and Adam's step is not linear in the gradient.
+        fraction_of_a_step = 1.0 if quantizes_gradients else 0.25
+        assert errors.max() < fraction_of_a_step * recipe.train.learning_rate
         errors = errors.sort().values[: -len(errors) // 1000]
     assert errors.norm() / update.norm() < 1e-4
