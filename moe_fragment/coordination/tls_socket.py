@@ -34,7 +34,7 @@ _RECORD_OVERHEAD_BYTES = 32
 _SEND_BYTES = 1 << 20
 """The most that one call encrypts, which bounds how long the receiving thread waits for the lock."""
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "HTTP_REQUEST", "UNSUPPORTED_PROTOCOL", "TLSV1_ALERT_PROTOCOL_VERSION")
-_DISCONNECTED = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError, ConnectionError)
+_DISCONNECTED = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
 _EXPIRED, _NOT_YET_VALID = 10, 9  # OpenSSL's X509_V_ERR codes
 
 
@@ -140,14 +140,16 @@ class TlsSocket:
                     event = select.POLLIN
                 except ssl.SSLWantWriteError:
                     event = select.POLLOUT
-                except _DISCONNECTED:
+                except (ssl.SSLError, ConnectionError) as error:
+                    if isinstance(error, ssl.SSLError) and not _is_disconnect(error):
+                        self._failure = self._explain(error)
+                        continue
                     if not self._has_received and (refusal := self._read_alert()) is not None:
                         self._failure = refusal
                         continue
+                    if operation == self._tls.read and _is_system_error(error):
+                        return 0  # OpenSSL could not send its alert about the end of the stream
                     raise BrokenPipeError(errno.EPIPE, "the peer closed the connection") from None
-                except ssl.SSLError as error:
-                    self._failure = self._explain(error)
-                    continue
                 if self._timeout_s == 0 or not waits:
                     raise BlockingIOError(errno.EAGAIN, "the operation would block")
                 poll = select.poll()
@@ -164,10 +166,10 @@ class TlsSocket:
         """Return why the server has closed a new connection. A TLS 1.3 client already sends before it can know."""
         try:
             self._tls.read(1)
-        except (ssl.SSLWantReadError, ssl.SSLWantWriteError, *_DISCONNECTED):
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError, ConnectionError):
             pass
         except ssl.SSLError as error:
-            return self._explain(error)
+            return None if _is_disconnect(error) else self._explain(error)
         return None
 
     def _explain(self, error: ssl.SSLError) -> OSError:
@@ -191,6 +193,15 @@ class TlsSocket:
                         socket.socket.send(self._tls, TLS_REQUIRED.ljust(64))
                 return AuthenticationError(f"the peer does not use TLS 1.3; {TLS_MISMATCH}")
         return ConnectionAbortedError(errno.EBADMSG, f"data was modified in transit (TLS: {detail})")
+
+
+def _is_system_error(error: OSError) -> bool:
+    """Return whether a socket call has failed. With OpenSSL 3.6, Python 3.11 raises a plain `SSLError` for that."""
+    return getattr(error, "library", None) == "SYS"
+
+
+def _is_disconnect(error: ssl.SSLError) -> bool:
+    return isinstance(error, _DISCONNECTED) or _is_system_error(error)
 
 
 def _key_usage_bytes(size_bytes: int) -> int:

@@ -9,6 +9,7 @@ import socket
 import ssl
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 
@@ -146,6 +147,18 @@ def test_hang_up_wakes_a_receiver_and_sends_nothing_in_plain(stack):
     with pytest.raises(BrokenPipeError):
         client.sendall(PAYLOAD)
     assert PAYLOAD[:16] not in proxy.captured
+
+
+def test_socket_error_from_a_newer_openssl_is_a_disconnect(stack, monkeypatch):
+    client, _ = map(stack.enter_context, secure_pair(DERIVED))
+    error = ssl.SSLError(ssl.SSL_ERROR_SYSCALL, "[SYS] unknown error")
+    error.library = "SYS"
+    error.reason = None
+    monkeypatch.setattr(client._tls, "read", mock.Mock(side_effect=error))
+    monkeypatch.setattr(client._tls, "write", mock.Mock(side_effect=error))
+    assert client.recv(1) == b""
+    with pytest.raises(BrokenPipeError, match="the peer closed the connection"):
+        client.sendall(PAYLOAD)
 
 
 def test_incomplete_record_does_not_block_a_receive_beyond_its_timeout(stack):
