@@ -62,6 +62,23 @@ def read_records(machine: Path) -> list[Record]:
     return sorted(records, key=lambda record: record["time"])
 
 
+def _remove_unlabelled_merges(records: list[Record]) -> list[Record]:
+    """Remove the second view of an outer step that has left the global weights unchanged.
+
+    A cluster that finishes its catch-up in that step sees its own weights change, so it gives them no label.
+    """
+    unchanged = {
+        (record["step"], weights_of(record["after"]))
+        for record in records
+        if record["kind"] == "merge" and record["after"] != weights_of(record["after"])
+    }
+    return [
+        record
+        for record in records
+        if record["kind"] != "merge" or (record["step"], record["after"]) not in unchanged
+    ]
+
+
 class Ledger:
     """The records of one part of the weights, from all machines of a run, which are given by their directories."""
 
@@ -74,7 +91,7 @@ class Ledger:
         self._offers: dict[tuple[int, int], list[Record]] = defaultdict(list)
         self._latest: dict[str, str] = {}
         self._initial = next(record["before"] for record in records if record["kind"] == "step")
-        for record in records:
+        for record in _remove_unlabelled_merges(records):
             if record["kind"] == "offer":
                 self._offers[record["cluster"], record["step"]].append(record)
             else:
