@@ -34,7 +34,7 @@ from moe_fragment.runtime import optimizer_step
 from moe_fragment.runtime.containment import Containment
 from moe_fragment.runtime.gradient_check import GradientCheck
 from moe_fragment.sync import ParameterSync, update_check
-from moe_fragment.sync.cluster_health import ClusterHealth, HealthReport
+from moe_fragment.sync.cluster_health import ClusterHealth
 from moe_fragment.sync.magnitude import is_exploded
 from moe_fragment.sync.update_check import UpdateHistory, UpdateNorms, norm_limit
 from tests.diagnosis.fault_injection import changed
@@ -201,7 +201,6 @@ def time_checks(rank: Rank, recipe: dict[str, Any]) -> tuple[float, float]:
         optimizer_step.StepExecutor: ["_is_usable"],
         optimizer_step: ["blamed_clusters"],
         ClusterHealth: ["record_step", "report"],
-        HealthReport: ["values"],
         UpdateHistory: ["measure"],
         ParameterSync: ["_plan"],
     }

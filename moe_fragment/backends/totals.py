@@ -15,6 +15,14 @@ from moe_fragment.sync.batched_copies import to_host
 Scalar = float | torch.Tensor
 
 
+@dataclass(frozen=True)
+class _Ballot:
+    tokens: float
+    loss: float
+    terms: float
+    metrics_bytes: int
+
+
 @dataclass
 class LossTotals:
     """The summed loss of some micro-batches."""
@@ -55,16 +63,17 @@ class LossTotals:
         local = self.over_cluster(fabric)
         # The metrics travel as text, because only the last stage of a pipeline knows their names.
         text = json.dumps(local.metrics).encode() if local.metrics else b""
-        vote = scope.vote(OK, [local.tokens, float(local.loss), local.terms, len(text)])
+        vote = scope.vote(OK, _Ballot(local.tokens, float(local.loss), local.terms, len(text)))
         if vote.outcome == FAILED:
             return None
-        tokens, losses, terms, lengths = zip(*vote.values_CV, strict=True)
-        totals = LossTotals(sum(tokens), sum(losses), sum(terms))
-        if any(lengths):
-            vote = scope.vote(OK, list(map(float, text.ljust(int(max(lengths)), b"\0"))))
-            if vote.outcome == FAILED:
+        totals = LossTotals()
+        for ballot in vote.ballots.values():
+            totals.add(LossTotals(ballot.tokens, ballot.loss, ballot.terms))
+        if longest := max(ballot.metrics_bytes for ballot in vote.ballots.values()):
+            padded = scope.vote(OK, text.ljust(longest, b"\0"))
+            if padded.outcome == FAILED:
                 return None
-            texts = (bytes(map(int, row)).rstrip(b"\0") for row in vote.values_CV)
+            texts = (bytes(map(int, ballot)).rstrip(b"\0") for ballot in padded.ballots.values())
             totals.metrics = _sum_by_name(map(json.loads, filter(None, texts)))
         return totals
 

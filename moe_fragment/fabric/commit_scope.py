@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from dataclasses import is_dataclass, replace
 from types import TracebackType
-from typing import Protocol
+from typing import Any, Protocol
 
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.coordination import FleetError
+from moe_fragment.fabric.ballot import B, flatten, unflatten
 from moe_fragment.fabric.vote_result import OK, VoteResult
+
+_NO_BALLOT: Any = ()
 
 
 class Participant(Protocol):
@@ -73,13 +76,21 @@ class CommitScope:
         """The indices of the participating clusters, in ascending order."""
         return self._fabric.present
 
-    def vote(self, outcome: int = OK, values: Sequence[float] = ()) -> VoteResult:
+    def vote(self, outcome: int = OK, values: B = _NO_BALLOT) -> VoteResult[B]:
         """Vote on whether to commit the work in this `with` block, and return the result common to all clusters.
 
-        `outcome` is this rank's `OK`, `OVERFLOW` or `FAILED`. `values`, such as metrics, are all-gathered across
-        clusters with the vote. A block may hold several consecutive votes.
+        `outcome` is this rank's `OK`, `OVERFLOW` or `FAILED`. `values` is the cluster's ballot, which is all-gathered
+        with the vote: a dataclass or a sequence of numbers, equal on all its ranks. A block may hold several votes.
         """
-        return self._fabric.vote(outcome, [*values])
+        ballot: Any = values
+        if not is_dataclass(ballot):
+            ballot = list(ballot)
+        result = self._exchange(outcome, flatten(ballot))
+        ballots = {cluster: unflatten(result.values_CV[cluster], ballot) for cluster in result.present}
+        return replace(result, ballots=ballots)
+
+    def _exchange(self, outcome: int, numbers: list[float]) -> VoteResult:
+        return self._fabric.vote(outcome, numbers)
 
     decide = Alias("vote")
 
@@ -95,11 +106,7 @@ class LocalCommitScope(CommitScope):
     def present(self) -> tuple[int, ...]:
         return (self._fabric.cluster,)
 
-    def vote(self, outcome: int = OK, values: Sequence[float] = ()) -> VoteResult:
-        """Return the worst outcome among this cluster's ranks. The result holds only this cluster's `values`.
-
-        From best to worst, the outcomes are `OK`, `OVERFLOW` (skip the step) and `FAILED` (retry it).
-        """
-        rows = [[0.0] * len(values)] * self._fabric.clusters
-        rows[self._fabric.cluster] = [*values]
+    def _exchange(self, outcome: int, numbers: list[float]) -> VoteResult:
+        rows = [[0.0] * len(numbers)] * self._fabric.clusters
+        rows[self._fabric.cluster] = numbers
         return VoteResult(self._fabric.cluster_min(outcome), rows, self.present)

@@ -13,11 +13,14 @@ If a link fails during the vote, the clusters still reach the same result:
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import torch
 
 from moe_fragment.coordination.vote_history import VoteHistory
+from moe_fragment.fabric.ballot import flatten, unflatten
 from moe_fragment.fabric.gateway import Gateway
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.fabric.rails import ExchangeError
@@ -27,6 +30,16 @@ from moe_fragment.fabric.step_sequencer import StepSequencer
 from moe_fragment.fabric.transfer_queue import TransferQueue
 from moe_fragment.fabric.vote_flags import ABSENT, VALID_CODES, VoteFlags, has_joiner, is_leaving, outcome_of
 from moe_fragment.fabric.vote_result import FAILED, VoteResult
+
+
+@dataclass(frozen=True)
+class _Vote:
+    """One cluster's message. `code` holds its outcome and its requests; see `vote_flags`."""
+
+    code: int
+    values: list[float]
+    attachment: Any = None
+    sequence_time_s: float | None = None
 
 
 class CommitVoter:
@@ -45,10 +58,10 @@ class CommitVoter:
         steps: StepSequencer,
     ) -> None:
         self.sequence_time_s: float | None = None
-        """This cluster's compute time per sequence. If set, it is the last number of each vote."""
+        """This cluster's compute time per sequence. If set, it is sent with each vote."""
         self.sequence_times_s: tuple[float, ...] = ()
-        self.attachment: tuple[float, ...] = ()
-        self.attachments: dict[int, list[float]] = {}
+        self.attachment: Any = ()
+        self.attachments: dict[int, Any] = {}
         self.last_voters: tuple[int, ...] = ()
         self._roster = roster
         self._group = group
@@ -77,27 +90,22 @@ class CommitVoter:
             self._steps.begin_repeated_vote()
             rows, repeat = self._run_vote(local_outcome, values)
         if rows is None:
-            rows = [[float(FAILED), *[0.0] * len(values)]] * clusters
-        else:
-            self._history.record_result(rows)
-            if self.sequence_time_s is not None:
-                self.sequence_times_s = tuple(row[-1] for row in rows)
-                rows = [row[:-1] for row in rows]
-            rows = self._detach(rows)
-        return self._tally(rows, quorum_id)
+            return self._tally([_Vote(FAILED, [0.0] * len(values))] * clusters, quorum_id)
+        self._history.record_result(rows)
+        votes = [unflatten(row, self._message(outcome, values)) for row in rows]
+        if self.sequence_time_s is not None:
+            self.sequence_times_s = tuple(vote.sequence_time_s or 0.0 for vote in votes)
+        result = self._tally(votes, quorum_id)
+        self.last_voters = result.present
+        self.attachments.update({cluster: votes[cluster].attachment for cluster in result.present})
+        return result
 
-    def _detach(self, rows: list[list[float]]) -> list[list[float]]:
-        """Record who has voted and what they have attached, and return the votes without the attachments."""
-        size = len(rows[0]) - len(self.attachment)
-        self.last_voters = tuple(
-            cluster for cluster, row in enumerate(rows) if outcome_of(int(row[0])) != ABSENT
-        )
-        self.attachments.update({cluster: rows[cluster][size:] for cluster in self.last_voters})
-        return [row[:size] for row in rows]
+    def _message(self, code: int, values: list[float]) -> _Vote:
+        return _Vote(code, values, self.attachment, self.sequence_time_s)
 
-    def _tally(self, rows: list[list[float]], quorum_id: int) -> VoteResult:
+    def _tally(self, votes: list[_Vote], quorum_id: int) -> VoteResult:
         """Act on the votes that were cast in the quorum `quorum_id`, and return their result."""
-        codes = [int(row[0]) for row in rows]
+        codes = [vote.code for vote in votes]
         worst = min(map(outcome_of, codes))
         self._flags.tally(codes)
         if quorum_id == self._history.quorum_id:  # otherwise a rendezvous has already handled these flags
@@ -107,18 +115,13 @@ class CommitVoter:
             if any(map(has_joiner, codes)):
                 self._steps.has_waiting_joiner = True
         present = tuple(cluster for cluster, code in enumerate(codes) if outcome_of(code) != ABSENT)
-        return VoteResult(worst, [row[1:] for row in rows], present)
+        return VoteResult(worst, [vote.values for vote in votes], present)
 
     def _run_vote(self, local_outcome: int, values: list[float]) -> tuple[list[list[float]] | None, bool]:
-        """Exchange votes with the other clusters on whether to apply the current step.
-
-        `local_outcome` is this cluster's vote, an integer code for how the step ended here.
-        `values` are extra numbers to send with it, such as metrics.
+        """Exchange votes with the other clusters.
 
         Returns:
-            `(votes, repeat)`. `votes` has one list per cluster, or is None if no cluster received all votes.
-            Each list starts with that cluster's outcome code, followed by its `values`. The code's higher bits carry
-            requests, such as to save a checkpoint.
+            `(rows, repeat)`. `rows` has each cluster's flattened message, or is None if no cluster received all votes.
             `repeat` is True if the caller must try again because some clusters were still in the previous vote.
         """
         self._history.begin_vote()
@@ -137,8 +140,7 @@ class CommitVoter:
         rail = self._gateway.rail
         clusters = self._roster.clusters
         code = self._flags.encode(outcome)
-        more = [] if self.sequence_time_s is None else [self.sequence_time_s]
-        row = torch.tensor([float(code), *values, *self.attachment, *more], dtype=torch.float64)
+        row = torch.tensor(flatten(self._message(code, values)), dtype=torch.float64)
         if rail is None:
             return [row.tolist()] * clusters
         if self._failure.error is not None:

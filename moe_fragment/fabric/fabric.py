@@ -111,9 +111,9 @@ class Fabric:
     """
     sequence_times_s = PartAttribute[tuple[float, ...]]("_voter", "sequence_times_s")
     """Each cluster's compute time per sequence from the last complete commit vote. Cleared when a cluster joins."""
-    attachment = PartAttribute[tuple[float, ...]]("_voter", "attachment")
-    """Numbers to send with each commit vote. All clusters must set equally many."""
-    attachments = PartAttribute[dict[int, list[float]]]("_voter", "attachments")
+    attachment = PartAttribute[Any]("_voter", "attachment")
+    """A further ballot to send with each commit vote. It must have the same structure on all clusters."""
+    attachments = PartAttribute[dict[int, Any]]("_voter", "attachments")
     """The latest `attachment` of each cluster in a complete commit vote."""
     last_voters = PartAttribute[tuple[int, ...]]("_voter", "last_voters")
     """The clusters in the last complete commit vote. Unlike `present`, they are identical on all of those."""

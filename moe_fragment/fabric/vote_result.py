@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Generic
 
-OK, OVERFLOW, FAILED = 2, 1, 0
-"""Step outcomes: committed, skipped because of non-finite values, or discarded and retried."""
+from moe_fragment.fabric.ballot import B
+
+OK = 2
+"""The outcome of a step that is committed."""
+OVERFLOW = 1
+"""The outcome of a step that is skipped because of non-finite values."""
+FAILED = 0
+"""The outcome of a step that is discarded and retried."""
 
 
 @dataclass(frozen=True)
-class VoteResult:
-    """The fleet's decision on whether to commit a step: the worst outcome reported by any cluster.
-
-    From best to worst, the outcomes are `OK`, `OVERFLOW` (skip the step) and `FAILED` (retry it).
-    """
+class VoteResult(Generic[B]):
+    """The fleet's decision on whether to commit a step: the worst outcome reported by any cluster."""
 
     outcome: int
     values_CV: list[list[float]]
-    """The values that each cluster sent with its vote; zeros for an absent or unreachable cluster."""
+    """The numbers in each cluster's ballot; zeros for an absent or unreachable cluster."""
     present: tuple[int, ...] = (0,)
     """The indices of the clusters that voted. Identical on all of them, even if one has since been lost."""
+    ballots: Mapping[int, B] = field(default_factory=dict, compare=False)
+    """The ballot of each cluster in `present`. If the votes could not be exchanged, all their numbers are 0."""

@@ -20,6 +20,7 @@ import struct
 import threading
 import time
 from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -48,6 +49,14 @@ _REQUEST = struct.Struct("=4q")
 """Replica group, fragment, offset and number of elements. A request for no elements asks only for the donor's step."""
 _REPLY = struct.Struct("=2q")
 """Whether the donor stops sending, and its step. Unless it stops, the requested fp32 values follow."""
+
+
+@dataclass(frozen=True)
+class _Progress:
+    """A cluster's ballot: the first replica group that it lacks, and the halves of its global weights' checksum."""
+
+    next_group: int
+    digest: Sequence[float] = ()
 
 
 class DiLoCoCatchUp(CatchUp):
@@ -219,12 +228,12 @@ class DiLoCoCatchUp(CatchUp):
         fabric, next_group = self._fabric, self._fabric.cluster_min(self._next[0])
         for _ in range(_MAX_VOTE_TRIES):
             with fabric.commit_scope(step) as scope:
-                verdict = scope.vote(OK, [float(next_group)])
-                progress = {i: int(verdict.values_CV[i][0]) for i in fabric.filter_present([*self._pending])}
+                verdict = scope.vote(OK, _Progress(next_group))
+                progress = {i: verdict.ballots[i].next_group for i in fabric.filter_present([*self._pending])}
                 complete = [i for i, group in progress.items() if self._next_available(i, group) == self._end]
                 if complete and verdict.outcome != FAILED:
                     digest = self._sync.syncs[0].digest()
-                    verdict = scope.vote(OK, [float(digest >> 32), float(digest & 0xFFFFFFFF)])
+                    verdict = scope.vote(OK, _Progress(next_group, divmod(digest, 2**32)))
             if verdict.outcome != FAILED:
                 break
         else:
@@ -236,7 +245,7 @@ class DiLoCoCatchUp(CatchUp):
         verified = [
             cluster
             for cluster in complete
-            if reference is not None and verdict.values_CV[cluster] == verdict.values_CV[reference]
+            if reference is not None and verdict.ballots[cluster].digest == verdict.ballots[reference].digest
         ]
         self._pending = {  # a cluster with a wrong checksum stays pending and raises below
             cluster: 0 if cluster in complete else self._next_available(cluster, group)

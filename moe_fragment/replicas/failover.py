@@ -12,11 +12,13 @@ If an all-gather fails, the clusters reconnect and start again.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 
 import torch
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import FAILED, OK, FleetError
+from moe_fragment.fabric.ballot import B
 from moe_fragment.observe.layout import FAILOVER_REPLICAS, MASKED, REPLICAS
 from moe_fragment.placement import Placement
 from moe_fragment.prose import join_names
@@ -38,6 +40,20 @@ class NoReplicaError(Exception):
 
 class _VoteFailedError(Exception):
     pass
+
+
+@dataclass(frozen=True)
+class _Offer:
+    """How many replicas per layer fit on a cluster, and the step of its copy of each lost cluster's experts."""
+
+    capacity: int
+    steps: Sequence[float]
+
+
+@dataclass(frozen=True)
+class _Loaded:
+    has_failed: bool
+    oldest_step: int
 
 
 def assign_servers(
@@ -180,22 +196,25 @@ class ReplicaFailover(ReplicaPolicy):
     def _serve(self, step: int, lost: Sequence[int]) -> None:
         found = [self._found[cluster].step if cluster in self._found else _NO_SOURCE for cluster in lost]
         capacity = self._store.capacity(2 if self._sources.loads_reference else 1)
-        offers = self._all_gather(step, [capacity, *found])
-        steps = {cluster: dict(zip(lost, offer[1:], strict=True)) for cluster, offer in offers.items()}
-        capacities, failure = {cluster: offer[0] for cluster, offer in offers.items()}, ""
+        offers = self._all_gather(step, _Offer(capacity, found))
+        steps = {
+            cluster: dict(zip(lost, map(int, offer.steps), strict=True)) for cluster, offer in offers.items()
+        }
+        capacities = {cluster: offer.capacity for cluster, offer in offers.items()}
+        failure = ""
         while True:  # each round excludes the clusters that failed to load in the previous one
             try:
                 servers, oldest = assign_servers(self._store.placement, steps, capacities)
             except NoReplicaError as refusal:
                 raise NoReplicaError(failure or str(refusal)) from None
             error = self._load(servers)
-            results = self._all_gather(step, [bool(error), min(oldest, self._store.oldest_step)])
-            if not (failed := [cluster for cluster, (flag, _) in results.items() if flag]):
+            results = self._all_gather(step, _Loaded(bool(error), min(oldest, self._store.oldest_step)))
+            if not (failed := [cluster for cluster, result in results.items() if result.has_failed]):
                 break
             failure = f"cluster {self._names(failed)} cannot load frozen replicas: {error or 'see its log'}"
             capacities |= dict.fromkeys(failed, 0)
         self._count = sum(map(len, servers.values()))
-        oldest = min(loaded for _, loaded in results.values())  # a backup may lack some experts
+        oldest = min(result.oldest_step for result in results.values())  # a backup may lack some experts
         serving = sorted({server for layer in servers.values() for server in layer.values()})
         self._report(
             REPLICAS,
@@ -229,17 +248,17 @@ class ReplicaFailover(ReplicaPolicy):
         self._store.allocate({})
         self._store.measure()
 
-    def _all_gather(self, step: int, values: Sequence[int]) -> dict[int, list[int]]:
-        """All-gather `values` across the clusters, and return each cluster's values by cluster index.
+    def _all_gather(self, step: int, ballot: B) -> Mapping[int, B]:
+        """Return each cluster's `ballot` by cluster index.
 
         The exchange uses the fleet's commit protocol, so that the clusters agree on whether it succeeded. Raises
         `_VoteFailedError` if the exchange fails, or if a cluster joins or leaves.
         """
         with self._fabric.commit_scope(step) as scope:
-            vote = scope.vote(OK, values)
+            vote = scope.vote(OK, ballot)
         if vote.outcome == FAILED or vote.present != self._present:
             raise _VoteFailedError
-        return {cluster: list(map(int, vote.values_CV[cluster])) for cluster in vote.present}
+        return vote.ballots
 
     def _names(self, clusters: Sequence[int]) -> str:
         return join_names(self._fabric.names[cluster] for cluster in clusters)

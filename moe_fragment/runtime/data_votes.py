@@ -3,12 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
 from moe_fragment.data.ledger import LocalSteps, OuterStepResult
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync import SyncReport
 from moe_fragment.sync.protocol import SyncStrategy
 from moe_fragment.sync.strategies import DiLoCoStrategy
+
+
+@dataclass(frozen=True)
+class _Report:
+    """What a cluster attaches to its votes after training step `step`. `checksum` is that of its ledger."""
+
+    step: int
+    checksum: int
+    local: LocalSteps
 
 
 class DataVotes:
@@ -38,7 +48,7 @@ class DataVotes:
     def attach(self, step: int, checksum: int, local: LocalSteps) -> None:
         """Set the numbers to send from now on, and forget those that were received."""
         if self._is_enabled:
-            self._fabric.attachment = (step, checksum, local.last_applied, local.skipped, local.trailing)
+            self._fabric.attachment = _Report(step, checksum, replace(local))
             self._fabric.attachments.clear()
 
     @property
@@ -49,7 +59,7 @@ class DataVotes:
 
     def checksums(self, step: int) -> dict[str, int]:
         """Return the checksum of each cluster that has voted after `step`. Empty if no vote has succeeded."""
-        return {name: numbers[0] for name, numbers in self._received(step).items()}
+        return {name: report.checksum for name, report in self._received(step).items()}
 
     def result(self, step: int, syncs: Sequence[SyncReport]) -> OuterStepResult:
         """Summarize the outer steps that followed `step`."""
@@ -70,7 +80,7 @@ class DataVotes:
             captured,
             contributors=[fabric.names[cluster] for cluster in sorted(contributors - poisoned) if captured],
             discarded=[fabric.names[cluster] for cluster in sorted(absent | poisoned)],
-            reports={name: LocalSteps(*numbers[1:]) for name, numbers in self._received(step).items()},
+            reports={name: report.local for name, report in self._received(step).items()},
             earlier=self._merged_earlier(step, syncs),
         )
 
@@ -84,12 +94,9 @@ class DataVotes:
             for cluster in sync.contributors
         }
 
-    def _received(self, step: int) -> dict[str, list[int]]:
-        return {
-            self._fabric.names[cluster]: [*map(int, numbers[1:])]
-            for cluster, numbers in sorted(self._fabric.attachments.items())
-            if numbers[0] == step
-        }
+    def _received(self, step: int) -> dict[str, _Report]:
+        reports = sorted(self._fabric.attachments.items())
+        return {self._fabric.names[cluster]: report for cluster, report in reports if report.step == step}
 
 
 def _part_name(fragment: int, *, experts: bool) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import torch
 
@@ -11,6 +12,12 @@ from moe_fragment.sync.async_push import AsyncFragment
 from moe_fragment.sync.cluster_health import ClusterHealth, HealthReport, find_exclusions
 from moe_fragment.sync.error_feedback import discard_corrupt_residual
 from moe_fragment.sync.report import SyncReport
+
+
+@dataclass(frozen=True)
+class _Ballot:
+    push_weight: float
+    health: HealthReport
 
 
 def average_remaining(
@@ -32,9 +39,9 @@ def average_remaining(
     with fabric.commit_scope(step) as scope:
         square = fragment.capture(masters, delta)[1]
         update = fragment.history.measure(fabric, [square, 0.0], fragment.vector.size)
-        first = scope.vote(OK, [fragment.push_weight, *health.report(fragment.tokens, [update]).values()])
-        push_weights = [first.values_CV[cluster][0] for cluster in first.present]
-        reports = {cluster: HealthReport.parse(first.values_CV[cluster][1:]) for cluster in first.present}
+        first = scope.vote(OK, _Ballot(fragment.push_weight, health.report(fragment.tokens, [update])))
+        push_weights = [ballot.push_weight for ballot in first.ballots.values()]
+        reports = {cluster: ballot.health for cluster, ballot in first.ballots.items()}
         exclusions = find_exclusions(reports, [first.present])
         health.record_verdict(fabric.cluster, exclusions)
         left_out = {exclusion.cluster for exclusion in exclusions}

@@ -6,12 +6,12 @@ update reaches all C clusters after log2 C syncs. Replicas stay close but not eq
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 import torch
 
-from moe_fragment.fabric import FAILED, OK, VoteResult
+from moe_fragment.fabric import FAILED, OK
 from moe_fragment.fabric.collectives import mixing_round
 from moe_fragment.sync.cluster_health import ClusterHealth, HealthReport, find_exclusions
 from moe_fragment.sync.norms import SquareNorms
@@ -65,14 +65,16 @@ class MixingSync:
         self._history.rate_sum += self._health.learning_rate
         if step % self._every and not self.again:
             return []
-        fabric, masters = self._fabric, self._masters()
+        fabric = self._fabric
+        masters = self._masters()
         with fabric.commit_scope(step) as scope:
-            mixed, norms = self._vector.collect(masters, pinned=False), SquareNorms(1, self._vector.device)
+            mixed = self._vector.collect(masters, pinned=False)
+            norms = SquareNorms(1, self._vector.device)
             for chunk in self._vector.chunks:
                 norms.add(0, mixed[chunk.span].to(self._vector.device))
             trunk = self._history.measure(fabric, [*norms.totals(), 0.0], self._vector.size)
-            verdict = scope.vote(OK, self._health.report(1.0, [trunk]).values())
-            if verdict.outcome == OK and (exclusions := self._check(verdict)):
+            verdict = scope.vote(OK, self._health.report(1.0, [trunk]))
+            if verdict.outcome == OK and (exclusions := self._check(verdict.ballots)):
                 self.again = False
                 return [SyncReport(step, 0, "empty", captured=step).without(exclusions)]
             if verdict.outcome == OK:
@@ -90,13 +92,12 @@ class MixingSync:
         self._history.rate_sum = 0.0
         return [SyncReport(step, 0, "merged", contributors=verdict.present, captured=step)]
 
-    def _check(self, verdict: VoteResult) -> list[Exclusion]:
-        reports = {cluster: HealthReport.parse(verdict.values_CV[cluster]) for cluster in verdict.present}
+    def _check(self, reports: Mapping[int, HealthReport]) -> list[Exclusion]:
         exclusions = [
             replace(each, detail="its trunk is implausible or not finite")
             if each.fault == Fault.UPDATE
             else each
-            for each in find_exclusions(reports, [verdict.present])
+            for each in find_exclusions(reports, [list(reports)])
         ]
         self._health.record_verdict(self._fabric.cluster, exclusions)
         if not exclusions:

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import astuple, dataclass, fields, replace
+from dataclasses import dataclass, replace
 
 from moe_fragment.sync.update_check import Exclusion, Fault, UpdateNorms, check_updates
 
 SUSPECT_STEPS = 3
 """After this many non-finite steps in a row, the cause is no longer taken to be a single batch."""
-_NORM_VALUES = len(fields(UpdateNorms))
 
 
 @dataclass(frozen=True)
 class HealthReport:
-    """One cluster's part of the vote that precedes an outer step.
+    """One cluster's ballot in the vote that precedes an outer step.
 
     Attributes:
         tokens: the number of tokens behind its update.
@@ -27,19 +26,6 @@ class HealthReport:
     fault: Fault
     earlier: int
     updates: Sequence[UpdateNorms] = ()
-
-    def values(self) -> list[float]:
-        """Return the report as numbers for a vote."""
-        norms = [value for update in self.updates for value in astuple(update)]
-        return [self.tokens, float(self.fault), float(self.earlier), *norms]
-
-    @staticmethod
-    def parse(values: Sequence[float]) -> HealthReport:
-        """Read the result of `values`."""
-        tokens, fault, earlier, *norms = values
-        starts = range(0, len(norms), _NORM_VALUES)
-        updates = [UpdateNorms(*norms[start : start + _NORM_VALUES]) for start in starts]
-        return HealthReport(tokens, Fault(int(fault)), int(earlier), updates)
 
 
 class ClusterHealth:
@@ -74,7 +60,7 @@ class ClusterHealth:
             self.fault = Fault.NONE
 
     def report(self, tokens: float, updates: Sequence[UpdateNorms]) -> HealthReport:
-        """Return this cluster's part of the vote that precedes an outer step."""
+        """Return this cluster's ballot for the vote that precedes an outer step."""
         fault = self.fault
         if not fault and self.non_finite_steps >= SUSPECT_STEPS:
             fault = Fault.GRADIENTS

@@ -31,14 +31,14 @@ from typing import Any
 import torch
 
 from moe_fragment.codecs import Codec
-from moe_fragment.fabric import FAILED, OK, CommitScope, Fabric, FleetError, VoteResult
+from moe_fragment.fabric import FAILED, OK, CommitScope, Fabric, FleetError
 from moe_fragment.settings.fragments import check_overlap
 from moe_fragment.sync.cluster_health import ClusterHealth, HealthReport, find_exclusions
 from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight, Rounds
 from moe_fragment.sync.divergence_guard import Guard
 from moe_fragment.sync.error_feedback import discard_corrupt_residual, settle_residual
 from moe_fragment.sync.outer_average import AVERAGE, OuterAverage
-from moe_fragment.sync.outer_result import OuterResult
+from moe_fragment.sync.outer_result import OuterResult, summarize_mean
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.sharded.compressed_mean import CompressedMean
 from moe_fragment.sync.sharded.device import compute_device
@@ -258,10 +258,10 @@ class ParameterSync:
         with self._fabric.commit_scope(step) as scope:
             updates = [self._measure(index), *(sync.measure_next(step, last=last) for sync in later)]
             self._measured = {}
-            verdict = scope.vote(OK, self._health.report(fragment.tokens, updates).values())
+            verdict = scope.vote(OK, self._health.report(fragment.tokens, updates))
             if verdict.outcome == FAILED:
                 return [self._failed(index, step)]
-            return self._send(self._plan(index, step, verdict, later, last=last), scope)
+            return self._send(self._plan(index, step, verdict.ballots, later, last=last), scope)
 
     def _send(self, pending: InFlight, scope: CommitScope) -> list[SyncReport]:
         """Send the pseudo-gradient in the work buffer, and finish the outer step unless it overlaps with training."""
@@ -286,16 +286,18 @@ class ParameterSync:
         return []
 
     def _plan(
-        self, index: int, step: int, verdict: VoteResult, later: Sequence[ParameterSync], *, last: bool
+        self,
+        index: int,
+        step: int,
+        ballots: Mapping[int, HealthReport],
+        later: Sequence[ParameterSync],
+        *,
+        last: bool,
     ) -> InFlight:
         """Check the clusters' updates in the first vote of an outer step, and weight the plausible ones."""
         fragment = self.fragments[index]
         fabric = self._fabric
-        reports = {
-            cluster: HealthReport.parse(verdict.values_CV[cluster])
-            for cluster in verdict.present
-            if cluster in fabric.contributing
-        }
+        reports = {cluster: report for cluster, report in ballots.items() if cluster in fabric.contributing}
         exclusions = find_exclusions(reports, [sync.among for sync in (self, *later)])
         self._health.record_verdict(fabric.cluster, exclusions)
         poisoned = [exclusion.cluster for exclusion in exclusions]
@@ -305,7 +307,7 @@ class ParameterSync:
             if cluster in self.among and cluster not in poisoned
         }
         fragment.history.accept(accepted.values())
-        weights = {cluster: 0.0 for cluster in self.among if cluster in verdict.present}
+        weights = {cluster: 0.0 for cluster in self.among if cluster in ballots}
         for cluster in accepted:
             weights[cluster] = reports[cluster].tokens if self._rounds.weights == "tokens" else 1.0
         return InFlight(
@@ -340,29 +342,20 @@ class ParameterSync:
         pending = self._pending
         assert pending is not None
         self._pending = None
-        verdict = scope.vote(OK if arrived else FAILED, self._result_values(pending, arrived=arrived))
+        verdict = scope.vote(
+            OK if arrived else FAILED, summarize_mean(self._fabric, pending, arrived=arrived)
+        )
         if verdict.outcome == FAILED:
             return [self._abandon(pending, step)]
-        self._compare_weights(step, pending, verdict)
-        result = self._result(pending, verdict)
+        result = OuterResult(self._fabric, self.among, pending, verdict.ballots)
+        self._compare_weights(step, result, pending.poisoned)
         if self._holds:
             self._held = (pending, result)
             return []
         return [self._apply(self.fragments[pending.fragment], pending, result, step)]
 
-    def _result_values(self, pending: InFlight, *, arrived: bool) -> list[float]:
-        """Return this cluster's numbers for the vote that `OuterResult` reads. Collective over the cluster."""
-        fabric = self._fabric
-        square = torch.tensor([pending.mean_square if arrived else 0.0], dtype=torch.float64)
-        total = int(fabric.cluster_sum(torch.tensor([pending.checksum])))
-        numbers = [*fabric.cluster_sum(square).tolist(), *pending.lost, total >> 32, total & 0xFFFFFFFF]
-        return [float(number) for number in numbers]
-
-    def _result(self, pending: InFlight, verdict: VoteResult) -> OuterResult:
-        return OuterResult(self._fabric, self.among, pending, verdict)
-
-    def _compare_weights(self, step: int, pending: InFlight, verdict: VoteResult) -> None:
-        if names := self._result(pending, verdict).find_mismatch():
+    def _compare_weights(self, step: int, result: OuterResult, left_out: Sequence[int]) -> None:
+        if names := result.find_mismatch(left_out):
             self._health.record_fault(Fault.STATE)
             raise FleetError(
                 f"after step {step} clusters {names} hold different global weights; "

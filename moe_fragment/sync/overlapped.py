@@ -15,17 +15,19 @@ it.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 import torch
 
-from moe_fragment.fabric import FAILED, OK, VoteResult
+from moe_fragment.fabric import FAILED, OK
+from moe_fragment.sync.cluster_health import HealthReport
 from moe_fragment.sync.diloco import ParameterSync
 from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight
 from moe_fragment.sync.error_feedback import settle_residual
 from moe_fragment.sync.norms import SquareNorms
+from moe_fragment.sync.outer_result import MeanSummary, OuterResult, summarize_mean
 from moe_fragment.sync.protocol import Contains
 from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.state import PUSHED, Reader, StoredPiece, read_interval, split_interval
@@ -33,6 +35,15 @@ from moe_fragment.sync.update_check import UpdateNorms
 
 _UNFINISHED = "unfinished"
 """The key of a checkpoint's metadata with the outer step in flight. The other keys describe the state without it."""
+
+
+@dataclass(frozen=True)
+class _Ballot:
+    """A cluster's part of the vote that ends the outer step in flight, if there is one, and begins the next."""
+
+    health: HealthReport
+    mean: MeanSummary | None
+    must_block: bool
 
 
 class OverlappedSync(ParameterSync):
@@ -65,33 +76,38 @@ class OverlappedSync(ParameterSync):
         has_arrived = previous is None or self._wait_for_mean()
         with self._fabric.commit_scope(step) as scope:
             update = self._measure(0) if previous is None else self._measure_progress()
-            health = self._health.report(self._fragment.tokens, [update]).values()
-            result = [] if previous is None else self._result_values(previous, arrived=has_arrived)
-            verdict = scope.vote(OK if has_arrived else FAILED, [*health, *result, self._asks_to_block()])
+            ballot = _Ballot(
+                health=self._health.report(self._fragment.tokens, [update]),
+                mean=previous and summarize_mean(self._fabric, previous, arrived=has_arrived),
+                must_block=self._asks_to_block(),
+            )
+            verdict = scope.vote(OK if has_arrived else FAILED, ballot)
             self._pending = None
             if verdict.outcome == FAILED:
                 yield self._failed(0, step) if previous is None else self._abandon(previous, step)
                 return
-            pending = self._plan(0, step, _select(verdict, slice(len(health))), (), last=False)
+            reports = {cluster: ballot.health for cluster, ballot in verdict.ballots.items()}
+            pending = self._plan(0, step, reports, (), last=False)
             if previous is not None:
-                results = _select(verdict, slice(len(health), -1))
+                means = {cluster: ballot.mean for cluster, ballot in verdict.ballots.items() if ballot.mean}
+                result = OuterResult(self._fabric, self.among, previous, means)
                 # A cluster that has just been left out for corrupt global weights must not fail the others.
-                self._compare_weights(step, replace(previous, poisoned=pending.poisoned), results)
-                yield self._apply(self._fragment, previous, self._result(previous, results), step)
+                self._compare_weights(step, result, pending.poisoned)
+                yield self._apply(self._fragment, previous, result, step)
                 self._measure(0)
             self._measured = {}
-            if not pending.exclusions and not any(row[-1] for row in verdict.values_CV):
+            if not pending.exclusions and not any(ballot.must_block for ballot in verdict.ballots.values()):
                 pending.due = step + self.every - step % self.every
                 self._capture()
             yield from self._send(pending, scope)
 
-    def _asks_to_block(self) -> float:
-        """Return 1 or 0. The answer travels in the vote, because clusters learn of the causes at different times."""
+    def _asks_to_block(self) -> bool:
+        """The answer travels in the vote, because clusters learn of the causes at different times."""
         fabric = self._fabric
         is_changing = fabric.has_waiting_joiner or fabric.filter_present(fabric.catching_up)
         must_block = self.must_block or is_changing or fabric.is_stopping
         self.must_block = False
-        return float(not fabric.cluster_min(int(not must_block)))
+        return not fabric.cluster_min(int(not must_block))
 
     def _capture(self) -> None:
         vector = self._fragment.vector
@@ -195,7 +211,3 @@ class OverlappedSync(ParameterSync):
             read_interval(vector, PUSHED, read, out=self._captured)
         else:
             self.restore(read, metadata)
-
-
-def _select(verdict: VoteResult, values: slice) -> VoteResult:
-    return VoteResult(verdict.outcome, [row[values] for row in verdict.values_CV], verdict.present)

@@ -136,10 +136,10 @@ def evaluate(
         sizes = [len(group.sequences) for group in groups]
         if len(common) < len(groups):  # the number of forwards depends on data that only other clusters have
             with fabric.commit_scope(step) as scope:
-                vote = scope.vote(OK, list(map(float, sizes)))
+                vote = scope.vote(OK, sizes)
             if vote.outcome == FAILED:
                 continue
-            sizes = [int(max(column)) for column in zip(*vote.values_CV, strict=True)]
+            sizes = [int(max(column)) for column in zip(*vote.ballots.values(), strict=True)]
         with fabric.commit_scope(step) as scope:
             engine.fragmented.set_present_clusters(scope.present)
             if shares is None:

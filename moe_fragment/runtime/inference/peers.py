@@ -7,7 +7,7 @@ see the same sequence of vote results, so they repeat, continue or give up toget
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
@@ -85,7 +85,7 @@ class PeersBetweenSteps(Peers):
                 return self._commit(compute, ())[0]
         return torch.zeros_like(hidden_TD)
 
-    def _commit(self, work: Callable[[], T], values: Sequence[float]) -> tuple[T, list[list[float]]]:
+    def _commit(self, work: Callable[[], T], values: Sequence[float]) -> tuple[T, Iterable[Sequence[float]]]:
         """Repeat `work` until it succeeds on all clusters. Return its result and every cluster's `values`."""
         fabric = self._fabric
         between_steps = self._between_steps
@@ -98,7 +98,7 @@ class PeersBetweenSteps(Peers):
                     result = work()
                     vote = scope.vote(OK, values)
                 if vote.outcome != FAILED:
-                    return result, vote.values_CV
+                    return result, vote.ballots.values()
             raise ModelUnavailableError(
                 f"inference failed {between_steps.attempts} times in a row: "
                 f"{fabric.failure_reason() or 'see the logs of the other clusters'}. Check the links, and that all "
@@ -109,5 +109,5 @@ class PeersBetweenSteps(Peers):
             raise
 
 
-def _any_pass(rows: Sequence[Sequence[float]]) -> Pass:
+def _any_pass(rows: Iterable[Sequence[float]]) -> Pass:
     return max(Pass(*map(int, row)) for row in rows)
