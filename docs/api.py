@@ -9,7 +9,7 @@ import moe_fragment
 
 PACKAGE = Path(moe_fragment.__file__).parent
 _FIRST = ("FleetManager", "Step", "Callback", "LossEvaluator", "Evaluator", "FleetTrainerMixin")
-_OPTIONS = dict.fromkeys(("Callback", "RunLog"), "    options: {inherited_members: true}\n")
+_OPTIONS = dict.fromkeys(("Callback", "FleetConfig", "RunLog"), "    options: {inherited_members: true}\n")
 _PLANNER_MODULES = (
     "sites",
     "search.loss_penalty",
