@@ -30,6 +30,7 @@ _HOMES = {
     "LossEvaluator": "moe_fragment.callbacks.evaluator",
     "ModelConfig": "moe_fragment.settings.model",
     "OptimizerConfig": "moe_fragment.settings.optimizer",
+    "OuterOptimizer": "moe_fragment.sync.outer_optimizer",
     "ModelInfo": "moe_fragment.checkpoint.train_state",
     "ModelUnavailableError": "moe_fragment.runtime.between_steps",
     "RankInfo": "moe_fragment.runtime.rank",
@@ -76,6 +77,7 @@ if TYPE_CHECKING:
     from moe_fragment.settings.model import ModelConfig as ModelConfig
     from moe_fragment.settings.optimizer import OptimizerConfig as OptimizerConfig
     from moe_fragment.settings.recipe import Recipe as Recipe
+    from moe_fragment.sync.outer_optimizer import OuterOptimizer as OuterOptimizer
     from moe_fragment.topology import Topology as Topology
 else:
     __all__ = sorted(_HOMES)

@@ -100,15 +100,15 @@ def train() -> None:
         from moe_fragment.checkpoint import format as checkpoint
         from moe_fragment.data.mixture import ClusterData
         from moe_fragment.fabric.rails import Rail
-        from moe_fragment.fault_tolerance.catch_up import AsyncCatchUp
-        from moe_fragment.fault_tolerance.catch_up_diloco import DiLoCoCatchUp
-        from moe_fragment.runtime.data_assignment import DataAssignment
+        from moe_fragment.runtime.data_plan import RunData
+        from moe_fragment.sync.asynchronous.strategy import AsyncCatchUp
+        from moe_fragment.sync.local_steps.catch_up import DiLoCoCatchUp
         from moe_fragment.train.evaluation import HeldOutEvaluator
         from moe_fragment.train.main import arguments, main
     home, cluster = Path(os.environ[HOME]), arguments().parse_args().cluster
     moments = InjectionPoints(home, cluster)
     post, evaluate, save = Rail.post, HeldOutEvaluator.evaluate, checkpoint._write_part
-    batches = DataAssignment.read
+    batches = RunData.read
     sequences = ClusterData.sequences
     give = DiLoCoCatchUp._send_chunks
     attempt = psutil.Process(os.getppid()).create_time()  # the launcher's start time identifies the attempt
@@ -144,7 +144,7 @@ def train() -> None:
         return written
 
     def next_batches(source: Any, *arguments: Any) -> Any:
-        at["step"] = source._progress.step + 1
+        at["step"] = source.progress.step + 1
         at["try"] += 1
         return batches(source, *arguments)
 
@@ -158,7 +158,7 @@ def train() -> None:
         (AsyncCatchUp, "metadata", telling),
         (HeldOutEvaluator, "evaluate", evaluating),
         (checkpoint, "_write_part", saving),
-        (DataAssignment, "read", next_batches),
+        (RunData, "read", next_batches),
         (ClusterData, "sequences", reading),
     ):
         setattr(owner, name, watched)

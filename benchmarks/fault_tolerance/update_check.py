@@ -32,9 +32,9 @@ from benchmarks import fleet
 from moe_fragment.checkpoint.health import LossTrend
 from moe_fragment.runtime import optimizer_step
 from moe_fragment.runtime.containment import Containment
-from moe_fragment.runtime.gradient_check import GradientCheck
 from moe_fragment.sync import ParameterSync, update_check
 from moe_fragment.sync.cluster_health import ClusterHealth
+from moe_fragment.sync.gradient_check import GradientCheck
 from moe_fragment.sync.magnitude import is_exploded
 from moe_fragment.sync.update_check import UpdateHistory, UpdateNorms, norm_limit
 from tests.diagnosis.fault_injection import changed
@@ -197,9 +197,9 @@ def time_checks(rank: Rank, recipe: dict[str, Any]) -> tuple[float, float]:
 
     checks = {
         Containment: ["after_step"],
-        GradientCheck: ["vote_values", "accept"],
+        GradientCheck: ["report", "accept"],
         optimizer_step.StepExecutor: ["_is_usable"],
-        optimizer_step: ["blamed_clusters"],
+        optimizer_step: ["find_exclusions"],
         ClusterHealth: ["record_step", "report"],
         UpdateHistory: ["measure"],
         ParameterSync: ["_plan"],

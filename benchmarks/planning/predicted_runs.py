@@ -164,7 +164,7 @@ def steps(rank: Rank, work: Workload, first: int, count: int, attempt: int) -> d
         if report.outcome != OK:
             raise RuntimeError(f"step {step}: {report.reason}")
         rank.fabric.clock.reset()
-        for sync in stepper.sync.after_step(step + 1, report.cluster_tokens):
+        for sync in stepper.sync.outer_steps(step + 1, report.cluster_tokens):
             if sync.outcome != "merged":
                 raise RuntimeError(f"sync of step {step + 1} is {sync.outcome}: {sync.reason}")
         waits.append(report.wan_wait_s + rank.fabric.clock.reset().exposed_s)

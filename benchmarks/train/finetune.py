@@ -199,11 +199,15 @@ def train_cluster(rank: Rank, recipe: Recipe) -> dict[str, Any]:
     clock_s, tokens = [], []
     for step in range(recipe.train.steps):
         batch = data.collate(data.sequences(step * size, size))
-        with stepper.open_step(step) as totals:
-            totals.add(objective.train(backend, [MicroBatch(batch, size)], stepper.expected_tokens))
+        with stepper.begin(step) as scope:
+            totals = objective.train(backend, [MicroBatch(batch, size)], stepper.expected_tokens)
+            gradients = stepper.reduce(step)
+            vote = stepper.vote(scope, totals, gradients.norms)
+        report = stepper.apply(gradients, vote)
+        del gradients
         clock_s.append(time.process_time())
         tokens.append(batch.input_tokens)
-    return {"clock_s": clock_s, "tokens": tokens, "loss": totals.report.loss, "peak": peak_bytes()}
+    return {"clock_s": clock_s, "tokens": tokens, "loss": report.loss, "peak": peak_bytes()}
 
 
 def train_trl(recipe: Recipe) -> dict[str, Any]:

@@ -13,9 +13,7 @@ from collections.abc import Iterator
 
 import torch
 
-from moe_fragment.fabric import Fabric
-from moe_fragment.sync import CanonicalVector, checksum
-from moe_fragment.sync.sharded_state import MOMENTS, Shard, ShardedState, is_expert
+from moe_fragment.sync.sharded_state import MOMENTS, Shard, ShardedState
 from moe_fragment.sync.state import Reader
 
 WEIGHT = "weight"
@@ -39,16 +37,6 @@ def owned_ranges(shards: ShardedState) -> Iterator[tuple[str, Shard, torch.Tenso
                 yield kind, shard, moments[kind][shard.position : end]
 
 
-def step_counts(shards: ShardedState) -> dict[str, float]:
-    """Return the optimizer's step count for each parameter of which this rank owns a shard."""
-    counts = {  # once per buffer, because reading a count may synchronize with the GPU
-        flat: float(moments["step"])
-        for flat in {shard.flat for shard in shards.shards}
-        if "step" in (moments := shards.moments(flat))
-    }
-    return {shard.name: counts[shard.flat] for shard in shards.shards if shard.flat in counts}
-
-
 @torch.no_grad()
 def restore(shards: ShardedState, read: Reader, steps: dict[str, float], *, moments: bool = True) -> None:
     """Load this rank's part of the fp32 master weights and optimizer state from a checkpoint.
@@ -65,7 +53,8 @@ def restore(shards: ShardedState, read: Reader, steps: dict[str, float], *, mome
     masters = shards.masters()
     for flat, parts in by_flat.items():
         _read_into(masters[flat].data, read, WEIGHT, parts)
-        stepped, current = [part for part in parts if moments and part.name in steps], shards.moments(flat)
+        stepped = [part for part in parts if moments and part.name in steps]
+        current = shards.moments(flat)
         if stepped:
             state = {"step": torch.tensor(steps[stepped[0].name], dtype=torch.float32)}
             for kind in shards.moment_kinds(flat):
@@ -83,16 +72,3 @@ def _read_into(flat: torch.Tensor, read: Reader, kind: str, parts: list[Shard]) 
             flat.narrow(0, shard.position + start, size).copy_(
                 read(kind, shard.name, shard.offset + start, size)
             )
-
-
-def trunk_checksum(shards: ShardedState, fabric: Fabric) -> int:
-    """Return a bitwise checksum of the trunk that is independent of sharding. Collective over the cluster."""
-    vector = CanonicalVector(shards.sizes(experts=False))
-    masters = shards.masters()
-    total = torch.zeros(1, dtype=torch.int64)
-    for shard in shards.shards:
-        if is_expert(shard.name):
-            continue
-        values = masters[shard.flat][shard.position : shard.position + shard.size]
-        total += checksum(values, vector.starts[shard.name] + shard.offset)
-    return int(fabric.cluster_sum(total))

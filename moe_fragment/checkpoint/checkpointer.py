@@ -19,7 +19,7 @@ from moe_fragment.catalog.evaluation import Evaluation
 from moe_fragment.catalog.first_saves import delete_first_saves
 from moe_fragment.catalog.identity import Identity
 from moe_fragment.checkpoint.background import BackgroundWriter
-from moe_fragment.checkpoint.canonical_state import WEIGHT, step_counts
+from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.compatibility import check_compatible
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, Manifest, save
 from moe_fragment.checkpoint.health import EXPLODED, CheckpointHealth, LossTrend, find_exploded, judge_state
@@ -37,6 +37,7 @@ from moe_fragment.run_directory import MANIFEST, DamagedError, RunLock
 from moe_fragment.schema import ConfigError
 from moe_fragment.sync.buffer_ranges import BufferRanges
 from moe_fragment.sync.magnitude import is_exploded
+from moe_fragment.sync.sharded_state import step_counts
 
 log = logging.getLogger(__name__)
 
@@ -45,8 +46,10 @@ class Checkpointer:
     """Writes and loads the checkpoints in a cluster's run directory, and retains the newest `keep` of them."""
 
     def __init__(self, directory: Path, fabric: Fabric, state: TrainState, *, keep: int) -> None:
-        self.directory, self.fabric, self.state = directory, fabric, state
-        self.protected = ProtectedSteps(lockstep=state.lockstep)
+        self.directory = directory
+        self.fabric = fabric
+        self.state = state
+        self.protected = ProtectedSteps(lockstep=state.sync.lockstep)
         self.identity = Identity()
         """The start that this cluster trains in. A resume or a rejoin sets it."""
         self._participants: set[int] = set()
@@ -60,7 +63,8 @@ class Checkpointer:
         self.writer = BackgroundWriter(fabric)
         self._has_tokenizer = self._has_warned = False
         self._user_loaders: dict[str, Callable[[Stateful], int]] = {}
-        self._name, self._keep = fabric.names[fabric.cluster], keep
+        self._name = fabric.names[fabric.cluster]
+        self._keep = keep
         self.loss_trend = LossTrend(self._name)
         self.saved_health = CheckpointHealth()
         """The health of the last checkpoint. For a background save, it is valid once that is complete."""
@@ -93,7 +97,8 @@ class Checkpointer:
                 f"state {name!r} is a {type(stateful).__name__}; pass an object with state_dict() and load_state_dict()"
             )
         serialize(name, stateful)  # fails now instead of at the first checkpoint
-        self._registered[name], self.restored_steps[name] = stateful, 0
+        self._registered[name] = stateful
+        self.restored_steps[name] = 0
 
     def lock(self) -> None:
         """Lock the run directory on rank 0. Raise `ConfigError` if another run holds it or it is not writable."""
@@ -127,13 +132,13 @@ class Checkpointer:
         common = self.protected.common
         if self.fabric.local_rank == 0 and common and common < progress.step and self._is_fleet_complete:
             delete_first_saves(self.directory)  # the fleet has committed a checkpoint
-        rank, (manifest, tensors) = self.fabric.local_rank, self._collect(progress)
+        manifest, tensors = self._collect(progress)
         manifest = replace(manifest, saved_alone=alone)
         write = partial(
             self._inspect_and_save,
             manifest,
             judge_state(self.state.sync.layout.health, self.loss_trend),
-            rank=rank,
+            rank=self.fabric.local_rank,
             keep=self._keep if scheduled or as_best else None,
             confirmed=common or 0,
             pending=self.protected.steps,
@@ -212,7 +217,8 @@ class Checkpointer:
 
     def _collect(self, progress: Progress) -> tuple[Manifest, dict[str, torch.Tensor]]:
         """Return the manifest, and this rank's tensors, which share memory with the training state."""
-        state, rank = self.state, self.fabric.local_rank
+        state = self.state
+        rank = self.fabric.local_rank
         steps: dict[str, float] = {}
         for part in self.fabric.cluster_gather(step_counts(state.shards)):
             steps.update(part)
@@ -263,7 +269,10 @@ class Checkpointer:
         Raises:
             ConfigError: the checkpoint is corrupt or does not match the run.
         """
-        manifest, state, rank, events = checkpoint.manifest, self.state, self.fabric.local_rank, []
+        manifest = checkpoint.manifest
+        state = self.state
+        rank = self.fabric.local_rank
+        events = []
         self.validate(checkpoint)
         if manifest.optimizer != (optimizer := state.shards.optimizer):
             message = f"the optimizer changed from {manifest.optimizer} to {optimizer}; its state is reset"
@@ -272,7 +281,8 @@ class Checkpointer:
         self._restore_health(checkpoint)
         try:
             read = sync_reader(checkpoint, residuals=residuals)
-            state.sync.load_state_dict(manifest.sync, read, checkpoint.holds)
+            if warning := state.sync.load_state_dict(manifest.sync, read, checkpoint.holds):
+                events.append(("optimizer_changed", warning))
         except CheckpointError:
             raise
         except ValueError as error:
@@ -281,7 +291,7 @@ class Checkpointer:
             name: read_user_state(checkpoint, name, rank, self.fabric.local_ranks)
             for name in self._registered
         }
-        self.protected = ProtectedSteps(lockstep=state.lockstep)
+        self.protected = ProtectedSteps(lockstep=state.sync.lockstep)
         self.evaluation = None
         return manifest.progress(), events
 
@@ -298,7 +308,8 @@ class Checkpointer:
 
     def load_registered(self) -> None:
         """Give the registered objects the state that `load` has read. Raise `CheckpointError` if one rejects it."""
-        loaders, self._user_loaders = self._user_loaders, {}
+        loaders = self._user_loaders
+        self._user_loaders = {}
         for name, load in loaders.items():
             if step := load(self._registered[name]):
                 self.restored_steps[name] = step

@@ -12,6 +12,7 @@ from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
 from moe_fragment.checkpoint.health import EXPLODED
 from moe_fragment.run_directory import MANIFEST, DamagedError
+from moe_fragment.settings.strategies import SyncKind
 from moe_fragment.sync.magnitude import is_exploded
 from moe_fragment.sync.sharded_state import expert_name
 from moe_fragment.sync.state import OUTER, SERVED
@@ -64,7 +65,7 @@ class ConsolidatedModel:
             for name in checkpoint.manifest.sizes
             if checkpoint.holds(SERVED, name)
         }
-        self._is_gossip = bool(first.manifest.sync["again"])
+        self._is_gossip = SyncKind.of_checkpoint(first.manifest.sync) is SyncKind.GOSSIP
         self._replicas: dict[str, list[_Replica]] = defaultdict(list)
         for cluster, checkpoint in checkpoints.items():
             for name in checkpoint.manifest.sizes:

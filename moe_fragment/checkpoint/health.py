@@ -13,13 +13,12 @@ from dataclasses import dataclass, field
 
 from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.rank_file import ChunkedTensor, Tensors
-from moe_fragment.sync.cluster_health import SUSPECT_STEPS, ClusterHealth
+from moe_fragment.sync.cluster_health import ClusterHealth
 from moe_fragment.sync.magnitude import MAX_MAGNITUDE, is_exploded
-from moe_fragment.sync.state import OUTER, SERVED, SERVED_VELOCITY, VELOCITY
+from moe_fragment.sync.state import OUTER_PREFIX, SERVED_PREFIX
 from moe_fragment.sync.update_check import Exclusion, Fault
 
 EXPLODED = f"a value that is NaN or beyond {MAX_MAGNITUDE:g}"
-_CHECKED_KINDS = (WEIGHT, OUTER, VELOCITY, SERVED, SERVED_VELOCITY)
 _LOSS_STEPS = 10
 _MAX_LOSS_FACTOR = 3.0
 _MAX_LOSS_RISE = 3.0
@@ -73,7 +72,7 @@ def judge_state(health: ClusterHealth, loss: LossTrend) -> CheckpointHealth:
     if health.fault > Fault.GRADIENTS:
         corruption = f"the cluster was faulty, because {Exclusion(0, health.fault).reason}"
     divergence = loss.describe_rise()
-    if health.non_finite_steps >= SUSPECT_STEPS:
+    if health.is_suspect:
         divergence = f"the last {health.non_finite_steps} steps had no usable gradients"
     return CheckpointHealth(corruption, divergence, LossTrend(loss.cluster, [*loss.recent], loss.lowest))
 
@@ -82,7 +81,7 @@ def find_exploded(tensors: Tensors) -> str:
     """Name a weight among a rank's checkpoint `tensors` that no training produces, or return an empty string."""
     for key, values in tensors.items():
         kind, _, rest = key.partition("|")
-        if kind not in _CHECKED_KINDS:
+        if kind != WEIGHT and not kind.startswith((OUTER_PREFIX, SERVED_PREFIX)):
             continue
         # A snapshot starts with these fp32 tensors, so their chunks are aligned.
         parts = (

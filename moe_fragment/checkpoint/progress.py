@@ -38,6 +38,10 @@ class Progress:
         """The step at which the run ends. A run by epochs gets longer if a cluster is absent."""
         return int(self.data_state.get("last_step", 0))
 
+    def is_at_end(self) -> bool:
+        """Return whether the run's last step has been trained."""
+        return 0 < self.last_step <= self.step
+
     @property
     def full_steps(self) -> int:
         """The data read so far, in full batches. It equals `step`, unless failures have lengthened the run."""

@@ -22,12 +22,20 @@ _FRACTION_AT_RISK = 0.25
 
 
 class CheckpointSchedule:
-    """The step-based and time-based checkpoint schedule of one rank."""
+    """One rank's step-based and time-based schedule. `alone` means that the clusters have no common step."""
 
     def __init__(
-        self, train: TrainConfig, fabric: Fabric, clock: Callable[[], float] = time.monotonic
+        self,
+        train: TrainConfig,
+        fabric: Fabric,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        alone: bool = False,
     ) -> None:
-        self._train, self._fabric, self._clock = train, fabric, clock
+        self._train = train
+        self._fabric = fabric
+        self._clock = clock
+        self._alone = alone
         self.last_step = train.steps
         """The step at which the run ends. The training loop keeps it current."""
         self._started_s = clock()
@@ -53,18 +61,14 @@ class CheckpointSchedule:
         every = self._train.checkpoint_every
         return step == self.last_step or bool(every and step % every == 0)
 
-    def is_due(self, step: int, *, asynchronous: bool = False) -> bool:
-        """Return whether to save a checkpoint after training step `step`. Steps are counted from 1.
-
-        A time-based checkpoint normally requires all clusters to agree. With `asynchronous`, this cluster decides
-        alone.
-        """
+    def is_due(self, step: int) -> bool:
+        """Return whether to save a checkpoint after training step `step`. Steps are counted from 1."""
         if self.is_fixed(step):
             return True
-        return self._fabric.wants_checkpoint if asynchronous else self._fabric.checkpoint_agreed
+        return self._fabric.wants_checkpoint if self._alone else self._fabric.checkpoint_agreed
 
     def is_due_after_loss(self) -> bool:
-        """Return whether to save because a cluster has been lost. Call this after every synchronous step.
+        """Return whether to save because a cluster has been lost. Call this after every step.
 
         The cluster may have died before it had uploaded the last checkpoint, which a resume would then pass over.
         Without a new one, a total outage would cost a further interval for each such loss.
@@ -73,7 +77,7 @@ class CheckpointSchedule:
         lost = self._present - present
         self._present = present
         is_periodic = self._train.checkpoint_every or self._train.checkpoints_by_time
-        return bool(lost and is_periodic and self._train.remote_storage)
+        return bool(lost and is_periodic and self._train.remote_storage) and not self._alone
 
     def record_save(self, duration_s: float) -> None:
         """Restart the timer after a checkpoint that paused training for `duration_s` seconds."""

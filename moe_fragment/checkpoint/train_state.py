@@ -61,9 +61,7 @@ class TrainState:
     """Shape of each canonical parameter that the cluster trains."""
     tokenizer: Any
     """The tokenizer to save for export, or None."""
-    data_fingerprint: str
-    lockstep: bool
-    """Whether the clusters advance together, voting in every step on whether to apply it."""
+    data_fingerprint: str = ""
     saves_buffers: bool
     """Whether this rank saves the model's buffers. One rank per pipeline stage does."""
     masks_lost_experts: bool = False

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from dataclasses import is_dataclass, replace
 from types import TracebackType
-from typing import Any, Protocol
+from typing import Any, Protocol, overload
 
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.coordination import FleetError
 from moe_fragment.fabric.ballot import B, flatten, unflatten
 from moe_fragment.fabric.vote_result import OK, VoteResult
-
-_NO_BALLOT: Any = ()
 
 
 class Participant(Protocol):
@@ -76,15 +74,19 @@ class CommitScope:
         """The indices of the participating clusters, in ascending order."""
         return self._fabric.present
 
-    def vote(self, outcome: int = OK, values: B = _NO_BALLOT) -> VoteResult[B]:
+    @overload
+    def vote(self, outcome: int = OK) -> VoteResult[Any]: ...
+
+    @overload
+    def vote(self, outcome: int, values: B) -> VoteResult[B]: ...
+
+    def vote(self, outcome: int = OK, values: Any = ()) -> VoteResult[Any]:
         """Vote on whether to commit the work in this `with` block, and return the result common to all clusters.
 
         `outcome` is this rank's `OK`, `OVERFLOW` or `FAILED`. `values` is the cluster's ballot, which is all-gathered
         with the vote: a dataclass or a sequence of numbers, equal on all its ranks. A block may hold several votes.
         """
-        ballot: Any = values
-        if not is_dataclass(ballot):
-            ballot = list(ballot)
+        ballot = values if is_dataclass(values) else list(values)
         result = self._exchange(outcome, flatten(ballot))
         ballots = {cluster: unflatten(result.values_CV[cluster], ballot) for cluster in result.present}
         return replace(result, ballots=ballots)

@@ -26,12 +26,12 @@ from moe_fragment.checkpoint.safetensors_writer import encode_header
 from moe_fragment.checkpoint.user_state import USER
 from moe_fragment.sync.canonical import interval
 from moe_fragment.sync.sharded_state import MOMENTS
-from moe_fragment.sync.state import FEEDBACK, LOST, OUTER, PUSHED, SERVED, SERVED_VELOCITY
+from moe_fragment.sync.state import FEEDBACK, LOST, OUTER, PUSHED, SERVED_PREFIX
 
 END_OF_STREAM = torch.empty(0, dtype=torch.uint8)
 """The message that a sender appends to a stream, or sends to abandon one."""
-_LOCAL_KINDS = {FEEDBACK, LOST, PUSHED, SERVED, SERVED_VELOCITY, USER, *RANDOM_KINDS}
-"""Tensor kinds that are specific to one cluster and are never sent."""
+_LOCAL_KINDS = {FEEDBACK, LOST, PUSHED, USER, *RANDOM_KINDS}
+"""Tensor kinds that are specific to one cluster and are never sent. Neither is a parameter server's state."""
 _BUFFER = "buffer"
 _CHECKSUM_BYTES = 8
 _Chunk = tuple[str, int, int]
@@ -71,7 +71,8 @@ def serialize_checkpoint(
         share: (index, count). The data is divided into `count` equal streams, and stream `index` is yielded. Stream 0
             also carries the manifest and the buffers.
     """
-    manifest, wanted = checkpoint.manifest, set(names)
+    manifest = checkpoint.manifest
+    wanted = set(names)
     header: dict[str, Any] = {"source": checkpoint.digest, "outer_as_weight": not local}
     tensors: dict[str, torch.Tensor] = {}
     if not share[0]:
@@ -93,7 +94,8 @@ def serialize_checkpoint(
     }
 
     def read(key: str, start: int, length: int) -> torch.Tensor:
-        (kind, name, offset), tensor = key.split("|"), tensors[key]
+        kind, name, offset = key.split("|")
+        tensor = tensors[key]
         if kind == _BUFFER:
             return tensor.reshape(-1).view(torch.uint8)[start : start + length]
         values = checkpoint.read(
@@ -111,16 +113,20 @@ def _ranges(
 ) -> Iterator[tuple[str, str, int, int]]:
     """Yield (kind, parameter name, offset, size) for each range of elements in one share of the data."""
     omitted = _LOCAL_KINDS - {FEEDBACK, LOST} if local else _LOCAL_KINDS
-    kinds = sorted(checkpoint.kinds - omitted - {_BUFFER})
+    kinds = sorted(
+        kind for kind in checkpoint.kinds - omitted - {_BUFFER} if not kind.startswith(SERVED_PREFIX)
+    )
     held = [
         (kind, name, checkpoint.manifest.sizes[name])
         for name in names
         for kind in kinds
         if checkpoint.holds(kind, name) and (local or kind != WEIGHT or not checkpoint.holds(OUTER, name))
     ]
-    (first, last), start = interval(sum(size for *_, size in held), *share), 0
+    first, last = interval(sum(size for *_, size in held), *share)
+    start = 0
     for kind, name, size in held:
-        low, high = max(start, first), min(start + size, last)
+        low = max(start, first)
+        high = min(start + size, last)
         if low < high:
             yield kind, name, low - start, high - low
         start += size
@@ -160,7 +166,9 @@ class Inbox:
     """
 
     def __init__(self, directory: Path, name: str, share: int = 0) -> None:
-        self.directory, self.name, self._share = directory, name, share
+        self.directory = directory
+        self.name = name
+        self._share = share
         self.header: dict[str, Any] = {}
         """The stream's header. Its key `source` holds the hash of the sender's checkpoint."""
         self.files: list[dict[str, Any]] = []
@@ -186,7 +194,8 @@ class Inbox:
             OSError: a file cannot be written.
             ValueError: the message is corrupt or malformed.
         """
-        data, checksum = message[:-_CHECKSUM_BYTES], message[-_CHECKSUM_BYTES:]
+        data = message[:-_CHECKSUM_BYTES]
+        checksum = message[-_CHECKSUM_BYTES:]
         if xxhash.xxh3_64_digest(data.numpy().data) != checksum.numpy().tobytes():
             raise ValueError(
                 f"the checkpoint from {self.name} was corrupted in transit; if this recurs, check the network hardware"
@@ -212,7 +221,8 @@ class Inbox:
                 raise ValueError("it announces too much data")
         except (ValueError, AttributeError, TypeError, RuntimeError) as error:
             raise ValueError(f"the checkpoint from {self.name} has an invalid header: {error}") from None
-        self.header, self._expected = header, deque(_plan_messages(tensors))
+        self.header = header
+        self._expected = deque(_plan_messages(tensors))
         self.total_bytes = sum(tensor.nbytes for tensor in tensors.values())
         # Global weights cross the link once, and are stored a second time as the local weights.
         weights = {

@@ -46,8 +46,7 @@ from moe_fragment.fault_tolerance.topology_change import TopologyChange
 from moe_fragment.placement import Placement
 from moe_fragment.prose import join_names
 from moe_fragment.settings.fleet import FleetConfig
-from moe_fragment.sync.saved_state import with_new_expert_groups
-from moe_fragment.sync.strategies import without_local_progress
+from moe_fragment.sync.protocol import Rebuild
 
 
 class PeerRestore:
@@ -191,7 +190,8 @@ class PeerRestore:
 
     def _transfer(self, index: int, donation: Donation) -> str | None:
         """Send the state that one cluster supplies to another; return an error message or None."""
-        serialize, timeout_s = partial(self._serialize, donation), self._config.fabric.load_timeout_s
+        serialize = partial(self._serialize, donation)
+        timeout_s = self._config.fabric.load_timeout_s
         inbox = self._inbox(index, donation)
         return transfer(self._fabric, donation.donor, donation.receiver, serialize, inbox, timeout_s)
 
@@ -203,11 +203,10 @@ class PeerRestore:
     def _keeps_inner_steps(self, donation: Donation) -> bool:
         """Return whether a restored cluster keeps its training progress since the last outer step.
 
-        It does if the trunk comes from its own checkpoint. Under asynchronous sync the progress is always dropped,
-        because the parameter server may already have received it.
+        It does if the trunk comes from its own checkpoint, and the strategy allows it.
         """
         is_own = donation.piece.cluster == self._fabric.names[donation.receiver]
-        return is_own and donation.piece.has_trunk and not self._config.sync.is_asynchronous
+        return is_own and donation.piece.has_trunk and self._checkpointer.state.sync.resumes_local_progress
 
     def _inbox(self, index: int, donation: Donation) -> Inbox:
         inbox = Inbox(self._partial, f"{donation.piece.cluster}-{index}", self._fabric.local_rank)
@@ -247,8 +246,11 @@ class PeerRestore:
         the sync state are taken from the first source, `donation`.
         """
         parts = [self._inboxes[index].manifest() for index in sorted(self._inboxes)]
-        state, names, this = self._checkpointer.state, self._fabric.names, self._fabric.cluster
-        first, layers = parts[0], state.info.pipeline_layers
+        state = self._checkpointer.state
+        names = self._fabric.names
+        this = self._fabric.cluster
+        first = parts[0]
+        layers = state.info.pipeline_layers
         consumed = first.consumed
         if first.cluster != self._name:
             donor = names.index(first.cluster) if first.cluster in names else this
@@ -256,13 +258,14 @@ class PeerRestore:
             consumed = first.progress().position_of(
                 names[this], share=batches[this], own_share=batches[donor]
             )
-        sync = first.sync
+        rebuild = Rebuild(
+            drops_local_progress=not self._keeps_inner_steps(donation),
+            has_new_groups=_replicated(first.placement) != _replicated(state.placement),
+            former_clusters=None if self._change is None else self._change.record["before"],
+        )
         data_state = first.progress().data_state
-        if not self._keeps_inner_steps(donation):
-            sync = without_local_progress(sync)
+        if rebuild.drops_local_progress:
             data_state["local"] = None
-        if _replicated(first.placement) != _replicated(state.placement):
-            sync = with_new_expert_groups(sync, len(state.sync.layout.groups) - 1)
         # Parameters that a different optimizer saved start with fresh moments.
         with_moments = [part for part in parts if part.optimizer == first.optimizer]
         is_evaluated = self._plan.assignments[self._name].keeps_evaluation(self._state)
@@ -277,7 +280,7 @@ class PeerRestore:
             sizes={name: size for part in parts for name, size in part.sizes.items()},
             steps={name: count for part in with_moments for name, count in part.steps.items()},
             shapes={name: shape for part in parts for name, shape in part.shapes.items()},
-            sync=sync,
+            sync=state.sync.adapt_state_dict(first.sync, rebuild),
             data_split=self._checkpointer.data_split,
             data_state=data_state,
             absent=[name for name in names if name not in layers] if layers else first.absent,

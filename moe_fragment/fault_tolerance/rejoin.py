@@ -23,49 +23,24 @@ from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import FleetError
-from moe_fragment.fault_tolerance.catch_up import AsyncCatchUp, CatchUp
-from moe_fragment.fault_tolerance.catch_up_allreduce import AllReduceCatchUp
-from moe_fragment.fault_tolerance.catch_up_diloco import DiLoCoCatchUp
 from moe_fragment.fault_tolerance.live_state import pack_buffers, unpack_buffers
 from moe_fragment.fault_tolerance.restore import Restorer, StartListener
 from moe_fragment.fault_tolerance.start_agreement import try_on_cluster
 from moe_fragment.run_directory import DamagedError, saved_steps
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
-from moe_fragment.sync.protocol import SyncStrategy
-from moe_fragment.sync.strategies import AllReduceStrategy, AsyncStrategy, DiLoCoStrategy, OverlappedStrategy
 
 log = logging.getLogger(__name__)
-
-_CATCH_UPS: dict[type, type[CatchUp]] = {
-    AllReduceStrategy: AllReduceCatchUp,
-    DiLoCoStrategy: DiLoCoCatchUp,
-    OverlappedStrategy: DiLoCoCatchUp,
-    AsyncStrategy: AsyncCatchUp,
-}
-
-
-def build_catch_up(sync: SyncStrategy) -> CatchUp:
-    """Create the object that sends current weights to a rejoining cluster while training continues.
-
-    If the sync strategy does not support this, the returned object does nothing.
-    """
-    is_pipeline = sync.layout.shards.engine.shared is not None
-    return CatchUp(sync) if is_pipeline else _CATCH_UPS.get(type(sync), CatchUp)(sync)
 
 
 class Rejoin(Restorer):
     """Both sides of a rejoin: newcomers call `join` while the running clusters call `admit`."""
 
-    def __init__(
-        self, config: FleetConfig, checkpointer: Checkpointer, listener: StartListener, catch_up: CatchUp
-    ) -> None:
+    def __init__(self, config: FleetConfig, checkpointer: Checkpointer, listener: StartListener) -> None:
         super().__init__(config, checkpointer, listener)
-        self._catch_up = catch_up
+        self._catch_up = self._state.sync.catch_up
         self._bucket_listings: list[Listing] | None = None
         self._has_initial_weights = True
-        self._may_be_ahead = config.sync.is_asynchronous
-        """Whether a rejoining cluster's checkpoint may be newer than the step it joins at (asynchronous sync only)."""
         self.newcomers: Sequence[int] = ()
         """The clusters that were admitted together with this one, including itself."""
         self.members: Sequence[int] = ()
@@ -260,7 +235,7 @@ class Rejoin(Restorer):
             and offers[cluster]["age"] > 0
             and self._state.placement.is_sole_holder(cluster)
         }
-        if not self._may_be_ahead:
+        if self._state.sync.has_common_step:  # otherwise a checkpoint may be newer than `step`
             ages = {
                 self._clusters[cluster]: offers[cluster]["age"]
                 for cluster in newcomers

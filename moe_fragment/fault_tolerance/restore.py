@@ -19,7 +19,7 @@ from moe_fragment.catalog.disk import SET_ASIDE
 from moe_fragment.catalog.parts import layout_of
 from moe_fragment.catalog.pieces import Catalog, Piece
 from moe_fragment.catalog.restore import Plan, RestoreError
-from moe_fragment.checkpoint.canonical_state import WEIGHT, restore, trunk_checksum
+from moe_fragment.checkpoint.canonical_state import WEIGHT, restore
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.progress import Progress
@@ -40,6 +40,7 @@ from moe_fragment.run_directory import (
     read_manifest,
 )
 from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.sync.replicas import trunk_checksum
 from moe_fragment.sync.state import OUTER
 
 
@@ -73,9 +74,13 @@ class Restorer:
     """
 
     def __init__(self, config: FleetConfig, checkpointer: Checkpointer, listener: StartListener) -> None:
-        self._config, self._checkpointer, self._listener = config, checkpointer, listener
-        self._fabric, self._state = checkpointer.fabric, checkpointer.state
-        self._directory, self._clusters = checkpointer.directory, self._fabric.names
+        self._config = config
+        self._checkpointer = checkpointer
+        self._listener = listener
+        self._fabric = checkpointer.fabric
+        self._state = checkpointer.state
+        self._directory = checkpointer.directory
+        self._clusters = self._fabric.names
         self._trains_experts = bool(self._state.shards.sizes(experts=True))  # frozen experts cannot be stale
         self._name = self._clusters[self._fabric.cluster]
         self._storage = Storage(self._directory, config.remote_storage_path, config.fabric.join_timeout_s)
@@ -252,14 +257,15 @@ class Restorer:
         weights are compared too.
         """
         fingerprint = self._state.sync.fingerprint()
-        if (fresh or self._state.sync.reduces_gradients) and not self._state.info.pipeline_layers:
+        if fresh and "trunk" not in fingerprint and not self._state.info.pipeline_layers:
             fingerprint["trunk"] = trunk_checksum(self._state.shards, self._fabric)
         return vote(self._fabric, "begin", error, fingerprint)
 
     def _load(self, path: Path) -> tuple[Progress, list[tuple[str, str]]]:
         """Load this rank's part of a checkpoint, unless it holds that state already. Not collective."""
         if self._loaded is None or self._loaded[0] != read_manifest(path)[1]:
-            self._loaded, checkpoint = None, Checkpoint(path)
+            checkpoint = Checkpoint(path)
+            self._loaded = None
             self._loaded = (checkpoint.digest, *self._checkpointer.load(checkpoint))
         return self._loaded[1:]
 

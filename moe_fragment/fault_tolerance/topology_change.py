@@ -15,7 +15,6 @@ from moe_fragment.checkpoint.format import Manifest
 from moe_fragment.fabric import FleetConfigError, FleetError
 from moe_fragment.prose import join_names
 from moe_fragment.settings.cluster_list import describe_change
-from moe_fragment.sync.saved_state import with_clusters
 
 
 @dataclass(frozen=True)
@@ -72,19 +71,17 @@ class TopologyChange:
         return TopologyChange(record)
 
     def apply(self, manifest: Manifest) -> Manifest:
-        """Return a copy of a checkpoint's manifest, updated for the new list of clusters.
+        """Return a copy of a checkpoint's manifest, updated for the new list of clusters except for its sync state.
 
         This change is also appended to the manifest's history of topology changes.
         """
-        before, after = self.record["before"], self.record["after"]
-        positions = {name: self.record["positions"][name] for name in after}
+        positions = {name: self.record["positions"][name] for name in self.record["after"]}
         return replace(
             manifest,
             topology_changes=[*manifest.topology_changes, self.record],
             consumed=positions[manifest.cluster],
             consumed_by=positions,
             merged_by=positions,  # a lost cluster must not rewind into the previous division of the data
-            sync=with_clusters(manifest.sync, before, after),
             absent=[],
             saved_alone=False,
             paces={},

@@ -33,6 +33,7 @@ from moe_fragment.integrations.rollouts import Rollouts, independent_sampling, w
 from moe_fragment.integrations.trainer_state import TrainerHistory, TrainerSnapshot
 from moe_fragment.models.fsdp_support import is_fully_sharded
 from moe_fragment.runtime.between_steps import ModelUnavailableError
+from moe_fragment.runtime.global_weights import global_weights
 from moe_fragment.runtime.manager import FleetManager
 from moe_fragment.runtime.model_saving.local_adapter import LocalAdapterCheck
 from moe_fragment.runtime.step import Step
@@ -368,7 +369,7 @@ class FleetTrainerMixin(Trainer):
         snapshot = TrainerSnapshot(self)
         loop = self.fleet._loop
         try:
-            with loop.saver.global_weights.loaded():
+            with global_weights(loop.executor.sync):
                 metrics: dict[str, float] = super()._evaluate(*args, **kwargs)
                 tokens = sum(self.fleet.fabric.cluster_gather(self._eval_tokens))
                 if (result := result_of(self, metrics, tokens)) is not None:

@@ -59,7 +59,7 @@ class BetweenSteps:
                 "call if fleet.fabric.is_late_joiner is true"
             )
         catching_up = fabric.filter_present(fabric.catching_up)
-        if catching_up and not self.is_evaluating and not self._saver.checkpointer.state.lockstep:
+        if catching_up and not self.is_evaluating and not self._saver.checkpointer.state.sync.lockstep:
             return (
                 f"cluster {fabric.names[catching_up[0]]} skips the body of the training loop until it has caught up; "
                 "make the call in Callback.evaluate, or catch ModelUnavailableError"

@@ -24,8 +24,8 @@ from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport
 from moe_fragment.runtime.saver import Saver
-from moe_fragment.sync import SyncReport
 from moe_fragment.sync.cluster_health import worst_by_cluster
+from moe_fragment.sync.report import SyncReport
 from moe_fragment.sync.update_check import Exclusion, Fault
 
 MAX_EXCLUSIONS = 3
@@ -75,7 +75,7 @@ class Containment:
         self._progress = progress
         self._hooks = hooks
         self._saver = saver
-        self._lockstep = executor.lockstep
+        self._sync = executor.sync
         self._health = executor.sync.layout.health
         self._skipped_in_a_row = 0
         self._record = ExclusionRecord(context.directory)
@@ -125,8 +125,7 @@ class Containment:
         return exclusion.cluster == self._fabric.cluster
 
     def _must_leave(self, exclusion: Exclusion) -> bool:
-        has_global_weights = not self._config.sync.is_pairwise
-        return exclusion.fault == Fault.STATE or not has_global_weights or _is_dropped(exclusion)
+        return exclusion.fault == Fault.STATE or not self._sync.can_reset_cluster or _is_dropped(exclusion)
 
     def _count(self, own: Sequence[Exclusion]) -> None:
         """Update the record of this cluster's recent exclusions."""
@@ -146,7 +145,7 @@ class Containment:
         if self._skipped_in_a_row < limit:
             return
         has_peers = len(self._fabric.contributing) > 1
-        if has_peers and not self._lockstep and self._health.non_finite_steps >= limit:
+        if has_peers and not self._sync.lockstep and self._health.non_finite_steps >= limit:
             detail = f"its last {limit} steps had no finite gradients (train.max_skipped_steps)"
             exclusion = Exclusion(self._fabric.cluster, Fault.GRADIENTS, self._health.earlier, detail)
             self._count([exclusion])

@@ -8,7 +8,7 @@ from typing import Any
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.runtime.step import Step
-from moe_fragment.sync import SyncReport
+from moe_fragment.sync.report import SyncReport
 
 
 class Hooks:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import atexit
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from dataclasses import asdict, replace
+from dataclasses import replace
 from os import PathLike
 from pathlib import Path
 from typing import Any
@@ -19,9 +19,8 @@ from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.train_state import ModelInfo
 from moe_fragment.checkpoint.user_state import Stateful
 from moe_fragment.data.batch import Batch
-from moe_fragment.fabric import Fabric, FleetError, connect
+from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
-from moe_fragment.fault_tolerance.watchdog import Peer
 from moe_fragment.launch.startup_phases import announce_phase
 from moe_fragment.models.materialize import Weights
 from moe_fragment.models.save_guard import guard_saving
@@ -31,24 +30,19 @@ from moe_fragment.run_directory import (
     read_failed_over,
     request_restart,
 )
+from moe_fragment.runtime.connection import connect_to_fleet
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.data_source import open_loader
 from moe_fragment.runtime.hooks import HookDispatcher, Hooks
 from moe_fragment.runtime.inference.control import Inference
 from moe_fragment.runtime.loop import TrainLoop
-from moe_fragment.runtime.model_saving.frozen_weights import describe_weights
 from moe_fragment.runtime.model_saving.saver import ModelSaver
 from moe_fragment.runtime.process_group import World, init_world, launcher_settings
 from moe_fragment.runtime.rank import RankInfo
 from moe_fragment.runtime.rank_model import RankModel
-from moe_fragment.runtime.schedule import Schedule, agree_on_schedule
+from moe_fragment.runtime.schedule import Schedule
 from moe_fragment.runtime.setup import (
-    as_backend,
-    build_executor,
-    build_state,
     check_arguments,
-    record_reference,
-    shared_settings,
 )
 from moe_fragment.runtime.step import BatchSource, Step
 from moe_fragment.runtime.stopping import TrainingStopped
@@ -57,8 +51,9 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.cluster_list import check_cluster_list
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.model import ModelConfig
-from moe_fragment.settings.optimizer import OptimizerConfig
 from moe_fragment.settings.stage import check_same_objective
+from moe_fragment.sync.outer_check import check_outer_optimizer
+from moe_fragment.sync.outer_optimizer import OuterOptimizer
 
 
 class Callback(Hooks):
@@ -126,7 +121,7 @@ class FleetManager:
         rates = config.backup_rates(name)
         self._backup = ExpertBackup(self.directory, names, rates) if rates and self.rank.is_first else None
         config = config.with_failover({*config.placement.failed_over, *read_failed_over(self.directory)})
-        self.fabric = self._connect(config, facts or {})
+        self.fabric = connect_to_fleet(config, self.topology, world, self.rank, self._backup, facts or {})
         self.config = config.with_failover(self.fabric.failed_over)
         self._cleanup.callback(self.fabric.close)
         if self._backup is not None:
@@ -149,31 +144,6 @@ class FleetManager:
         fleet._loading.enter_context(fleet.local_work(loading=True))
         atexit.register(fleet.close)
         return fleet
-
-    def _connect(self, config: FleetConfig, facts: Mapping[str, Any]) -> Fabric:
-        world = self.world
-        watchdog = world.watchdog
-        announce_phase("waiting for the other clusters")
-        fabric = connect(
-            self.topology,
-            config.fabric.model_copy(update={"min_clusters": config.min_clusters}),
-            cluster=world.cluster,
-            coordinator=world.coordinator,
-            facts={**shared_settings(config), **facts},
-            adopted=config.placement.failed_over,
-            side=not config.sync.is_pairwise,
-            copies=self._backup.meet if self._backup is not None else None,
-            replicas=config.mode.keeps_replicas,
-            stages=config.mode.rail_groups(self.rank.stages),
-            address=world.address,
-        )
-        fabric.sequence_time_s = 0.0 if config.train.shares == "auto" else None
-        watchdog.exit_if_evicted(lambda: fabric.is_evicted, config.fabric.quorum_timeout_s)
-        local = fabric.cluster_gather(asdict(watchdog.this))
-        # A launcher terminates all its ranks when one dies, so those are the ranks to watch.
-        clusters = [local] if world.store is None else fabric.gather("peers", local)
-        watchdog.peers = [Peer(**peer) for cluster in clusters for peer in cluster]
-        return fabric
 
     def build(
         self,
@@ -263,6 +233,7 @@ class FleetManager:
         sequence_length: int = 1024,
         lr_scheduler: Any = None,
         max_grad_norm: float | None = None,
+        outer_optimizer: OuterOptimizer | None = None,
         tokenizer: Any = None,
         state: Mapping[str, Stateful] | None = None,
         callbacks: Sequence[Callback] = (),
@@ -289,6 +260,7 @@ class FleetManager:
             lr_scheduler: a scheduler, which the manager steps, or a function from the step index to the learning
                 rate of all parameter groups. Default: the DeepSpeed engine's scheduler, if any.
             max_grad_norm: threshold for gradient clipping. Default: the DeepSpeed engine's, or no clipping.
+            outer_optimizer: replaces the outer SGD of DiLoCo and the asynchronous strategies (`sync.outer`).
             tokenizer: saved beside the checkpoints for `moe-fragment export`. Default: that of `build`.
             state: further objects to checkpoint, by name, each with `state_dict` and `load_state_dict`. They are not
                 sent between clusters, so they may be stale after a rejoin; check `restored_steps`.
@@ -315,6 +287,7 @@ class FleetManager:
                 sequence_length,
                 max_grad_norm,
                 finish_data,
+                check_outer_optimizer(outer_optimizer, self.config.sync, self.device),
             )
             backend = self._create_backend(model, optimizer, schedule, data)
             if isinstance(data, DataLoader):
@@ -322,20 +295,14 @@ class FleetManager:
                 data = open_loader(
                     data, self.config, cluster, self._cleanup, shard=shard_data, seed=data_seed
                 )
-            if tokenizer is None and self._model.builder is not None:
-                tokenizer = self._model.builder.spec.tokenizer
-            info = self._model.describe(backend.module, info)
-            record_reference(backend, self.fabric, info)
             context = RunContext(self.config, self.topology, self.rank, self.directory, self.fabric)
-            executor = build_executor(context, self._hooks, backend, info, sequence_length)
-            train_state = build_state(
-                context, executor, info, tokenizer, "" if data is None else data.fingerprint
+            executor, train_state = self._model.start_training(
+                context, backend, info, tokenizer, sequence_length, outer_optimizer
             )
-            frozen_weights = self._model.track_frozen_weights(self.config, backend.module)
-            train_state = describe_weights(train_state, frozen_weights, self.fabric.cluster_gather)
         train_state = replace(
             train_state,
-            base_fingerprint=self._model.base_fingerprint(info),
+            data_fingerprint="" if data is None else data.fingerprint,
+            base_fingerprint=self._model.base_fingerprint(train_state.info),
             objective=objective,
             settings_fingerprint=self._settings_fingerprint,
         )
@@ -376,30 +343,17 @@ class FleetManager:
         self._cleanup.callback(setattr, self, "_model_saver", None)
 
     def _create_backend(self, model: Any, optimizer: Any, schedule: Schedule, data: object) -> Backend:
-        """Agree on the schedule, and create the built-in engine or wrap the script's own optimizer."""
-        builder = self._model.builder
-        if builder is not None:
-            builder.check_unchanged()
-        if builder is None or model is not builder.model or not isinstance(optimizer, OptimizerConfig | None):
-            backend = as_backend(self.config, model, optimizer, schedule.gradient_accumulation_steps)
-            self.config = agree_on_schedule(
-                self.config, self.fabric, schedule.with_defaults_of(backend), data
-            )
-            return backend
-        optimizer = optimizer or OptimizerConfig()
-        self.config = agree_on_schedule(self.config, self.fabric, schedule, data, optimizer)
-        if builder.shard is None:
-            try:
-                builder.load(self.config, sequence_length=schedule.sequence_length, skip_saved=True)
-            except NoLayersError as error:
-                if self._is_configured_as_lost:
-                    raise ConfigError(
-                        f"placement.failed_over: {error}; to use this cluster again, remove it from "
-                        "placement.failed_over and restart all clusters"
-                    ) from None
-                self.request_restart(str(error))
-                raise TrainingStopped(0) from None
-        return builder.initialize(self.config, optimizer)
+        try:
+            self.config, backend = self._model.create_backend(self.config, model, optimizer, schedule, data)
+        except NoLayersError as error:
+            if self._is_configured_as_lost:
+                raise ConfigError(
+                    f"placement.failed_over: {error}; to use this cluster again, remove it from "
+                    "placement.failed_over and restart all clusters"
+                ) from None
+            self.request_restart(str(error))
+            raise TrainingStopped(0) from None
+        return backend
 
     @property
     def _loop(self) -> TrainLoop:
@@ -459,7 +413,7 @@ class FleetManager:
 
         Call this method between steps. It returns when the checkpoint is complete, and deletes no older ones.
         """
-        if self._loop.has_open_step:
+        if self._loop.executor.is_in_step:
             raise RuntimeError(
                 "save_checkpoint() was called during a step; call it after the `with step:` block, or use "
                 "request_checkpoint()"
@@ -531,7 +485,7 @@ class FleetManager:
 
     def batch_shares(self) -> tuple[int, ...]:
         """Return the number of samples that each cluster reads in the current step. Not collective."""
-        return self._loop.data.shares
+        return self._loop.assignment.shares
 
     def stop_requested(self) -> bool:
         """Return whether the launcher has asked the fleet to stop.
@@ -581,7 +535,7 @@ class FleetManager:
             metrics: further values to log, by name.
             dataset: a name or hash of the held-out data. When it changes, earlier losses are no longer compared.
         """
-        if self._loop.skips_evaluation():  # a cluster was lost during the evaluation
+        if self._loop.evaluations.must_skip():  # a cluster was lost during the evaluation
             return
         self._loop.validation.report(Result(value=float(loss), weight=int(tokens), dataset=dataset))
         self._loop.logger.log_evaluation(loss, tokens, metrics or {})

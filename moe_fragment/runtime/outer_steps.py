@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.fabric import OK, FleetError
 from moe_fragment.replicas.policy import ReplicaPolicy
 from moe_fragment.runtime.context import RunContext
-from moe_fragment.runtime.data_assignment import DataAssignment
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport
-from moe_fragment.sync import SyncReport
-
-_OVERLAPPED_BIAS_STEPS = 10
-"""Averaging router biases blocks, so overlapped syncs do it at most about once in this many steps."""
+from moe_fragment.sync.data_assignment import DataAssignment
+from moe_fragment.sync.report import SyncReport
 
 
 class OuterSteps:
@@ -62,21 +59,11 @@ class OuterSteps:
             if is_last:
                 syncs = self._sync_everything(tokens)
             else:
-                syncs = executor.sync.after_step(
-                    step, tokens, consumed=self._data.position, on_reports=self._report_syncs
-                )
-                merged = any(sync.outcome == "merged" and sync.fragment == 0 for sync in syncs)
-                if executor.balance.drifts and merged and self._are_biases_due(step):
+                syncs = self._run_due(tokens)
+                if executor.balance.drifts and executor.sync.averages_router_biases(step, syncs):
                     self._merge_biases(step)  # on failure, the next outer step tries again
-            executor.catch_up.after_step(step, synced=bool(syncs))
+            executor.sync.catch_up.after_step(step, synced=bool(syncs))
         return report.plus(time.monotonic() - started_s, self._fabric.clock.reset()), syncs
-
-    def _are_biases_due(self, step: int) -> bool:
-        """Return whether to average the router biases after a successful outer step."""
-        sync = self._config.sync
-        if sync.traits.overlaps_interval:
-            return step % _OVERLAPPED_BIAS_STEPS < sync.every
-        return not sync.is_asynchronous
 
     def final_sync(self) -> list[SyncReport]:
         """Run the last outer step for a checkpoint that was saved before it."""
@@ -104,12 +91,8 @@ class OuterSteps:
         for _ in range(attempts):
             self.wait_for_peers(last=True)
             if self._progress.step < self._progress.last_step:  # this cluster takes over a lost one's samples
-                return syncs + self._executor.sync.after_step(
-                    self._progress.step, tokens, consumed=self._data.position, on_reports=self._report_syncs
-                )
-            reports = self._executor.sync.after_step(
-                self._progress.step, tokens, last=True, on_reports=self._report_syncs
-            )
+                return syncs + self._run_due(tokens)
+            reports = self._run_due(tokens, last=True)
             syncs += reports
             if not (failures := [sync.reason for sync in reports if sync.outcome == "failed"]):
                 return syncs
@@ -118,10 +101,19 @@ class OuterSteps:
             f"the final outer step failed {attempts} times (fabric.max_retries is {attempts - 1}): {failures[0]}"
         )
 
-    def _report_syncs(self, reports: Sequence[SyncReport]) -> None:
-        self._reports += reports
-        for callback in self._hooks.callbacks if reports else ():
-            callback.post_sync(reports)
+    def _run_due(self, tokens: float, *, last: bool = False) -> list[SyncReport]:
+        """Let the strategy run its outer steps. Those that have completed are reported even if a later one raises."""
+        reports: list[SyncReport] = []
+        try:
+            position = self._data.position
+            reports.extend(
+                self._executor.sync.outer_steps(self._progress.step, tokens, consumed=position, last=last)
+            )
+        finally:
+            self._reports += reports
+            for callback in self._hooks.callbacks if reports else ():
+                callback.post_sync(reports)
+        return reports
 
     def wait_for_peers(self, *, last: bool = False) -> None:
         """Wait until the other clusters have reached this cluster's training step.

@@ -7,25 +7,38 @@ from dataclasses import replace
 from os import PathLike, fspath
 from typing import TYPE_CHECKING, Any
 
+from moe_fragment.backends.base import Backend
 from moe_fragment.building.checks import check_buildable, check_locality_bias
 from moe_fragment.building.initial_adapter import with_adapter_settings
 from moe_fragment.building.spec import ModelSpec, default_tokenizer, model_settings
 from moe_fragment.building.stage_source import for_script
 from moe_fragment.catalog.manifests import pretrained_base
-from moe_fragment.checkpoint.train_state import ModelInfo
+from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fragment import fragment
 from moe_fragment.models.frozen_fingerprint import FrozenFingerprint
 from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.materialize import Weights
 from moe_fragment.models.placement import place_model
+from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.hooks import HookDispatcher
-from moe_fragment.runtime.model_saving.frozen_weights import FrozenWeights
-from moe_fragment.runtime.schedule import check_same_arguments
-from moe_fragment.runtime.setup import check_same_precision, describe_model, refuse_engine_settings
+from moe_fragment.runtime.model_saving.frozen_weights import FrozenWeights, describe_weights
+from moe_fragment.runtime.optimizer_step import StepExecutor
+from moe_fragment.runtime.schedule import Schedule, agree_on_schedule, check_same_arguments
+from moe_fragment.runtime.setup import (
+    as_backend,
+    build_executor,
+    build_state,
+    check_same_precision,
+    describe_model,
+    record_reference,
+    refuse_engine_settings,
+)
 from moe_fragment.settings.dispatch_quantization import DISPATCH_FORMATS
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.model import ModelConfig
+from moe_fragment.settings.optimizer import OptimizerConfig
+from moe_fragment.sync.outer_optimizer import OuterOptimizer
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -109,16 +122,48 @@ class RankModel:
         self._frozen_fingerprint = FrozenFingerprint(model, weights)
         fragment(model, placement, self._fabric, rows=DISPATCH_FORMATS[config.experts.dispatch_quantization])
 
-    def describe(self, module: Any, given: ModelInfo | None) -> ModelInfo:
-        """Return the description of the whole model, which the script may have `given`."""
-        info = given or (describe_model(module, self._hooks) if self.builder is None else self.builder.info)
-        return replace(info, initial_experts=info.initial_experts or self._initial_experts)
+    def create_backend(
+        self, config: FleetConfig, model: Any, optimizer: Any, schedule: Schedule, data: object
+    ) -> tuple[FleetConfig, Backend]:
+        """Agree on the schedule, and create the built-in engine or wrap the script's own optimizer.
 
-    def track_frozen_weights(self, config: FleetConfig, module: Any) -> FrozenWeights | None:
-        """Start tracking the frozen weights, unless that has begun or no script can change them."""
-        if self.frozen_weights is None and (self.builder is None or config.script):
+        Returns a copy of `config` with the schedule, and the back end. Collective over the fleet.
+        """
+        builder = self.builder
+        if builder is not None:
+            builder.check_unchanged()
+        if builder is None or model is not builder.model or not isinstance(optimizer, OptimizerConfig | None):
+            backend = as_backend(config, model, optimizer, schedule.gradient_accumulation_steps)
+            return agree_on_schedule(config, self._fabric, schedule.with_defaults_of(backend), data), backend
+        optimizer = optimizer or OptimizerConfig()
+        config = agree_on_schedule(config, self._fabric, schedule, data, optimizer)
+        if builder.shard is None:
+            builder.load(config, sequence_length=schedule.sequence_length, skip_saved=True)
+        return config, builder.initialize(config, optimizer)
+
+    def start_training(
+        self,
+        context: RunContext,
+        backend: Backend,
+        info: ModelInfo | None,
+        tokenizer: Any,
+        sequence_length: int,
+        outer_optimizer: OuterOptimizer | None,
+    ) -> tuple[StepExecutor, TrainState]:
+        """Return what runs the model's steps, and what its checkpoints save. Collective over the cluster."""
+        module = backend.module
+        if tokenizer is None and self.builder is not None:
+            tokenizer = self.builder.spec.tokenizer
+        info = info or (describe_model(module, self._hooks) if self.builder is None else self.builder.info)
+        info = replace(info, initial_experts=info.initial_experts or self._initial_experts)
+        record_reference(backend, self._fabric, info)
+        executor = build_executor(context, self._hooks, backend, info, sequence_length, outer_optimizer)
+        state = build_state(context, executor, info, tokenizer)
+        if self.frozen_weights is None and (
+            self.builder is None or context.config.script
+        ):  # a script may change them
             self.frozen_weights = FrozenWeights(module, is_unmodified=self.builder is not None)
-        return self.frozen_weights
+        return executor, describe_weights(state, self.frozen_weights, self._fabric.cluster_gather)
 
     def base_fingerprint(self, info: ModelInfo) -> str:
         """Return a hash of what training starts from, or an empty string if that is unknown."""

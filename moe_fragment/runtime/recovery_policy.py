@@ -18,14 +18,14 @@ from moe_fragment.prose import join_names
 from moe_fragment.replicas.policy import ReplicaPolicy
 from moe_fragment.run_directory import read_failed_over, write_failed_over
 from moe_fragment.runtime.context import RunContext
-from moe_fragment.runtime.data_assignment import DataAssignment
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.membership import MembershipTracker
-from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport
+from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.runtime.saver import Saver
 from moe_fragment.runtime.step import Step
 from moe_fragment.runtime.stopping import StopControl
 from moe_fragment.settings.batch_shares import split_batch
+from moe_fragment.sync.data_assignment import DataAssignment
 from moe_fragment.units import format_duration
 
 _POLL_S = 0.5
@@ -132,16 +132,14 @@ class ContinuePolicy(RecoveryPolicy):
         membership: MembershipTracker,
         listener: StartListener,
         data: DataAssignment,
-        executor: StepExecutor,
         replicas: ReplicaPolicy,
     ) -> None:
         super().__init__(context, progress, hooks, saver, stops, membership, listener, data)
-        self._executor = executor
         self._replicas = replicas
 
     def start(self) -> None:
         config = self._config
-        self._rejoin = Rejoin(config, self._checkpointer, self._listener, self._executor.catch_up)
+        self._rejoin = Rejoin(config, self._checkpointer, self._listener)
         if not self._fabric.is_late_joiner:
             self._progress.restore(Resume(config, self._checkpointer, self._listener).run())
             self._data.resume()
@@ -159,7 +157,7 @@ class ContinuePolicy(RecoveryPolicy):
         while problem := self._replicas.problem:
             self._membership.record_lost_clusters(step, "training waits for it")
             if not logged:
-                self._executor.sync.cancel_in_flight()  # so that the cluster can be admitted when it returns
+                self._state.sync.cancel_in_flight()  # so that the cluster can be admitted when it returns
                 self._saver.save_once(scheduled=False)
             absent = join_names(
                 name for index, name in enumerate(fabric.names) if index not in fabric.present
@@ -186,7 +184,7 @@ class ContinuePolicy(RecoveryPolicy):
         Joining must wait while an outer step is in progress, or while a cluster that joined earlier is still catching
         up.
         """
-        return not (self._executor.sync.in_flight or self._fabric.filter_present(self._fabric.catching_up))
+        return not (self._state.sync.in_flight or self._fabric.filter_present(self._fabric.catching_up))
 
     def admit(self) -> str:
         attempts = self._config.fabric.max_retries + 1
@@ -202,13 +200,12 @@ class ContinuePolicy(RecoveryPolicy):
         return self._rejoin.rollback_reason
 
     def _admit_once(self) -> None:
-        fabric = self._fabric
+        sync = self._state.sync
         progress = self._progress
-        is_asynchronous = self._config.sync.is_asynchronous
-        step, joining = fabric.rendezvous(progress.step, apart=is_asynchronous)
+        step, joining = sync.rendezvous(progress.step)
         has_joined = bool(joining) and self._send_state(joining, step)
-        if is_asynchronous and (fabric.has_new_quorum or self._data.needs_agreement):
-            self._executor.sync.start(progress.step)
+        if sync.must_restart or self._data.needs_agreement:
+            sync.start(progress.step)
             self._membership.record_lost_clusters(progress.step)
             self._data.agree()
         if has_joined:

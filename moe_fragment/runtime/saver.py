@@ -10,7 +10,7 @@ from moe_fragment.checkpoint.schedule import CheckpointSchedule
 from moe_fragment.fabric import FleetError
 from moe_fragment.run_directory import CheckpointError, saved_steps
 from moe_fragment.runtime.context import RunContext
-from moe_fragment.runtime.global_weights import GlobalWeights
+from moe_fragment.runtime.global_weights import local_weights
 from moe_fragment.runtime.save_tracker import SaveTracker
 
 
@@ -19,7 +19,6 @@ class Saver:
 
     Attributes:
         tracker: follows each save until it is complete.
-        global_weights: loads the weights to evaluate. A checkpoint stores the local ones even then.
         schedule: says when the next periodic checkpoint is due. It exists after `start`.
         has_valid_state: whether the model's state corresponds to the step count. False until a rollback has finished.
         has_left: whether this cluster has left the fleet, so that no other cluster saves the same step.
@@ -35,13 +34,15 @@ class Saver:
         self._progress = progress
         self.checkpointer = checkpointer
         self.tracker = tracker
-        self.global_weights = GlobalWeights(context, checkpointer.state.sync)
+        self._sync = checkpointer.state.sync
         self.has_valid_state = True
         self.has_left = False
 
     def start(self) -> None:
         """Start the checkpoint timer. Call this after restoring the training state, which may take long."""
-        self.schedule = CheckpointSchedule(self._config.train, self._fabric)
+        self.schedule = CheckpointSchedule(
+            self._config.train, self._fabric, alone=not self._sync.has_common_step
+        )
 
     @property
     def is_saved(self) -> bool:
@@ -89,9 +90,9 @@ class Saver:
         `scheduled` means that all clusters save this same step, which makes it safe to delete old checkpoints.
         """
         is_timed = self._config.saves_independently and self._progress.step < self._progress.last_step
-        alone = is_timed or (self.has_left and not self.checkpointer.state.lockstep)
+        alone = is_timed or (self.has_left and not self._sync.lockstep)
         # Peers with faster disks wait.
-        with self._fabric.busy(self._config.fabric.join_timeout_s), self.global_weights.suspended():
+        with self._fabric.busy(self._config.fabric.join_timeout_s), local_weights(self._sync):
             self.checkpointer.save(
                 self._progress, scheduled=scheduled, background=background, alone=alone, as_best=as_best
             )

@@ -25,6 +25,8 @@ class Schedule:
     sequence_length: int
     max_grad_norm: float | None
     finish_data: bool = False
+    outer_optimizer: str = ""
+    """A description of the outer optimizer, which is only compared."""
 
     def with_defaults_of(self, backend: Backend) -> Schedule:
         """Return a copy with the settings of a script's own engine."""
@@ -42,7 +44,7 @@ def agree_on_schedule(
     """Validate a schedule, and return a copy of `config` with it and the optimizer; collective over the fleet."""
     values = asdict(schedule)
     max_grad_norm = values.pop("max_grad_norm") or 0.0
-    del values["finish_data"]
+    del values["finish_data"], values["outer_optimizer"]
     if schedule.gradient_accumulation_steps is None:
         values["gradient_accumulation_steps"] = 1
     for name, count in values.items():
@@ -56,6 +58,7 @@ def agree_on_schedule(
         values["global_batch_size"] = default_batch_size(config, data, values["gradient_accumulation_steps"])
     values["max_grad_norm"] = max_grad_norm
     values["finish_data"] = bool(schedule.finish_data)
+    values["outer_optimizer"] = schedule.outer_optimizer
     if optimizer is not None:
         values["optimizer"] = optimizer.model_dump(mode="json")
         config = config.model_copy(update={"train": config.train.model_copy(update=optimizer.train_fields())})

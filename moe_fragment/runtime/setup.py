@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.metadata
 from collections.abc import Mapping
 from typing import Any
 
@@ -40,20 +39,8 @@ from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.optimizer import OptimizerConfig
-from moe_fragment.settings.spelling import standard_path, standard_value
 from moe_fragment.sync.health import outer_momentum_warning, slow_sync_warning
-
-
-def shared_settings(config: FleetConfig) -> dict[str, Any]:
-    """Return the settings and package versions that must be equal on all clusters, keyed by display name."""
-    settings: dict[str, Any] = {"having a deepspeed section": config.deepspeed is not None}
-    for key, value in config.facts().items():
-        path = key.removeprefix("recipe ")
-        settings[f"recipe {standard_path(path)}"] = standard_value(path, value)
-    for package in ("moe_fragment", "torch", "transformers", "deepspeed"):
-        # Builds for other devices, such as torch's `+cpu`, count as the same version.
-        settings[f"version of {package}"] = importlib.metadata.version(package).partition("+")[0]
-    return settings
+from moe_fragment.sync.outer_optimizer import OuterOptimizer
 
 
 def check_arguments(data: object, scheduler: object, state: Mapping[str, object]) -> None:
@@ -150,7 +137,12 @@ def record_reference(backend: Backend, fabric: Fabric, info: ModelInfo) -> None:
 
 
 def build_executor(
-    context: RunContext, hooks: HookDispatcher, backend: Backend, info: ModelInfo, sequence_length: int
+    context: RunContext,
+    hooks: HookDispatcher,
+    backend: Backend,
+    info: ModelInfo,
+    sequence_length: int,
+    outer_optimizer: OuterOptimizer | None,
 ) -> StepExecutor:
     """Build the step executor with its sync strategy, and log warnings about inefficient settings."""
     config = context.config
@@ -161,7 +153,11 @@ def build_executor(
         hooks.log_event("outer", f"the outer optimizer is fitted to this run: {values}")
     initial = info.initial_experts
     is_fine_tuning = initial is not None and initial.is_pretrained and len(context.topology.names) > 1
-    if is_fine_tuning and (warning := outer_momentum_warning(config.sync, train.steps)):
+    if (
+        is_fine_tuning
+        and outer_optimizer is None
+        and (warning := outer_momentum_warning(config.sync, train.steps))
+    ):
         hooks.log_event("outer_momentum", warning)
     if is_pretrained(backend.module) and (note := describe_training_settings(info.config)):
         hooks.log_event("model_settings", note)
@@ -182,6 +178,7 @@ def build_executor(
         expected_tokens=train.global_batch_size * sequence_length,
         clip_norm=train.max_grad_norm,
         sync=sync,
+        outer_optimizer=outer_optimizer,
         defer=config.experts.delay_wgrad,
         exchange_tokens=config.mode.uses_remote_experts,
         exchange_every=config.experts.exchange_every,
@@ -230,9 +227,7 @@ def build_replica_policy(
     return ReplicaPolicy()
 
 
-def build_state(
-    context: RunContext, executor: StepExecutor, info: ModelInfo, tokenizer: Any, data_fingerprint: str
-) -> TrainState:
+def build_state(context: RunContext, executor: StepExecutor, info: ModelInfo, tokenizer: Any) -> TrainState:
     """Collect everything that a checkpoint saves; collective over the cluster."""
     backend = executor.engine
     trained = executor.shards.canonical_sizes
@@ -246,8 +241,6 @@ def build_state(
         shapes={name: shape for shapes in by_rank for name, shape in shapes.items() if name in trained},
         tokenizer=tokenizer,
         vocabulary=VocabularyRecord.of(tokenizer),
-        data_fingerprint=data_fingerprint,
-        lockstep=executor.lockstep,
         masks_lost_experts=context.config.mode.masks_lost_experts,
         saves_buffers=context.rank.replica == 0
         and context.rank.rank % context.rank.tensor_parallel_size == 0,

@@ -11,11 +11,11 @@ from typing import Any, Protocol
 import torch
 
 from moe_fragment.backends.objective import LossFunction, LossUnit, MicroBatch, Objective
-from moe_fragment.backends.totals import DeviceTotals
+from moe_fragment.backends.totals import DeviceTotals, LossTotals
 from moe_fragment.data.collated import BatchGroup
 from moe_fragment.fabric import FAILED, OK, FleetError
-from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport, StepTotals
-from moe_fragment.sync import SyncReport
+from moe_fragment.runtime.optimizer_step import StepExecutor, StepReport
+from moe_fragment.sync.report import SyncReport
 
 Ranges = Sequence[tuple[int, int]]
 
@@ -62,20 +62,26 @@ class Step:
         index: int,
         learning_rate: float,
         executor: StepExecutor,
-        totals: StepTotals,
+        totals: LossTotals,
         ranges: Ranges,
         read: Callable[[Ranges], list[Any]],
         scope: AbstractContextManager[Any],
     ) -> None:
-        self.index, self.learning_rate = index, learning_rate
+        self.index = index
+        self.learning_rate = learning_rate
         self.report = StepReport(FAILED, math.nan, 0, math.nan)
         self.syncs: Sequence[SyncReport] = ()
         self.metrics: dict[str, float] = {}
         self.loss_metrics: dict[str, float] = {}
         self._fabric = executor.fabric
         self.error: FleetError | None = None
-        self._backend, self._expected_tokens = executor.engine, executor.expected_tokens
-        self._totals, self._ranges, self._read, self._scope = totals, ranges, read, scope
+        self._backend = executor.engine
+        self._expected_tokens = executor.expected_tokens
+        self._totals = totals
+        self._ranges = ranges
+        self._read = read
+        self._scope = scope
+        """The `StepRunner.train_step` that has yielded this step. Exiting it runs the remaining stages."""
         self._backwards = 0
         self._backward_totals = DeviceTotals()
         self._is_open = False
@@ -102,15 +108,22 @@ class Step:
     ) -> bool:
         self._is_open = False
         try:
-            with self._scope:
-                if error is not None:
-                    raise error
-                if self._backwards != len(self._ranges):
-                    raise self._count_error(self._backwards)
-                self._totals.add(self._backward_totals.read())
+            self._finish(error)
         except FleetError as failure:
             self.error = failure
         return True
+
+    def _finish(self, error: BaseException | None) -> None:
+        try:
+            if error is not None:
+                raise error
+            if self._backwards != len(self._ranges):
+                raise self._count_error(self._backwards)
+            self._totals.add(self._backward_totals.read())
+        except BaseException as failure:
+            self._scope.__exit__(type(failure), failure, failure.__traceback__)
+            raise
+        self._scope.__exit__(None, None, None)
 
     def batches(self) -> Iterator[Any]:
         """Yield this rank's micro-batches; run each before taking the next. A retry yields the same samples.

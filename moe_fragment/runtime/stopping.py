@@ -16,7 +16,6 @@ from moe_fragment.prose import join_names
 from moe_fragment.run_directory import pop_restart_request, request_restart, write_failed_over
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.hooks import HookDispatcher
-from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.runtime.saver import Saver
 from moe_fragment.runtime.topology_change import TopologyChanges
 from moe_fragment.runtime.wait_interrupter import WaitInterrupter
@@ -40,7 +39,6 @@ class StopControl:
         context: RunContext,
         progress: Progress,
         hooks: HookDispatcher,
-        executor: StepExecutor,
         saver: Saver,
         changes: TopologyChanges,
         watchdog: Watchdog,
@@ -51,7 +49,7 @@ class StopControl:
         self._fabric = context.fabric
         self._progress = progress
         self._hooks = hooks
-        self._executor = executor
+        self._sync = saver.checkpointer.state.sync
         self._saver = saver
         self._changes = changes
         self._watchdog = watchdog
@@ -73,7 +71,7 @@ class StopControl:
 
     def is_requested(self) -> bool:
         """Return whether the launcher has asked the fleet to stop."""
-        return self._fabric.should_stop(alone=not self._executor.lockstep)
+        return self._fabric.should_stop(alone=not self._sync.lockstep)
 
     def after_step(self) -> None:
         """Like `stop_if_requested`, but an interrupt may be postponed until the next outer step."""
@@ -87,9 +85,8 @@ class StopControl:
         """
         step = self._progress.step
         if self.is_requested() and not (can_train and self._postpone_interrupt()):
-            if self._config.sync.is_gradient:
-                self._executor.catch_up.finish(step, self._config.fabric.max_retries)
-            self._saver.save_once(scheduled=self._executor.lockstep)
+            self._sync.catch_up.before_stop(step, self._config.fabric.max_retries)
+            self._saver.save_once(scheduled=self._sync.lockstep)
             message = f"stopped after step {step}, as requested"
             if self._sync_deadline_s is not None and self._progress.merged_by != self._progress.consumed_by:
                 message += (
@@ -129,10 +126,8 @@ class StopControl:
         that are behind. A checkpoint is saved first, because the launcher may kill the cluster while it syncs.
         """
         fabric = self._fabric
-        sync = self._config.sync
-        if self._executor.lockstep or sync.is_asynchronous or fabric.stop_agreed:
-            return False
-        if len(fabric.contributing) < 2:
+        remaining_steps = self._sync.steps_before_stop(self._progress.step)
+        if not remaining_steps or fabric.stop_agreed or len(fabric.contributing) < 2:
             return False
         if self._sync_deadline_s is None:
             self._sync_deadline_s = (
@@ -141,7 +136,6 @@ class StopControl:
             self._saver.save_once(scheduled=False)
         # The shortest recent interval is the least likely to include a sync, an evaluation or a save.
         step_s = min((end - start for start, end in pairwise(self._step_ends_s)), default=0.0)
-        remaining_steps = sync.every - self._progress.step % sync.every
         return bool(
             fabric.cluster_min(int(time.monotonic() + remaining_steps * step_s < self._sync_deadline_s))
         )
@@ -152,7 +146,7 @@ class StopControl:
         Leaving discards the inner steps since the last outer step, so the cluster first waits for the next outer step
         if the preemption deadline allows.
         """
-        if not self._fabric.should_leave(alone=not self._executor.lockstep):
+        if not self._fabric.should_leave(alone=not self._sync.lockstep):
             return False
         urgency = self._fabric.cluster_min(
             self._preemption.read() if self._rank.is_first else AFTER_OUTER_STEP
@@ -161,7 +155,7 @@ class StopControl:
 
     def restart(self, reason: str) -> NoReturn:
         """Save a checkpoint, ask the launcher to start all clusters again, and raise `TrainingStopped`."""
-        self._saver.save_once(scheduled=self._executor.lockstep)
+        self._saver.save_once(scheduled=self._sync.lockstep)
         if self._rank.is_first:
             request_restart(self._directory, reason)
         self._stop("stopped", f"stopped after step {self._progress.step} to restart: {reason}")

@@ -13,14 +13,16 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from itertools import combinations
 
 import numpy as np
 import numpy.typing as npt
 
 from moe_fragment.checkpoint.progress import Progress
-from moe_fragment.experts.token_dropping import BINS, EDGES, TokenDropper
-from moe_fragment.fabric import Fabric, VoteResult
+from moe_fragment.experts.token_dropping import EDGES, TokenDropper
+from moe_fragment.fabric import Fabric
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.settings.sections import ExpertsConfig
 from moe_fragment.topology import Topology
@@ -38,6 +40,15 @@ _DEBT_BOUNDS = (-1.0, 5.0)
 """Bounds of the accumulated excess traffic, in per-step budgets. They keep a step's target at 50-110 % of budget."""
 
 
+@dataclass(frozen=True)
+class TrafficReport:
+    """The mean step time, the bytes sent to each cluster, and a histogram of the tokens' scores for each cluster."""
+
+    step_s: float
+    bytes_C: Sequence[float]
+    scores_CB: Sequence[Sequence[float]]
+
+
 class TrafficBudget:
     """Adjusts the token dropping thresholds to meet the traffic budget. All ranks compute the same thresholds."""
 
@@ -49,7 +60,9 @@ class TrafficBudget:
         fragmented: Fragmented,
         progress: Progress,
     ) -> None:
-        self._config, self._topology, self._fabric = config, topology, fabric
+        self._config = config
+        self._topology = topology
+        self._fabric = fabric
         self._progress = progress
         self._dropper = TokenDropper(fabric.clusters, fabric.cluster)
         fragmented.enable_token_dropping(self._dropper)
@@ -87,52 +100,30 @@ class TrafficBudget:
         """Keep an evaluation out of the step time, which would raise a budget that is a fraction of the bandwidth."""
         self._began_s = deque((began_s + pause_s for began_s in self._began_s), self._began_s.maxlen)
 
-    def vote_values(self) -> list[float]:
-        """Return this rank's traffic statistics for the step, as one list.
-
-        The clusters exchange these lists when they vote on whether to apply the optimizer step.
-
-        The list contains, in order:
-            1. The mean step time, divided by the cluster's rank count so that it can be summed over ranks.
-            2. The bytes sent to each cluster.
-            3. For each cluster, a histogram of the importance scores that decide which tokens are sent there.
-        """
+    def report(self) -> TrafficReport:
+        """Return this rank's measurements of the step. Their sum over the cluster's ranks is sent with the vote."""
         sent = self._fabric.meter.sent(_CHANNELS)
-        bytes_C = [
-            sent.get(peer, 0) - self._sent_before.get(peer, 0) for peer in range(self._fabric.clusters)
-        ]
-        scores: list[int] = self._dropper.histogram().flatten().tolist()
+        bytes_C = [sent.get(peer, 0) - self._sent_before.get(peer, 0) for peer in self._fabric.all_clusters]
         mean_s = (self._began_s[-1] - self._began_s[0]) / max(1, len(self._began_s) - 1)
-        return [mean_s / self._fabric.local_ranks, *bytes_C, *scores]
+        return TrafficReport(mean_s / self._fabric.local_ranks, bytes_C, self._dropper.histogram().tolist())
 
-    def update(self, vote: VoteResult, first: int) -> None:
-        """Adjust the token dropping thresholds after a successful optimizer step.
-
-        `vote` holds a list of numbers that each cluster reported at the end of the step. The traffic statistics start
-        at index `first` of each list, in the format of `vote_values`.
-        """
-        clusters = self._fabric.clusters
-        reports = {cluster: vote.values_CV[cluster][first:] for cluster in vote.present}
-        last_s = max(values[0] for values in reports.values())
+    def update(self, reports: Mapping[int, TrafficReport]) -> None:
+        """Adjust the token dropping thresholds after a committed step, given each cluster's report by its index."""
+        last_s = max(report.step_s for report in reports.values())
         if not last_s and self._config.traffic_budget_fraction is not None:  # the budget needs a step time
             return
         over_budget = []
-        for one, other in combinations(vote.present, 2):
+        for one, other in combinations(reports, 2):
             usage = max(
-                reports[source][1 + target] / self._allowed(source, target, last_s)
+                reports[source].bytes_C[target] / self._allowed(source, target, last_s)
                 for source, target in ((one, other), (other, one))
             )
-            scores_B = np.sum(
-                [
-                    reports[source][1 + clusters + target * BINS :][:BINS]
-                    for source, target in ((one, other), (other, one))
-                ],
-                axis=0,
-            )
+            scores_B = np.add(reports[one].scores_CB[other], reports[other].scores_CB[one])
             if not scores_B.any():  # this step routed locally
                 continue
             pair = self._pair(one, other)
-            prices, debts = self._progress.prices, self._progress.debts
+            prices = self._progress.prices
+            debts = self._progress.debts
             debts[pair] = next_debt(debts.get(pair, 0.0), usage)
             threshold = prices[pair] = next_threshold(scores_B, prices.get(pair, 0.0), usage, debts[pair])
             if threshold == _MAX_THRESHOLD and usage > 1:
@@ -162,10 +153,8 @@ class TrafficBudget:
         Cluster pairs that were already over budget at the previous call are left out. The result is an empty string if
         there is nothing new to report.
         """
-        new_pairs, self._reported = (
-            [pair for pair in self._over_budget if pair not in self._reported],
-            self._over_budget,
-        )
+        new_pairs = [pair for pair in self._over_budget if pair not in self._reported]
+        self._reported = self._over_budget
         if not new_pairs:
             return ""
         return (

@@ -116,7 +116,7 @@ class Validation:
         self._checkpointer = saver.checkpointer
         self._rule = rule
         self._describe_mismatch = describe_mismatch
-        self._is_shared = rule.is_due is not None and not self._config.sync.is_asynchronous
+        self._is_shared = rule.is_due is not None and self._checkpointer.state.sync.has_common_step
         self._result: Result | None = None
         self._result_step = 0
         self._full_steps = 0

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from enum import Enum
 from typing import Any, Final, Literal
 
 StrategyName = Literal[
@@ -27,6 +28,24 @@ ALL_REDUCE: Final = "allreduce"
 _CODEC_FIELDS = {"codec", "error_feedback", "divide_by", "requantize"}
 _OUTER_STEP_FIELDS = {"every", "weight_by", "checksum_every", "guard"}
 _ASYNC_FIELDS = {"every", "outer", "codec", "error_feedback"}
+
+
+class SyncKind(Enum):
+    """A set of strategies that can resume from each other's checkpoints. The value names the set in messages."""
+
+    GRADIENTS = "a gradient all-reduce"
+    OUTER_STEPS = "local SGD or DiLoCo"
+    GOSSIP = "pairwise averaging"
+    ASYNCHRONOUS = "an asynchronous strategy"
+
+    @staticmethod
+    def of_checkpoint(state: Mapping[str, Any]) -> SyncKind:
+        """Return the kind of the strategy that has written `state`, the `sync` entry of a manifest."""
+        if state["rounds"]:
+            return SyncKind.OUTER_STEPS
+        if state["again"]:
+            return SyncKind.GOSSIP
+        return SyncKind.ASYNCHRONOUS if state["pushed"] else SyncKind.GRADIENTS
 
 
 @dataclass(frozen=True, kw_only=True)

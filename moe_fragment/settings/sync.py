@@ -12,13 +12,14 @@ from pydantic import Field, field_validator, model_validator
 
 from moe_fragment.schema import Count, FieldError, Section, match_case
 from moe_fragment.settings.spelling import RecipeSection, standard_value
-from moe_fragment.settings.strategies import ALL_REDUCE, PRESETS, STRATEGIES, Strategy, StrategyName
+from moe_fragment.settings.strategies import ALL_REDUCE, PRESETS, STRATEGIES, Strategy, StrategyName, SyncKind
 from moe_fragment.wire_formats.codecs import normalize_codec_case, read_codec
 
 if TYPE_CHECKING:
     from moe_fragment.codecs import Codec
 
-MIN_BUCKET_ELEMENTS, MAX_BUCKETS = 2**24, 8
+MIN_BUCKET_ELEMENTS = 2**24
+MAX_BUCKETS = 8
 """Minimum size and maximum count of the gradient buckets of `sync.overlap_grad_reduce`. Every bucket costs a network
 round trip and a device synchronization."""
 FEW_OUTER_STEPS = 50
@@ -292,6 +293,15 @@ class SyncConfig(RecipeSection):
     def traits(self) -> Strategy:
         """The properties of the selected strategy, from `STRATEGIES`."""
         return STRATEGIES[self.strategy]
+
+    @property
+    def kind(self) -> SyncKind:
+        """Which algorithm the settings select, and therefore which state a checkpoint has."""
+        if self.is_gradient:
+            return SyncKind.GRADIENTS
+        if self.is_pairwise:
+            return SyncKind.GOSSIP
+        return SyncKind.ASYNCHRONOUS if self.is_asynchronous else SyncKind.OUTER_STEPS
 
     @property
     def is_gradient(self) -> bool:

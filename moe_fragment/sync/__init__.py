@@ -1,14 +1,14 @@
 """Synchronizes the trunk and replicated experts across clusters. Start reading at `protocol.py` and `strategies.py`."""
 
 from moe_fragment.settings.sync import SyncConfig
-from moe_fragment.sync.all_reduce import GradientSync
-from moe_fragment.sync.async_syncer import Policy
-from moe_fragment.sync.asynchronous import AsynchronousSync
-from moe_fragment.sync.butterfly import MixingSync
+from moe_fragment.sync.allreduce.gradient_sync import GradientSync
+from moe_fragment.sync.asynchronous.client import AsynchronousSync
+from moe_fragment.sync.asynchronous.syncer import Policy
 from moe_fragment.sync.canonical import CanonicalVector, FlatRun
-from moe_fragment.sync.diloco import ParameterSync
-from moe_fragment.sync.diloco_state import Rounds
 from moe_fragment.sync.divergence_guard import Guard
+from moe_fragment.sync.local_steps.diloco import ParameterSync
+from moe_fragment.sync.local_steps.fragment import Rounds
+from moe_fragment.sync.local_steps.gossip import MixingSync
 from moe_fragment.sync.outer_optimizer import OuterSGD
 from moe_fragment.sync.protocol import SyncStrategy
 from moe_fragment.sync.report import SyncReport

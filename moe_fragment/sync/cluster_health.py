@@ -13,7 +13,7 @@ SUSPECT_STEPS = 3
 
 @dataclass(frozen=True)
 class HealthReport:
-    """One cluster's ballot in the vote that precedes an outer step.
+    """What a cluster says about itself in the vote on a step, or in the vote that precedes an outer step.
 
     Attributes:
         tokens: the number of tokens behind its update.
@@ -44,6 +44,11 @@ class ClusterHealth:
         self.fault = Fault.NONE
         self.earlier = 0
 
+    @property
+    def is_suspect(self) -> bool:
+        """Whether so many steps in a row were skipped that the cluster itself may be the cause."""
+        return self.non_finite_steps >= SUSPECT_STEPS
+
     def record_step(self, learning_rate: float, *, is_finite: bool) -> None:
         """Record a step that was applied or skipped."""
         self.learning_rate = learning_rate
@@ -62,7 +67,7 @@ class ClusterHealth:
     def report(self, tokens: float, updates: Sequence[UpdateNorms]) -> HealthReport:
         """Return this cluster's ballot for the vote that precedes an outer step."""
         fault = self.fault
-        if not fault and self.non_finite_steps >= SUSPECT_STEPS:
+        if not fault and self.is_suspect:
             fault = Fault.GRADIENTS
         return HealthReport(tokens, fault, self.earlier, updates)
 

@@ -11,11 +11,15 @@ from functools import cached_property
 
 import torch
 
+from moe_fragment.codecs import Codec
 from moe_fragment.fabric import Fabric
+from moe_fragment.settings.sync import SyncConfig
+from moe_fragment.sync.buffer_ranges import BufferRanges
 from moe_fragment.sync.canonical import CanonicalVector, FlatRun, clip
 from moe_fragment.sync.cluster_health import ClusterHealth
 from moe_fragment.sync.sharded.rail_vector import RailVector
-from moe_fragment.sync.sharded_state import Shard, ShardedState
+from moe_fragment.sync.sharded_state import Shard, ShardedState, is_expert
+from moe_fragment.sync.state import checksum
 
 
 @dataclass(frozen=True)
@@ -39,7 +43,7 @@ class ReplicaLayout:
     Parameters are grouped by the set of clusters that hold a copy. Within a cluster, ZeRO may split a parameter across
     ranks, so the layout also records which parts this rank holds.
 
-    All ranks of the cluster must call each method together.
+    All ranks of the cluster must call `vector`, `window` and `align_tied_gradients` together.
     """
 
     fabric: Fabric
@@ -52,13 +56,35 @@ class ReplicaLayout:
     health: ClusterHealth = field(default_factory=ClusterHealth)
     """What is known to be wrong with this cluster's replicas."""
 
+    @cached_property
+    def pinned(self) -> BufferRanges:
+        """This rank's shards of the experts that not all clusters hold. They receive the tokens of other clusters."""
+        return BufferRanges(shard for shard in self.shards.shards if shard.name in self._pinned_names)
+
+    @cached_property
+    def replicated(self) -> BufferRanges:
+        """This rank's shards of all other parameters."""
+        return BufferRanges(shard for shard in self.shards.shards if shard.name not in self._pinned_names)
+
+    @cached_property
+    def _pinned_names(self) -> set[str]:
+        holders = expert_holders(self.shards)
+        return {name for name, among in holders.items() if among != self.fabric.all_clusters}
+
+    def build_codec(self, config: SyncConfig) -> Codec:
+        """Return a new codec that computes on this rank's device."""
+        codec = config.build_codec()
+        codec.accelerator = self.shards.engine.device
+        return codec
+
     def vector(self, sizes: Mapping[str, int]) -> RailVector:
         """Return a `RailVector` that gathers sharded parameters from the cluster's ranks onto its gateways.
 
         `sizes` maps the name of each parameter to gather to its number of elements.
         """
         vector = CanonicalVector(sizes)
-        owned, mirrors = _runs(vector, self.shards.shards), _runs(vector, self.shards.mirrors)
+        owned = _runs(vector, self.shards.shards)
+        mirrors = _runs(vector, self.shards.mirrors)
         return RailVector(self.fabric, vector, owned, mirrors=mirrors)
 
     def window(self, group: int, start: int, size: int) -> RailVector:
@@ -93,7 +119,8 @@ def replica_groups(fabric: Fabric, shards: ShardedState) -> list[ReplicaGroup]:
     if (shared := shards.engine.shared) is not None:
         tied = {name: size for name, size in trunk.sizes.items() if name in shared.names}
         trunk = ReplicaGroup(shared.among, tied)
-    holders, sizes = expert_holders(shards), shards.sizes(experts=True)
+    holders = expert_holders(shards)
+    sizes = shards.sizes(experts=True)
     return [trunk] + [
         ReplicaGroup(among, {name: sizes[name] for name in sizes if holders[name] == among}, experts=True)
         for among in shards.engine.fragmented.replica_sets()
@@ -107,6 +134,19 @@ def expert_holders(shards: ShardedState) -> dict[str, tuple[int, ...]]:
         parameter, _, expert = name.partition("#")
         holders[name] = shards.engine.fragmented.holders(parameter, int(expert))
     return holders
+
+
+def trunk_checksum(shards: ShardedState, fabric: Fabric) -> int:
+    """Return a bitwise checksum of the trunk that is independent of sharding. Collective over the cluster."""
+    vector = CanonicalVector(shards.sizes(experts=False))
+    masters = shards.masters()
+    total = torch.zeros(1, dtype=torch.int64)
+    for shard in shards.shards:
+        if is_expert(shard.name):
+            continue
+        values = masters[shard.flat][shard.position : shard.position + shard.size]
+        total += checksum(values, vector.starts[shard.name] + shard.offset)
+    return int(fabric.cluster_sum(total))
 
 
 def _runs(vector: CanonicalVector, shards: Sequence[Shard]) -> list[FlatRun]:

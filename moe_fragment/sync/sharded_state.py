@@ -17,8 +17,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 
-from moe_fragment.settings.sync import MAX_BUCKETS, MIN_BUCKET_ELEMENTS
-
 if TYPE_CHECKING:
     from moe_fragment.models.fragmented import Fragmented
 
@@ -66,6 +64,9 @@ class ModelHost(Protocol):
     fragmented: Fragmented
     device: torch.device
     shared: Shared | None
+
+    def sharded_state(self, gather: Gather, *, equal_copies: bool = False) -> ShardedState:
+        """Return this rank's weights, gradients and optimizer state. Collective over the cluster."""
 
 
 def expert_name(parameter: str, expert: int) -> str:
@@ -212,29 +213,19 @@ class ShardedState(ABC):
         shards = []
         for slot, name in enumerate(names):
             self.canonical_sizes[name] = size = numel // len(names)
-            first, last = max(part.offset, slot * size), min(part.offset + part.size, (slot + 1) * size)
+            first = max(part.offset, slot * size)
+            last = min(part.offset + part.size, (slot + 1) * size)
             if first < last:
                 position = part.position + first - part.offset
                 shards.append(Shard(name, first - slot * size, last - first, part.flat, position))
         return shards
 
 
-def early_parts(engine: ModelHost, trunk: Mapping[str, int]) -> list[dict[str, int]]:
-    """Return buckets of trunk parameters whose gradient all-reduce can overlap with the backward pass.
-
-    The buckets cover the parameters after the first MoE layer, because backward produces those gradients first. They
-    are listed from the last layer backwards. `trunk` and each bucket map parameter names to element counts.
-    """
-    first = engine.fragmented.layers[0]
-    number = f".{first.index}."
-    layer = first.name[: first.name.rindex(number)] + number
-    buckets: list[dict[str, int]] = []
-    bucket_size = max(MIN_BUCKET_ELEMENTS, sum(trunk.values()) / MAX_BUCKETS)
-    for name, _ in reversed([*engine.module.named_parameters()]):
-        if name.startswith(layer):
-            break
-        if name in trunk:
-            if not buckets or sum(buckets[-1].values()) >= bucket_size:
-                buckets.append({})
-            buckets[-1][name] = trunk[name]
-    return buckets
+def step_counts(shards: ShardedState) -> dict[str, float]:
+    """Return the optimizer's step count for each parameter of which this rank owns a shard."""
+    counts = {  # once per buffer, because reading a count may synchronize with the GPU
+        flat: float(moments["step"])
+        for flat in {shard.flat for shard in shards.shards}
+        if "step" in (moments := shards.moments(flat))
+    }
+    return {shard.name: counts[shard.flat] for shard in shards.shards if shard.flat in counts}

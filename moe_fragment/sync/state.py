@@ -13,12 +13,19 @@ from moe_fragment.codecs.chunks import chunk_size, chunks
 from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded.vector import ShardedVector
 
-OUTER, VELOCITY = "outer_weight", "outer_velocity"
-"""Checkpoint tensor kinds for the global weights and the outer momentum."""
-FEEDBACK, LOST = "error_feedback", "error_pending"
+OUTER = "outer_weight"
+"""Checkpoint tensor kind for the global weights."""
+SERVED = "served_weight"
+"""Checkpoint tensor kind for the parameter server's global weights."""
+OUTER_PREFIX = "outer_"
+SERVED_PREFIX = "served_"
+"""The kinds of the outer optimizer's state have the same prefix as the weights."""
+VELOCITY = "outer_velocity"
+SERVED_VELOCITY = "served_velocity"
+"""The kinds of the built-in outer optimizer's momentum."""
+FEEDBACK = "error_feedback"
+LOST = "error_pending"
 """Checkpoint tensor kinds for the error-feedback residual, and for the residual that a sync in flight will leave."""
-SERVED, SERVED_VELOCITY = "served_weight", "served_velocity"
-"""Checkpoint tensor kinds for the parameter server's global weights and outer momentum."""
 PUSHED = "pushed_weight"
 """Checkpoint tensor kind for the local weights as of an update that was sent, and whose result is not applied yet."""
 IN_FLIGHT = "in_flight"
@@ -32,6 +39,9 @@ StoredPiece = tuple[str, str, int, torch.Tensor]
 
 Reader = Callable[[str, str, int, int], torch.Tensor]
 """Reads a slice of a checkpoint tensor: (kind, parameter name, offset, size) -> fp32 [size]."""
+
+Contains = Callable[[str, str], bool]
+"""Returns whether a checkpoint has a tensor with the given kind and parameter name."""
 
 
 def split_interval(
@@ -74,7 +84,8 @@ def device_checksum(values: torch.Tensor, first: int) -> torch.Tensor:
     """Return the result of `checksum` as an int64 scalar on the device of `values`, without waiting for it."""
     step = min(chunk_size(len(values), values.device), _MAX_CHECKSUM_CHUNK)
     positions = torch.arange(first + 1, first + 1 + step, device=values.device)
-    products, total = torch.empty_like(positions), positions.new_zeros(())
+    products = torch.empty_like(positions)
+    total = positions.new_zeros(())
     for _, chunk in chunks(values.detach().view(torch.int32), step):
         total += products[: len(chunk)].copy_(chunk).mul_(positions[: len(chunk)]).sum()
         positions += step

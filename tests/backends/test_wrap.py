@@ -16,10 +16,11 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from moe_fragment.backends import Backend, wrap
-from moe_fragment.checkpoint.canonical_state import owned_ranges, restore, step_counts
+from moe_fragment.checkpoint.canonical_state import owned_ranges, restore
 from moe_fragment.models.fragment import fragment
 from moe_fragment.placement import Placement
 from moe_fragment.schema import ConfigError
+from moe_fragment.sync.sharded_state import step_counts
 from tests.fleet import training
 from tests.fleet.fsdp import Sharding, unsharded
 from tests.fleet.harness import Fleets, Rank
@@ -255,16 +256,16 @@ def catch_up_while_training(rank: Rank, setup: Setup) -> dict[str, Any]:
         executor = training.start(rank, scenario)
     for step in range(3):
         if step == 1:
-            metadata = executor.catch_up.metadata()
+            metadata = executor.sync.catch_up.metadata()
             if rank.place.cluster == 0:  # loses its weights and optimizer state
                 for flat, master in enumerate(loop.state.masters()):
                     master.mul_(0.5)
                     loop.state.set_moments(flat, {})
                 loop.state.publish_masters()
-            executor.catch_up.start([0], step, metadata)
+            executor.sync.catch_up.start([0], step, metadata)
         executor.step(rank.next_step(), scenario.batches(step, rank.place), learning_rate=0.01)
         loop.check_replicas()
-    executor.catch_up.finish(rank.next_step(), retries=0)
+    executor.sync.catch_up.finish(rank.next_step(), retries=0)
     loop.check_replicas()
     return loop.save()
 

@@ -201,9 +201,9 @@ def test_quantization_with_traffic_budget_sends_a_twelfth() -> None:
                     budget.begin()
                 model.model.layers[0].mlp(hidden.requires_grad_())[0].sum().backward()
                 sent = sum(fabric.meter.sent(("dispatch", "combine")).values())
-                verdict = scope.vote(OK, budget.vote_values() if budget else [sent])
+                verdict = scope.vote(OK, budget.report() if budget else [sent])
             if budget:
-                budget.update(verdict, first=0)
+                budget.update(verdict.ballots)
             else:
                 limit = ExpertsConfig(traffic_budget=f"{0.85 * verdict.values_CV[0][0]:.0f} B")
                 budget = TrafficBudget(limit, topology_of((1, 1)), fabric, model.fragmented, Progress())

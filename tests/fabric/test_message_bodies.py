@@ -17,16 +17,16 @@ from moe_fragment.codecs import parse_codec
 from moe_fragment.fabric import OK, FleetError
 from moe_fragment.fabric.rails import ExchangeError
 from moe_fragment.fabric.wire import FRAME_BYTES, Frame
-from moe_fragment.fault_tolerance import catch_up_diloco
-from moe_fragment.sync.async_syncer import Policy
+from moe_fragment.sync.asynchronous.syncer import Policy
+from moe_fragment.sync.local_steps import catch_up as catch_up_diloco
 from moe_fragment.sync.sharded import payloads
 from moe_fragment.sync.sharded.codec import ShardedCodec, state_reader
 from tests.fabric.damaged_bytes import as_tensor, damaged
 from tests.fabric.pair import ends_of, fabrics, together
-from tests.fault_tolerance.test_catch_up_diloco import LATE, train
 from tests.patience import scale_timeout
 from tests.sync.copies import AVERAGE, SIZES, Copy
 from tests.sync.test_asynchronous import asynchronous
+from tests.sync.test_catch_up_diloco import LATE, train
 
 LIMIT_S = scale_timeout(20.0)
 few = settings(max_examples=15, deadline=None)

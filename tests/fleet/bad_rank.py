@@ -24,7 +24,7 @@ VARIABLE = "FAULT"
 TRAINED_FILE = "trained.pt"
 FLIPPED = 6.6e37
 """What 0.19 becomes if its highest exponent bit flips."""
-_open_step = StepExecutor.open_step
+_begin = StepExecutor.begin
 _summed_gradient = StepExecutor._summed_gradient
 
 
@@ -52,7 +52,7 @@ def _record_updates(shards: Any) -> None:
     shards.step = recorded_step
 
 
-def _open_faulty_step(executor: Any, number: int) -> Any:
+def _begin_faulty_step(executor: Any, number: int) -> Any:
     executor.open_index = number
     kind = _active_fault(executor)
     marker = Path("fault.injected")
@@ -65,7 +65,7 @@ def _open_faulty_step(executor: Any, number: int) -> Any:
         _record_updates(executor.shards)
     if kind == "between" and not marker.exists():
         executor.sync.syncs[1].before_meeting = partial(_die, marker)
-    return _open_step(executor, number)
+    return _begin(executor, number)
 
 
 def _die(marker: Path) -> None:
@@ -78,5 +78,5 @@ def _faulty_gradient(executor: Any, flat: int) -> torch.Tensor:
     return gradient.fill_(torch.nan) if _active_fault(executor) == "gradients" else gradient
 
 
-StepExecutor.open_step = _open_faulty_step
+StepExecutor.begin = _begin_faulty_step
 StepExecutor._summed_gradient = _faulty_gradient

@@ -29,10 +29,10 @@ from torch import nn
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync import SyncReport
-from moe_fragment.sync.diloco_state import DiLoCoFragment, InFlight
-from moe_fragment.sync.overlapped import OverlappedSync
+from moe_fragment.sync.local_steps.fragment import DiLoCoFragment, InFlight
+from moe_fragment.sync.local_steps.overlapped import OverlappedStrategy, OverlappedSync
+from moe_fragment.sync.local_steps.strategy import DiLoCoStrategy
 from moe_fragment.sync.sharded_state import is_expert
-from moe_fragment.sync.strategies import DiLoCoStrategy, OverlappedStrategy
 from tests.fleet.ledger import CONTROL_FILE, LEDGER_FILE, hash_values, split_parts, weights_of
 
 _CORRUPT_VALUE = 6.6e37
@@ -187,22 +187,23 @@ class _Observer:
 
 _observer = _Observer()
 _init = DiLoCoStrategy.__init__
-_after_step = DiLoCoStrategy.after_step
-_overlapped_init = OverlappedStrategy.__init__
+_outer_steps = DiLoCoStrategy.outer_steps
 _apply = OverlappedSync._apply
 
 
 def _observed_init(self: DiLoCoStrategy, *arguments: Any, **options: Any) -> None:
-    (_overlapped_init if isinstance(self, OverlappedStrategy) else _init)(self, *arguments, **options)
+    _init(self, *arguments, **options)
     _observer.attach(self)
 
 
-def _observed_after_step(self: DiLoCoStrategy, step: int, tokens: float, **options: Any) -> Any:
+def _observed_outer_steps(self: DiLoCoStrategy, step: int, tokens: float, **options: Any) -> Any:
     _observer.before_sync(self, step, tokens)
-    reports = _after_step(self, step, tokens, **options)
+    reports = []
+    for report in _outer_steps(self, step, tokens, **options):
+        reports.append(report)
+        yield report
     if not isinstance(self, OverlappedStrategy):
         _observer.after_sync(step, reports)
-    return reports
 
 
 def _observed_apply(
@@ -217,8 +218,7 @@ def _observed_apply(
 
 
 DiLoCoStrategy.__init__ = _observed_init  # type: ignore[method-assign]
-DiLoCoStrategy.after_step = _observed_after_step  # type: ignore[method-assign]
-OverlappedStrategy.__init__ = _observed_init  # type: ignore[method-assign]
+DiLoCoStrategy.outer_steps = _observed_outer_steps  # type: ignore[method-assign]
 OverlappedSync._apply = _observed_apply  # type: ignore[method-assign]
 nn.modules.module.register_module_forward_hook(_observer.after_module)
 faulthandler.register(signal.SIGUSR1, file=2)

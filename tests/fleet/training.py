@@ -359,7 +359,7 @@ def train(rank: Rank, scenario: Scenario, keep: tuple[int, ...] = ()) -> History
         )
         record(history, report)
         last = step + 1 == scenario.steps
-        for sync in stepper.sync.after_step(step + 1, report.cluster_tokens, last=last):
+        for sync in stepper.sync.outer_steps(step + 1, report.cluster_tokens, last=last):
             history.syncs.append((sync.step, sync.fragment, sync.outcome))
         if step in keep:
             clipped = min(1.0, scenario.clip_norm / (report.grad_norm + 1e-6)) if scenario.clip_norm else 1.0

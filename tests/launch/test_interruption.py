@@ -10,7 +10,6 @@ import pytest
 import yaml
 
 from moe_fragment.coordination import SECRET, FleetError
-from moe_fragment.fault_tolerance.catch_up_diloco import DiLoCoCatchUp
 from moe_fragment.launch import LaunchError, cluster_supervisor
 from moe_fragment.launch.interruption import RETRY_NOTE, find_interruption
 from moe_fragment.launch.parent_watch import LAUNCH_PID
@@ -18,6 +17,7 @@ from moe_fragment.launch.processes import stop
 from moe_fragment.launch.restart_policy import RestartPolicy
 from moe_fragment.replicas.refresh import ReplicaRefresh
 from moe_fragment.schema import ConfigError
+from moe_fragment.sync.local_steps.catch_up import DiLoCoCatchUp
 from tests.fleet.commands import until
 from tests.launch.test_join import TRAINS, run
 from tests.launch.test_join import recipe as recipe

@@ -11,8 +11,9 @@ from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.fabric import FleetError
 from moe_fragment.run_directory import checkpoint_path
 from moe_fragment.runtime import loop
+from moe_fragment.runtime.connection import shared_settings
 from moe_fragment.runtime.manager import _check_callbacks
-from moe_fragment.runtime.setup import check_arguments, check_same_precision, shared_settings
+from moe_fragment.runtime.setup import check_arguments, check_same_precision
 from tests.fleet.harness import topology_of
 from tests.fleet.train.test_manager import SIZES, loss_and_tokens, prepared
 

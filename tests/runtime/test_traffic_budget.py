@@ -74,7 +74,7 @@ def test_fraction_uses_the_mean_step_time(monkeypatch: pytest.MonkeyPatch) -> No
     step_times = []
     for _ in range(7):
         budget.begin()
-        step_times.append(budget.vote_values()[0])
+        step_times.append(budget.report().step_s)
     assert step_times[::3] == [0.0, 4.0, 3.0]
 
 
@@ -87,4 +87,4 @@ def test_evaluation_does_not_count_as_step_time(monkeypatch: pytest.MonkeyPatch)
     budget.begin()
     budget.exclude_pause(60.0)
     budget.begin()
-    assert budget.vote_values()[0] == 2.0
+    assert budget.report().step_s == 2.0

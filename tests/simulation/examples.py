@@ -1,4 +1,4 @@
-"""A dataset, and one cluster's copy of the product's data state, driven as `runtime/data_assignment.py` drives it."""
+"""A dataset, and one cluster's copy of the product's data state, driven as `sync/local_steps/data.py` drives it."""
 
 from __future__ import annotations
 

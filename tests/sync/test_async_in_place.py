@@ -104,10 +104,11 @@ def test_outer_steps_are_in_place_but_spare_snapshots() -> None:
     def step() -> list[torch.Tensor]:
         server.offer(push(0, [2.0], version=server.versions[0]), 0.0)
         server.merge(0.0)
-        return [*server.weights, *server.velocities]
+        return [*server.weights, *server.optimizer_states[0].tensors.values()]
 
     initial = server.weights[0]
     step()
     snapshot = server.served()
     assert all(first is second for first, second in zip(step(), step(), strict=True))
-    assert [float(tensor) for tensor in (initial, *snapshot.weights, *snapshot.velocities)] == [0, -3, 2]
+    velocity = snapshot.optimizer_states[0].tensors["velocity"]
+    assert [float(tensor) for tensor in (initial, *snapshot.weights, velocity)] == [0, -3, 2]

@@ -6,7 +6,8 @@ import pytest
 import torch
 
 from moe_fragment.sync import OuterSGD
-from moe_fragment.sync.async_syncer import Policy, Push, ServerState, Syncer
+from moe_fragment.sync.asynchronous.syncer import Policy, Push, ServerState, Syncer
+from moe_fragment.sync.outer_optimizer import OuterState
 
 AVERAGE = OuterSGD(1.0, 0.0)
 
@@ -20,7 +21,7 @@ def syncer(clusters: int = 3, size: int = 2, **policy: object) -> Syncer:
 
 
 def at_zero(size: int, clusters: int) -> ServerState:
-    return ServerState([torch.zeros(size)], [None], [torch.zeros(clusters, dtype=torch.int64)])
+    return ServerState([torch.zeros(size)], [OuterState()], [torch.zeros(clusters, dtype=torch.int64)])
 
 
 def push(cluster: int, delta: list[float], *, version: int = 0, tokens: float = 10.0, steps: int = 1) -> Push:
@@ -51,7 +52,7 @@ def test_quorum_and_grace() -> None:
 def test_split_quorum_releases_clusters_until_they_are_aligned(third_leaves: bool) -> None:
     weights = [torch.zeros(1) for _ in range(2)]
     counts = [torch.zeros(3, dtype=torch.int64) for _ in range(2)]
-    served = ServerState(weights, [None, None], counts)
+    served = ServerState(weights, [OuterState(), OuterState()], counts)
     server = Syncer(served, [[("v", 0, 1)], [("w", 0, 1)]], Policy(AVERAGE, quorum=3), {0: 0, 1: 0, 2: 0})
 
     def offer(cluster: int, fragment: int) -> list[tuple[int, int]]:

@@ -16,8 +16,8 @@ from moe_fragment.codecs import parse_codec
 from moe_fragment.fabric import Fabric
 from moe_fragment.settings.fragments import split
 from moe_fragment.sync import OuterSGD
-from moe_fragment.sync.async_syncer import Policy
-from moe_fragment.sync.asynchronous import AsynchronousSync
+from moe_fragment.sync.asynchronous.client import AsynchronousSync
+from moe_fragment.sync.asynchronous.syncer import Policy
 from tests.fabric.pair import back, fabrics, together
 from tests.patience import scale_timeout
 from tests.sync.copies import AVERAGE, SIZES, Copy, read_piece

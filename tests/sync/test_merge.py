@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from moe_fragment.codecs import parse_codec
-from moe_fragment.sync import async_merge
+from moe_fragment.sync.asynchronous import merge as async_merge
 from moe_fragment.sync.merge import decoded_mean
 
 

@@ -10,7 +10,7 @@ import torch
 from moe_fragment.codecs import parse_codec
 from moe_fragment.fabric.wire import Frame, kind_name
 from moe_fragment.sync import Rounds
-from moe_fragment.sync.overlapped import OverlappedSync
+from moe_fragment.sync.local_steps.overlapped import OverlappedSync
 from moe_fragment.sync.state import PUSHED
 from tests.fabric.pair import ends_of, fabrics, together
 from tests.sync.copies import AVERAGE, SIZES, Copy, read_piece

@@ -149,7 +149,8 @@ def test_corrupt_global_state_is_not_taken_for_a_bad_update(state, value):
         replica = Replica(fabric, Rounds(every=2, outer=OuterSGD(0.7, 0.9), check_every=0))
         replica.train(1, 2)
         if fabric.cluster == 0:
-            getattr(replica.sync.fragments[0], state)[3] = value
+            fragment = replica.sync.fragments[0]
+            {"outer": fragment.outer, **fragment.optimizer_state.tensors}[state][3] = value
         replica.train(3, 6)
         return replica
 

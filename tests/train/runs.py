@@ -131,7 +131,7 @@ def load(recipe: dict[str, Any]) -> Any:
 def shared_world(rank: Rank) -> Iterator[Any]:
     """Yield a `World` whose `FleetManager` uses the test fleet's fabric instead of connecting."""
     from moe_fragment.fault_tolerance.watchdog import Peer
-    from moe_fragment.runtime import manager as running
+    from moe_fragment.runtime import connection
     from moe_fragment.runtime.process_group import World
 
     fabric = rank.fabric
@@ -150,7 +150,7 @@ def shared_world(rank: Rank) -> Iterator[Any]:
         this=Peer.this(cluster, rank.place.rank), peers=[], exit_if_evicted=lambda *_: None
     )
     with (
-        mock.patch.object(running, "connect", connect),
+        mock.patch.object(connection, "connect", connect),
         separate_gathers(fabric),
         mock.patch.object(fabric, "close"),
         mock.patch.object(fabric, "on_replica_links", fabric.on_replica_links),
@@ -186,7 +186,7 @@ def train_at_paces(rank: Rank, recipe: dict[str, Any], seconds: list[float]) -> 
     """Train with simulated compute times per sequence, and return the starting step."""
     with run_on(rank, recipe) as run:
         began: int = run.fleet.progress.step
-        cluster, balancer = rank.place.cluster, run.fleet._loop.balancer
+        cluster, balancer = rank.place.cluster, run.fleet._loop.data.balancer
         record = balancer.record
 
         def timed(_compute_s: float) -> None:

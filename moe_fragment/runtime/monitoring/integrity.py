@@ -19,13 +19,13 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.fsdp_support import compute_dtype
 from moe_fragment.runtime.monitoring.weight_checksums import WeightChange, WeightChecksums, as_integers
 from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.sync.magnitude import is_exploded
+from moe_fragment.sync.replicas import trunk_checksum
 from moe_fragment.sync.update_check import Fault
 
 _BUCKETS = 65521
@@ -85,12 +85,11 @@ class IntegrityMonitor:
     """Checks one rank for corrupted weights, unusual data and an unexpected learning rate."""
 
     def __init__(self, executor: StepExecutor, fabric: Fabric) -> None:
-        self._executor = executor
+        self._sync = executor.sync
         self._shards = executor.shards
         self._engine = executor.engine
         self._fabric = fabric
         self._parameters = dict(executor.engine.module.named_parameters())
-        self._kept_equal = executor.sync.reduces_gradients
         self._bigrams = BigramModel()
         self._read_s = 0.0
         self._batches: Sequence[Batch] = ()
@@ -160,7 +159,7 @@ class IntegrityMonitor:
             return []
         local = self._changes
         self._changes = []
-        self._executor.sync.layout.health.record_fault(max(self._fabric.cluster_gather(self._fault)))
+        self._sync.layout.health.record_fault(max(self._fabric.cluster_gather(self._fault)))
         self._fault = Fault.NONE
         return [change for rank in self._fabric.cluster_gather(local) for change in rank]
 
@@ -184,7 +183,7 @@ class IntegrityMonitor:
         return {
             "recomputed": self._fabric.cluster_gather(self._recomputed),
             "trunk": trunk_checksum(self._shards, self._fabric),
-            "kept_equal": self._kept_equal,
+            "kept_equal": self._sync.keeps_replicas_equal,
             "bits": 8 * min(compute_dtype(parameter).itemsize for parameter in self._parameters.values()),
         }
 
@@ -206,6 +205,7 @@ class IntegrityMonitor:
     def _judge(self, change: WeightChange) -> Fault:
         if not is_exploded(change.tensor):  # it is harmless, or a script has changed it on purpose
             return Fault.NONE
-        if self._checksums.is_optimized(change.name) and not self._executor.has_exploded_pinned_experts():
+        pinned = self._sync.layout.pinned.views(self._shards.masters())
+        if self._checksums.is_optimized(change.name) and not any(map(is_exploded, pinned)):
             return Fault.WEIGHT
         return Fault.STATE

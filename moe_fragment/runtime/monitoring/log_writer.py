@@ -20,8 +20,8 @@ from moe_fragment.observe.layout import (
 from moe_fragment.runtime.monitoring.metrics import Measurements, remote_fraction
 from moe_fragment.runtime.optimizer_step import StepReport
 from moe_fragment.schema import ConfigError
-from moe_fragment.sync import SyncReport
 from moe_fragment.sync.cluster_health import worst_by_cluster
+from moe_fragment.sync.report import SyncReport
 from moe_fragment.trackers import Trackers
 
 

@@ -16,7 +16,7 @@ from moe_fragment.observe.writer import WanBytes
 from moe_fragment.planning.cost_model.throughput import bubble_fraction
 from moe_fragment.runtime.monitoring.utilization import UtilizationMeter
 from moe_fragment.runtime.optimizer_step import StepReport
-from moe_fragment.sync import SyncReport
+from moe_fragment.sync.report import SyncReport
 
 
 @dataclass(frozen=True)

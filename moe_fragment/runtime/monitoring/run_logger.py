@@ -22,7 +22,7 @@ from moe_fragment.runtime.monitoring.metrics import measure
 from moe_fragment.runtime.monitoring.utilization import UtilizationMeter
 from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.runtime.step import Step
-from moe_fragment.sync import SyncReport
+from moe_fragment.sync.report import SyncReport
 from moe_fragment.trackers import TrackerContext, Trackers
 from moe_fragment.units import format_duration
 

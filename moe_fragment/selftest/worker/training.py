@@ -11,9 +11,9 @@ import torch
 
 from moe_fragment import FleetManager, Step
 from moe_fragment.backends.deepspeed.baseline import build_plain_engine
-from moe_fragment.checkpoint.canonical_state import trunk_checksum
 from moe_fragment.fabric import OVERFLOW
 from moe_fragment.selftest.worker.reference import plain_adamw, plain_loss, train_single_process
+from moe_fragment.sync.replicas import trunk_checksum
 from moe_fragment.sync.sharded_state import Shard, is_expert
 from moe_fragment.sync.state import checksum
 from moe_fragment.train.model_builder import build_model

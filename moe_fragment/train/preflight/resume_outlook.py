@@ -17,15 +17,7 @@ from moe_fragment.schema import ConfigError, load_yaml
 from moe_fragment.settings.epochs import DataRecord, check_resumable, files_changed, total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.stage import describe_new_stage
-from moe_fragment.settings.sync import SyncConfig
-
-_SYNC_KINDS = {
-    "": "a gradient all-reduce",
-    "rounds": "local SGD or DiLoCo",
-    "again": "pairwise averaging",
-    "pushed": "an asynchronous strategy",
-}
-"""The strategies that cannot resume from each other, by the key under which a manifest has their state."""
+from moe_fragment.settings.strategies import SyncKind
 
 
 @dataclass(frozen=True)
@@ -141,21 +133,13 @@ def _check_sync(recipe: Recipe, step: int) -> None:
     if (saved := _find_manifest(recipe, step)) is None:
         return
     _, manifest = saved
-    written = next((key for key in _SYNC_KINDS if key and manifest.sync[key]), "")
-    if written != _sync_state_key(recipe.sync):
+    written = SyncKind.of_checkpoint(manifest.sync)
+    if written != recipe.sync.kind:
         raise ConfigError(
-            f"sync.strategy: the checkpoint of step {step:,} was written with {_SYNC_KINDS[written]}, so "
+            f"sync.strategy: the checkpoint of step {step:,} was written with {written.value}, so "
             f"{recipe.sync.strategy} cannot resume from it; restore the previous sync settings. "
             f"{describe_new_stage(recipe)}"
         )
-
-
-def _sync_state_key(config: SyncConfig) -> str:
-    if config.is_gradient:
-        return ""
-    if config.is_pairwise:
-        return "again"
-    return "pushed" if config.is_asynchronous else "rounds"
 
 
 def _find_manifest(recipe: Recipe, step: int) -> tuple[Path, Manifest] | None:

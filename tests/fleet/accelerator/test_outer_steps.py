@@ -13,8 +13,9 @@ from torch.utils._pytree import tree_leaves
 
 from moe_fragment.codecs import parse_codec
 from moe_fragment.sync import GradientSync, OuterSGD, Policy, Rounds
-from moe_fragment.sync.async_push import AsyncFragment, PendingPush
-from moe_fragment.sync.async_syncer import Push, ServerState, Syncer
+from moe_fragment.sync.asynchronous.push import AsyncFragment, PendingPush
+from moe_fragment.sync.asynchronous.syncer import Push, ServerState, Syncer
+from moe_fragment.sync.outer_optimizer import OuterState
 from moe_fragment.sync.sharded import payloads, vector
 from moe_fragment.sync.sharded.codec import state_reader
 from tests.codecs.test_chunks import gaussian
@@ -65,7 +66,7 @@ def push_twice(copy: Copy, spec: Any, device: torch.device) -> dict[str, torch.T
     copy.flat = torch.ones(SIZE, device=device)
     rails, masters = copy.vector(fabric, copy.sizes), copy.masters()
     fragment = AsyncFragment(rails, masters, parse_codec(spec), 0.9, on_gateways=False, loads=Counter())
-    served = ServerState([fragment.base], [None], [torch.zeros(2, dtype=torch.int64)])
+    served = ServerState([fragment.base], [OuterState()], [torch.zeros(2, dtype=torch.int64)])
     pieces = [[("embed", 0, 1000), ("b", 1000, SIZE - 1000)]]
     server = Syncer(served, pieces, Policy(OuterSGD(0.7, 0.9), quorum=2), {0: 0, 1: 0}, device=device)
     for step, weights in enumerate(WEIGHTS):

@@ -10,11 +10,10 @@ import torch
 
 from benchmarks.fault_tolerance import update_check
 from moe_fragment.checkpoint import checkpointer
-from moe_fragment.checkpoint.canonical_state import step_counts
 from moe_fragment.export import export, open_checkpoints, whole_state
 from moe_fragment.run_directory import CheckpointError, saved_steps
 from moe_fragment.status import fleet_status
-from moe_fragment.sync.sharded_state import is_expert
+from moe_fragment.sync.sharded_state import is_expert, step_counts
 from tests.fleet.finetuning import SLOW_LINK, finetune_recipe, save_base
 from tests.fleet.harness import NAMES
 from tests.train.runs import EVERYWHERE, recipe_for, run_on, train, train_poisoned
@@ -138,13 +137,13 @@ def train_with_a_bad_batch(rank, recipe):
     """Give the batch of ada's third step a NaN gradient whenever it is read. Return the steps that were skipped."""
     skipped = []
     with run_on(rank, recipe) as run:
-        data = run.fleet._loop.data
+        data = run.fleet._loop.assignment
         shards = run.fleet._loop.executor.shards
         gradient = shards.gradient
         bad = set()
 
         def poison(flat):
-            indices = data._state.ledger.next_indices()
+            indices = data.state.ledger.next_indices()
             if run.fleet.progress.step == 2:
                 bad.add(indices["ada"][0])
             return gradient(flat) * (torch.nan if bad & set(indices[NAMES[rank.place.cluster]]) else 1.0)
@@ -154,7 +153,7 @@ def train_with_a_bad_batch(rank, recipe):
                 with step:
                     step.forward_backward()
                 skipped += [] if step.committed else [step.index + 1]
-        return skipped, data._state.ledger.skipped
+        return skipped, data.state.ledger.skipped
 
 
 @pytest.mark.slow

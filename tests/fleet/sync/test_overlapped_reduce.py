@@ -55,7 +55,7 @@ def test_matches_single_process(fleets: Fleets, name: str) -> None:
 
 def order_of(rank: Rank, scenario: Scenario) -> tuple[list[str], list[list[str]], Pieces]:
     """Run a step with small buckets. Return the event order, each bucket's parameters and Adam's first moments."""
-    with mock.patch("moe_fragment.sync.sharded_state.MIN_BUCKET_ELEMENTS", 1):
+    with mock.patch("moe_fragment.sync.allreduce.strategy.MIN_BUCKET_ELEMENTS", 1):
         stepper = start(rank, scenario)
     order: list[str] = []
 

@@ -16,7 +16,6 @@ import torch
 import torch.distributed as dist
 
 from moe_fragment.codecs import parse_codec
-from moe_fragment.fault_tolerance import catch_up_diloco
 from moe_fragment.sync import (
     CanonicalVector,
     FlatRun,
@@ -25,9 +24,10 @@ from moe_fragment.sync import (
     ParameterSync,
     RailVector,
     Rounds,
-    outer_average,
 )
 from moe_fragment.sync.canonical import interval
+from moe_fragment.sync.local_steps import catch_up as catch_up_diloco
+from moe_fragment.sync.local_steps import outer_average
 from moe_fragment.sync.replicas import ReplicaGroup, ReplicaLayout
 from moe_fragment.sync.sharded import (
     compressed_mean,
@@ -329,8 +329,7 @@ def rejoin(rank: Rank, newcomer: int) -> dict[str, torch.Tensor]:
     shard.steps(sync, 1, 2)
     shards: Any = SimpleNamespace(publish_masters=lambda: None, masters=lambda: shard.flats)
     layout = ReplicaLayout(fabric, shards, [ReplicaGroup(sync.among, {})])
-    strategy: Any = SimpleNamespace(syncs=[sync], layout=layout, in_flight=False)
-    catch_up = catch_up_diloco.DiLoCoCatchUp(strategy)
+    catch_up = catch_up_diloco.DiLoCoCatchUp(layout, [sync])
     if fabric.cluster == newcomer:
         sync.fragments[0].outer.fill_(7.0)
     patch = partial(mock.patch.object, catch_up_diloco)

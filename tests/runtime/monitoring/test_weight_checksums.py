@@ -31,6 +31,7 @@ class MonitoredRank:
         self.shards = SimpleNamespace(
             canonical_sizes={"adapter": 60, "experts.adapter#3": 60},
             weight_tensors=self.weights.copy,
+            masters=lambda: [self.weights["experts.adapter"]],
             learning_rate=0.1,
         )
         self.fabric = SimpleNamespace(
@@ -38,11 +39,11 @@ class MonitoredRank:
         )
         self.health = ClusterHealth()
         self.is_pinned = False
+        pinned = SimpleNamespace(views=lambda masters: masters if self.is_pinned else [])
         executor = SimpleNamespace(
             shards=self.shards,
             engine=SimpleNamespace(module=torch.nn.Module()),
-            sync=SimpleNamespace(reduces_gradients=True, layout=SimpleNamespace(health=self.health)),
-            has_exploded_pinned_experts=lambda: self.is_pinned,
+            sync=SimpleNamespace(layout=SimpleNamespace(health=self.health, pinned=pinned)),
         )
         self.monitor = IntegrityMonitor(executor, self.fabric)
         assert self.step() == []

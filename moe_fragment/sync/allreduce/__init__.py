@@ -1,0 +1,1 @@
+"""Sums gradients across clusters in every step. Start reading at `strategy.py`."""

@@ -1,0 +1,316 @@
+"""DiLoCo, Streaming DiLoCo and local SGD.
+
+Clusters take H local steps, and then an outer step combines their weights. The three methods differ only in their
+outer-step settings and in the number of fragments that the model is split into.
+
+Each rank stores the global weights of its own shard. A pseudo-gradient is the global minus the local fp32 weights. In
+an outer step, the clusters average their compressed pseudo-gradients for one fragment. The outer optimizer then updates
+the global weights. Finally, the local weights are interpolated towards the global weights (arXiv 2501.18512, algorithm
+2).
+
+An outer step has two votes, so that either all clusters apply it or none does:
+
+1. `_start`: the clusters vote with their token counts, health and norms.
+2. `_plan`: a cluster whose pseudo-gradient is implausible is left out, and returns to the global weights.
+3. `_send`: the clusters exchange their pseudo-gradients, and each computes the weighted mean.
+4. `_vote_and_apply`: the clusters vote on whether the mean has arrived everywhere.
+5. `_apply` runs the outer optimizer. After a failed vote, `_abandon` changes no weights, optimizer state or
+   error-feedback residual, and the outer step is retried after the next training step.
+
+Stage 3 can overlap with training, in a background thread and on a separate rail.
+The sync schedule depends only on the fleet's step number. Only one fragment is transferred at a time, and other
+fragments that are due wait in a queue.
+
+One work buffer holds the pseudo-gradient and then the mean. The global weights are updated in place.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from moe_fragment.fabric import FAILED, OK, CommitScope, FleetError
+from moe_fragment.sync.cluster_health import HealthReport, find_exclusions
+from moe_fragment.sync.error_feedback import discard_corrupt_residual, settle_residual
+from moe_fragment.sync.local_steps.fragment import DiLoCoFragment, InFlight
+from moe_fragment.sync.local_steps.group_state import GroupState
+from moe_fragment.sync.local_steps.outer_average import AVERAGE, OuterAverage
+from moe_fragment.sync.local_steps.outer_result import OuterResult, summarize_mean
+from moe_fragment.sync.outer_optimizer import OuterState
+from moe_fragment.sync.report import SyncReport
+from moe_fragment.sync.update_check import Fault, UpdateNorms
+
+
+class ParameterSync(GroupState):
+    """Runs DiLoCo's outer steps for a group of replicated parameters. Methods are collective over the fleet.
+
+    `GroupState` describes the arguments.
+    """
+
+    def after_step(self, step: int, tokens: float, *, last: bool = False) -> list[SyncReport]:
+        """Start and finish the DiLoCo outer steps that are due after training step `step`, counted from 1.
+
+        Args:
+            tokens: number of tokens in the cluster's loss in this step, equal on all its ranks.
+            last: whether training has ended. If True, every fragment is synced, and the global weights replace the
+                local weights. Calling again retries the fragments whose sync failed.
+
+        Raises:
+            FleetError: the rendezvous failed, or the clusters' global weights differ.
+        """
+        self.advance(step, tokens, last=last)
+        reports = self.run_due(step, last=last)
+        if any(self._fabric.cluster in report.poisoned for report in reports):
+            self.discard_local_progress()
+            self._health.record_restore()
+        return reports
+
+    def advance(self, step: int, tokens: float, *, last: bool) -> None:
+        """Do the first half of `after_step`: count the step, and queue the fragments that are due. Not collective."""
+        self._measured = {}
+        for index, fragment in enumerate(self.fragments):
+            fragment.tokens += tokens
+            fragment.history.rate_sum += self._health.learning_rate
+            fragment.ended = fragment.ended and last
+            offset = (index + 1) * self.every // len(self.fragments) - self._rounds.overlap
+            if (step - offset) % self.every == 0 and not fragment.owed_since:
+                fragment.owed_since = step
+
+    def run_due(
+        self, step: int, *, last: bool, later: Sequence[ParameterSync] = (), hold: bool = False
+    ) -> list[SyncReport]:
+        """Run the outer steps that `advance` has queued. A cluster that was left out must then discard its progress.
+
+        `later` are the groups that sync after this one. Their updates are checked too, so that a cluster that is bad in
+        one group is left out of all.
+
+        With `hold`, a successful outer step is neither applied nor reported until `release`. This needs a single
+        fragment and no overlap, because the mean stays in the work buffer.
+        """
+        self._holds = hold
+        reports = []
+        if self._pending is not None and (step >= self._pending.due or last):
+            reports += self._finish(step)
+        while self._pending is None and not last and (due := self._next_due(step)) is not None:
+            reports += self._start(due, step, later)
+        if last:
+            for index, fragment in enumerate(self.fragments):
+                if not fragment.ended:
+                    reports += self._start(index, step, later, last=True)
+        self._publish_changes()
+        return reports
+
+    @property
+    def held_clusters(self) -> set[int] | None:
+        """The clusters that took part in the outer step that `run_due` holds, or None if there is none."""
+        return None if self._held is None else set(self._held[0].weights)
+
+    def release(self, step: int, failure: str) -> list[SyncReport]:
+        """Apply the outer step that `run_due` holds, if any. With a `failure`, retry it after the next step instead."""
+        if self._held is None:
+            return []
+        pending, result = self._held
+        self._held = None
+        if failure:
+            return [self._abandon(pending, step, failure)]
+        report = self._apply(self.fragments[pending.fragment], pending, result, step)
+        self._publish_changes()
+        return [report]
+
+    def _publish_changes(self) -> None:
+        if self._masters_changed:
+            self._publish()
+            self._masters_changed = False
+
+    def _next_due(self, step: int) -> int | None:
+        """Return the index of the fragment whose outer step is most overdue, if any."""
+        due = [
+            (fragment.owed_since, index)
+            for index, fragment in enumerate(self.fragments)
+            if fragment.owed_since and fragment.not_before <= step
+        ]
+        return min(due)[1] if due else None
+
+    def measure_next(self, step: int, *, last: bool) -> UpdateNorms:
+        """Compute the pseudo-gradient that `run_due` will send first, and return its norms; zeros if there is none.
+
+        Collective over the cluster.
+        """
+        unfinished = (index for index, fragment in enumerate(self.fragments) if not fragment.ended)
+        index = next(unfinished, None) if last else self._next_due(step)
+        return UpdateNorms() if index is None or self.in_flight else self._measure(index)
+
+    def _measure(self, index: int) -> UpdateNorms:
+        """Put a fragment's pseudo-gradient into the work buffer unless it is there, and return its norms."""
+        if index not in self._measured:
+            fragment = self.fragments[index]
+            squares = fragment.pseudo_gradient(self._masters(), self._work[: fragment.vector.size])
+            self._measured = {index: fragment.history.measure(self._fabric, squares, fragment.vector.size)}
+        return self._measured[index]
+
+    def _start(
+        self, index: int, step: int, later: Sequence[ParameterSync], *, last: bool = False
+    ) -> list[SyncReport]:
+        """Start a DiLoCo outer step for the model fragment `index`.
+
+        The clusters first exchange their token counts and the norms of their pseudo-gradients and global weights. Then
+        they send the pseudo-gradients. If that transfer does not overlap with training, this call also finishes the
+        outer step. `last` marks the final sync of the run, which never overlaps.
+        """
+        fragment = self.fragments[index]
+        self.before_meeting()
+        with self._fabric.commit_scope(step) as scope:
+            updates = [self._measure(index), *(sync.measure_next(step, last=last) for sync in later)]
+            self._measured = {}
+            verdict = scope.vote(OK, self._health.report(fragment.tokens, updates))
+            if verdict.outcome == FAILED:
+                return [self._failed(index, step)]
+            return self._send(self._plan(index, step, verdict.ballots, later, last=last), scope)
+
+    def _send(self, pending: InFlight, scope: CommitScope) -> list[SyncReport]:
+        """Send the pseudo-gradient in the work buffer, and finish the outer step unless it overlaps with training."""
+        index = pending.fragment
+        step = pending.captured
+        fragment = self.fragments[index]
+        fabric = self._fabric
+        has_residuals = pending.last and fragment.final_feedback is not None and fragment.merges > 0
+        if not any(pending.weights.values()) and not has_residuals:
+            fragment.owed_since = 0
+            fragment.ended = pending.last
+            return [SyncReport(step, index, "empty", captured=step).without(pending.exclusions)]
+        fragment.tokens = 0.0
+        fragment.history.rate_sum = 0.0
+        fragment.owed_since = 0
+        seed = (step * len(self.fragments) + index) * fabric.clusters + fabric.cluster
+        gradients = None if self._gradients is None else self._gradients()
+        OuterAverage(fragment, pending, self._rounds).start(seed, gradients)
+        self._pending = pending
+        if pending.due <= step:
+            return self._vote_and_apply(step, scope, arrived=self._wait_for_mean())
+        return []
+
+    def _plan(
+        self,
+        index: int,
+        step: int,
+        ballots: Mapping[int, HealthReport],
+        later: Sequence[ParameterSync],
+        *,
+        last: bool,
+    ) -> InFlight:
+        """Check the clusters' updates in the first vote of an outer step, and weight the plausible ones."""
+        fragment = self.fragments[index]
+        fabric = self._fabric
+        reports = {cluster: report for cluster, report in ballots.items() if cluster in fabric.contributing}
+        exclusions = find_exclusions(reports, [sync.among for sync in (self, *later)])
+        self._health.record_verdict(fabric.cluster, exclusions)
+        poisoned = [exclusion.cluster for exclusion in exclusions]
+        accepted = {
+            cluster: report.updates[0]
+            for cluster, report in reports.items()
+            if cluster in self.among and cluster not in poisoned
+        }
+        fragment.history.accept(accepted.values())
+        weights = {cluster: 0.0 for cluster in self.among if cluster in ballots}
+        for cluster in accepted:
+            weights[cluster] = reports[cluster].tokens if self._rounds.weights == "tokens" else 1.0
+        return InFlight(
+            index,
+            captured=step,
+            due=step + (0 if last else self._rounds.overlap),
+            tokens=fragment.tokens,
+            weights=weights,
+            squares=[accepted.get(cluster, UpdateNorms()).square for cluster in fabric.all_clusters],
+            outer_square=next((update.weights_square for update in accepted.values()), 0.0),
+            poisoned=poisoned,
+            last=last,
+            partial=last and not (fragment.owed_since and any(weights.values())),
+            rate_sum=fragment.history.rate_sum,
+            mean=self._work[: fragment.vector.size],
+            exclusions=exclusions,
+        )
+
+    def _finish(self, step: int) -> list[SyncReport]:
+        """Wait for the background transfer of pseudo-gradients and complete its outer step."""
+        self.before_meeting()
+        arrived = self._wait_for_mean()
+        with self._fabric.commit_scope(step) as scope:
+            return self._vote_and_apply(step, scope, arrived=arrived)
+
+    def _vote_and_apply(self, step: int, scope: CommitScope, *, arrived: bool) -> list[SyncReport]:
+        """Apply the pending outer step if all clusters received the pseudo-gradients.
+
+        `arrived` is this rank's own result. The clusters share their results in a vote, so that either all apply the
+        step or none does.
+        """
+        pending = self._pending
+        assert pending is not None
+        self._pending = None
+        verdict = scope.vote(
+            OK if arrived else FAILED, summarize_mean(self._fabric, pending, arrived=arrived)
+        )
+        if verdict.outcome == FAILED:
+            return [self._abandon(pending, step)]
+        result = OuterResult(self._fabric, self.among, pending, verdict.ballots)
+        self._compare_weights(step, result, pending.poisoned)
+        if self._holds:
+            self._held = (pending, result)
+            return []
+        return [self._apply(self.fragments[pending.fragment], pending, result, step)]
+
+    def _compare_weights(self, step: int, result: OuterResult, left_out: Sequence[int]) -> None:
+        if names := result.find_mismatch(left_out):
+            self._health.record_fault(Fault.STATE)
+            raise FleetError(
+                f"after step {step} clusters {names} hold different global weights; "
+                "restart all clusters from their last common checkpoint"
+            )
+
+    def _abandon(self, pending: InFlight, step: int, reason: str = "") -> SyncReport:
+        fragment = self.fragments[pending.fragment]
+        fragment.keep_unmerged(pending)
+        discard_corrupt_residual(fragment.feedback)
+        if not pending.partial:
+            fragment.owed_since = pending.captured
+        return self._failed(pending.fragment, step, reason)
+
+    def _apply(
+        self, fragment: DiLoCoFragment, pending: InFlight, result: OuterResult, step: int
+    ) -> SyncReport:
+        """Apply the outer step `pending` to `fragment`, unless the clusters' weights have diverged too far."""
+        fragment.ended = pending.last
+        divergence = result.divergence(is_compressed=self._codec is not None)
+        report = result.report(step, fragment, divergence)
+        if self._guard is not None:
+            floor = self._rounds.overlap * len(self.fragments) + 1
+            decision = self._guard.judge(divergence, self.every, floor)
+            if decision.every < self.every and step - self._shortened_at >= self.every:
+                self.every = decision.every
+                self._shortened_at = step
+            report = report.judged(decision)
+            if decision.refuses:
+                fragment.keep_unmerged(pending)
+                settle_residual(fragment.feedback, False)
+                return report
+        if pending.partial:
+            OuterState().step(AVERAGE, fragment.outer, pending.mean, fragment.vector.device)
+        else:
+            fragment.optimizer_state.step(
+                self._rounds.outer, fragment.outer, pending.mean, fragment.vector.device
+            )
+        fragment.merges += 1
+        fragment.share = pending.share_of(self._fabric.cluster) or fragment.share
+        settle_residual(fragment.feedback, True)
+        if self._fabric.cluster in self.among:
+            self._update_local_weights(fragment, pending)
+            self._masters_changed = True
+        return report
+
+    def _update_local_weights(self, fragment: DiLoCoFragment, pending: InFlight) -> None:
+        fragment.update_local_weights(self._masters(), 0.0 if pending.last else self._rounds.mix)
+
+    def _failed(self, index: int, step: int, reason: str = "") -> SyncReport:
+        fragment = self.fragments[index]
+        reason = reason or str(self._fabric.failure or "a transfer did not reach all clusters")
+        settle_residual(fragment.feedback, False)
+        fragment.not_before = step + 1
+        return SyncReport(step, index, "failed", reason=reason)
