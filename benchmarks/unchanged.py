@@ -1,95 +1,222 @@
-"""Check that existing recipes train bit-identically to an earlier commit.
+"""Check that this tree trains bit-identically to an earlier commit, also after a resume.
 
-The commit is unpacked into a separate directory. Both versions run its recipes for a few steps with the
-installed dependencies, and every loss and final checkpoint tensor is compared. Requires a git checkout with
-history.
+The commit is unpacked into a separate directory, and both versions run with the installed dependencies. They are used
+only through the command line and their stored files. Requires a git checkout with history.
+
+Every case compares an undisturbed run: the logged losses, norms and token counts, and the final checkpoint. Of a
+checkpoint, all tensors are compared, and the manifest's sync state, data positions and dropping thresholds.
+
+The cases that start with the name of a sync strategy cover all nine. They also compare a mid-run checkpoint, and a
+resume: both versions continue copies of the run directory that the earlier commit wrote, without its final checkpoint.
+With `overlapped_local_sgd` and `streaming_diloco`, that checkpoint must have an outer step in flight, and with the
+asynchronous strategies a push whose reply is not yet applied. One case resumes on empty disks from an encrypted bucket.
+
+The asynchronous strategies depend on timing, so they run in restricted settings:
+
+* `parameter_server` with one cluster and a push in every step waits for each reply, and is deterministic.
+* `decoupled` never waits for a reply. It runs with a quorum of all clusters, and evaluates over an emulated link after
+  every step, so that each reply arrives before the next step.
+* `parameter_server` with two clusters applies pushes as they arrive. It also evaluates after every step, and a slow
+  link fixes the order of the pushes.
+
+The last two have a margin of about 0.2 s. If one differs on an overloaded machine, repeat it without `--cache`.
+
+Not covered: partial quorums, grace periods, `scale_interval_by_speed`, the wait at the staleness bound, replies that
+take several steps, other settings that depend on measured time (`train.shares: auto`, `traffic_budget_fraction`,
+checkpoints by time), failures and rejoins during a run, training scripts, and GPUs.
 """
 
 from __future__ import annotations
 
+import contextlib
+import functools
+import hashlib
+import importlib.metadata
 import io
-import os
+import json
+import platform
+import shutil
 import subprocess
 import sys
 import tarfile
 import tempfile
+import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-import torch
-from safetensors.torch import load_file
-
 from benchmarks import fleet
-from moe_fragment.observe import RunLog
+from benchmarks import unchanged_results as results
+from benchmarks import unchanged_versions as versions
+from benchmarks.unchanged_cases import CASES, RECIPE, SAVED, Case
+from benchmarks.unchanged_results import Result
+from benchmarks.unchanged_versions import RUN, RunError, Version
 
-STEPS = 8
-RARE = "sync={strategy: diloco, every: 3, codec: int8}"
-STOCK = (
-    "{hidden_size: 64, intermediate_size: 64, moe_intermediate_size: 32, num_hidden_layers: 2, num_attention_heads: 4, "
-    "num_key_value_heads: 2, head_dim: 16, num_experts: 8, num_experts_per_tok: 2}"
-)
-CASES = {
-    "token dispatch, all-reduce": ("demo",),
-    "DiLoCo in int8, two micro-batches": ("demo", RARE, "train.accumulation=2"),
-    "local routing": ("demo", RARE, "experts.exchange=local"),
-    "bf16, ZeRO-3": ("demo", "deepspeed=zero3-bf16", "topology=two-plus-one"),
-    "stock Qwen3-MoE": ("demo", "model.architecture=qwen3_moe", f"model.config={STOCK}"),
-    "pipeline, activation checkpointing": ("pipeline", "data.sequence_length=32"),
-    "expert parallelism": ("expert-parallel", "data.sequence_length=32"),
-}
-"""Maps a label to a shipped recipe and its overrides."""
-SHORT = (f"train.steps={STEPS}", "train.warmup_steps=2", "fabric.emulate=false", "data.eval_sequences=8")
+PARTS = ("undisturbed", "mid-run", "resumed")
+COLUMNS = """\
+  values       the numbers, tensors and manifest entries of the earlier commit that were compared
+  undisturbed  how many of them differ or are missing in the log and final checkpoint of an undisturbed run
+  mid-run      the same for the checkpoint that this run wrote on the way
+  resumed      the same for the log and final checkpoint after a resume from the earlier commit's mid-run checkpoint
+  added        entries that only this tree has; they do not fail the check"""
+_LIBRARIES = ("torch", "deepspeed", "transformers", "tokenizers", "numpy")
+_BUCKET = "store"
 
 
-def trained(source: Path, recipe: Path, settings: list[str], out: Path) -> dict[str, torch.Tensor]:
-    """Train with the package in `source`, and return the losses and the final checkpoints."""
-    command = [sys.executable, "-m", "moe_fragment.cli", "launch", recipe, "--quiet"]
-    command += [*settings, *SHORT, f"out={out}", "name=run"]
-    environment = {**os.environ, "PYTHONPATH": str(source), "DS_ACCELERATOR": "cpu", "OMP_NUM_THREADS": "1"}
-    subprocess.run(command, cwd=source, env=environment, stdout=sys.stderr, check=True)
-    result = {"losses": torch.tensor(RunLog(out / "run").steps.loss.tolist(), dtype=torch.float64)}
-    for path in out.rglob(f"step-{STEPS:08}/*.safetensors"):
-        result |= {
-            f"{path.relative_to(out)} {key}": tensor for key, tensor in load_file(path).items() if "|" in key
-        }
-    return result
+def train(version: Version, case: Case, recipe: Path, home: Path) -> dict[str, Result]:
+    """Train a case from the start in `home`, and return the results by part."""
+    version.launch(home, str(recipe), *case.settings)
+    run = home / RUN
+    parts = {"undisturbed": results.read_log(run) | results.read_checkpoint(run, case.steps)}
+    if not case.shipped:
+        parts["mid-run"] = results.read_checkpoint(run, SAVED)
+    return parts
 
 
-def compared(before: Path, case: str, home: Path) -> dict[str, Any]:
-    """Train one case with both versions and return its row of the table."""
-    name, *settings = CASES[case]
-    old, new = (
-        trained(source, before / "recipes" / f"{name}.yaml", settings, Path(tempfile.mkdtemp(dir=home)))
-        for source in (before, fleet.ROOT)
-    )
-    assert len(old) > 1, "no checkpoint was found"
-    differ = [key for key, tensor in old.items() if key not in new or not torch.equal(tensor, new[key])]
-    return {"case": case, "tensors": len(old), "differing": len(differ), "first": differ[:3]}
+def interrupt(version: Version, case: Case, home: Path, interrupted: Path) -> None:
+    """Turn the finished run in `home` into the files that a crash after the mid-run checkpoint would leave."""
+    for cluster in (home / RUN).iterdir():
+        if cluster.is_dir():
+            shutil.rmtree(results.checkpoint_path(cluster, case.steps))
+    if case.in_flight:
+        results.check_in_flight(home / RUN, SAVED)
+    interrupted.mkdir()
+    if not case.from_bucket:
+        shutil.copytree(home / RUN, interrupted / RUN)
+        return
+    # A finished run uploads its final checkpoint and may skip earlier ones. This run has no later one to upload.
+    endless = ("train.steps=100000", "train.checkpoint_every=0", f"train.remote_storage={home / _BUCKET}")
+    with version.launched(home, str(RECIPE), *case.settings, *endless) as process:
+        version.wait_for_upload(process, home / _BUCKET / RUN.name, SAVED)
+        (home / _BUCKET).rename(interrupted / _BUCKET)
+    if any(b'"step"' in path.read_bytes() for path in interrupted.rglob("*") if path.is_file()):
+        raise RunError("the bucket is not encrypted")
+
+
+def resume(version: Version, case: Case, interrupted: Path, home: Path) -> Result:
+    """Continue a copy of an interrupted run in `home`, and return the result."""
+    shutil.copytree(interrupted, home)
+    bucket = [f"train.remote_storage={home / _BUCKET}"] if case.from_bucket else []
+    started_s = time.time()
+    version.launch(home, str(RECIPE), *case.settings, *bucket)
+    run = home / RUN
+    results.check_resumed(run, SAVED, started_s)
+    return results.read_log(run, started_s) | results.read_checkpoint(run, case.steps)
+
+
+def compare(old: dict[str, Result], new: dict[str, Result]) -> dict[str, Any]:
+    """Return the counts of a row, and the first differences of each part."""
+    row: dict[str, Any] = {"values": sum(map(len, old.values())), "added": 0, "first": []}
+    for part, expected in old.items():
+        actual = new[part]
+        differing = [key for key, value in expected.items() if actual.get(key) != value]
+        row[part] = len(differing)
+        row["added"] += len(actual.keys() - expected.keys())
+        row["first"] += [f"{part}: {key}: {expected[key]} -> {actual.get(key)}" for key in differing[:3]]
+    return row
+
+
+def check(
+    case: Case, recipe: Path, before: Callable[[], Version], after: Version, entry: Path, work: Path
+) -> dict[str, Any]:
+    """Compare one case. `entry` caches the earlier commit's results and interrupted run."""
+    stored = entry / "results.json"
+    interrupted = entry / "interrupted"
+    if not stored.exists():
+        shutil.rmtree(entry, ignore_errors=True)
+        entry.mkdir(parents=True)
+        try:
+            old = train(before(), case, recipe, work / "old")
+            if not case.shipped:
+                interrupt(before(), case, work / "old", interrupted)
+                old["resumed"] = resume(before(), case, interrupted, work / "old-resumed")
+        except RunError as error:
+            raise RunError(f"with the earlier commit, {error}") from None
+        stored.write_text(json.dumps(old))
+    new = train(after, case, recipe, work / "new")
+    if not case.shipped:
+        new["resumed"] = resume(after, case, interrupted, work / "new-resumed")
+    return compare(json.loads(stored.read_text()), new)
+
+
+def cache_key(commit: str, case: Case) -> str:
+    """Return a digest of what determines the earlier commit's results. Rounding differs between CPU models."""
+    lines = Path("/proc/cpuinfo").read_text().splitlines()
+    cpu = sorted({line for line in lines if line.startswith(("model name", "flags", "Features"))})
+    libraries = [importlib.metadata.version(name) for name in _LIBRARIES]
+    reader = Path(results.__file__).read_text()
+    causes = (commit, case, RECIPE.read_text(), reader, platform.python_version(), libraries, cpu)
+    return hashlib.sha256(repr(causes).encode()).hexdigest()[:16]
+
+
+def unpack(commit: str, directory: Path) -> None:
+    """Write the files of a commit to `directory`."""
+    packed = subprocess.check_output(["git", "archive", commit], cwd=fleet.ROOT)
+    with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # added in Python 3.11.4
+        archive.extractall(directory)
 
 
 def main() -> None:
-    parser = fleet.command_line("unchanged", __doc__)
+    parser = fleet.command_line("unchanged", __doc__, COLUMNS)
     parser.add_argument("commit", help="the commit to compare with")
     parser.add_argument(
-        "--only", default="", metavar="TEXT", help="run only cases whose name contains this text"
+        "--only",
+        action="append",
+        metavar="TEXT",
+        help="run only cases whose name contains this text; repeatable",
+    )
+    parser.add_argument("--cache", type=Path, metavar="DIR", help="keep and reuse the commit's results here")
+    parser.add_argument(
+        "--keep", type=Path, metavar="DIR", help="keep all runs in a new folder of this directory"
+    )
+    parser.add_argument(
+        "--cold", action="store_true", help="start processes normally instead of forking them"
     )
     options = parser.parse_args()
-    packed = subprocess.run(
-        ["git", "archive", options.commit], cwd=fleet.ROOT, stdout=subprocess.PIPE, check=False
-    )
-    if packed.returncode:
+    lookup = ["git", "rev-parse", "--verify", "--quiet", f"{options.commit}^{{commit}}"]
+    commit = subprocess.run(
+        lookup, cwd=fleet.ROOT, stdout=subprocess.PIPE, text=True, check=False
+    ).stdout.strip()
+    if not commit:
         parser.error(f"git does not know the commit {options.commit}")
+    for text in options.only or ():
+        if not any(text in label for label in CASES):
+            parser.error(f"no case contains {text!r}; the cases are:\n  " + "\n  ".join(CASES))
+    labels = [label for label in CASES if any(text in label for text in options.only or [""])]
     rows = []
-    with tempfile.TemporaryDirectory(prefix="unchanged-") as home:
-        with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as archive:
-            archive.extraction_filter = getattr(tarfile, "data_filter", None)  # added in Python 3.11.4
-            archive.extractall(Path(home, "before"))
-        for case in (case for case in CASES if options.only in case):
-            rows.append(compared(Path(home, "before"), case, Path(home)))
-            fleet.say(f"unchanged: {rows[-1]}")
-    table = fleet.table({heading: f"{{{heading}}}" for heading in ("case", "tensors", "differing")}, rows)
+    with contextlib.ExitStack() as stack:
+        home = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="unchanged-")))
+        source = home / "before"
+        unpack(commit, source)
+        cache = (options.cache or home / "cache").resolve()
+        if options.keep:
+            options.keep.mkdir(parents=True, exist_ok=True)
+            home = Path(tempfile.mkdtemp(dir=options.keep.resolve()))
+            fleet.say(f"unchanged: the runs are in {home}")
+        before = functools.cache(lambda: stack.enter_context(versions.start(source, cold=options.cold)))
+        after = stack.enter_context(versions.start(fleet.ROOT, cold=options.cold))
+        for label in labels:
+            case = CASES[label]
+            name = "-".join("".join(letter if letter.isalnum() else " " for letter in label).split())
+            recipe = source / "recipes" / f"{case.shipped}.yaml" if case.shipped else RECIPE
+            row = dict.fromkeys(("values", *PARTS, "added"), "") | {"first": []}
+            started_s = time.monotonic()
+            try:
+                row |= check(
+                    case, recipe, before, after, cache / f"{name}-{cache_key(commit, case)}", home / name
+                )
+                verdict = "DIFFERS" if row["first"] else "identical"
+            except RunError as error:
+                row["first"] = [str(error)]
+                verdict = "FAILED"
+            rows.append({"case": label, "verdict": verdict} | row)
+            headline = f"unchanged: {label}: {verdict} ({time.monotonic() - started_s:.0f} s)"
+            fleet.say("\n  ".join([headline, *row["first"]]))
+    headings = ("case", "verdict", "values", *PARTS, "added")
+    table = fleet.table({heading: f"{{{heading}}}" for heading in headings}, rows)
     fleet.answer("unchanged", {"rows": rows}, table, as_json=options.json)
-    sys.exit(any(row["differing"] for row in rows))
+    sys.exit(any(row["first"] for row in rows))
 
 
 if __name__ == "__main__":
