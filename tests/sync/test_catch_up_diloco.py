@@ -13,12 +13,14 @@ from moe_fragment.fabric import Fabric, FleetError
 from moe_fragment.sync import OuterSGD, Rounds
 from moe_fragment.sync.local_steps import catch_up as catch_up_diloco
 from moe_fragment.sync.local_steps.catch_up import DiLoCoCatchUp
-from moe_fragment.sync.outer_optimizer import OuterState
+from moe_fragment.sync.outer_optimizer import OuterOptimizer, OuterState
 from moe_fragment.sync.replicas import ReplicaGroup, ReplicaLayout
 from tests.fabric.pair import fabrics, together
 from tests.sync.copies import SIZES, Copy, synced
 
-LATE, BEFORE = 2, 8
+LATE = 2
+BEFORE = 8
+NESTEROV = OuterSGD(0.7, 0.9)
 SHARED = {"experts.w#0": 13, "experts.w#1": 6}
 """Experts replicated on the first and last of three clusters."""
 LONE = {"experts.w#2": 4, "experts.w#3": 4}
@@ -41,13 +43,14 @@ def train(
     follows: bool,
     overlap: int = 0,
     codec: Any = None,
+    outer: OuterOptimizer = NESTEROV,
     corrupt: bool = False,
     survivors: tuple[int, ...] = (0, 1, LATE),
 ) -> tuple[torch.Tensor, int]:
     """Return the cluster's final global weights and the step at which catch-up completed."""
     late = fabric.cluster == LATE
     copies = [Copy(SIZES, 1.0 + late), Copy(SHARED if fabric.cluster != 1 else {}, 2.0 + late)]
-    rounds = Rounds(every=4, outer=OuterSGD(0.7, 0.9), overlap=overlap, mix=0.25 * overlap, check_every=1)
+    rounds = Rounds(every=4, outer=outer, overlap=overlap, mix=0.25 * overlap, check_every=1)
     trunk = synced(fabric, copies[0], rounds, fragments=2, codec=codec, error_feedback=0.9 if codec else None)
     experts = synced(fabric, copies[1], rounds, fragments=2, among=(0, LATE))
     lone = synced(fabric, Copy(LONE if late else {}), rounds, fragments=2, among=(LATE,))
