@@ -6,11 +6,8 @@ from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.mode import PlanMode, PlannedStrategy, resolve_plan_mode
 from moe_fragment.settings.sections import ExchangeMode
-from moe_fragment.settings.strategies import STRATEGIES, StrategyName
-
-PlannedStrategy = Literal[StrategyName, "pipeline"]
-"""A recipe's sync strategy, or `pipeline` for cross-cluster pipeline parallelism."""
 
 
 class Engine(NamedTuple):
@@ -108,6 +105,11 @@ class Candidate:
         )
 
     @property
+    def mode(self) -> PlanMode:
+        """The consequences of `strategy` and `exchange`."""
+        return resolve_plan_mode(self.strategy, self.exchange)
+
+    @property
     def stages_C(self) -> tuple[int, ...]:
         """The number of pipeline stages in each cluster."""
         return tuple(engine.stages for engine in self.engines) or (self.stages,) * len(self.batches)
@@ -115,12 +117,12 @@ class Candidate:
     @property
     def has_local_steps(self) -> bool:
         """Whether the strategy takes optimizer steps between syncs."""
-        return self.strategy != "pipeline" and STRATEGIES[self.strategy].has_local_steps
+        return self.mode.sync.has_local_steps
 
     @property
     def overlaps_interval(self) -> bool:
         """Whether each sync runs in the background until the next one."""
-        return self.strategy != "pipeline" and STRATEGIES[self.strategy].overlaps_interval
+        return self.mode.sync.overlaps_interval
 
     @property
     def is_requantized(self) -> bool:
@@ -132,24 +134,29 @@ class Candidate:
         """`outer_momentum`, or the strategy's default."""
         if self.outer_momentum is not None:
             return self.outer_momentum
-        return self.strategy != "pipeline" and STRATEGIES[self.strategy].momentum
+        return self.mode.sync.momentum
 
     @property
     def uses_replicas(self) -> bool:
         """Whether clusters compute each other's experts from frozen replicas."""
-        return self.exchange == "replicas" and any(self.pinned)
+        return self.mode.keeps_replicas and any(self.pinned)
+
+    @property
+    def sends_tokens(self) -> bool:
+        """Whether tokens are sent to experts on other clusters."""
+        return self.mode.dispatches_tokens and len(self.batches) > 1 and any(self.pinned)
 
     @property
     def uses_remote_experts(self) -> bool:
         """Whether forward and backward passes communicate with the clusters that own the selected experts."""
-        return self.exchange in ("tokens", "weights")
+        return self.mode.uses_remote_experts
 
     @property
     def masked_steps(self) -> float:
         """The fraction of steps in which tokens can be routed only to the experts on their own cluster."""
         if len(self.batches) == 1 or not any(self.pinned):
             return 0.0
-        return 1.0 if self.exchange == "local" else 1 - 1 / self.exchange_every
+        return 1.0 if self.mode.masks_remote_experts else 1 - 1 / self.exchange_every
 
     def masks_pretrained(self, job: Job) -> bool:
         """Return whether this configuration restricts the routing of a pretrained model.

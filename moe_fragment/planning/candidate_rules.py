@@ -7,10 +7,10 @@ from typing import Any
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.mode import resolve_plan_mode
 from moe_fragment.schema import FieldError
 from moe_fragment.settings import options
 from moe_fragment.settings.option_rules import Conflict, find_conflict
-from moe_fragment.settings.strategies import STRATEGIES
 
 CANDIDATE_FIELDS = {
     "sync.strategy": "strategy",
@@ -77,10 +77,11 @@ def _find_conflict(
         values[options.OBJECT_STORE.key] = True
     if failover:
         values[options.AUTOMATIC_FAILOVER.key] = True
-    if values["sync.strategy"] == "pipeline":
+    mode = resolve_plan_mode(values["sync.strategy"], values["experts.exchange"])
+    if mode.splits_layers:
         # The planner writes a cross-cluster pipeline as a strategy with local routing.
         values[options.CROSS_CLUSTER_PIPELINE.key] = True
         del values["experts.exchange"]
-    elif strategy := STRATEGIES.get(values["sync.strategy"]):
-        values[options.GRADIENT_SYNC.key] = not strategy.has_local_steps and values["sync.every"] == 1
+    else:
+        values[options.GRADIENT_SYNC.key] = not mode.sync.has_local_steps and values["sync.every"] == 1
     return find_conflict(values, cluster)

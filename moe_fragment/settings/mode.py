@@ -12,15 +12,15 @@ from typing import Literal
 
 from moe_fragment.settings.cross_cluster_pipeline import CrossClusterPipelineConfig
 from moe_fragment.settings.dispatch_quantization import DispatchQuantization
-from moe_fragment.settings.experts import ExpertsConfig
+from moe_fragment.settings.experts import ExchangeMode, ExpertsConfig
 from moe_fragment.settings.spelling import legacy_value
 
 LossResponse = Literal["keep_replicas", "load_replicas", "mask", "wait", "roll_back"]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Mode:
-    """What a configuration implies for the work of each cluster."""
+class Parallelism:
+    """How clusters divide a step's work. The modes of the trainer and of the planner both extend this."""
 
     partition_unit: Literal["experts", "layers"]
     """What is assigned to clusters, and reassigned in a failover."""
@@ -36,6 +36,22 @@ class Mode:
     """Whether training computes other clusters' experts from frozen replicas, even while all clusters are present."""
     masks_remote_experts: bool = False
     """Whether no training step can select the experts of other clusters."""
+
+    @property
+    def splits_layers(self) -> bool:
+        """Whether the clusters form a pipeline, in which each holds only some layers."""
+        return self.partition_unit == "layers"
+
+    @property
+    def uses_remote_experts(self) -> bool:
+        """Whether MoE layers communicate with other clusters during training. Otherwise, they route locally."""
+        return self.dispatches_tokens or self.gathers_weights
+
+
+@dataclass(frozen=True, kw_only=True)
+class Mode(Parallelism):
+    """What a configuration implies for the work of each cluster."""
+
     on_cluster_loss: LossResponse
     """What the remaining clusters do when a cluster is lost."""
     quantization: DispatchQuantization
@@ -51,11 +67,6 @@ class Mode:
         return legacy_value(self.quantization_setting, self.quantization)
 
     @property
-    def uses_remote_experts(self) -> bool:
-        """Whether MoE layers communicate with other clusters during training. Otherwise, they route locally."""
-        return self.dispatches_tokens or self.gathers_weights
-
-    @property
     def masks_lost_experts(self) -> bool:
         """Whether training continues without a lost cluster's experts."""
         return self.on_cluster_loss == "mask"
@@ -67,7 +78,7 @@ class Mode:
 
     def evaluates_locally(self, *, is_fully_replicated: bool) -> bool:
         """Return whether evaluation, which always uses all experts, routes tokens only within their cluster."""
-        return self.partition_unit == "layers" or (is_fully_replicated and not self.uses_remote_experts)
+        return self.splits_layers or (is_fully_replicated and not self.uses_remote_experts)
 
     def rail_groups(self, stages: int) -> int:
         """Return into how many groups a cluster with `stages` pipeline stages divides its rails.
@@ -77,26 +88,34 @@ class Mode:
         return stages if self.replicates_trunk else 1
 
 
+LAYER_PARALLELISM = Parallelism(partition_unit="layers", replicates_trunk=False, splits_batch=False)
+
+
+def expert_parallelism(exchange: ExchangeMode) -> Parallelism:
+    """Return the parallelism of clusters that divide the experts, for a value of `experts.exchange`."""
+    return Parallelism(
+        partition_unit="experts",
+        replicates_trunk=True,
+        splits_batch=True,
+        dispatches_tokens=exchange == "tokens",
+        gathers_weights=exchange == "weights",
+        keeps_replicas=exchange == "replicas",
+        masks_remote_experts=exchange == "local",
+    )
+
+
 def resolve_mode(experts: ExpertsConfig, pipeline: CrossClusterPipelineConfig | None) -> Mode:
     """Derive the mode from the `experts` and `cross_cluster_pipeline` sections."""
     if pipeline is not None:
         return Mode(
-            partition_unit="layers",
-            replicates_trunk=False,
-            splits_batch=False,
+            **vars(LAYER_PARALLELISM),
             on_cluster_loss="roll_back",
             quantization=pipeline.activation_quantization,
             quantization_setting="cross_cluster_pipeline.activation_quantization",
             warmup_micro_batches=pipeline.warmup_micro_batches,
         )
     return Mode(
-        partition_unit="experts",
-        replicates_trunk=True,
-        splits_batch=True,
-        dispatches_tokens=experts.exchange == "tokens",
-        gathers_weights=experts.exchange == "weights",
-        keeps_replicas=experts.exchange == "replicas",
-        masks_remote_experts=experts.exchange == "local",
+        **vars(expert_parallelism(experts.exchange)),
         on_cluster_loss=_loss_response(experts),
         quantization=experts.dispatch_quantization,
         quantization_setting="experts.dispatch_quantization",

@@ -232,7 +232,7 @@ def launch_alternatives(
         remark = "overlaps syncs with training, but its outer momentum can raise the loss"
         overlapped = (changed("sync.strategy", remark, name) for name in ("streaming_diloco", "decoupled"))
         yield from _first(overlapped)
-    if candidate.strategy == "pipeline":
+    if candidate.mode.splits_layers:
         field = "cross_cluster_pipeline.activation_quantization"
         yield from changed(field, "rounds activations and their gradients", "int8", "int4_int8")
     else:
@@ -248,7 +248,7 @@ def launch_alternatives(
     if candidate.uses_replicas:
         intervals = [factor * max(10, candidate.every) for factor in (3, 10, 100)]
         yield from changed("experts.replica_refresh_every", "the replicas are older", *intervals)
-    if candidate.exchange == "tokens" and any(candidate.pinned):
+    if candidate.sends_tokens:
         yield from changed(
             "experts.dispatch_quantization", "rounds the dispatched tokens", "int8", "int4_int8"
         )
@@ -258,7 +258,7 @@ def launch_alternatives(
         yield from (
             replace(option, is_harmful=True) for option in changed("experts.exchange", masks, "local")
         )
-    elif candidate.strategy != "pipeline" and candidate.exchange == "local":
+    elif candidate.mode.masks_remote_experts:
         yield from (replace(option, is_harmful=True) for option in changed("placement.policy", masks, "even"))
 
     modes = [(_compare(row, other, "launch", _describe_mode(other)), other) for other in others]

@@ -19,7 +19,6 @@ from moe_fragment.planning.design.comparison import PlannedDesign
 from moe_fragment.planning.design.quality import gain_share
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.loss_penalty import SMALLEST
-from moe_fragment.planning.search.recommend import dispatches_tokens
 from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.dispatch_quantization import QUANTIZATION_NAMES
@@ -188,7 +187,7 @@ def _add_design(fields: dict[str, Any], chosen: PlannedDesign, request: Request,
         config["max_position_embeddings"] = recipe.data.sequence_length
     fields["model"]["config"] = config
     row = chosen.row
-    if dispatches_tokens(row.candidate) and row.job.rows != "exact" and not request.sets(*PLANNED_SECTIONS):
+    if row.candidate.sends_tokens and row.job.rows != "exact" and not request.sets(*PLANNED_SECTIONS):
         fields["experts"] = {"dispatch_quantization": QUANTIZATION_NAMES[row.job.rows]}
 
 

@@ -20,7 +20,7 @@ from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
 from moe_fragment.planning.search.loss_penalty import Penalty
 from moe_fragment.planning.search.quantization import describe_quantization
-from moe_fragment.planning.search.recommend import dispatches_tokens, is_exact
+from moe_fragment.planning.search.recommend import is_exact
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.prose import join_names
 from moe_fragment.starter.alternatives import Alternative
@@ -53,7 +53,7 @@ def estimates(proposal: Proposal) -> dict[str, Any]:
     lora = with_adapter_settings(proposal.recipe, proposal.recipe.model).lora
     memory = [used.resident if used.unified else used.total for used in row.prediction.memory]
     counts = count(row.job.model)
-    rounds_tokens = dispatches_tokens(row.candidate) and row.job.rows != "exact"
+    rounds_tokens = row.candidate.sends_tokens and row.job.rows != "exact"
     return {
         "steps": steps,
         "parameters": counts.total,

@@ -117,7 +117,7 @@ class WholePlan(_JobInputs):
             Padding rounds each cluster's batch size up so that all micro-batches are full.
             """
             best = result().best
-            if best.candidate.strategy == "pipeline":  # Plans never suggest padding its batch.
+            if best.candidate.mode.splits_layers:  # Plans never suggest padding its batch.
                 return 1.0
             full = replace(best.candidate, batches=padded_batches(best.fleet, best.candidate))
             job = best.job.model_copy(update={"batch": full.sequences})

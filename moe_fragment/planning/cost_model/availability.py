@@ -27,7 +27,6 @@ from moe_fragment.planning.cost_model.memory import Memory
 from moe_fragment.planning.cost_model.parameters import count_synced
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.settings.strategies import STRATEGIES
 
 NOTICE_S = 1.0
 """Grace period for a disconnected cluster to reconnect before the other clusters continue without it."""
@@ -52,7 +51,7 @@ def availability(
     assumes whichever policy the planner recommends.
     """
     restart, elastic = policy_goodputs(job, fleet, candidate, step_s, memory)
-    return restart if needs_all_clusters(candidate) or should_stop_all(restart, elastic) else elastic
+    return restart if candidate.mode.splits_layers or should_stop_all(restart, elastic) else elastic
 
 
 def policy_goodputs(
@@ -126,8 +125,9 @@ def elastic_goodput(
     if len(fleet.sites) == 1:
         return restart_goodput(fleet, step_s)
     global_batch, active, paused = sum(candidate.batches), 0.0, 0.0
+    mode = candidate.mode
     round_s = outer_step_interval(candidate) * step_s
-    discarded_s = step_s / 2 if steps_in_lockstep(candidate) else 0.0
+    discarded_s = step_s / 2 if mode.steps_in_lockstep else 0.0
     for index, (batch, site) in enumerate(zip(candidate.batches, fleet.sites, strict=True)):
         rate, transfer_s, wait_s = site.interruptions_per_hour / 3600, 0.0, 0.0
         if not rate:
@@ -139,53 +139,17 @@ def elastic_goodput(
             absent_s += resume_s(job, fleet, candidate, index)
             transfer_s = catch_up_s(job, fleet, candidate, index)
             wait_s = rejoin_stall_s(job, fleet, candidate, index)
-            if (
-                not needs_all_clusters(candidate)
-                and cluster_loss(job, fleet, candidate, index, memory).halts_progress
-            ):
+            if not mode.splits_layers and cluster_loss(job, fleet, candidate, index, memory).halts_progress:
                 absent_s, wait_s = 0.0, wait_s + absent_s
-        if rejoins_at_outer_step(candidate) and not immediate:  # Training resumes at a later outer step.
+        if mode.meets_only_at_outer_steps and not immediate:  # Training resumes at a later outer step.
             transfer_s = max(1, math.ceil(transfer_s / round_s)) * round_s
-        waited = (
-            0.0 if immediate and not rejoins_at_outer_step(candidate) else steps_until_outer_step(candidate)
-        )
-        wasted_s = (steps_lost(candidate) + waited) * step_s
-        active += batch / global_batch / (1 + rate * (absent_s + wasted_s + transfer_s))
+        # On average, a failure loses half a sync interval, and a rejoin waits for half the time between outer steps.
+        wasted_steps = candidate.every / 2 if mode.sync.has_local_steps else 0.0
+        if mode.meets_only_at_outer_steps or (mode.has_outer_steps and not immediate):
+            wasted_steps += outer_step_interval(candidate) / 2
+        active += batch / global_batch / (1 + rate * (absent_s + wasted_steps * step_s + transfer_s))
         paused += rate * (discarded_s + NOTICE_S + wait_s)
     return active / (1 + paused)
-
-
-def needs_all_clusters(candidate: Candidate) -> bool:
-    """Return whether losing any cluster stops the whole run."""
-    return candidate.strategy == "pipeline"
-
-
-def takes_local_steps(candidate: Candidate) -> bool:
-    """Return whether clusters update their trunk replicas independently between syncs."""
-    return candidate.strategy != "pipeline" and STRATEGIES[candidate.strategy].acts != "gradients"
-
-
-def has_outer_steps(candidate: Candidate) -> bool:
-    """Return whether the sync strategy has synchronous outer steps, as DiLoCo does."""
-    return candidate.strategy != "pipeline" and STRATEGIES[candidate.strategy].acts == "rounds"
-
-
-def steps_in_lockstep(candidate: Candidate) -> bool:
-    """Return whether clusters communicate in every step."""
-    return candidate.uses_remote_experts or not takes_local_steps(candidate)
-
-
-def steps_lost(candidate: Candidate) -> float:
-    """Return the mean number of steps whose updates are lost when a cluster fails.
-
-    With local steps, a cluster loses its work since the last sync. On average, that is half the sync interval.
-    """
-    return candidate.every / 2 if takes_local_steps(candidate) else 0.0
-
-
-def rejoins_at_outer_step(candidate: Candidate) -> bool:
-    """Return whether a recovered cluster must wait for an outer step to rejoin."""
-    return not steps_in_lockstep(candidate) and has_outer_steps(candidate)
 
 
 def outer_step_interval(candidate: Candidate) -> float:
@@ -194,11 +158,6 @@ def outer_step_interval(candidate: Candidate) -> float:
     This is the sync interval divided by the number of model fragments, because Streaming DiLoCo syncs them in turn.
     """
     return candidate.every / candidate.fragments
-
-
-def steps_until_outer_step(candidate: Candidate) -> float:
-    """Return the mean number of steps that a rejoining cluster waits for the next outer step."""
-    return outer_step_interval(candidate) / 2 if has_outer_steps(candidate) else 0.0
 
 
 def rejoin_stall_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float:
@@ -212,7 +171,7 @@ def rejoin_stall_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> f
       failure and once after the rejoin.
     """
     clusters, replicas_s = len(fleet.sites), full_transfer_s(job, fleet, candidate)
-    if clusters == 1 or not takes_local_steps(candidate) or has_outer_steps(candidate):
+    if clusters == 1 or not candidate.mode.sync.asynchronous:
         return replicas_s
     path = fleet.paths[(site + 1) % clusters, site]
     copy = count_synced(job.model, candidate.replicated) * COPY_BYTES
@@ -231,14 +190,10 @@ def catch_up_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> float
     transfer gets the fixed fraction `ARRIVAL_SHARE` of the bandwidth. With outer steps, the transfer runs only while no
     sync is in flight.
     """
-    if (
-        len(fleet.sites) == 1
-        or needs_all_clusters(candidate)
-        or (takes_local_steps(candidate) and not has_outer_steps(candidate))
-    ):
+    if len(fleet.sites) == 1 or candidate.mode.splits_layers or candidate.mode.sync.asynchronous:
         return 0.0
     path = fleet.paths[(site + 1) % len(fleet.sites), site]
-    if has_outer_steps(candidate):  # State is sent only while no fragment is in flight.
+    if candidate.mode.has_outer_steps:  # State is sent only while no fragment is in flight.
         idle = 1 - candidate.fragments * candidate.overlap / candidate.every
         return count_synced(job.model, candidate.replicated) * MERGED_BYTES / path.bytes_per_s / idle
     return count_synced(job.model, candidate.replicated) * STATE_BYTES / path.bytes_per_s / ARRIVAL_SHARE
@@ -250,7 +205,7 @@ def catches_up_immediately(job: Job, fleet: Fleet, candidate: Candidate, site: i
     If so, the other clusters pause for the transfer instead of training during it. `site` is the index of the rejoining
     cluster. The result is always False for sync strategies without outer steps.
     """
-    return has_outer_steps(candidate) and catch_up_s(job, fleet, candidate, site) <= AT_ONCE_S
+    return candidate.mode.has_outer_steps and catch_up_s(job, fleet, candidate, site) <= AT_ONCE_S
 
 
 # Released names.

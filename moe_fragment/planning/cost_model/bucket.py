@@ -15,7 +15,6 @@ from moe_fragment.settings.object_store import (
     MIN_POLL_S,
     OBJECT_BYTES,
 )
-from moe_fragment.settings.strategies import STRATEGIES
 
 SERVICE_S = 0.05
 """The assumed time in which a store answers a request, without the network's delay."""
@@ -63,7 +62,7 @@ def request_usd_per_step(fleet: Fleet, candidate: Candidate, step_s: float, sent
 def _messages_per_interval(candidate: Candidate) -> int:
     """Count the votes and transfers of all clusters on one rail."""
     peers = len(candidate.batches) - 1
-    if candidate.strategy != "pipeline" and STRATEGIES[candidate.strategy].asynchronous:
+    if candidate.mode.sync.asynchronous:
         return 2 * peers * candidate.fragments
     transfers = 2 if candidate.is_requantized or bits_per_parameter(candidate.codec) == FP32_BITS else 1
     per_link = 1 + transfers

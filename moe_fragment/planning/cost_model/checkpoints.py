@@ -15,7 +15,6 @@ from moe_fragment.planning.cost_model.outer_state import FP32_BYTES, has_error_f
 from moe_fragment.planning.cost_model.parameters import count_synced
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.settings.train import MAX_INTERVAL_S, MAX_OVERHEAD, MIN_INTERVAL_S
 
 SNAPSHOT_S = 1 / 3.2e9
@@ -92,15 +91,13 @@ def steps_between_votes(candidate: Candidate) -> float:
 
     The result is 1 unless the clusters communicate only at synchronous outer steps.
     """
-    if candidate.strategy == "pipeline" or candidate.uses_remote_experts:
-        return 1.0
-    return candidate.every / candidate.fragments if STRATEGIES[candidate.strategy].acts == "rounds" else 1.0
+    return candidate.every / candidate.fragments if candidate.mode.meets_only_at_outer_steps else 1.0
 
 
 def _parameters(job: Job, candidate: Candidate, cluster: int) -> float:
     """Count a cluster's trainable parameters. Checkpoints omit frozen ones."""
     held = count_synced(job.model, candidate.replicated + candidate.pinned[cluster])
-    if candidate.strategy != "pipeline":
+    if not candidate.mode.splits_layers:
         return held
     return held * cluster_partition(job.model, candidate, cluster)[1] / job.model.num_layers
 

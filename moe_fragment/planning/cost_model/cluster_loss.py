@@ -73,13 +73,13 @@ def cluster_loss(
         return ClusterLoss("stop", "training stops, and resumes from the last checkpoint")
     if job.min_clusters >= len(fleet.sites):
         return ClusterLoss("stop", "the others save and stop (fabric.min_clusters)")
-    if candidate.strategy == "pipeline":
+    if candidate.mode.splits_layers:
         return ClusterLoss("wait", f"{_WAIT}, because the pipeline needs its layers")
     if not candidate.pinned[lost]:
         return ClusterLoss("continue", "the others continue, because they hold all experts")
-    if candidate.exchange == "local":
+    if candidate.mode.masks_remote_experts:
         return ClusterLoss("continue", "the others continue with its experts masked, as in every step")
-    if candidate.exchange == "replicas":
+    if candidate.mode.keeps_replicas:
         return ClusterLoss(
             "replicas", "the others continue with the frozen replicas that they hold", ("memory",)
         )

@@ -53,7 +53,7 @@ def dispatch_counts(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndar
     unlimited traffic. The second applies the job's limit on cross-cluster traffic.
     """
     shape, clusters = job.model, len(candidate.batches)
-    dispatches = candidate.exchange == "tokens" and shape.num_experts
+    dispatches = candidate.mode.dispatches_tokens and shape.num_experts
     chance = [
         _dispatch_probability(job, candidate, number) if dispatches else 0.0 for number in candidate.pinned
     ]

@@ -22,7 +22,6 @@ from moe_fragment.planning.cost_model.quantized_experts import DEQUANTIZE_BYTES
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
 from moe_fragment.settings.replica_formats import BLOCK_FORMATS, replica_bytes_per_parameter
-from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.wire_formats.blocks import WeightFormat
 
 ALL_REDUCE_REFRESH_STEPS = 10
@@ -35,7 +34,7 @@ def replica_count(job: Job, candidate: Candidate, cluster: int) -> int:
     Copies that are loaded only after another cluster fails are not counted.
     """
     held = candidate.replicated + candidate.pinned[cluster]
-    return job.model.num_experts - held if candidate.exchange == "replicas" else 0
+    return job.model.num_experts - held if candidate.mode.keeps_replicas else 0
 
 
 def replica_format(job: Job) -> WeightFormat | None:
@@ -104,7 +103,7 @@ def refresh_bytes(job: Job, candidate: Candidate) -> np.ndarray:
 
     Entry [i, j] of the matrix is the mean bytes per step that cluster i sends to cluster j.
     """
-    size = snapshot_bytes(job) / refresh_steps(job, candidate) if candidate.exchange == "replicas" else 0.0
+    size = snapshot_bytes(job) / refresh_steps(job, candidate) if candidate.mode.keeps_replicas else 0.0
     return np.asarray(size * np.array(candidate.pinned)[:, None] * (1 - np.eye(len(candidate.pinned))))
 
 
@@ -113,7 +112,7 @@ def full_transfer_s(job: Job, fleet: Fleet, candidate: Candidate) -> float:
 
     This transfer happens when training starts or resumes, and when a cluster rejoins.
     """
-    if candidate.exchange != "replicas" or not fleet.paths:
+    if not candidate.mode.keeps_replicas or not fleet.paths:
         return 0.0
     peers = len(fleet.sites) - 1
     return snapshot_bytes(job) * max(
@@ -128,6 +127,6 @@ def refresh_falls_behind(job: Job, fleet: Fleet, candidate: Candidate, step_s: f
     Each cluster holds read-only copies of other clusters' experts, which are updated periodically. Only asynchronous
     sync strategies skip updates. Other strategies wait for the transfer, so the result is False.
     """
-    if candidate.strategy == "pipeline" or not STRATEGIES[candidate.strategy].asynchronous:
+    if not candidate.mode.sync.asynchronous:
         return False
     return full_transfer_s(job, fleet, candidate) > refresh_steps(job, candidate) * step_s

@@ -77,8 +77,7 @@ def micro_batch_tokens(job: Job, site: Site, candidate: Candidate, cluster: int)
         raise FieldError("batches", f"expected non-negative batch sizes, got {min(candidate.batches)}")
     if candidate.micro_batches < 1:
         raise FieldError("micro_batches", f"expected at least 1, got {candidate.micro_batches}")
-    is_pipeline = candidate.strategy == "pipeline"
-    sequences = sum(candidate.batches) if is_pipeline else candidate.batches[cluster]
+    sequences = candidate.batches[cluster] if candidate.mode.splits_batch else candidate.sequences
     group = candidate.tensor_parallel
     per_group = math.ceil(sequences * group / (stage_ranks(site, candidate) * candidate.micro_batches))
     return math.ceil(per_group * job.tokens_per_sequence / group)
@@ -143,7 +142,7 @@ def cluster_partition(shape: ModelShape, candidate: Candidate, cluster: int) -> 
     Raises:
         FieldError: there are more stages than layers, or `candidate.layers` does not match the model.
     """
-    stages_C = candidate.stages_C if candidate.strategy == "pipeline" else (candidate.stages,)
+    stages_C = candidate.stages_C if candidate.mode.splits_layers else (candidate.stages,)
     total = sum(stages_C)
     if total > shape.num_layers:
         raise FieldError(
@@ -273,21 +272,18 @@ def expert_rows(job: Job, site: Site, candidate: Candidate, *, experts_held: int
     shape = job.model
     check_experts(shape, candidate, experts_held, cluster)
     local_pairs = micro_batch_tokens(job, site, candidate, cluster) * shape.top_k
-    if not shape.num_experts or (not local_pairs and candidate.exchange != "tokens"):
+    if not shape.num_experts or (not local_pairs and not candidate.mode.dispatches_tokens):
         return 0.0
     pinned = candidate.pinned[cluster]
     is_sharded = candidate.local_parallel or (
-        candidate.exchange == "replicas" and experts_held < shape.num_experts
+        candidate.mode.keeps_replicas and experts_held < shape.num_experts
     )
     imbalance = IMBALANCE if is_sharded and stage_ranks(site, candidate) > 1 else 1.0
-    is_local = candidate.strategy == "pipeline" or candidate.exchange != "tokens"
-    if is_local or len(candidate.batches) == 1 or not any(candidate.pinned):
+    if not candidate.sends_tokens:
         return imbalance * local_pairs
-    pairs = float(local_pairs)
-    if candidate.exchange == "tokens":
-        others = sum(candidate.batches) - candidate.batches[cluster]
-        width = stage_ranks(site, candidate) * candidate.micro_batches
-        pairs += others * job.tokens_per_sequence * shape.top_k / width
+    others = sum(candidate.batches) - candidate.batches[cluster]
+    width = stage_ranks(site, candidate) * candidate.micro_batches
+    pairs = local_pairs + others * job.tokens_per_sequence * shape.top_k / width
     pinned_pairs = IMBALANCE * pairs * pinned / shape.num_experts
     return min(
         pinned_pairs + imbalance * local_pairs * (experts_held - pinned) / shape.num_experts,
@@ -305,7 +301,7 @@ def dispatched_tokens(
     """
     shape = job.model
     check_experts(shape, candidate, experts_held, cluster)
-    if candidate.exchange != "tokens" or not shape.num_experts or len(candidate.batches) == 1:
+    if not candidate.mode.dispatches_tokens or not shape.num_experts or len(candidate.batches) == 1:
         return 0.0, 0.0
     tokens = micro_batch_tokens(job, site, candidate, cluster)
     width = stage_ranks(site, candidate) * candidate.micro_batches

@@ -100,7 +100,7 @@ def local_collectives(
         if not (rate := getattr(site, field)) > 0:
             raise FieldError(field, f"expected a bandwidth above 0 for cluster {site.name}, got {rate}")
     shared = 0 if candidate.local_parallel else experts_held
-    fetches = candidate.exchange == "weights" and len(candidate.batches) > 1
+    fetches = candidate.mode.gathers_weights and len(candidate.batches) > 1
     remote = shape.num_experts - experts_held if fetches else 0
     reduce_s = gather_s = fetched_s = 0.0
     for stage, trained in trainable_stages(shape, candidate, cluster):

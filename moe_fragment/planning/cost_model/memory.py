@@ -119,7 +119,7 @@ def memory(
         experts=experts_held,
         replicas=math.ceil(replica_count(job, candidate, cluster) / stage_ranks(site, candidate)),
         snapshots=sum(candidate.pinned) * snapshot_bytes(job) / rails
-        if candidate.exchange == "replicas"
+        if candidate.mode.keeps_replicas
         else 0.0,
         outer=outer_state(
             candidate,
@@ -320,7 +320,7 @@ class _Rank:
             return 0.0
         shape, item = self.job.model, self.item
         total = 2 * sum(self.sent) * shape.expert_width * item
-        if self.candidate.exchange == "weights":
+        if self.candidate.mode.gathers_weights:
             # One gathered and one reordered copy, plus the stacked weights that are saved for backward.
             stacks = 1 if self.candidate.recomputes(self.job) else stage.in_flight * stage.sparse
             total += (2 + stacks) * item * (shape.num_experts - self.experts) * self.counts.one_expert

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter, wire_bytes
 from moe_fragment.schema import FieldError
-from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.settings.sync import all_reduce_windows
 
 FP32_BYTES = 4
@@ -34,9 +33,9 @@ class OuterState:
 
 def outer_copies(candidate: Candidate, cluster: int) -> int:
     """Return how many fp32 values a cluster keeps between syncs for each synced parameter."""
-    if candidate.strategy == "pipeline" or len(candidate.batches) == 1:
+    if len(candidate.batches) == 1:
         return 0
-    strategy = STRATEGIES[candidate.strategy]
+    strategy = candidate.mode.sync
     optimizer = 1 + candidate.has_outer_momentum  # The global weights and their momentum.
     if strategy.asynchronous:  # Only the server runs the outer optimizer.
         return 1 + (optimizer if cluster == 0 else 0)
@@ -60,9 +59,9 @@ def quantizes_gradients(candidate: Candidate) -> bool:
 
 def is_sharded(candidate: Candidate) -> bool:
     """Return whether all ranks of a cluster share the sync's state and work, instead of only its gateways."""
-    if candidate.strategy == "pipeline":
+    if candidate.mode.splits_layers:
         return False
-    if STRATEGIES[candidate.strategy].has_local_steps:
+    if candidate.has_local_steps:
         return True
     is_bf16_all_reduce = candidate.codec == "bf16" and len(candidate.batches) > 2
     return bits_per_parameter(candidate.codec) < 32 and not is_bf16_all_reduce
@@ -97,7 +96,7 @@ def outer_state(
     except ValueError as error:
         raise FieldError("codec", str(error)) from None
     clusters = len(candidate.batches)
-    if candidate.strategy == "pipeline" or clusters == 1:
+    if candidate.mode.splits_layers or clusters == 1:
         return OuterState(copies=0.0, error_feedback=0.0, buffers=0.0)
     ranks = ranks or rails
     interval = parameters / (ranks if is_sharded(candidate) else rails)
@@ -105,7 +104,7 @@ def outer_state(
     if layers is not None and ranks > 1 and candidate.zero < 3:
         spanned = min(spanned, max(1.0, layers / ranks))
     vector, fragment = FP32_BYTES * interval, FP32_BYTES * interval / spanned
-    strategy, on_rail = STRATEGIES[candidate.strategy], parameters / rails / candidate.fragments
+    strategy, on_rail = candidate.mode.sync, parameters / rails / candidate.fragments
     payload, rail_payload = (wire_bytes(size, candidate.codec) for size in (interval / spanned, on_rail))
     windows = all_reduce_windows(on_rail)
     window = FP32_BYTES * on_rail / windows

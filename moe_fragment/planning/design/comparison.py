@@ -34,7 +34,7 @@ class PlannedDesign:
     @property
     def is_pipeline(self) -> bool:
         """Whether the plan divides the layers among the clusters."""
-        return self.row.candidate.strategy == "pipeline"
+        return self.row.candidate.mode.splits_layers
 
     def speedup_over(self, other: PlannedDesign) -> float:
         """Estimate how many times as fast as `other` this design reaches the same loss."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from moe_fragment.planning.cost_model.availability import needs_all_clusters
 from moe_fragment.planning.cost_model.checkpoints import interval_steps, peer_restore_s, save_s
 from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
 from moe_fragment.planning.fleet import Fleet
@@ -70,9 +69,9 @@ def wait_label(row: PlanRow, term: str) -> str:
     `row` is the training plan being described. `term` names one component of its step time, such as "sync". The
     components are listed in `Prediction.terms`.
     """
-    if term == "exchange" and row.candidate.strategy == "pipeline":
+    if term == "exchange" and row.candidate.mode.splits_layers:
         return "for other pipeline stages"
-    if term == "sync" and row.candidate.exchange == "replicas":
+    if term == "sync" and row.candidate.mode.keeps_replicas:
         return "for trunk sync and replica updates"
     return _WAITS[term]
 
@@ -152,7 +151,7 @@ def _limits(job: Job, best: PlanRow) -> Iterator[str]:
 def _batch(best: PlanRow) -> Iterator[str]:
     batch, full = best.candidate.sequences, best.full_batch
     if full > (1 + MIN_REPORTED_SHARE) * batch:
-        crosses = best.candidate.exchange == "tokens" and len(best.clusters) > 1
+        crosses = best.candidate.mode.dispatches_tokens and len(best.clusters) > 1
         yield (
             f"Use --batch {full} to fill every micro-batch: {full / batch - 1:.1%} more tokens per step in the "
             f"same compute time{', plus their dispatch traffic' if crosses else ''}"
@@ -178,8 +177,7 @@ def _rates(best: PlanRow) -> Iterator[str]:
 
 def dispatches_tokens(row: PlanRow) -> bool:
     """Return whether the plan dispatches tokens across clusters in every step."""
-    c = row.candidate
-    return len(row.clusters) > 1 and any(c.pinned) and (c.exchange, c.exchange_every) == ("tokens", 1)
+    return row.candidate.sends_tokens and row.candidate.exchange_every == 1
 
 
 def _dispatch(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
@@ -285,7 +283,7 @@ def _failures(best: PlanRow) -> Iterator[str]:
         goodput = f"for a goodput of {best.goodput:.1%}"
         if len(best.clusters) == 1:
             yield f"{lost}; training stops until it recovers, {goodput}"
-        elif needs_all_clusters(best.candidate):
+        elif best.candidate.mode.splits_layers:
             yield f"{lost}; all clusters stop until it recovers, {goodput}"
         elif best.min_clusters > 1:
             yield (

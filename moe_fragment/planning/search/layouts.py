@@ -30,7 +30,6 @@ from moe_fragment.planning.cost_model.local_collectives import local_collectives
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE, Memory, memory
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS
 
 MOST_MICRO_BATCHES = 1024
 _PAST_OPTIMUM = 1.1
@@ -115,8 +114,8 @@ class Layouts:
             (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.local_parallel, c.defer),
             (c.batches[cluster], sum(c.batches), c.pinned[cluster], len(c.pinned)),
             # Position matters only for a pipeline's layers, and because cluster 0 hosts the asynchronous server.
-            cluster_partition(self._job.model, c, cluster) if c.strategy == "pipeline" else None,
-            cluster == 0 and c.strategy in ASYNCHRONOUS,
+            cluster_partition(self._job.model, c, cluster) if c.mode.splits_layers else None,
+            cluster == 0 and c.mode.sync.asynchronous,
         )
         if key not in self._cache:
             self._cache[key] = self._estimate(fleet, c, cluster)
@@ -152,7 +151,7 @@ class Layouts:
                 families.setdefault(family(option), option)
             return list(families.values())
         kinds = [timed]
-        if candidate.exchange == "tokens" and len(fleet.sites) > 1:
+        if candidate.mode.dispatches_tokens and len(fleet.sites) > 1:
             kinds.append([pair for pair in timed if allows(pair[1], interleave=2)])
         chosen: list[Candidate] = []
         for kind in filter(None, kinds):
@@ -263,7 +262,7 @@ class Layouts:
 
     def _splits(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
         common = math.gcd(*(site.ranks for site in fleet.sites)) if self._pipelines else 1
-        clusters = len(fleet.sites) if candidate.strategy == "pipeline" else 1
+        clusters = len(fleet.sites) if candidate.mode.splits_layers else 1
         for count in (n for n in range(1, common + 1) if common % n == 0):
             if count * clusters > self._job.model.num_layers:
                 break
@@ -285,7 +284,7 @@ class Layouts:
             math.ceil(batch / stage_ranks(site, candidate))
             for batch, site in zip(candidate.batches, fleet.sites, strict=True)
         )
-        if candidate.strategy == "pipeline":
+        if candidate.mode.splits_layers:
             most = min(sum(candidate.batches) // stage_ranks(site, candidate) for site in fleet.sites)
         count = 1
         while count < min(candidate.stages // 2, most):

@@ -25,7 +25,6 @@ from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search import fine_tuning
 from moe_fragment.planning.search.strategies import HAS_PUBLISHED_PENALTY
-from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.settings.sync import FEW_OUTER_STEPS
 from moe_fragment.units import format_count
 
@@ -146,7 +145,7 @@ def _expert_penalties(job: Job, candidate: Candidate) -> Iterator[tuple[float, s
         remote = _remote_share(job, candidate)
         source = f"masking {remote:.0%} of the experts: measured on a small new model"
         yield candidate.masked_steps * _interpolate(MASKING, remote), source
-    elif candidate.exchange == "replicas" and (remote := _remote_share(job, candidate)):
+    elif candidate.mode.keeps_replicas and (remote := _remote_share(job, candidate)):
         if increase := REPLICA_QUANTIZATION[job.replica_quantization]:
             yield increase, f"{job.replica_quantization} replicas: measured on a pretrained model"
         if count_trainable(job.model).experts:
@@ -188,13 +187,12 @@ def _fine_tuning_penalty(job: Job, candidate: Candidate) -> Penalty:
     if not _drifts(candidate) and not candidate.uses_replicas and not is_screened:
         return replace(_NO_PENALTY, not_measured=_lossy_transfer(job, candidate))
     loss = fine_tuning.fine_tuning_loss(job, candidate)
-    is_asynchronous = candidate.strategy != "pipeline" and STRATEGIES[candidate.strategy].asynchronous
     return Penalty(
         relative=loss.expected,
         from_tasks=loss.expected,
         interval=loss.interval,
         not_measured=loss.not_measured,
-        unknown=("asynchronous updates",) if is_asynchronous else (),
+        unknown=("asynchronous updates",) if candidate.mode.sync.asynchronous else (),
         source=fine_tuning.SOURCE if loss.interval else "assumed from the most similar fine-tunes",
     )
 
@@ -203,10 +201,9 @@ def _lossy_transfer(job: Job, candidate: Candidate) -> str:
     """Name what a synchronous plan loses on its links, or return an empty string."""
     if len(candidate.batches) == 1:
         return ""
-    dispatches = candidate.exchange == "tokens" and any(candidate.pinned)
-    if dispatches and (job.link_bytes or job.shared_bytes):
+    if candidate.sends_tokens and (job.link_bytes or job.shared_bytes):
         return "with a traffic budget"
-    if (dispatches or candidate.strategy == "pipeline") and job.rows != "exact":
+    if (candidate.sends_tokens or candidate.mode.splits_layers) and job.rows != "exact":
         return "with quantized activations"
     if candidate.every > 1:
         return f"with {candidate.every} steps between syncs"

@@ -68,7 +68,7 @@ def cells(row: PlanRow) -> dict[str, str]:
     settings, experts = row.name.removeprefix(strategy).strip(), "replicated"
     if len(row.clusters) == 1:
         strategy, experts = f"{row.clusters[0][:16]} alone", "all local"
-    elif c.strategy == "pipeline":
+    elif c.mode.splits_layers:
         strategy, experts = "pipeline", "by layer"
     elif any(c.pinned):
         interval = f"/{c.exchange_every}" if c.exchange_every > 1 else ""

@@ -21,10 +21,11 @@ from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
 from moe_fragment.settings.data import PATH_FIELDS, DataConfig
 from moe_fragment.settings.deepspeed import is_bf16, offloads
-from moe_fragment.settings.experts import ExpertsConfig
+from moe_fragment.settings.experts import ExchangeMode, ExpertsConfig
+from moe_fragment.settings.mode import expert_parallelism
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.spelling import standard_value, to_standard
-from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
+from moe_fragment.settings.strategies import ALL_REDUCE
 from moe_fragment.topology import Topology
 from moe_fragment.units import exact_duration
 
@@ -211,7 +212,7 @@ def recipe_sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, An
             f"{row.name} does not fit the memory of {', '.join(row.too_full)}; choose another plan"
         )
     c, names = row.candidate, row.clusters
-    if c.strategy == "pipeline":
+    if c.mode.splits_layers:
         layers = {name: cluster_partition(row.job.model, c, index)[1] for index, name in enumerate(names)}
         pipeline = {
             "layers": layers,
@@ -251,12 +252,13 @@ def _topology(topology: Topology, row: PlanRow) -> dict[str, Any]:
 
 def _experts(row: PlanRow) -> dict[str, Any]:
     c = row.candidate
-    exchange = "tokens" if len(row.clusters) == 1 else c.exchange
+    exchange: ExchangeMode = "tokens" if len(row.clusters) == 1 else c.exchange
+    mode = expert_parallelism(exchange)
     section: dict[str, Any] = {"exchange": exchange}
     for option in ("exchange_every", "interleave", "ahead", "defer"):
         if getattr(c, option) != getattr(Candidate, option):  # Defaults are omitted.
             section[ExpertsConfig.documented_name(option)] = getattr(c, option)
-    if exchange == "tokens":
+    if mode.dispatches_tokens:
         if row.job.link_bytes:
             section["traffic_budget"] = f"{row.job.link_bytes:.0f} B"
         elif row.job.link_share:
@@ -264,9 +266,9 @@ def _experts(row: PlanRow) -> dict[str, Any]:
         if row.job.rows != "exact":
             section["dispatch_quantization"] = standard_value("experts.rows", row.job.rows)
     for option, applies in (
-        ("replica_quantization", exchange != "local"),
-        ("replica_refresh_every", exchange == "replicas"),
-        ("on_cluster_loss", exchange in ("tokens", "weights")),
+        ("replica_quantization", not mode.masks_remote_experts),
+        ("replica_refresh_every", mode.keeps_replicas),
+        ("on_cluster_loss", mode.uses_remote_experts),
     ):
         if applies and (value := getattr(row.job, option)) != Job.model_fields[option].default:
             section[option] = value
@@ -305,8 +307,7 @@ def _sync(row: PlanRow) -> dict[str, Any]:
         values["error_feedback"] = 1.0
     if c.is_requantized and not c.overlaps_interval:  # Overlapped local SGD has it by default.
         values["requantize"] = True
-    assert c.strategy != "pipeline", "a cross-cluster pipeline has no sync section"
-    known = STRATEGIES[c.strategy].options
+    known = c.mode.sync.options
     given = {field: value for field, value in values.items() if field in known and value is not None}
     return {"strategy": c.strategy, **given, **({"overlap_grad_reduce": True} if c.early else {})}
 

@@ -27,17 +27,13 @@ from moe_fragment.planning.search.variants import LEAST_ROUNDS, prefers_averagin
 from moe_fragment.planning.simulator import predict
 from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.strategies import ALL_REDUCE
 
 NEGLIGIBLE_S = 600.0
 _NEGLIGIBLE_USD = 1.0
 """A plan is also nearly as good as another if it adds at most `NEGLIGIBLE_S` and this much for traffic."""
 _MIN_OUTER_STEPS = 20
 """A sync interval above the shortest must leave this many outer steps."""
-_EXACT_STRATEGIES = (ALL_REDUCE, "pipeline")
-_PRETRAINING_STRATEGIES = ("diloco", "streaming_diloco")
 _AVERAGING: Final = "local_sgd"
-_AVERAGING_STRATEGIES = (_AVERAGING, "overlapped_local_sgd")
 _MAX_DOUBLINGS = 6
 
 
@@ -160,38 +156,34 @@ def fits_fleet(job: Job, fleet: Fleet, *, object_store: bool = False, pipelines:
 def is_exact(candidate: Candidate) -> bool:
     """Return whether a configuration computes the gradients of single-process training, up to rounding."""
     is_lossy = quantizes_gradients(candidate) or candidate.uses_replicas or candidate.masked_steps
-    return candidate.strategy in _EXACT_STRATEGIES and not is_lossy
+    return candidate.mode.all_reduces_gradients and not is_lossy
 
 
 def replicates_model(candidate: Candidate) -> bool:
     """Return whether every cluster holds and trains the whole model."""
-    return candidate.strategy != "pipeline" and not any(candidate.pinned)
-
-
-def dispatches_tokens(candidate: Candidate) -> bool:
-    """Return whether tokens are sent to experts on other clusters."""
-    return len(candidate.batches) > 1 and candidate.exchange == "tokens" and any(candidate.pinned)
+    return candidate.mode.replicates_trunk and not any(candidate.pinned)
 
 
 def _search(job: Job, fleet: Fleet, scope: Scope, *, offload: bool | None) -> Search:
     steps = job.steps
-    local_step_strategies = _AVERAGING_STRATEGIES if prefers_averaging(job) else _PRETRAINING_STRATEGIES
+    wants_momentum = not prefers_averaging(job)
 
     def is_allowed(candidate: Candidate) -> bool:
         if len(candidate.batches) == 1:
             return len(fleet.sites) == 1
         if len(candidate.batches) < len(fleet.sites) or candidate.masked_steps:
             return False
-        if candidate.strategy == "pipeline" and (scope.survives_cluster_loss or not scope.pipelines):
+        if candidate.mode.splits_layers and (scope.survives_cluster_loss or not scope.pipelines):
             return False
         if not _has_placement(candidate, scope):
             return False
         if scope.object_store and not allows(candidate, object_store=True):
             return False
-        if candidate.strategy in _EXACT_STRATEGIES:
+        if candidate.mode.all_reduces_gradients:
             return candidate.codec in ("fp32", job.dtype) or quantizes_gradients(candidate)
         longest_interval = max(min(EVERY), steps / _MIN_OUTER_STEPS)
-        return candidate.strategy in local_step_strategies and candidate.every <= longest_interval
+        is_suitable = candidate.mode.has_outer_steps and candidate.has_outer_momentum == wants_momentum
+        return is_suitable and candidate.every <= longest_interval
 
     if scope.object_store and steps < LEAST_ROUNDS * min(EVERY):
         # The search would find no strategy for so short a run. `_adjust` shortens the sync interval instead.
@@ -206,18 +198,18 @@ def _has_placement(candidate: Candidate, scope: Scope) -> bool:
     if scope.placements == "replicated":
         return replicates_model(candidate)
     if scope.placements == "pipeline":
-        return candidate.strategy == "pipeline"
+        return candidate.mode.splits_layers
     if scope.placements == "dispatch":
-        return dispatches_tokens(candidate) and not candidate.replicated
+        return candidate.sends_tokens and not candidate.replicated
     if scope.placements == "common" and any(candidate.pinned):
-        return not candidate.replicated and candidate.exchange != "weights"
+        return not candidate.replicated and not candidate.mode.gathers_weights
     return True
 
 
 def _adjust(row: PlanRow, job: Job, *, fixed_steps: bool) -> PlanRow:
     """Give every rank data in every micro-batch, and adapt the sync interval to the resulting number of steps."""
     candidate = row.candidate
-    if candidate.strategy == "pipeline":
+    if candidate.mode.splits_layers:
         slots = candidate.micro_batches * max(stage_ranks(site, candidate) for site in row.fleet.sites)
         missing = max(0, slots - candidate.sequences)
         candidate = replace(candidate, batches=(candidate.batches[0] + missing, *candidate.batches[1:]))
@@ -268,5 +260,5 @@ def _tier(row: PlanRow, best: PlanRow) -> tuple[int, float]:
     if not _is_nearly_as_good(row, best) or candidate.uses_replicas:
         return 4, 0.0
     if is_exact(candidate):
-        return 1 if candidate.strategy == "pipeline" else 0, 0.0
+        return 1 if candidate.mode.splits_layers else 0, 0.0
     return 3 if candidate.has_local_steps else 2, row.penalty.relative if is_fine_tuning(row.job) else 0.0

@@ -19,8 +19,6 @@ from moe_fragment.planning.search.advice import dispatches_tokens, format_usd, s
 from moe_fragment.planning.search.planner import Plan
 from moe_fragment.planning.search.ranking_table import cells, is_over_limit, print_ranking
 from moe_fragment.planning.search.result import PlanRow
-from moe_fragment.planning.simulator.compatibility import PARAMETER
-from moe_fragment.settings.strategies import ALL_REDUCE
 from moe_fragment.units import format_duration, format_rate, format_size
 
 SHOWN = 12
@@ -212,7 +210,7 @@ def _listed(plan: Plan, shown: int) -> list[tuple[int, PlanRow]]:
 
 def _kind(row: PlanRow) -> object:
     c = row.candidate
-    is_outer_step = c.strategy in PARAMETER and not c.overlaps_interval
+    is_outer_step = c.mode.has_outer_steps and not c.overlaps_interval
     sync = "outer step" if is_outer_step else (c.strategy, quantizes_gradients(c))
     return len(row.clusters) == 1, sync, c.exchange, c.exchange_every, any(c.pinned), c.replicated > 0
 
@@ -226,9 +224,9 @@ def _baseline(row: PlanRow) -> str:
     c = row.candidate
     if len(row.clusters) == 1:
         return "alone"
-    if c.strategy in (ALL_REDUCE, "pipeline") and not any(c.pinned) and not quantizes_gradients(c):
+    if c.mode.all_reduces_gradients and not any(c.pinned) and not quantizes_gradients(c):
         return c.strategy
-    if c.exchange == "replicas" or c.masked_steps == 1:
+    if c.mode.keeps_replicas or c.masked_steps == 1:
         return c.exchange
     return "tokens" if dispatches_tokens(row) else ""
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.availability import needs_all_clusters, policy_goodputs, should_stop_all
+from moe_fragment.planning.cost_model.availability import policy_goodputs, should_stop_all
 from moe_fragment.planning.cost_model.bucket import request_usd_per_step
 from moe_fragment.planning.cost_model.checkpoints import interval_s, pause_s
 from moe_fragment.planning.cost_model.cluster_loss import ClusterLoss, cluster_loss
@@ -20,7 +20,6 @@ from moe_fragment.planning.search.layouts import padded_batches
 from moe_fragment.planning.search.loss_penalty import Penalty, penalty
 from moe_fragment.planning.search.variants import unsupported_dtypes
 from moe_fragment.planning.simulator import Prediction, predict
-from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 
 SYNCHRONOUS = "synchronous"
 """Display name of the baseline strategy, which all-reduces gradients in every step."""
@@ -89,7 +88,7 @@ class PlanRow:
 
         The setting has no effect on a pipeline across clusters, which always needs every cluster. The value is then 1.
         """
-        stop = not needs_all_clusters(self.candidate) and should_stop_all(
+        stop = not self.candidate.mode.splits_layers and should_stop_all(
             self.goodput_stopped, self.goodput_apart
         )
         return len(self.clusters) if stop else 1
@@ -101,7 +100,7 @@ class PlanRow:
         The prediction assumes that the run uses the recommended `fabric.min_clusters` setting.
         """
         job = self.job.model_copy(update={"min_clusters": max(self.min_clusters, self.job.min_clusters)})
-        if needs_all_clusters(self.candidate):  # A pipeline's recipe is written without `min_clusters`.
+        if self.candidate.mode.splits_layers:  # A pipeline's recipe is written without `min_clusters`.
             job = job.model_copy(update={"min_clusters": 1})
         return {
             name: cluster_loss(job, self.fleet, self.candidate, index, self.prediction.memory)
@@ -121,10 +120,10 @@ class PlanRow:
         """The display name of the strategy, without its settings."""
         if len(self.clusters) == 1:
             return "one cluster"
-        strategy = self.candidate.strategy
-        if strategy == "pipeline":
+        mode = self.candidate.mode
+        if mode.splits_layers:
             return "pipeline across clusters"
-        return SYNCHRONOUS if strategy == ALL_REDUCE else STRATEGIES[strategy].label
+        return SYNCHRONOUS if mode.all_reduces_gradients else mode.sync.label
 
     @property
     def name(self) -> str:
@@ -149,7 +148,7 @@ class PlanRow:
         c = self.candidate
         if len(self.clusters) == 1:
             return "all experts local"
-        if c.strategy == "pipeline":
+        if c.mode.splits_layers:
             held = (cluster_partition(self.job.model, c, index)[1] for index in range(len(self.clusters)))
             return "layers " + "+".join(map(str, held))
         if not any(c.pinned):
@@ -255,7 +254,7 @@ class PlanRow:
 
         A partly filled micro-batch is assumed to take as long as a full one, so filling it up is free.
         """
-        if self.candidate.strategy == "pipeline":
+        if self.candidate.mode.splits_layers:
             return self.candidate.sequences
         return sum(padded_batches(self.fleet, self.candidate))
 
@@ -309,7 +308,7 @@ def make_row(job: Job, fleet: Fleet, candidate: Candidate, prediction: Predictio
         candidate=candidate,
         prediction=prediction,
         penalty=penalty(with_byte_budget(job, fleet, prediction.step_s), candidate, stale_replicas=stale),
-        goodput=restart if needs_all_clusters(candidate) or should_stop_all(restart, elastic) else elastic,
+        goodput=restart if candidate.mode.splits_layers or should_stop_all(restart, elastic) else elastic,
         goodput_apart=elastic,
         goodput_stopped=restart,
     )

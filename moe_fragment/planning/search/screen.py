@@ -17,7 +17,6 @@ from moe_fragment.planning.cost_model.dispatch_traffic import with_steady_state_
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_bytes
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT
 from moe_fragment.planning.simulator.links import Links
 from moe_fragment.planning.simulator.sync import blocking_work_s, payloads, work_s
 from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
@@ -48,7 +47,7 @@ class Screen:
             part.sum(axis=0) + recomputes * part[0] for part in (traffic.dense_s, traffic.trunk_s + rows)
         )
         one_sparse = one_sparse + (2 + recomputes) * traffic.experts_s
-        if candidate.strategy == "pipeline":
+        if candidate.mode.splits_layers:
             compute_s = self._pipeline_s(candidate, one_dense, one_sparse)
         else:
             layers = np.max(
@@ -124,20 +123,18 @@ class Screen:
         The estimate includes cross-cluster synchronization, using the plan's sync settings.
         """
         step_s = self._step_without_refresh_s(candidate)
-        if candidate.exchange != "replicas" or candidate.strategy in ASYNCHRONOUS:
+        if not candidate.mode.keeps_replicas or candidate.mode.sync.asynchronous:
             return step_s
         return max(step_s, self._serial(self._bytes_per_step(candidate)))
 
     def _step_without_refresh_s(self, candidate: Candidate) -> float:
         base = self._passes_s(candidate)
-        every_step = candidate.strategy in (*GRADIENT, "pipeline")
-        independent = not candidate.uses_remote_experts and not every_step
-        if not independent:
+        if candidate.mode.steps_in_lockstep:
             base += self._vote_s
         if self._clusters == 1:
             return base
         transfer_s, work = self._sync_s(candidate)
-        if every_step:
+        if not candidate.has_local_steps:
             return base + transfer_s + work
         if candidate.overlaps_interval:
             blocking_s = float(blocking_work_s(sum(self._traffic.domains), self._fleet).max())
@@ -195,7 +192,7 @@ class Screen:
         there are two: the weights and their gradients.
         """
         traffic = self._traffic
-        if candidate.exchange == "weights":
+        if candidate.mode.gathers_weights:
             return [traffic.weights, traffic.weights.T]
         return [traffic.dispatch, traffic.combine, traffic.combine_gradient, traffic.dispatch_gradient]
 
@@ -226,7 +223,7 @@ class Screen:
         if self._crosses:
             parts = self._parts(candidate)
             sent = total * np.sum(parts, axis=0) / candidate.exchange_every
-        elif candidate.strategy == "pipeline":
+        elif candidate.mode.splits_layers:
             forward, back = (candidate.micro_batches * size for size in traffic.boundary)
             sent = forward * np.eye(self._clusters, k=1) + back * np.eye(self._clusters, k=-1)
         if self._clusters > 1:

@@ -70,11 +70,12 @@ class Screened:
 BASELINES: tuple[Callable[[Screened], bool], ...] = (
     lambda entry: (
         len(entry.fleet.sites) > 1
-        and entry.candidate.strategy == ALL_REDUCE
+        and entry.candidate.mode.all_reduces_gradients
+        and entry.candidate.mode.replicates_trunk
         and not quantizes_gradients(entry.candidate)
         and not any(entry.candidate.pinned)
     ),
-    lambda entry: entry.candidate.strategy == "pipeline",
+    lambda entry: entry.candidate.mode.splits_layers,
     *(
         lambda entry, mode=mode: (
             any(entry.candidate.pinned)

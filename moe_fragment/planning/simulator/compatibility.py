@@ -10,14 +10,6 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.sections import NO_OUTPUTS
-from moe_fragment.settings.strategies import STRATEGIES
-
-GRADIENT = tuple(name for name, known in STRATEGIES.items() if known.acts == "gradients")
-"""Strategies that reduce gradients in every step."""
-PARAMETER = tuple(name for name, known in STRATEGIES.items() if known.acts == "rounds")
-"""Strategies that combine weights in an outer step every H steps."""
-ASYNCHRONOUS = tuple(name for name, known in STRATEGIES.items() if known.acts == "pushes")
-"""Strategies in which each cluster sends its update to a server every H steps, without waiting for other clusters."""
 
 
 def check(job: Job, candidate: Candidate, sites: Sequence[Site] = ()) -> None:
@@ -28,6 +20,7 @@ def check(job: Job, candidate: Candidate, sites: Sequence[Site] = ()) -> None:
     """
     strategy = candidate.strategy
     exchange = candidate.exchange
+    mode = candidate.mode
     experts = job.model.num_experts
     placed = sum(candidate.pinned) + candidate.replicated
     if placed != experts:
@@ -40,31 +33,31 @@ def check(job: Job, candidate: Candidate, sites: Sequence[Site] = ()) -> None:
         if getattr(candidate, field) < 1:
             raise FieldError(field, f"expected at least 1, got {getattr(candidate, field)}")
     in_flight = candidate.overlap * candidate.fragments
-    if strategy in PARAMETER and candidate.overlap and in_flight >= candidate.every:
+    if mode.has_outer_steps and candidate.overlap and in_flight >= candidate.every:
         raise FieldError(
             "overlap",
             f"each model fragment must finish syncing before the next starts; with {candidate.fragments} fragments "
             f"every {candidate.every} steps, the overlap must be under {candidate.every / candidate.fragments:g} "
             f"steps, got {candidate.overlap}",
         )
-    if strategy == "pipeline" and exchange != "local":
+    if mode.splits_layers and exchange != "local":
         raise FieldError(
             "exchange",
             f"strategy '{strategy}' cannot use other clusters' experts; expected exchange mode 'local', got "
             f"'{exchange}'",
         )
-    if strategy == "pipeline" and candidate.replicated != experts:
+    if mode.splits_layers and candidate.replicated != experts:
         raise FieldError(
             "replicated",
             f"expected all {experts} experts of a layer to count as replicated, got {candidate.replicated}; "
             "strategy 'pipeline' does not divide a layer's experts between clusters",
         )
     for field in ("layers", "cover"):
-        if strategy != "pipeline" and getattr(candidate, field):
+        if not mode.splits_layers and getattr(candidate, field):
             raise FieldError(
                 field, f"has no effect with strategy {strategy}; remove it or use strategy pipeline"
             )
-    if strategy != "pipeline" and set(candidate.stages_C) - {candidate.stages}:
+    if not mode.splits_layers and set(candidate.stages_C) - {candidate.stages}:
         raise FieldError(
             "engines",
             f"expected {candidate.stages} pipeline stages on every cluster with strategy {strategy}; use the same "
@@ -76,7 +69,7 @@ def check(job: Job, candidate: Candidate, sites: Sequence[Site] = ()) -> None:
             f"expected at least 0, got {candidate.cover}; this is the number of extra micro-batches that "
             "the pipeline keeps in flight to hide a link's delay",
         )
-    if strategy in ASYNCHRONOUS and not STRATEGIES[strategy].uses_fragments:
+    if mode.sync.asynchronous and not mode.sync.uses_fragments:
         for field, value, only in (("fragments", candidate.fragments, 1), ("overlap", candidate.overlap, 0)):
             if value != only:
                 raise FieldError(field, f"expected {only} with strategy {strategy}, got {value}")

@@ -14,12 +14,7 @@ from moe_fragment.planning.cost_model.availability import (
     NOTICE_S,
     catch_up_s,
     catches_up_immediately,
-    has_outer_steps,
-    needs_all_clusters,
     rejoin_stall_s,
-    rejoins_at_outer_step,
-    steps_in_lockstep,
-    takes_local_steps,
 )
 from moe_fragment.planning.cost_model.checkpoints import interval_steps, pause_s, resume_s, save_s
 from moe_fragment.planning.cost_model.cluster_loss import cluster_loss
@@ -127,7 +122,7 @@ class _Timeline:
     ) -> None:
         self._job, self._fleet, self._candidate = job, fleet, candidate
         clusters = len(fleet.sites)
-        self._min_clusters = clusters if needs_all_clusters(candidate) else max(1, min_clusters)
+        self._min_clusters = clusters if candidate.mode.splits_layers else max(1, min_clusters)
         self._next_absence = next_absence
         self._cache: dict[object, tuple[float, float]] = {}
         memory = traffic_of(job, fleet, candidate).memory
@@ -166,7 +161,9 @@ class _Timeline:
         This queues two events: the cluster's failure and its recovery.
         """
         heapq.heappush(self._events, (absence.from_s, absence.site, False, absence.until_s))
-        later_s = 0.0 if self._stops or has_outer_steps(self._candidate) else self._catch_up_s(absence.site)
+        later_s = (
+            0.0 if self._stops or self._candidate.mode.has_outer_steps else self._catch_up_s(absence.site)
+        )
         heapq.heappush(self._events, (absence.until_s + later_s, absence.site, True, absence.until_s))
 
     def _catch_up_s(self, site: int) -> float:
@@ -227,10 +224,10 @@ class _Timeline:
         """The number of steps until a recovered cluster can next be admitted."""
         if not self._waiting:
             return math.inf
-        needs_outer_step = rejoins_at_outer_step(self._candidate) or all(
+        needs_outer_step = self._candidate.mode.meets_only_at_outer_steps or all(
             site in self._catching_up for site in self._waiting
         )
-        if not (has_outer_steps(self._candidate) and needs_outer_step):
+        if not (self._candidate.mode.has_outer_steps and needs_outer_step):
             return 1
         return min((at - self._steps - 1) % self._candidate.every + 1 for at in self._outer_steps)
 
@@ -239,10 +236,10 @@ class _Timeline:
         waiting = self._waiting
         if self._trains:
             merged = self._steps % self._candidate.every in self._outer_steps
-            if rejoins_at_outer_step(self._candidate) and not merged:
+            if self._candidate.mode.meets_only_at_outer_steps and not merged:
                 return
             waiting = [site for site in waiting if self._ready_s[site] <= self._now_s]
-            if has_outer_steps(self._candidate):
+            if self._candidate.mode.has_outer_steps:
                 # A cluster catches up between outer steps and starts training at one, unless catch-up is immediate.
                 ready = [
                     site
@@ -288,7 +285,7 @@ class _Timeline:
             self._now_s = max(self._now_s, at_s)
             self._roll_back(tokens)
         elif trained:
-            if steps_in_lockstep(self._candidate):
+            if self._candidate.mode.steps_in_lockstep:
                 self._now_s = max(self._now_s, at_s)
             self._now_s += NOTICE_S
             self._discard_local_steps(site)
@@ -306,7 +303,7 @@ class _Timeline:
 
     def _discard_local_steps(self, site: int) -> None:
         """Discard the tokens that a failed cluster has trained on since the last outer step."""
-        if takes_local_steps(self._candidate):
+        if self._candidate.has_local_steps:
             merged = self._steps - self._steps % self._candidate.every
             unsynced = self._steps - max(merged, self._joined_at[site])
             self._tokens -= unsynced * self._candidate.batches[site] * self._job.tokens_per_sequence

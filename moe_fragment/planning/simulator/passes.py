@@ -13,10 +13,10 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.simulator.links import Links, Messages
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.simulator.traffic import LayerTraffic
+from moe_fragment.settings.mode import Parallelism, expert_parallelism
 
 PassDirection = Literal["F", "B"]
 DIRECTION_NAMES: dict[PassDirection, str] = {"F": "forward", "B": "backward"}
-_REMOTE_WORK = {"tokens": "experts (remote tokens)", "weights": "fetched experts"}
 
 
 def schedule_1f1b(stage: int, stages: int, micro_batches: int) -> list[tuple[PassDirection, int]]:
@@ -141,7 +141,7 @@ def passes(
     Like autograd, the simulation computes input gradients and weight gradients together. An input gradient is therefore
     sent only when both are done.
     """
-    mode = candidate.exchange if exchanges else "local"
+    mode = candidate.mode if exchanges else expert_parallelism("local")
     forward, forward_tail = _interleave(*_forward(traffic, mode, links), candidate.interleave)
     backward, backward_tail = _interleave(*_backward(traffic, mode, links), candidate.interleave)
     dense, head = traffic.dense_s, traffic.ends_s
@@ -171,18 +171,21 @@ def _bwd(name: str, part: np.ndarray) -> Parts:
     return (f"{name}: input gradients", part[1]), (f"{name}: weight gradients", part[2])
 
 
-def _forward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[LayerExchange, ...], Work]:
-    """Return the cross-cluster all-to-alls in one MoE layer's forward pass, and the compute that follows them.
+def _remote_work(mode: Parallelism) -> str:
+    return "fetched experts" if mode.gathers_weights else "experts (remote tokens)"
 
-    `mode` says how remote experts are used: by sending `tokens`, by fetching `weights`, or not at all (`local`).
-    """
+
+def _forward(
+    traffic: LayerTraffic, mode: Parallelism, links: Links
+) -> tuple[tuple[LayerExchange, ...], Work]:
+    """Return the cross-cluster all-to-alls in one MoE layer's forward pass, and the compute that follows them."""
     trunk = _fwd("trunk", traffic.trunk_s - traffic.shared_s)
     shared = _fwd("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
     local = _fwd("experts (local tokens)", traffic.own_rows_s) + _all_to_all(traffic)
-    if mode == "local":
+    if not mode.uses_remote_experts:
         return (), Work(trunk + shared + _fwd("experts", traffic.home_rows_s) + _all_to_all(traffic))
-    remote = Work(_fwd(_REMOTE_WORK[mode], traffic.guest_rows_s))
-    if mode == "weights":
+    remote = Work(_fwd(_remote_work(mode), traffic.guest_rows_s))
+    if mode.gathers_weights:
         return (
             LayerExchange("weights", Work(trunk), links.messages(traffic.weights), Work(local + shared)),
         ), remote
@@ -191,15 +194,14 @@ def _forward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[Laye
     return (dispatch, combine), Work()
 
 
-def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[LayerExchange, ...], Work]:
-    """Return the cross-cluster all-to-alls in one MoE layer's backward pass, and the compute that follows them.
-
-    `mode` says how remote experts are used: by sending `tokens`, by fetching `weights`, or not at all (`local`).
-    """
+def _backward(
+    traffic: LayerTraffic, mode: Parallelism, links: Links
+) -> tuple[tuple[LayerExchange, ...], Work]:
+    """Return the cross-cluster all-to-alls in one MoE layer's backward pass, and the compute that follows them."""
     trunk, recomputes = _bwd("trunk", traffic.trunk_s - traffic.shared_s), traffic.recomputes
     shared = _bwd("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
     trunk_again = recomputes * _recompute("trunk", traffic.trunk_s)
-    if mode == "local":
+    if not mode.uses_remote_experts:
         experts_again = recomputes * (_recompute("experts", traffic.home_rows_s) + _all_to_all(traffic))
         experts = _bwd("experts", traffic.home_rows_s) + _all_to_all(traffic)
         return (), Work(trunk_again + experts_again + experts + shared + trunk)
@@ -207,10 +209,10 @@ def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[Lay
     local_again = recomputes * (
         _recompute("experts (local tokens)", traffic.own_rows_s) + _all_to_all(traffic)
     )
-    remote = _bwd(_REMOTE_WORK[mode], traffic.guest_rows_s)
+    remote = _bwd(_remote_work(mode), traffic.guest_rows_s)
     # Recomputation reuses the data received in forward, so it needs no communication.
-    recomputed = trunk_again + local_again + recomputes * _recompute(_REMOTE_WORK[mode], traffic.guest_rows_s)
-    if mode == "weights":
+    recomputed = trunk_again + local_again + recomputes * _recompute(_remote_work(mode), traffic.guest_rows_s)
+    if mode.gathers_weights:
         back = links.messages(traffic.weights.T)
         return (
             LayerExchange("weight gradients", Work(recomputed + remote), back, Work(shared + local)),

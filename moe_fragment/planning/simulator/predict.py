@@ -15,9 +15,7 @@ from moe_fragment.planning.cost_model.memory import Memory
 from moe_fragment.planning.cost_model.parameters import training_flops_per_token
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, PARAMETER
 from moe_fragment.planning.simulator.step import Simulator, StepState
-from moe_fragment.settings.strategies import STRATEGIES
 
 MOST_ROUNDS = 8
 """Maximum sync intervals to simulate. If no state repeats by then, the second half is averaged."""
@@ -119,8 +117,7 @@ def predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
 
 def _predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     simulator = Simulator(job, fleet, candidate)
-    has_interval = candidate.strategy in (*PARAMETER, *ASYNCHRONOUS)
-    period = math.lcm(candidate.every if has_interval else 1, candidate.exchange_every)
+    period = math.lcm(candidate.every if candidate.has_local_steps else 1, candidate.exchange_every)
     # A backlog of replica updates takes several of their delays to build up.
     period *= max(1, math.ceil(3 * simulator.refresh_delay / period))
     before, after, span = _find_cycle(simulator, period)
@@ -128,14 +125,14 @@ def _predict(job: Job, fleet: Fleet, candidate: Candidate) -> Prediction:
     cluster_s = (after.now - before.now) / span
     batches = np.array(candidate.batches, dtype=float)
     sent = (after.sent - before.sent) / span
-    if candidate.strategy in ASYNCHRONOUS and not STRATEGIES[candidate.strategy].bounded:
+    if not candidate.mode.sync.bounded:
         step_s = float(batches.sum() / (batches / cluster_s).sum())
         share = step_s / cluster_s  # Steps that each cluster takes per global step.
         sent = sent * np.where(np.arange(len(cluster_s)) > 0, share, share[:, None])
     else:
         step_s = float(cluster_s.max())
         cluster_s = np.full_like(cluster_s, step_s)
-    if candidate.strategy in ASYNCHRONOUS and candidate.exchange == "replicas":
+    if candidate.mode.sync.asynchronous and candidate.mode.keeps_replicas:
         # No cluster waits for replica updates. Those that a link has no room for are dropped.
         links = simulator.links
         capacity = step_s * np.minimum(links.rate, links.egress[:, None] / max(1, len(batches) - 1))

@@ -33,7 +33,7 @@ class ReferencePass(NamedTuple):
 
 def reference_pass(job: Job, fleet: Fleet, candidate: Candidate, *, exchanges: bool) -> ReferencePass:
     """Estimate the reference pass of a step. Set `exchanges` if the step uses experts on other clusters."""
-    exchange = "tokens" if candidate.exchange == "weights" else candidate.exchange
+    exchange = "tokens" if candidate.mode.gathers_weights else candidate.exchange
     candidate = replace(candidate, exchange=exchange, interleave=1)
     traffic = traffic_of(job.model_copy(update=_EXACT), fleet, candidate)
     links = Links(fleet)
@@ -43,7 +43,7 @@ def reference_pass(job: Job, fleet: Fleet, candidate: Candidate, *, exchanges: b
     stage_s = np.array([stage.compute_s for stage in stages])
     sent = np.zeros((clusters, clusters))
     wait_s = 0.0
-    if candidate.strategy == "pipeline":
+    if candidate.mode.splits_layers:
         owners = np.repeat(np.arange(clusters), candidate.stages_C)
         stage_s = stage_s[np.arange(len(stages)), owners, None]
         sent = micro_batches * traffic.boundary[0] * np.eye(clusters, k=1)

@@ -12,7 +12,6 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_bytes, refresh_steps
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT, PARAMETER
 from moe_fragment.planning.simulator.delayed_wgrad import DelayedWgrad, without_wgrad
 from moe_fragment.planning.simulator.fast import FastEngine
 from moe_fragment.planning.simulator.forward_backward_overlap import overlap_passes
@@ -25,7 +24,6 @@ from moe_fragment.planning.simulator.reference_pass import reference_pass
 from moe_fragment.planning.simulator.sync import blocking_work_s, payloads, push_bytes, send_schedule, work_s
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
-from moe_fragment.settings.strategies import STRATEGIES
 
 COMMIT_VOTE_BYTES = 40
 """Bytes per rail of a commit vote, the message by which clusters agree to apply a step (a status and four numbers)."""
@@ -64,10 +62,7 @@ class Simulator:
         """Maps a step to the arrival times of the background transfers that must complete by its end."""
         self.waits = {"exchange": 0.0, "sync": 0.0, "meeting": 0.0, "local": 0.0}
         """Seconds spent waiting by cause, averaged over clusters and stages. `meeting` is commit votes."""
-        self.independent = not candidate.uses_remote_experts and candidate.strategy in (
-            *PARAMETER,
-            *ASYNCHRONOUS,
-        )
+        self.independent = not candidate.mode.steps_in_lockstep
         """Whether clusters take their local steps without a commit vote."""
         self._engines = {
             exchanges: self._engine(exchanges, trace, plain=plain or trace is not None)
@@ -104,7 +99,7 @@ class Simulator:
         updates = refresh_bytes(job, candidate)
         self.refresh_delay = 0
         """Steps after which clusters wait for an update of their frozen replicas; 0 if they never wait."""
-        if updates.any() and candidate.strategy not in ASYNCHRONOUS:
+        if updates.any() and not candidate.mode.sync.asynchronous:
             self.refresh_delay = min(math.ceil(refresh_steps(job, candidate) / 4), _MAX_REFRESH_DELAY)
         self._update = self.links.messages(updates)
         self._update_arrivals = deque([self.now] * self.refresh_delay)
@@ -140,7 +135,7 @@ class Simulator:
 
     @property
     def _fragments(self) -> int:
-        return 1 if self.candidate.strategy in GRADIENT else self.candidate.fragments
+        return self.candidate.fragments if self.candidate.has_local_steps else 1
 
     def _engine(
         self, exchanges: bool, trace: Trace | None, *, plain: bool
@@ -149,7 +144,7 @@ class Simulator:
         if self.candidate.defer:
             traffic = without_wgrad(traffic)
         stages = passes(traffic, self.candidate, links, exchanges=exchanges)
-        if self.candidate.strategy == "pipeline":
+        if self.candidate.mode.splits_layers:
             return PipelineEngine(stages, self.candidate, links, traffic.hop_s, traffic.boundary, trace)
         runs = [(stages, batches)]
         if self.candidate.ahead and exchanges and batches > 1 and len(links.rate) > 1:
@@ -191,7 +186,7 @@ class Simulator:
         before = self.now + left_s
         if self.candidate.defer and self.links.trace is not None:
             self.links.trace.work(_WGRAD_SPAN, 0, self.now, before)
-        if self.candidate.strategy in (*GRADIENT, "pipeline"):
+        if not self.candidate.has_local_steps:
             for domain, (messages, work) in enumerate(zip(self._parts, self._work_s, strict=True)):
                 self.now = self.now + work
                 if self.candidate.early and not domain:
@@ -211,9 +206,9 @@ class Simulator:
         before, voted_s = self.now, self.waits["meeting"]
         if self.candidate.overlaps_interval:
             self._sync_overlapped(index + 1)
-        elif self.candidate.strategy in PARAMETER:
+        elif self.candidate.mode.has_outer_steps:
             self._sync(index + 1)
-        elif self.candidate.strategy in ASYNCHRONOUS:
+        elif self.candidate.mode.sync.asynchronous:
             self._push(index + 1)
         if self.refresh_delay:
             self._update_arrivals.append(
@@ -247,7 +242,7 @@ class Simulator:
         """
         first, links = float(self.now.min()), self.links
         # With local routing, the result depends on neither the other clusters' clocks nor the links.
-        is_local = not exchanges and self.candidate.strategy != "pipeline"
+        is_local = not exchanges and not self.candidate.mode.splits_layers
         key = (exchanges,) if is_local else (exchanges, ticks(self.now - first), links.relative(first))
         cached = self._cache.get(key) if self._uses_cache else None
         if cached is None:
@@ -326,7 +321,7 @@ class Simulator:
         for due in [due for due in self.due if due <= done]:
             for arrival in self.due.pop(due):
                 self.now = np.maximum(self.now, arrival)
-                if self.candidate.strategy in PARAMETER:
+                if self.candidate.mode.has_outer_steps:
                     self._commit_vote()
 
     def _add_due(self, due: int, arrival: np.ndarray) -> None:
@@ -365,8 +360,7 @@ class Simulator:
         Each cluster sends its update to the parameter server on cluster 0, which replies immediately.
         """
         self._wait_for_due(done)
-        strategy = self.candidate.strategy
-        due_next_sync = strategy in ASYNCHRONOUS and not STRATEGIES[strategy].uses_fragments
+        delay = self.candidate.overlap if self.candidate.mode.sync.uses_fragments else self.candidate.every
         size = sum(self.traffic.domains) / self._fragments
         up, down = push_bytes(self.candidate, size, self.links.rails)
         others = len(self.now) - 1
@@ -379,7 +373,7 @@ class Simulator:
                 arrival[cluster] = self.links.send(
                     received_s, (0, cluster), down, "reply", side=True, concurrent=concurrent
                 )
-            self._add_due(done + (self.candidate.every if due_next_sync else self.candidate.overlap), arrival)
+            self._add_due(done + delay, arrival)
         self._wait_for_due(done)
 
     def _record_wait(self, cause: str, before: np.ndarray) -> None:

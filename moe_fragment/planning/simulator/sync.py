@@ -10,8 +10,6 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.outer_state import is_sharded
 from moe_fragment.planning.cost_model.wire_bytes import FP32_BITS, bits_per_parameter
 from moe_fragment.planning.fleet import Fleet
-from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT
-from moe_fragment.settings.strategies import STRATEGIES
 
 PUSH_BYTES, ANSWER_BYTES = 40, 8
 """Header bytes per rail of an asynchronous push and of the server's reply."""
@@ -32,17 +30,16 @@ def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
     clusters = len(fleet.sites)
     if clusters == 1:
         return np.zeros(1)
-    per_parameter = SUM_S if candidate.strategy in (*GRADIENT, "pipeline") else ROUND_S
-    if candidate.strategy in ASYNCHRONOUS:
+    sync = candidate.mode.sync
+    per_parameter = ROUND_S if sync.has_local_steps else SUM_S
+    if sync.asynchronous:
         per_parameter = PUSH_S
     if bits_per_parameter(candidate.codec) < FP32_BITS:
-        contributions = 1 if candidate.strategy in ASYNCHRONOUS else clusters
+        contributions = 1 if sync.asynchronous else clusters
         per_parameter += ENCODE_S + DECODE_S * (2 if candidate.is_requantized else contributions)
     on_ranks = 0.0
     if is_sharded(candidate):  # Gateways still sum uncompressed values, or transfer the server's replies.
-        is_uncompressed = (
-            bits_per_parameter(candidate.codec) == FP32_BITS or candidate.strategy in ASYNCHRONOUS
-        )
+        is_uncompressed = bits_per_parameter(candidate.codec) == FP32_BITS or sync.asynchronous
         on_ranks = per_parameter - SUM_S * is_uncompressed
     on_gateway = (per_parameter - on_ranks) / fleet.rails
     if candidate.is_requantized:  # A gateway decodes its piece of each update, and encodes their mean.
@@ -63,16 +60,16 @@ def payloads(candidate: Candidate, size: float, clusters: int) -> list[float | n
     Each entry is either one size that applies to every peer, or a matrix whose element [i, j] is the bytes from
     cluster i to cluster j.
     """
-    if candidate.strategy == "pipeline":  # The first and last cluster all-reduce a tied embedding.
+    if candidate.mode.splits_layers:  # The first and last cluster all-reduce a tied embedding.
         ends = np.zeros((clusters, clusters))
         ends[0, -1] = ends[-1, 0] = size / 2
         return [ends] * 2
     bits = bits_per_parameter(candidate.codec)
-    if candidate.strategy in GRADIENT and STRATEGIES[candidate.strategy].pairwise:
+    if candidate.mode.sync.pairwise:
         return [size * partners for partners in _butterfly(clusters)]
     if bits == FP32_BITS:
         return [size / clusters] * 2  # reduce-scatter, all-gather
-    if candidate.codec == "bf16" and candidate.strategy in GRADIENT and clusters > 2:
+    if candidate.codec == "bf16" and not candidate.has_local_steps and clusters > 2:
         return [size / 2 / clusters] * 2  # Cheaper than an all-gather of whole tensors.
     if candidate.is_requantized:
         return [size / FP32_BITS * bits / clusters] * 2
@@ -116,8 +113,8 @@ def send_schedule(candidate: Candidate) -> Counter[int]:
     interval. Synchronous strategies start each transfer `candidate.overlap` steps earlier, to overlap it with training.
     Asynchronous strategies do not start early.
     """
-    if candidate.strategy in GRADIENT or candidate.strategy == "pipeline":
+    if not candidate.has_local_steps:
         return Counter()
-    lead = 0 if candidate.strategy in ASYNCHRONOUS else candidate.overlap
+    lead = 0 if candidate.mode.sync.asynchronous else candidate.overlap
     parts, every = candidate.fragments, candidate.every
     return Counter(((part + 1) * every // parts - lead) % every for part in range(parts))

@@ -86,7 +86,7 @@ def traffic_of(job: Job, fleet: Fleet, candidate: Candidate) -> LayerTraffic:
 @lru_cache(maxsize=64)
 def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candidate) -> LayerTraffic:
     shape, counts, trained = job.model, count(job.model), count_trainable(job.model)
-    is_pipeline = candidate.strategy == "pipeline"
+    is_pipeline = candidate.mode.splits_layers
     check(job, candidate, sites)
     held = [candidate.replicated + pinned for pinned in candidate.pinned]
     clusters = [(i, site, candidate.of(i)) for i, site in enumerate(sites)]
@@ -108,12 +108,12 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     row_s = np.array([cost.expert_row for cost in times]).T
     pinned = np.array(candidate.pinned, dtype=float)
     pairs = np.array(tokens, dtype=float) * top_k
-    dispatches = candidate.exchange == "tokens" and len(sites) > 1
+    dispatches = candidate.mode.dispatches_tokens and len(sites) > 1
     batch_tokens = (
         np.array(candidate.batches, dtype=float) * job.tokens_per_sequence / candidate.micro_batches
     )
     width = np.array([stage_ranks(site, layout) for _, site, layout in clusters], dtype=float)
-    fetches = candidate.exchange == "weights" and len(sites) > 1
+    fetches = candidate.mode.gathers_weights and len(sites) > 1
     local_pairs = pairs * (pinned + candidate.replicated) / experts if dispatches or fetches else pairs
     remote_pairs = (
         (batch_tokens.sum() - batch_tokens) * top_k * pinned / experts / width

@@ -98,7 +98,7 @@ def fields_with_plan(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
     train["global_batch_size"] = candidate.sequences
     train["gradient_accumulation_steps"] = candidate.micro_batches
     is_default_split = candidate.batches == split_batch(candidate.sequences, topology.sizes)
-    if "shares" in train or not (is_default_split or candidate.strategy == "pipeline"):
+    if "shares" in train or not (is_default_split or candidate.mode.splits_layers):
         train["shares"] = sections["train"]["shares"]
     if timeouts := raised_timeouts(row, recipe.fabric):
         fields["fabric"] = {**fields.get("fabric", {}), **timeouts}

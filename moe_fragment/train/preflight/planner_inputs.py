@@ -140,7 +140,7 @@ def _published_format(quantization: Mapping[str, Any], shape: ModelShape) -> Sca
 
 def candidate_of(recipe: Recipe, job: Job) -> Candidate:
     """Convert a recipe's placement, sync and parallelism settings to a configuration that the planner can evaluate."""
-    if recipe.mode.partition_unit == "layers":
+    if recipe.mode.splits_layers:
         return _pipeline_candidate(recipe, job, recipe.mode.warmup_micro_batches)
     topology, model, sync = recipe.fleet(), job.model, recipe.sync
     if job.tokens is not None:

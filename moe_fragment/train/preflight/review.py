@@ -183,7 +183,7 @@ def _data_parallel_size(fleet: Fleet, candidate: Candidate, cluster: int) -> int
 
 def _idle_ranks(fleet: Fleet, candidate: Candidate, cluster: int) -> int:
     """Count a cluster's ranks without any sequence in a step, as `Rank.micro_batch_ranges` assigns them."""
-    sequences = candidate.sequences if candidate.strategy == "pipeline" else candidate.batches[cluster]
+    sequences = candidate.batches[cluster] if candidate.mode.splits_batch else candidate.sequences
     replicas = _data_parallel_size(fleet, candidate, cluster)
     slots = replicas * candidate.micro_batches
     fed = {

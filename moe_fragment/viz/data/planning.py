@@ -167,7 +167,7 @@ class Comparison:
         The result is cached. Scaling the bandwidth of all links does not change the curve, so it needs no new
         prediction. `check` is called before each point and may raise to cancel.
         """
-        is_slow = _is_expensive(row.candidate) or row.candidate.exchange == "replicas"
+        is_slow = _is_expensive(row.candidate) or row.candidate.mode.keeps_replicas
         rates = RATES[::_COARSE_STRIDE] if is_slow else RATES
 
         def curve() -> UtilisationCurve:
@@ -204,7 +204,7 @@ def _is_expensive(candidate: Candidate) -> bool:
 
     The simulator normally saves time by skipping repetitive work, but some plans allow little skipping.
     """
-    if candidate.exchange == "replicas":
+    if candidate.mode.keeps_replicas:
         return candidate.every > _MAX_QUICK_INTERVAL
     return candidate.uses_remote_experts and candidate.stages > 1
 

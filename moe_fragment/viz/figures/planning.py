@@ -30,7 +30,7 @@ def kind(row: PlanRow) -> str:
     """Return a label for how a training plan splits the model across clusters, such as "pipeline"."""
     if len(row.clusters) == 1:
         return "one cluster"
-    if row.candidate.strategy == "pipeline":
+    if row.candidate.mode.splits_layers:
         return "pipeline"
     return MODES[row.candidate.exchange] if any(row.candidate.pinned) else "all replicated"
 
