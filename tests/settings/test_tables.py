@@ -10,7 +10,7 @@ import pytest
 from moe_fragment.codecs import parse_codec
 from moe_fragment.codecs.stage import STAGES as ENCODERS
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter, describe_codec
-from moe_fragment.planning.search.strategies import HAS_PUBLISHED_PENALTY, SEARCH_GRIDS
+from moe_fragment.planning.search.strategies import PUBLISHED_PENALTIES, SEARCH_GRIDS
 from moe_fragment.settings.spelling import standard_value
 from moe_fragment.settings.strategies import PRESETS, STRATEGIES, StrategyName
 from moe_fragment.settings.sync import SyncConfig
@@ -42,17 +42,15 @@ def test_a_strategy_has_its_defaults(name: StrategyName) -> None:
     assert known.momentum == ("outer" in known.options and config.outer.momentum > 0)
 
 
-def test_plans_know_every_strategy() -> None:
-    assert SEARCH_GRIDS.keys() == STRATEGIES.keys()
-    assert HAS_PUBLISHED_PENALTY.keys() == {
-        name for name, known in STRATEGIES.items() if known.has_local_steps
-    }
+def test_planner_tables_name_known_strategies() -> None:
+    assert SEARCH_GRIDS.keys() <= STRATEGIES.keys()
+    assert {"overlapped_local_sgd", "teleport"}.isdisjoint(SEARCH_GRIDS)
+    assert all(STRATEGIES[name].has_local_steps for name in PUBLISHED_PENALTIES)
 
 
-@pytest.mark.parametrize("name", [name for name, tried in SEARCH_GRIDS.items() if tried])
+@pytest.mark.parametrize("name", SEARCH_GRIDS)
 def test_planner_uses_only_supported_fields(name: StrategyName) -> None:
     tried = SEARCH_GRIDS[name]
-    assert tried is not None
     known = STRATEGIES[name].options
     for field, values, plain in (
         ("every", tried.every, 1),

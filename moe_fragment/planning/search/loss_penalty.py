@@ -24,7 +24,7 @@ from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search import fine_tuning
-from moe_fragment.planning.search.strategies import HAS_PUBLISHED_PENALTY
+from moe_fragment.planning.search.strategies import PUBLISHED_PENALTIES
 from moe_fragment.settings.sync import FEW_OUTER_STEPS
 from moe_fragment.units import format_count
 
@@ -220,7 +220,7 @@ def _pretraining_penalty(job: Job, candidate: Candidate) -> Penalty:
         return _NO_PENALTY
     clusters = sum(1 for batch in candidate.batches if batch)
     unknown = []
-    if not HAS_PUBLISHED_PENALTY[candidate.strategy]:
+    if candidate.strategy not in PUBLISHED_PENALTIES:
         unknown.append(f"{candidate.strategy} is assumed to match DiLoCo")
     size = count(job.model).active_without_embedding
     ratio = replicas_penalty(size, clusters) * max(1.0, (candidate.every / FITTED_EVERY) ** EVERY_EXPONENT)

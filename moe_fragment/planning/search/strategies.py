@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from moe_fragment.settings.strategies import StrategyName
+from moe_fragment.settings.strategies import STRATEGIES, StrategyName
 
 EVERY = (10, 30, 100, 300)
 """Sync intervals H to try for DiLoCo and streaming DiLoCo. The loss penalty is fitted at 30 and 100."""
@@ -37,18 +37,17 @@ class SearchGrid:
     """Whether those codecs are used with `sync.requantize`."""
 
 
-SEARCH_GRIDS: Mapping[StrategyName, SearchGrid | None] = {
+SEARCH_GRIDS: Mapping[StrategyName, SearchGrid] = {
     "allreduce": SearchGrid(codecs=(None, "bf16")),
     "butterfly": SearchGrid(),
     "local_sgd": SearchGrid(every=(4, 16)),
-    "overlapped_local_sgd": None,  # Its loss has been measured only on adapters.
-    "teleport": None,  # Its guard adapts the sync interval at run time.
     "diloco": SearchGrid(every=EVERY, codecs=(None, "bf16", "int8", "int4")),
     "streaming_diloco": SearchGrid(every=EVERY, codecs=("fp4",), fragments=FRAGMENTS, overlaps=OVERLAPS),
     "decoupled": SearchGrid(every=(24,), codecs=("int4",), fragments=FRAGMENTS[:1], overlaps=(2,)),
     "parameter_server": SearchGrid(every=(16,), codecs=("int8",)),
 }
-"""The search grid of each strategy, or None if the planner skips the strategy."""
+"""The search skips a strategy without a grid: guarded local SGD adapts its sync interval at run time, and the loss of
+overlapped local SGD has been measured only on adapters."""
 AVERAGING_GRID = SearchGrid(every=(4, 10, 30, 100), codecs=("int8", "int4"))
 """Replaces the grid of `local_sgd` for fine-tunes and short runs."""
 ADAPTER_GRIDS: Mapping[StrategyName, SearchGrid] = {
@@ -63,16 +62,8 @@ ADAPTER_GRIDS: Mapping[StrategyName, SearchGrid] = {
     ),
 }
 """The grids that apply instead if every cluster trains all adapters, where these codecs were measured."""
-PLANNED = (*(name for name, tried in {**SEARCH_GRIDS, **ADAPTER_GRIDS}.items() if tried), "pipeline")
+PLANNED = (*(name for name in STRATEGIES if name in SEARCH_GRIDS or name in ADAPTER_GRIDS), "pipeline")
 """The values that `plan --strategy` accepts."""
 
-HAS_PUBLISHED_PENALTY: Mapping[str, bool] = {
-    "local_sgd": False,
-    "overlapped_local_sgd": False,
-    "teleport": False,
-    "diloco": True,
-    "streaming_diloco": True,
-    "decoupled": True,
-    "parameter_server": False,
-}
-"""For each strategy with local steps, whether its loss penalty has been published."""
+PUBLISHED_PENALTIES: tuple[StrategyName, ...] = ("diloco", "streaming_diloco", "decoupled")
+"""The strategies with local steps whose loss penalty has been published."""

@@ -64,7 +64,7 @@ def prefers_averaging(job: Job) -> bool:
     return is_fine_tuning(job) or job.steps < FEW_OUTER_STEPS * min(EVERY)
 
 
-def search_grids(job: Job, candidate: Candidate) -> Mapping[StrategyName, SearchGrid | None]:
+def search_grids(job: Job, candidate: Candidate) -> Mapping[StrategyName, SearchGrid]:
     """Return the sync settings to try for a job with the expert placement of `candidate`."""
     if not prefers_averaging(job):
         return SEARCH_GRIDS
@@ -77,7 +77,7 @@ def strategies(
     candidate: Candidate,
     layers: int,
     steps: float,
-    grids: Mapping[StrategyName, SearchGrid | None] = SEARCH_GRIDS,
+    grids: Mapping[StrategyName, SearchGrid] = SEARCH_GRIDS,
 ) -> Iterator[Candidate]:
     """Yield a copy of the plan `candidate` for each sync strategy and combination of sync settings to try.
 
@@ -87,8 +87,8 @@ def strategies(
     if len(candidate.batches) == 1:
         yield candidate
         return
-    for name, grid in grids.items():
-        strategy = STRATEGIES[name]
+    for name, strategy in STRATEGIES.items():
+        grid = grids.get(name)
         if grid is None or not allows(candidate, strategy=name):
             continue
         fragments = sorted({min(number, layers) for number in grid.fragments})
