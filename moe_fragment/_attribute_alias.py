@@ -1,6 +1,11 @@
 """Keeps renamed methods and attributes available under their old names, for backward compatibility."""
 
-from typing import Any
+import functools
+import inspect
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+_Class = TypeVar("_Class", bound=type[Any])
 
 
 class Alias:
@@ -18,3 +23,30 @@ class Alias:
 
     def __delete__(self, instance: object) -> None:
         delattr(instance, self.target)
+
+
+def renamed_fields(**new_names: str) -> Callable[[_Class], _Class]:
+    """Keep the old names of a keyword-only dataclass's fields, given as `old="new"`, as arguments and attributes.
+
+    An old argument overrides the new one, because `dataclasses.replace` passes every field under its new name too.
+    """
+
+    def decorate(cls: _Class) -> _Class:
+        initialize = cls.__init__
+        signature = inspect.signature(initialize)
+        parameters = list(signature.parameters.values())
+
+        @functools.wraps(initialize)
+        def accept_old_names(self: object, **fields: Any) -> None:
+            for old in new_names.keys() & fields.keys():
+                fields[new_names[old]] = fields.pop(old)
+            initialize(self, **fields)
+
+        for old, new in new_names.items():
+            setattr(cls, old, Alias(new))
+            parameters.append(signature.parameters[new].replace(name=old))
+        vars(accept_old_names)["__signature__"] = signature.replace(parameters=parameters)
+        cls.__init__ = accept_old_names
+        return cls
+
+    return decorate

@@ -41,7 +41,9 @@ def predictions() -> list[dict[str, Any]]:
             "replicated": "replicated",
         }.items():
             row[f"{key}_s"] = plans[name].row.prediction.step_s
-            row[f"{key}_kb"] = dispatch_bytes(plans[name].design.shape, clusters=count, rows="half") / 1e3
+            row[f"{key}_kb"] = (
+                dispatch_bytes(plans[name].design.shape, clusters=count, quantization="int8") / 1e3
+            )
         share = plans["replicated"].design.expansion / DESIGN.expansion
         rows.append(row | {"smaller": "" if share == 1 else f" (1/{1 / share:.0f} of the experts)"})
     return rows

@@ -82,7 +82,7 @@ def scaled_rate() -> float:
     with fleet.start(Wiring(sizes=CASE.sizes)) as (group,):
         group.run(build, REPLICATED)
         times_s = [max(rank["wall_s"] for rank in group.run(step, REPLICATED, number)) for number in range(4)]
-    each_way = CASE.tokens * dispatch_bytes(PLAIN.shape, clusters=2, rows="half") / 2
+    each_way = CASE.tokens * dispatch_bytes(PLAIN.shape, clusters=2, quantization="int8") / 2
     return each_way / (TRANSFER_PER_COMPUTE * statistics.median(times_s[1:]))
 
 

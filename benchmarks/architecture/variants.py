@@ -27,7 +27,7 @@ VARIANTS = (DENSE, *DESIGNS)
 def planned_bytes(variant: str) -> float:
     """Return a variant's token traffic on four sites, in bf16. A model that one site holds has none."""
     is_pinned = variant != DENSE and DESIGNS[variant].expansion == _EVERY.expansion
-    return dispatch_bytes(DESIGNS[variant].shape, clusters=SITES, rows="exact") if is_pinned else 0.0
+    return dispatch_bytes(DESIGNS[variant].shape, clusters=SITES, quantization="none") if is_pinned else 0.0
 
 
 def model_config(variant: str) -> dict[str, Any]:

@@ -44,7 +44,7 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
     from moe_fragment.runtime.optimizer_step import StepExecutor
     from moe_fragment.runtime.traffic_budget import TrafficBudget
     from moe_fragment.settings.deepspeed import load_deepspeed_config
-    from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
+    from moe_fragment.settings.dispatch_quantization import DISPATCH_FORMATS
     from moe_fragment.settings.sections import ExpertsConfig
 
     chosen = MODELS[work.model]
@@ -67,9 +67,9 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
         ),
         rank.fabric,
         load_deepspeed_config(fleet.ROOT / "ds_configs/zero1-fp32.json"),
-        rows=ROW_LEVELS[work.rows],
+        rows=DISPATCH_FORMATS[work.dispatch_quantization],
         turns=work.interleave,
-        ahead=work.ahead,
+        ahead=work.overlap_forward_backward,
         fetches=exchange == "weights",
         accumulation=work.micro_batches,
         learning_rate=LEARNING_RATE,
@@ -84,13 +84,13 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
         clip_norm=1.0,
         sync=SyncConfig.model_validate(sync),
         exchange_tokens=exchange != "local",
-        defer=work.defer,
+        defer=work.delay_wgrad,
         exchange_every=work.exchange_every,
     )
-    if work.link_bytes or (work.link_share and rank.wiring.links):
+    if work.traffic_budget or (work.traffic_budget_fraction and rank.wiring.links):
         limit = ExpertsConfig(
-            traffic_budget=work.link_bytes and f"{work.link_bytes} B",
-            traffic_budget_fraction=work.link_share,
+            traffic_budget=work.traffic_budget and f"{work.traffic_budget} B",
+            traffic_budget_fraction=work.traffic_budget_fraction,
             exchange_every=work.exchange_every,
         )
         rank.keep["stepper"].budget = TrafficBudget(
@@ -306,7 +306,9 @@ def measure(setting: Setting, network: Network | None = None, store_url: str | N
     """
     work = setting.workload
     every = math.lcm(work.exchange_every, 1 if setting.sync == NEVER else setting.every)
-    warm_up = -(-(SETTLING if work.link_share else WARM_UP) * work.exchange_every // every) * every
+    warm_up = (
+        -(-(SETTLING if work.traffic_budget_fraction else WARM_UP) * work.exchange_every // every) * every
+    )
     count = counted(every)
     side = SyncConfig.model_validate(setting.sync).needs_side_rail
     wiring = Wiring(sizes=work.sizes, links=setting.links(), network=network, side=side, store_url=store_url)

@@ -17,6 +17,7 @@ from moe_fragment.planning.cost_model.parameters import training_flops_per_token
 from moe_fragment.planning.cost_model.wire_bytes import describe_codec
 from moe_fragment.planning.fleet import Fleet, Path, Site
 from moe_fragment.planning.job import Job
+from moe_fragment.settings.dispatch_quantization import DispatchQuantization
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.topology import Topology
 
@@ -61,14 +62,14 @@ class Workload:
     """Experts per layer that only this cluster holds; all clusters hold the rest."""
     micro_batches: int = 1
     checkpointing: bool = False
-    rows: str = "exact"
+    dispatch_quantization: DispatchQuantization = "none"
     """This field and the next six mirror the recipe's `experts` section."""
-    link_bytes: int | None = None
-    link_share: float | None = None
+    traffic_budget: int | None = None
+    traffic_budget_fraction: float | None = None
     exchange_every: int = 1
     interleave: int = 1
-    ahead: bool = False
-    defer: int = 0
+    overlap_forward_backward: bool = False
+    delay_wgrad: int = 0
     pauses_s: tuple[float, ...] = ()
     """Each cluster's sleep per layer in forward (doubled in backward), to emulate a slower accelerator."""
 
@@ -95,9 +96,9 @@ class Workload:
                 "batch": sum(self.batches),
                 "dtype": "fp32",
                 "activation_checkpointing": self.checkpointing,
-                "rows": self.rows,
-                "link_bytes": self.link_bytes,
-                "link_share": self.link_share,
+                "dispatch_quantization": self.dispatch_quantization,
+                "traffic_budget": self.traffic_budget,
+                "traffic_budget_fraction": self.traffic_budget_fraction,
             }
         )
 
@@ -150,12 +151,12 @@ class Setting:
             overlap=self.sync.get("overlap", 0),
             codec=describe_codec(self.sync.get("codec")),
             requantize=SyncConfig.model_validate(self.sync).requantizes,
-            early=self.sync.get("overlap_grad_reduce", False),
+            overlap_grad_reduce=self.sync.get("overlap_grad_reduce", False),
             exchange=self.exchange,  # type: ignore[arg-type]
             exchange_every=work.exchange_every,
             interleave=work.interleave,
-            ahead=work.ahead,
-            defer=work.defer,
+            overlap_forward_backward=work.overlap_forward_backward,
+            delay_wgrad=work.delay_wgrad,
             row_codec="fp32",
             micro_batches=work.micro_batches,
         )
@@ -275,14 +276,14 @@ SETTINGS = (
     *settings_for(SMALL, "weights", ("weight fetching", "100 Mbit/s", "20 ms", {})),
     *settings_for(WIDE, "weights", ("wide, weight fetching", "2 Gbit/s", "4 ms", LOCAL_SGD)),
     *settings_for(
-        Workload(model="small", batches=(16, 16), micro_batches=4, ahead=True),
+        Workload(model="small", batches=(16, 16), micro_batches=4, overlap_forward_backward=True),
         "tokens",
         ("forward overlap", "200 Mbit/s", "4 ms", LOCAL_SGD),
         ("forward overlap, slow", "50 Mbit/s", "10 ms", LOCAL_SGD),
         ("forward overlap, far", "1 Gbit/s", "80 ms", LOCAL_SGD),
     ),
     *settings_for(
-        replace(WIDE, interleave=2, defer=2),
+        replace(WIDE, interleave=2, delay_wgrad=2),
         "tokens",
         ("delayed wgrad", "1 Gbit/s", "10 ms", {}),
         ("delayed wgrad, slow", "300 Mbit/s", "10 ms", {}),
@@ -301,7 +302,7 @@ SETTINGS = (
         ("overlapped reduce", "500 Mbit/s", "10 ms", {"overlap_grad_reduce": True}),
     ),
     *settings_for(
-        Workload(model="small", batches=(16, 16), link_share=0.4),
+        Workload(model="small", batches=(16, 16), traffic_budget_fraction=0.4),
         "tokens",
         ("fractional budget", "100 Mbit/s", "4 ms", LOCAL_SGD),
         ("fractional budget, far", "50 Mbit/s", "40 ms", LOCAL_SGD),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
+from moe_fragment._attribute_alias import renamed_fields
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.mode import PlanMode, PlannedStrategy, resolve_plan_mode
 from moe_fragment.settings.sections import ExchangeMode
@@ -18,9 +19,16 @@ class Engine(NamedTuple):
     stages: int
     tensor_parallel: int = 1
     shards_experts: bool = True
-    """Whether `Candidate.local_parallel` applies to this cluster."""
+    """Whether `Candidate.expert_parallel` applies to this cluster."""
 
 
+@renamed_fields(
+    early="overlap_grad_reduce",
+    ahead="overlap_forward_backward",
+    defer="delay_wgrad",
+    local_parallel="expert_parallel",
+    cover="warmup_micro_batches",
+)
 @dataclass(frozen=True, kw_only=True)
 class Candidate:
     """A training configuration for the planner to evaluate.
@@ -52,8 +60,8 @@ class Candidate:
     """Whether the mean of three or more compressed updates is compressed too (`sync.requantize`)."""
     outer_momentum: bool | None = None
     """Whether the outer optimizer has momentum. The default depends on the strategy."""
-    early: bool = False
-    """Whether the gradient all-reduce overlaps with the last backward pass (`sync.overlap_grad_reduce`)."""
+    overlap_grad_reduce: bool = False
+    """Whether the gradient all-reduce overlaps with the last backward pass."""
     exchange: ExchangeMode = "tokens"
     """How remote experts are reached: by dispatching `tokens`, by fetching `weights`, through frozen `replicas`, or not
     at all (`local`)."""
@@ -61,10 +69,10 @@ class Candidate:
     """Remote experts are used once in this many steps; the other steps route locally."""
     interleave: int = 1
     """Number of chunks per micro-batch that are interleaved to hide dispatch and combine."""
-    ahead: bool = False
-    """Whether the next forward pass overlaps with the current backward (`experts.overlap_forward_backward`)."""
-    defer: int = 0
-    """Maximum number of layers with delayed expert weight gradients (`experts.delay_wgrad`)."""
+    overlap_forward_backward: bool = False
+    """Whether the next forward pass overlaps with the current backward."""
+    delay_wgrad: int = 0
+    """Maximum number of layers with delayed expert weight gradients."""
     row_codec: str = "bf16"
     """Number format of dispatched tokens before quantization, in the notation of `cost_model.wire_bytes`."""
     zero: Literal[0, 1, 2, 3] = 1
@@ -78,11 +86,11 @@ class Candidate:
     tensor_parallel: int = 1
     """Ranks per tensor-parallel group. It comes from a recipe; the search does not vary it."""
     micro_batches: int = 1
-    local_parallel: bool = False
-    """Whether a cluster shards its experts over the ranks of a stage (`experts.expert_parallel`)."""
+    expert_parallel: bool = False
+    """Whether a cluster shards its experts over the ranks of a stage."""
     layers: tuple[int, ...] = ()
     """Decoder layers per cluster in a cross-cluster pipeline. Empty splits them evenly over all stages."""
-    cover: int = 0
+    warmup_micro_batches: int = 0
     """Extra warm-up micro-batches per link in a cross-cluster pipeline."""
     engines: tuple[Engine, ...] = ()
     """Per-cluster overrides of `zero`, `offload`, `tensor_parallel` and (cross-cluster pipeline only) `stages`."""
@@ -101,7 +109,7 @@ class Candidate:
             offload=engine.offload,
             stages=engine.stages,
             tensor_parallel=engine.tensor_parallel,
-            local_parallel=self.local_parallel and engine.shards_experts,
+            expert_parallel=self.expert_parallel and engine.shards_experts,
         )
 
     @property

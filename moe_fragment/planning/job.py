@@ -3,22 +3,33 @@
 from __future__ import annotations
 
 import math
-from typing import Literal
+from collections.abc import Mapping
+from typing import Any, ClassVar, Literal, Self
 
 from pydantic import Field, field_validator, model_validator
 
+from moe_fragment._attribute_alias import Alias
 from moe_fragment.planning.catalogue.models import Shape
 from moe_fragment.schema import Count, FieldError, Positive, Section, Share
-from moe_fragment.settings.dispatch_quantization import RowLevel
+from moe_fragment.settings.dispatch_quantization import (
+    DISPATCH_FORMATS,
+    QUANTIZATION_NAMES,
+    DispatchQuantization,
+    RowFormats,
+    RowLevel,
+)
 from moe_fragment.settings.model import ExpertQuantization
 from moe_fragment.settings.replica_formats import BLOCK_FORMATS, ReplicaQuantization
 from moe_fragment.settings.sections import OptimizerName
-from moe_fragment.settings.spelling import VALUES, legacy_value
+from moe_fragment.settings.spelling import FIELDS, to_legacy
 from moe_fragment.wire_formats.blocks import ScaledFormat, WeightFormat
 
 
 class Job(Section):
-    """A training workload, independent of the hardware and the parallelism that run it."""
+    """A training workload, independent of the hardware and the parallelism that run it.
+
+    As in a recipe, a renamed field is declared under its released name. Input and attributes accept both names.
+    """
 
     model: Shape
     """A catalogue name, a transformers configuration or a `ModelShape`."""
@@ -51,9 +62,9 @@ class Job(Section):
     link_bytes: Positive | None = None
     """Limit on dispatch and combine bytes per link and step (`experts.traffic_budget`)."""
     link_share: Share | None = None
-    """Limit on dispatch and combine traffic as a fraction of link capacity. Ignored if `link_bytes` is set."""
+    """Limit on dispatch and combine traffic as a fraction of link capacity. A byte limit takes precedence."""
     shared_bytes: tuple[tuple[float, ...], ...] | None = None
-    """`link_share` converted to bytes per step, by source and target cluster. Set by `with_byte_budget`."""
+    """`traffic_budget_fraction` in bytes per step, by source and target cluster. Set by `with_byte_budget`."""
     ahead: bool = False
     """Whether plans overlap forward and backward passes where possible (`experts.overlap_forward_backward`)."""
     defer: int = Field(default=0, ge=0)
@@ -90,6 +101,22 @@ class Job(Section):
     """Whether the batch size counts preference pairs. `dpo` implies this."""
     dpo: Literal["lora", "full"] | None = None
     """Compare pairs with a reference model. `lora` disables the adapters, and `full` copies the trainable weights."""
+
+    traffic_budget: ClassVar[Alias] = Alias("link_bytes")
+    traffic_budget_fraction: ClassVar[Alias] = Alias("link_share")
+    overlap_forward_backward: ClassVar[Alias] = Alias("ahead")
+    delay_wgrad: ClassVar[Alias] = Alias("defer")
+    overlap_grad_reduce: ClassVar[Alias] = Alias("early")
+
+    @property
+    def dispatch_quantization(self) -> DispatchQuantization:
+        """The quantization of tokens that are sent to other clusters."""
+        return QUANTIZATION_NAMES[self.rows]
+
+    @property
+    def dispatch_formats(self) -> RowFormats:
+        """The wire formats that `dispatch_quantization` selects."""
+        return DISPATCH_FORMATS[self.dispatch_quantization]
 
     @property
     def expert_format(self) -> WeightFormat | None:
@@ -131,16 +158,29 @@ class Job(Section):
         usd = seconds / 3600 * (usd_per_hour or 0.0)
         return max(1.0, seconds / (self.deadline_s or math.inf), usd / (self.budget_usd or math.inf))
 
+    @classmethod
+    def documented_name(cls, key: str) -> str:
+        """Return the name that recipes use for the field `key`."""
+        return FIELDS.get(f"experts.{key}") or FIELDS.get(f"sync.{key}", key)
+
+    @classmethod
+    def normalize(cls, data: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a copy of `data` with renamed fields and values as they are declared."""
+        return super().normalize(_to_declared(data))
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Copy the job without validation. `update` may use either name of a renamed field."""
+        return super().model_copy(update=_to_declared(update or {}), deep=deep)
+
     @field_validator("rows", mode="before")
     @classmethod
-    def _accept_standard_names(cls, value: object) -> object:
-        names = VALUES["experts.rows"]
-        if str(level := legacy_value("experts.rows", value)) not in names:
+    def _check_quantization(cls, value: object) -> object:
+        if str(value) not in QUANTIZATION_NAMES:
             raise ValueError(
                 "expected a quantization format for activations sent to remote experts "
-                f"({', '.join(names.values())}), got {value!r}"
+                f"({', '.join(QUANTIZATION_NAMES.values())}), got {value!r}"
             )
-        return level
+        return value
 
     @model_validator(mode="after")
     def _check(self) -> Job:
@@ -163,3 +203,7 @@ class Job(Section):
                 "expert_quantization", "quantized experts cannot be trained; use LoRA, or freeze all experts"
             )
         return self
+
+
+def _to_declared(fields: Mapping[str, Any]) -> dict[str, Any]:
+    return to_legacy(to_legacy(fields, "experts."), "sync.")

@@ -49,8 +49,8 @@ class PlanQuery:
     deadline_s: float | None = None
     dtype: str | None = None
     """Compute dtype: `bf16`, `fp16`, `fp32` or `fp8`."""
-    rows: str | None = None
-    link_bytes: float | None = None
+    dispatch_quantization: str | None = None
+    traffic_budget: float | None = None
     streams: int | None = None
     mfu: float | None = None
     own_accelerators: Path | None = None
@@ -181,7 +181,7 @@ class PlanQuery:
             if self._is_checkpoint(self.model):
                 given["is_pretrained"] = True
         for field in Job.model_fields.keys() - {"model"}:
-            if (value := getattr(self, field, None)) is not None:
+            if (value := getattr(self, Job.documented_name(field), None)) is not None:
                 given[field] = value
         if self.sequence_length is not None:
             given |= {"mean_length": None, "max_length": None, "packed_length": None}

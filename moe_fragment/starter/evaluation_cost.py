@@ -105,6 +105,6 @@ def _weights_s(row: PlanRow, site: Site) -> float:
     read_s = used * parameter_bytes / (site.memory_bytes_per_s if is_known else site.flops / _FLOPS_PER_BYTE)
     if row.candidate.zero < 3 or site.ranks == 1:
         return read_s
-    gathered = parameters.trunk if row.candidate.local_parallel else parameters.total
+    gathered = parameters.trunk if row.candidate.expert_parallel else parameters.total
     bytes_per_s = site.node_bytes_per_s if site.ranks <= site.ranks_per_node else site.local_bytes_per_s
     return read_s + gathered * parameter_bytes / bytes_per_s

@@ -21,7 +21,6 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.loss_penalty import SMALLEST
 from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.dispatch_quantization import QUANTIZATION_NAMES
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.starter import pretraining
 from moe_fragment.starter.budget import Budget
@@ -187,8 +186,12 @@ def _add_design(fields: dict[str, Any], chosen: PlannedDesign, request: Request,
         config["max_position_embeddings"] = recipe.data.sequence_length
     fields["model"]["config"] = config
     row = chosen.row
-    if row.candidate.sends_tokens and row.job.rows != "exact" and not request.sets(*PLANNED_SECTIONS):
-        fields["experts"] = {"dispatch_quantization": QUANTIZATION_NAMES[row.job.rows]}
+    if (
+        row.candidate.sends_tokens
+        and row.job.dispatch_quantization != "none"
+        and not request.sets(*PLANNED_SECTIONS)
+    ):
+        fields["experts"] = {"dispatch_quantization": row.job.dispatch_quantization}
 
 
 def _within_budget(proposal: Proposal, request: Request, budget: Budget) -> Proposal:

@@ -53,7 +53,7 @@ def estimates(proposal: Proposal) -> dict[str, Any]:
     lora = with_adapter_settings(proposal.recipe, proposal.recipe.model).lora
     memory = [used.resident if used.unified else used.total for used in row.prediction.memory]
     counts = count(row.job.model)
-    rounds_tokens = row.candidate.sends_tokens and row.job.rows != "exact"
+    rounds_tokens = row.candidate.sends_tokens and row.job.dispatch_quantization != "none"
     return {
         "steps": steps,
         "parameters": counts.total,

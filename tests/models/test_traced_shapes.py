@@ -53,7 +53,7 @@ def memory_on_eight_h100s(shape: ModelShape, *, recompute: bool) -> tuple[Memory
         pinned=(0,),
         replicated=shape.num_experts,
         zero=1,
-        local_parallel=True,
+        expert_parallel=True,
     )
     usage = memory(job, site, candidate, experts_held=shape.num_experts, cluster=0)
     return usage, usage.fits(site)

@@ -43,11 +43,11 @@ def test_eight_latent_layers_send_under_a_tenth_of_plain_dispatch():
     plain = Design.of_size(30e9)
     narrow = replace(plain, sparse_step=6, latent_size=512)
     assert narrow.describe() == "experts in 8 of 48 layers, at width 512 of 2,048"
-    sizes = [dispatch_bytes(design.shape, clusters=4, rows="half") for design in (narrow, plain)]
+    sizes = [dispatch_bytes(design.shape, clusters=4, quantization="int8") for design in (narrow, plain)]
     assert sizes[0] < sizes[1] / 15
     # In bf16, four vectors and ten bytes per expert cross the link to each of nearly three other sites.
     expected = 8 * 3 * (1 - 0.75**16) * (4 * 2 * 512 + 10 * 16)
-    assert dispatch_bytes(narrow.shape, clusters=4, rows="exact") == pytest.approx(expected, rel=0.005)
+    assert dispatch_bytes(narrow.shape, clusters=4, quantization="none") == pytest.approx(expected, rel=0.005)
 
 
 def test_laws_reproduce_the_settings_of_deepseek_llm_7b():

@@ -61,7 +61,7 @@ def test_replicas_add_an_all_to_all_and_dequantization_but_no_weight_gradients()
 @pytest.mark.parametrize("exchange", ["replicas", "tokens", "weights", "local"])
 def test_compute_and_waits_add_up_to_the_step_time(exchange: Any, recompute: bool) -> None:
     candidate = replace(REPLICAS, pinned=(8, 8), micro_batches=2, recompute=recompute)
-    candidate = replace(candidate, exchange=exchange, local_parallel=exchange != "replicas")
+    candidate = replace(candidate, exchange=exchange, expert_parallel=exchange != "replicas")
     result = predict(job(), PAIR, candidate)
     busy_s = result.compute_utilisation * result.step_s + traffic_of(job(), PAIR, candidate).optimizer_s[0]
     assert busy_s + sum(result.terms.values()) == pytest.approx(result.step_s)

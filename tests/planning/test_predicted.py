@@ -195,7 +195,7 @@ def test_recorded_runs_are_predicted(shipped: list[dict[str, Any]]) -> None:
         assert statistics.median(errors) <= 0.10
         assert max(errors) <= 0.20
     timed = {
-        setting.name for setting in SETTINGS if setting.workload.link_share
+        setting.name for setting in SETTINGS if setting.workload.traffic_budget_fraction
     }  # Their traffic depends on the step time.
     for row in shipped:
         assert abs(row["bytes_error"]) <= (0.15 if row["setting"] in timed else 0.02)

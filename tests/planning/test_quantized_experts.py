@@ -48,7 +48,7 @@ def test_resident_bytes_of_experts_and_replicas(name, size):
     job = frozen_job(expert_quantization=name, published_format=MXFP4)
     held = LAYERS * 64 * WEIGHTS
     assert rank_memory(frozen_job()).states - rank_memory(job).states == held * (2 - size)
-    assert rank_memory(job, local_parallel=True).expert_weights == held * size / 2
+    assert rank_memory(job, expert_parallel=True).expert_weights == held * size / 2
     assert rank_memory(job, exchange="replicas").replicas == held * size / 2
     assert cluster_loss(job, make_fleet(80, sites=2), PINNED, lost=1).replica_bytes == {"a": held * size}
 

@@ -98,7 +98,7 @@ def test_frozen_weights_have_no_training_state(
 
 
 def test_expert_parallelism_shards_frozen_experts(lora: Job) -> None:
-    used = rank_memory(lora, local_parallel=True)
+    used = rank_memory(lora, expert_parallel=True)
     assert used.expert_weights == 2 * 8 * (EXPERT + LORA_EXPERT)
     assert used.expert_masters == 4 * 8 * LORA_EXPERT
 
@@ -149,11 +149,11 @@ def test_frozen_weights_have_no_weight_gradient_flops(lora: Job) -> None:
 
 def test_search_with_a_fully_frozen_trunk() -> None:
     job = make_job(freeze=["embed_tokens", "self_attn", "*norm", "router"])
-    job = job.model_copy(update={"optimizer": "muon", "early": True})
+    job = job.model_copy(update={"optimizer": "muon", "overlap_grad_reduce": True})
     assert count_trainable(job.model).trunk == 0
     result = plan(job, FLEET)
     assert result.best_launchable is result.best
-    assert not any(row.candidate.local_parallel for row in result.rows)
+    assert not any(row.candidate.expert_parallel for row in result.rows)
 
 
 def test_a_fully_frozen_stage_is_not_launchable() -> None:

@@ -61,7 +61,7 @@ class ActivationMemory:
 
         Until those gradients are computed, the experts' inputs and output gradients must stay in memory.
         """
-        layers = min(self.candidate.defer, stage.sparse * self.candidate.micro_batches)
+        layers = min(self.candidate.delay_wgrad, stage.sparse * self.candidate.micro_batches)
         return layers * self.rows * activations.delayed_wgrad_bytes(self.job.model, self._item)
 
     @property

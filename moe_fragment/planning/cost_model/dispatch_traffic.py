@@ -14,7 +14,6 @@ from moe_fragment.planning.cost_model.model_state import ITEM_BYTES
 from moe_fragment.planning.cost_model.wire_bytes import wire_bytes
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 
 ID_BYTES, WEIGHT_BYTES = 2, 4
 """Bytes that a dispatched token carries per selected expert: the expert index and the fp32 routing weight."""
@@ -41,7 +40,7 @@ def token_bytes(job: Job, candidate: Candidate) -> TokenBytes:
     indices and routing weights, and its gradient carries the gradients of those weights.
     """
     shape = job.model
-    copied, summed = ROW_LEVELS[job.rows].row_bytes(shape.expert_width, wire_bytes(1, candidate.row_codec))
+    copied, summed = job.dispatch_formats.row_bytes(shape.expert_width, wire_bytes(1, candidate.row_codec))
     weights = shape.top_k * min(WEIGHT_BYTES, 2 * ITEM_BYTES[job.dtype])
     return TokenBytes(copied + shape.top_k * ID_BYTES + weights, summed, copied, summed + weights)
 
@@ -58,7 +57,7 @@ def dispatch_counts(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndar
         _dispatch_probability(job, candidate, number) if dispatches else 0.0 for number in candidate.pinned
     ]
     requested = np.outer(candidate.batches, chance) * job.tokens_per_sequence * (1 - np.eye(clusters))
-    allowed = job.link_bytes or job.shared_bytes
+    allowed = job.traffic_budget or job.shared_bytes
     if allowed is None:
         return requested, requested
     size = token_bytes(job, candidate)
@@ -73,14 +72,14 @@ def dispatch_counts(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndar
 def with_byte_budget(job: Job, fleet: Fleet, step_s: float) -> Job:
     """Return `job` with its limit on cross-cluster token traffic expressed in bytes per step.
 
-    `job.link_share` gives the limit as a fraction of each link's bandwidth. The conversion assumes that a step takes
-    `step_s` seconds.
+    `job.traffic_budget_fraction` gives the limit as a fraction of each link's bandwidth. The conversion assumes that a
+    step takes `step_s` seconds.
     """
-    if job.link_share is None:
+    if job.traffic_budget_fraction is None:
         return job
     allowed_CC = np.zeros((len(fleet.sites),) * 2)
     for pair, path in fleet.paths.items():
-        allowed_CC[pair] = job.link_share * path.bytes_per_s * step_s
+        allowed_CC[pair] = job.traffic_budget_fraction * path.bytes_per_s * step_s
     return job.model_copy(update={"shared_bytes": tuple(map(tuple, allowed_CC.tolist()))})
 
 
@@ -92,9 +91,13 @@ def with_steady_state_budget(
     The limit is given as a fraction of bandwidth, so the allowed bytes depend on the step time. The step time in turn
     depends on the bytes sent. This function searches for the fixed point, calling `step_s` to predict step times.
     """
-    if job.link_share is None or job.link_bytes or not dispatch_counts(job, candidate)[0].any():
+    if (
+        job.traffic_budget_fraction is None
+        or job.traffic_budget
+        or not dispatch_counts(job, candidate)[0].any()
+    ):
         return job
-    low_s, high_s = step_s(job.model_copy(update={"link_bytes": 1.0})), step_s(job)
+    low_s, high_s = step_s(job.model_copy(update={"traffic_budget": 1.0})), step_s(job)
     while high_s > _CONVERGENCE_RATIO * low_s:
         middle_s = sqrt(low_s * high_s)
         predicted_s = step_s(with_byte_budget(job, fleet, middle_s))

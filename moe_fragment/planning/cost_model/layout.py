@@ -23,7 +23,6 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.pipeline_partition import warmup_counts
 from moe_fragment.planning.shape import ModelShape
 from moe_fragment.schema import FieldError
-from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 
 IMBALANCE = 1.25
 """Load of the busiest cluster's or rank's experts relative to the mean. Assumed, not fitted: single experts vary
@@ -90,7 +89,7 @@ def stages(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[Stage
     (arXiv:2104.04473, section 2.2).
 
     If the pipeline spans clusters, p includes the stages of all later clusters. A stage also keeps extra
-    micro-batches in flight to hide network delay: `candidate.cover` for each cluster boundary after the stage.
+    micro-batches in flight to hide network delay: `warmup_micro_batches` for each later cluster boundary.
     """
     part = cluster_partition(shape, candidate, cluster)
     return _stages(shape.num_layers, shape.moe_layers, *part, candidate.stages, candidate.micro_batches)
@@ -125,7 +124,7 @@ def has_frozen_stage(shape: ModelShape, candidate: Candidate) -> bool:
     if shape.trainable is None:
         return False
     for cluster, pinned in enumerate(candidate.pinned):
-        experts = 0 if candidate.local_parallel else pinned + candidate.replicated
+        experts = 0 if candidate.expert_parallel else pinned + candidate.replicated
         for stage, trained in trainable_stages(shape, candidate.of(cluster), cluster):
             ends = stage.end_parameters(trained, tied=shape.tie_word_embeddings)
             if not stage.layer_parameters(trained, experts) + ends:
@@ -150,7 +149,7 @@ def cluster_partition(shape: ModelShape, candidate: Candidate, cluster: int) -> 
         )
     if len(stages_C) == 1:
         return 0, shape.num_layers, 0
-    warmup = warmup_counts(stages_C, [candidate.cover] * (len(stages_C) - 1))[cluster]
+    warmup = warmup_counts(stages_C, [candidate.warmup_micro_batches] * (len(stages_C) - 1))[cluster]
     layers = candidate.layers
     if not layers:
         low, high = (
@@ -172,7 +171,7 @@ def boundary_bytes(job: Job, candidate: Candidate) -> tuple[float, float]:
     The result is (activation bytes sent forward, gradient bytes sent backward).
     """
     rows = candidate.sequences * job.tokens_per_sequence / candidate.micro_batches
-    forward, backward = ROW_LEVELS[job.rows].row_bytes(job.model.hidden_size, ITEM_BYTES[job.dtype])
+    forward, backward = job.dispatch_formats.row_bytes(job.model.hidden_size, ITEM_BYTES[job.dtype])
     return rows * forward, rows * backward
 
 
@@ -275,7 +274,7 @@ def expert_rows(job: Job, site: Site, candidate: Candidate, *, experts_held: int
     if not shape.num_experts or (not local_pairs and not candidate.mode.dispatches_tokens):
         return 0.0
     pinned = candidate.pinned[cluster]
-    is_sharded = candidate.local_parallel or (
+    is_sharded = candidate.expert_parallel or (
         candidate.mode.keeps_replicas and experts_held < shape.num_experts
     )
     imbalance = IMBALANCE if is_sharded and stage_ranks(site, candidate) > 1 else 1.0

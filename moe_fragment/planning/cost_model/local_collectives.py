@@ -99,7 +99,7 @@ def local_collectives(
     for field in ("node_bytes_per_s", "local_bytes_per_s"):
         if not (rate := getattr(site, field)) > 0:
             raise FieldError(field, f"expected a bandwidth above 0 for cluster {site.name}, got {rate}")
-    shared = 0 if candidate.local_parallel else experts_held
+    shared = 0 if candidate.expert_parallel else experts_held
     fetches = candidate.mode.gathers_weights and len(candidate.batches) > 1
     remote = shape.num_experts - experts_held if fetches else 0
     reduce_s = gather_s = fetched_s = 0.0
@@ -120,14 +120,14 @@ def local_collectives(
         times = _zero(candidate, site, width, parts, trained_parts, item)
         if sum(times) > reduce_s + gather_s:
             reduce_s, gather_s = times
-    if candidate.early:
+    if candidate.overlap_grad_reduce:
         reduce_s += _all_reduce(site, width, GRADIENT_BYTES * count_overlappable(shape))
     multi_node = site.ranks > site.ranks_per_node
     hop = (
         tokens * shape.hidden_size * item / (site.local_bytes_per_s if multi_node else site.node_bytes_per_s)
     )
     experts_s = 0.0
-    if candidate.local_parallel:
+    if candidate.expert_parallel:
         arrived = dispatched_tokens(job, site, candidate, experts_held=experts_held, cluster=cluster)[1]
         experts_s = _experts(job, site, width, experts_held, tokens + arrived)
     tensor_s = 0.0

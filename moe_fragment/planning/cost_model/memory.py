@@ -63,7 +63,6 @@ from moe_fragment.planning.cost_model.zero_buffers import STACKED_SHARE, ZeroBuf
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
-from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.train import gradient_chunk
 
 MUON_CHUNK = 2**22
@@ -183,7 +182,7 @@ class _Rank:
             channel = wire_bytes(1, self.candidate.row_codec)
         except ValueError as error:
             raise FieldError("row_codec", str(error)) from None
-        return sum(self.sent) * sum(ROW_LEVELS[self.job.rows].row_bytes(self.job.model.expert_width, channel))
+        return sum(self.sent) * sum(self.job.dispatch_formats.row_bytes(self.job.model.expert_width, channel))
 
     @property
     def shard_experts(self) -> int:
@@ -191,7 +190,7 @@ class _Rank:
 
         This is 0 if expert parallelism is off.
         """
-        return math.ceil(self.experts / self.width) if self.candidate.local_parallel else 0
+        return math.ceil(self.experts / self.width) if self.candidate.expert_parallel else 0
 
     @property
     def partitioned_experts(self) -> int:
@@ -199,7 +198,7 @@ class _Rank:
 
         This is 0 with expert parallelism, because the experts are then kept outside the DeepSpeed engine.
         """
-        return 0 if self.candidate.local_parallel else self.experts
+        return 0 if self.candidate.expert_parallel else self.experts
 
     @property
     def dequantization(self) -> float:
@@ -229,8 +228,10 @@ class _Rank:
         experts = expert_parallel_state(shard, dtype, muon_share=float(self.job.optimizer == "muon"))
         frozen, frozen_shard = self.frozen_bytes(stage, trained)
         on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 has separate accumulation and step buffers.
-        extra_gradients += 4.0 * count_overlappable(self.job.model) if self.candidate.early else 0.0
-        if self.candidate.defer and not self.candidate.local_parallel:
+        extra_gradients += (
+            4.0 * count_overlappable(self.job.model) if self.candidate.overlap_grad_reduce else 0.0
+        )
+        if self.candidate.delay_wgrad and not self.candidate.expert_parallel:
             extra_gradients += 4.0 * stage.sparse * self.experts * trained.one_expert
         saved = state.masters + state.moments + experts.masters + experts.moments
         saved += self.outer.copies + self.outer.error_feedback / 2  # The pending residual is not saved.
@@ -267,7 +268,9 @@ class _Rank:
             error_feedback=self.outer.error_feedback,
             sync_buffers=self.outer.buffers + self.snapshots,
             staging=self.staged if stage.sparse else 0.0,
-            sync_messages=0.0 if self.outer.copies or self.candidate.early else self.outer.buffers,
+            sync_messages=0.0
+            if self.outer.copies or self.candidate.overlap_grad_reduce
+            else self.outer.buffers,
             snapshot=saved if self.job.saves_periodically else 0.0,
             retained=self.retained(stage, trained, layers.saved_bytes) if self.on_cpu else 0.0,
             start=self.start(stage, state.weights + experts.weights, frozen + frozen_shard),

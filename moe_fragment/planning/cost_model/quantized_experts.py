@@ -51,6 +51,6 @@ def matmul_workspace_bytes(
 def dequantization_s(job: Job, site: Site, candidate: Candidate) -> float:
     """Return a rank's time to dequantize its experts of one layer once, if the clusters hold equally many."""
     experts = candidate.replicated + sum(candidate.pinned) / len(candidate.pinned)
-    if candidate.local_parallel:
+    if candidate.expert_parallel:
         experts = math.ceil(experts * candidate.stages / site.ranks)
     return experts * quantized_parameters(job) * DEQUANTIZE_BYTES / site.memory_bytes_per_s

@@ -74,8 +74,9 @@ class DesignPlanner:
         first = self.plan(designs[0])
         if len(self.fleet.sites) == 1 or (first and first.fits_every_cluster):
             return first
-        rows = "half" if self.job.rows == "exact" else self.job.rows
-        quantized = replace(self, job=self.job.model_copy(update={"rows": rows}))
+        quantized = self
+        if self.job.dispatch_quantization == "none":
+            quantized = replace(self, job=self.job.model_copy(update={"dispatch_quantization": "int8"}))
         best = min(filter(None, map(quantized.plan, designs)), key=lambda found: found.burden, default=None)
         if best is None:
             return first

@@ -110,8 +110,8 @@ class Layouts:
             self._site_ids[site] = number
         key = (
             number,
-            (c.strategy, c.replicated, c.fragments, c.codec, c.early, c.exchange, c.row_codec),
-            (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.local_parallel, c.defer),
+            (c.strategy, c.replicated, c.fragments, c.codec, c.overlap_grad_reduce, c.exchange, c.row_codec),
+            (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.expert_parallel, c.delay_wgrad),
             (c.batches[cluster], sum(c.batches), c.pinned[cluster], len(c.pinned)),
             # Position matters only for a pipeline's layers, and because cluster 0 hosts the asynchronous server.
             cluster_partition(self._job.model, c, cluster) if c.mode.splits_layers else None,
@@ -271,8 +271,8 @@ class Layouts:
             )
             for zero in (1, 2, 3):
                 for expert_parallel in (False, True) if can_shard_experts else (False,):
-                    if allows(candidate, stages=count, zero=zero, local_parallel=expert_parallel):
-                        yield replace(candidate, stages=count, zero=zero, local_parallel=expert_parallel)
+                    if allows(candidate, stages=count, zero=zero, expert_parallel=expert_parallel):
+                        yield replace(candidate, stages=count, zero=zero, expert_parallel=expert_parallel)
 
     def _micro_batches(self, fleet: Fleet, candidate: Candidate) -> Iterator[int]:
         """Yield the numbers of micro-batches per step that the planner should try, in increasing order.

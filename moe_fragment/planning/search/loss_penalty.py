@@ -154,7 +154,7 @@ def _expert_penalties(job: Job, candidate: Candidate) -> Iterator[tuple[float, s
             )
             source = f"experts train only on their owner's tokens: measured on a {model} model"
             yield _interpolate(table, remote), source
-    elif job.link_bytes or job.shared_bytes:
+    elif job.traffic_budget or job.shared_bytes:
         requested, kept = (counts.sum() for counts in dispatch_counts(job, candidate))
         if kept != requested:
             source = f"keeping {kept / requested:.0%} of dispatches: measured on a small model"
@@ -201,9 +201,9 @@ def _lossy_transfer(job: Job, candidate: Candidate) -> str:
     """Name what a synchronous plan loses on its links, or return an empty string."""
     if len(candidate.batches) == 1:
         return ""
-    if candidate.sends_tokens and (job.link_bytes or job.shared_bytes):
+    if candidate.sends_tokens and (job.traffic_budget or job.shared_bytes):
         return "with a traffic budget"
-    if (candidate.sends_tokens or candidate.mode.splits_layers) and job.rows != "exact":
+    if (candidate.sends_tokens or candidate.mode.splits_layers) and job.dispatch_quantization != "none":
         return "with quantized activations"
     if candidate.every > 1:
         return f"with {candidate.every} steps between syncs"

@@ -87,7 +87,9 @@ class Partitioner:
             link_warmup(period_s=self._period_s, there_s=there_s, back_s=back_s, rtt_s=rtt_s)
             for there_s, back_s, rtt_s in self._links
         )
-        self.fastest = replace(layout, layers=layers, cover=min(needed, layout.micro_batches - 1))
+        self.fastest = replace(
+            layout, layers=layers, warmup_micro_batches=min(needed, layout.micro_batches - 1)
+        )
         """The best partition and warm-up depth if memory were unlimited."""
 
     def rough_s(self) -> float:
@@ -113,7 +115,7 @@ class Partitioner:
         no_warmup = self.with_warmup(0)
         if no_warmup is None:
             return
-        count = self.fastest.cover
+        count = self.fastest.warmup_micro_batches
         while count:
             if (candidate := self.with_warmup(count)) is not None:
                 yield candidate
@@ -128,7 +130,10 @@ class Partitioner:
         The extra micro-batches hide the network delay between clusters, but use memory. Layers are moved off clusters
         that run out of memory. Return None if no assignment of layers fits.
         """
-        candidate, limit_C = replace(self.fastest, cover=count), [self._count] * len(self._stages_C)
+        candidate, limit_C = (
+            replace(self.fastest, warmup_micro_batches=count),
+            [self._count] * len(self._stages_C),
+        )
         while full := [
             index
             for index in range(len(limit_C))

@@ -8,12 +8,13 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Literal, get_args
 
-from moe_fragment.planning.candidate import Candidate, PlannedStrategy
+from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows, allows_exchange
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.mode import PlannedStrategy
 from moe_fragment.planning.search.advice import advice
 from moe_fragment.planning.search.layouts import Layouts, fullness
 from moe_fragment.planning.search.quantization import describe_quantization, jobs_to_try, quantization_hint

@@ -110,7 +110,7 @@ def _layout(row: PlanRow) -> str:
     c = row.candidate
     options = {
         f"PP={c.stages}": c.stages > 1,
-        "EP": c.local_parallel,
+        "EP": c.expert_parallel,
         "AC": c.recompute,
         "offload": c.offload,
     }

@@ -21,10 +21,10 @@ from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
 from moe_fragment.settings.data import PATH_FIELDS, DataConfig
 from moe_fragment.settings.deepspeed import is_bf16, offloads
-from moe_fragment.settings.experts import ExchangeMode, ExpertsConfig
+from moe_fragment.settings.experts import ExchangeMode
 from moe_fragment.settings.mode import expert_parallelism
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.settings.spelling import standard_value, to_standard
+from moe_fragment.settings.spelling import to_standard
 from moe_fragment.settings.strategies import ALL_REDUCE
 from moe_fragment.topology import Topology
 from moe_fragment.units import exact_duration
@@ -216,10 +216,10 @@ def recipe_sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, An
         layers = {name: cluster_partition(row.job.model, c, index)[1] for index, name in enumerate(names)}
         pipeline = {
             "layers": layers,
-            "activation_quantization": standard_value("experts.rows", row.job.rows),
-            "warmup_micro_batches": c.cover,
+            "activation_quantization": row.job.dispatch_quantization,
+            "warmup_micro_batches": c.warmup_micro_batches,
         }
-        across = {"cross_cluster_pipeline": pipeline, "experts": {"expert_parallel": c.local_parallel}}
+        across = {"cross_cluster_pipeline": pipeline, "experts": {"expert_parallel": c.expert_parallel}}
     else:
         across = {"placement": _placement(row), "experts": _experts(row), "sync": _sync(row)}
     saves: dict[str, int | str] = {}
@@ -255,16 +255,16 @@ def _experts(row: PlanRow) -> dict[str, Any]:
     exchange: ExchangeMode = "tokens" if len(row.clusters) == 1 else c.exchange
     mode = expert_parallelism(exchange)
     section: dict[str, Any] = {"exchange": exchange}
-    for option in ("exchange_every", "interleave", "ahead", "defer"):
+    for option in ("exchange_every", "interleave", "overlap_forward_backward", "delay_wgrad"):
         if getattr(c, option) != getattr(Candidate, option):  # Defaults are omitted.
-            section[ExpertsConfig.documented_name(option)] = getattr(c, option)
+            section[option] = getattr(c, option)
     if mode.dispatches_tokens:
-        if row.job.link_bytes:
-            section["traffic_budget"] = f"{row.job.link_bytes:.0f} B"
-        elif row.job.link_share:
-            section["traffic_budget_fraction"] = row.job.link_share
-        if row.job.rows != "exact":
-            section["dispatch_quantization"] = standard_value("experts.rows", row.job.rows)
+        if row.job.traffic_budget:
+            section["traffic_budget"] = f"{row.job.traffic_budget:.0f} B"
+        elif row.job.traffic_budget_fraction:
+            section["traffic_budget_fraction"] = row.job.traffic_budget_fraction
+        if row.job.dispatch_quantization != "none":
+            section["dispatch_quantization"] = row.job.dispatch_quantization
     for option, applies in (
         ("replica_quantization", not mode.masks_remote_experts),
         ("replica_refresh_every", mode.keeps_replicas),
@@ -272,7 +272,7 @@ def _experts(row: PlanRow) -> dict[str, Any]:
     ):
         if applies and (value := getattr(row.job, option)) != Job.model_fields[option].default:
             section[option] = value
-    return section | {"expert_parallel": c.local_parallel}
+    return section | {"expert_parallel": c.expert_parallel}
 
 
 def _placement(row: PlanRow) -> dict[str, Any]:
@@ -309,7 +309,11 @@ def _sync(row: PlanRow) -> dict[str, Any]:
         values["requantize"] = True
     known = c.mode.sync.options
     given = {field: value for field, value in values.items() if field in known and value is not None}
-    return {"strategy": c.strategy, **given, **({"overlap_grad_reduce": True} if c.early else {})}
+    return {
+        "strategy": c.strategy,
+        **given,
+        **({"overlap_grad_reduce": True} if c.overlap_grad_reduce else {}),
+    }
 
 
 def _deepspeed(config: Mapping[str, Any], row: PlanRow) -> dict[str, Any]:

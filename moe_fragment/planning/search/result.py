@@ -168,11 +168,11 @@ class PlanRow:
             words.append(f"{c.stages} stages")
         if c.micro_batches > 1:
             words.append(f"{c.micro_batches} micro-batches")
-        if c.cover:
-            words.append(f"{c.cover} warm-up per link")
+        if c.warmup_micro_batches:
+            words.append(f"{c.warmup_micro_batches} warm-up per link")
         if c.interleave > 1:
             words.append(f"{c.interleave}-way interleaving")
-        if c.local_parallel:
+        if c.expert_parallel:
             words.append("expert parallel")
         if self.job.expert_format is not None:
             words.append(f"{self.job.expert_format.name} experts")

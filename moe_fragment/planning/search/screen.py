@@ -87,7 +87,7 @@ class Screen:
         stage_s[-1] += float(traffic.ends_s[:, -1].sum())
         hop_s = [2 * float(traffic.hop_s[owner]) for owner in owners[:-1]]
         ends = list(accumulate(candidate.stages_C[:-1]))
-        link_warmups = [candidate.cover * (stage in ends) for stage in range(1, len(owners))]
+        link_warmups = [candidate.warmup_micro_batches * (stage in ends) for stage in range(1, len(owners))]
         warmup, serial_s = pipeline_partition.warmup_counts([1] * len(owners), link_warmups), {}
         for index, end in enumerate(ends):
             pairs = (index, index + 1), (index + 1, index)

@@ -295,10 +295,12 @@ class Search:
             if len(fleet.sites) > 1:
                 if allows(balanced, interleave=MAX_INTERLEAVE):
                     balanced = replace(balanced, interleave=self._interleave_chunks(fleet, balanced))
-                if self._job.ahead and allows(balanced, ahead=True):
-                    balanced = replace(balanced, ahead=True)
-                if self._job.defer and allows(balanced, defer=self._job.defer):
-                    balanced = self._if_fits(fleet, replace(balanced, defer=self._job.defer), balanced)
+                if self._job.overlap_forward_backward and allows(balanced, overlap_forward_backward=True):
+                    balanced = replace(balanced, overlap_forward_backward=True)
+                if self._job.delay_wgrad and allows(balanced, delay_wgrad=self._job.delay_wgrad):
+                    balanced = self._if_fits(
+                        fleet, replace(balanced, delay_wgrad=self._job.delay_wgrad), balanced
+                    )
             yield balanced
 
     def _with_overlapped_reduce(self, fleet: Fleet, candidate: Candidate) -> Candidate:
@@ -307,9 +309,9 @@ class Search:
         The job must request the overlap. The configuration must support it and still fit in memory. Otherwise,
         `candidate` is returned unchanged.
         """
-        is_wanted = self._job.early and len(fleet.sites) > 1 and self._job.model.num_experts > 0
-        if is_wanted and allows(candidate, early=True):
-            return self._if_fits(fleet, replace(candidate, early=True), candidate)
+        is_wanted = self._job.overlap_grad_reduce and len(fleet.sites) > 1 and self._job.model.num_experts > 0
+        if is_wanted and allows(candidate, overlap_grad_reduce=True):
+            return self._if_fits(fleet, replace(candidate, overlap_grad_reduce=True), candidate)
         return candidate
 
     def _if_fits(self, fleet: Fleet, wanted: Candidate, otherwise: Candidate) -> Candidate:

@@ -52,7 +52,7 @@ def check(job: Job, candidate: Candidate, sites: Sequence[Site] = ()) -> None:
             f"expected all {experts} experts of a layer to count as replicated, got {candidate.replicated}; "
             "strategy 'pipeline' does not divide a layer's experts between clusters",
         )
-    for field in ("layers", "cover"):
+    for field in ("layers", "warmup_micro_batches"):
         if not mode.splits_layers and getattr(candidate, field):
             raise FieldError(
                 field, f"has no effect with strategy {strategy}; remove it or use strategy pipeline"
@@ -63,11 +63,11 @@ def check(job: Job, candidate: Candidate, sites: Sequence[Site] = ()) -> None:
             f"expected {candidate.stages} pipeline stages on every cluster with strategy {strategy}; use the same "
             "stage count everywhere, or set strategy='pipeline'",
         )
-    if candidate.cover < 0:
+    if candidate.warmup_micro_batches < 0:
         raise FieldError(
-            "cover",
-            f"expected at least 0, got {candidate.cover}; this is the number of extra micro-batches that "
-            "the pipeline keeps in flight to hide a link's delay",
+            "warmup_micro_batches",
+            f"expected at least 0, got {candidate.warmup_micro_batches}; this is the number of extra "
+            "micro-batches that the pipeline keeps in flight to hide a link's delay",
         )
     if mode.sync.asynchronous and not mode.sync.uses_fragments:
         for field, value, only in (("fragments", candidate.fragments, 1), ("overlap", candidate.overlap, 0)):
@@ -75,8 +75,10 @@ def check(job: Job, candidate: Candidate, sites: Sequence[Site] = ()) -> None:
                 raise FieldError(field, f"expected {only} with strategy {strategy}, got {value}")
     if str(exchange) == "outputs":
         raise FieldError("exchange", NO_OUTPUTS)
-    if candidate.early and not experts:
-        raise FieldError("early", "overlapping the gradient all-reduce with backward requires an MoE model")
+    if candidate.overlap_grad_reduce and not experts:
+        raise FieldError(
+            "overlap_grad_reduce", "overlapping the gradient all-reduce with backward requires an MoE model"
+        )
     if not sites:
         for cluster in range(len(candidate.batches)):
             check_options(candidate.of(cluster))
@@ -86,7 +88,7 @@ def check(job: Job, candidate: Candidate, sites: Sequence[Site] = ()) -> None:
 
 def _check_cluster(layout: Candidate, site: Site) -> None:
     # As in a recipe, expert parallelism has no effect on a stage with one rank.
-    check_options(layout, site.name, local_parallel=layout.local_parallel and site.ranks > layout.stages)
+    check_options(layout, site.name, expert_parallel=layout.expert_parallel and site.ranks > layout.stages)
     if layout.tensor_parallel < 1 or site.ranks % layout.tensor_parallel:
         raise FieldError(
             "tensor_parallel",

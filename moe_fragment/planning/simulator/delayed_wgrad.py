@@ -51,7 +51,7 @@ class DelayedWgrad:
         rows_s = traffic.own_rows_s + traffic.guest_rows_s if exchanges else traffic.home_rows_s
         layer_s = DEFERRED_SHARE * rows_s[2]
         self._all_s = candidate.micro_batches * traffic.layers[0][1] * layer_s
-        self._most_s = candidate.defer * layer_s
+        self._most_s = candidate.delay_wgrad * layer_s
         links = Links(fleet, None)
         (stage,) = passes(without_wgrad(traffic), candidate, links, exchanges=exchanges)
         first_s = ReferenceEngine([{**stage, "B": _EMPTY_PASS}], 1, links, traffic.hop_s).run(

@@ -36,7 +36,7 @@ class PipelineEngine:
         self.links, self.hop_s, self.boundary, self.trace = links, hop_s.tolist(), boundary, trace
         self._stages = stages
         self._owner = [cluster for cluster, count in enumerate(candidate.stages_C) for _ in range(count)]
-        places = [stage + owner * candidate.cover for stage, owner in enumerate(self._owner)]
+        places = [stage + owner * candidate.warmup_micro_batches for stage, owner in enumerate(self._owner)]
         self._programs = [schedule_1f1b(place, places[-1] + 1, candidate.micro_batches) for place in places]
         self._work_s = [
             {direction: float(work.compute_s[owner]) for direction, work in stage.items()}

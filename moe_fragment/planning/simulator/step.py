@@ -74,13 +74,13 @@ class Simulator:
         }
         self._delayed = {
             exchanges: DelayedWgrad(self.traffic, candidate, fleet, exchanges=exchanges)
-            for exchanges in (self._engines if candidate.defer else ())
+            for exchanges in (self._engines if candidate.delay_wgrad else ())
         }
         self._lead_s = {
             exchanges: lead_s(job, passes(self.traffic, candidate, self.links, exchanges=exchanges)[0]["B"])
-            for exchanges in (self._engines if candidate.early else ())
+            for exchanges in (self._engines if candidate.overlap_grad_reduce else ())
         }
-        self._remainder_s = remainder_s(job, candidate, self.links) if candidate.early else 0.0
+        self._remainder_s = remainder_s(job, candidate, self.links) if candidate.overlap_grad_reduce else 0.0
         self._send_schedule = send_schedule(candidate)
         self._cache: dict[tuple[object, ...], tuple[np.ndarray, np.ndarray, np.ndarray, float]] = {}
         self._uses_cache = not plain and trace is None
@@ -141,13 +141,13 @@ class Simulator:
         self, exchanges: bool, trace: Trace | None, *, plain: bool
     ) -> list[ReferenceEngine | FastEngine] | PipelineEngine:
         traffic, batches, links = self.traffic, self.candidate.micro_batches, self.links
-        if self.candidate.defer:
+        if self.candidate.delay_wgrad:
             traffic = without_wgrad(traffic)
         stages = passes(traffic, self.candidate, links, exchanges=exchanges)
         if self.candidate.mode.splits_layers:
             return PipelineEngine(stages, self.candidate, links, traffic.hop_s, traffic.boundary, trace)
         runs = [(stages, batches)]
-        if self.candidate.ahead and exchanges and batches > 1 and len(links.rate) > 1:
+        if self.candidate.overlap_forward_backward and exchanges and batches > 1 and len(links.rate) > 1:
             runs = [([overlap_passes(stages[0], self.candidate.interleave)], batches - 1), (stages, 1)]
         if plain:
             return [ReferenceEngine(*run, links, traffic.hop_s, trace) for run in runs]
@@ -184,12 +184,12 @@ class Simulator:
         # The all-to-alls inside a cluster are part of the passes, so the clocks already include them.
         self.waits["local"] += float(self.traffic.step_experts_s.mean())
         before = self.now + left_s
-        if self.candidate.defer and self.links.trace is not None:
+        if self.candidate.delay_wgrad and self.links.trace is not None:
             self.links.trace.work(_WGRAD_SPAN, 0, self.now, before)
         if not self.candidate.has_local_steps:
             for domain, (messages, work) in enumerate(zip(self._parts, self._work_s, strict=True)):
                 self.now = self.now + work
-                if self.candidate.early and not domain:
+                if self.candidate.overlap_grad_reduce and not domain:
                     self._reduce_overlapped(
                         messages, self._lead_s[self.exchanges(index)] + self.traffic.local_s
                     )
@@ -265,7 +265,7 @@ class Simulator:
         `begun` is the time at which each cluster started the step. `exchanges` is whether the step uses experts on
         other clusters. Returns the seconds of this computation that remain on each cluster after backward.
         """
-        if not self.candidate.defer:
+        if not self.candidate.delay_wgrad:
             return 0.0
         before = self.now
         filled_s, on_top_s, left_s = self._delayed[exchanges].split(before - begun)

@@ -86,7 +86,7 @@ def fields_with_plan(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
         del sections["placement"], sections["sync"], sections["experts"]["exchange"]
     elif not candidate.replicated and len(set(candidate.pinned)) == 1:
         sections["placement"] = {"policy": "even"}
-    if not candidate.local_parallel or max(topology.sizes) == candidate.stages:
+    if not candidate.expert_parallel or max(topology.sizes) == candidate.stages:
         del sections["experts"]["expert_parallel"]
     if "kernel" in recipe.experts.model_fields_set:
         sections["experts"]["kernel"] = recipe.experts.kernel

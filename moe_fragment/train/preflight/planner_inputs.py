@@ -24,7 +24,6 @@ from moe_fragment.settings.deepspeed import is_bf16, offloads
 from moe_fragment.settings.deepspeed_auto import resolve_config
 from moe_fragment.settings.model import ExpertQuantization
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.settings.spelling import legacy_value
 from moe_fragment.topology import Cluster, Topology
 from moe_fragment.topology.measurements import MeasuredCompute
 from moe_fragment.wire_formats.blocks import ScaledFormat
@@ -77,6 +76,14 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None, shape: Mod
     has_backups = recipe.fabric.object_store is None if fraction is None else fraction > 0
     requires_all = recipe.fabric.min_clusters == len(recipe.fleet().names)
     dtype: Literal["bf16", "fp32"] = "bf16" if is_bf16(deepspeed) else "fp32"
+    renamed: dict[str, Any] = {  # The type checker knows only the names under which `Job` declares these.
+        "dispatch_quantization": recipe.mode.quantization,
+        "traffic_budget": recipe.experts.traffic_budget and float(recipe.experts.traffic_budget),
+        "traffic_budget_fraction": recipe.experts.traffic_budget_fraction,
+        "overlap_forward_backward": recipe.experts.overlap_forward_backward,
+        "delay_wgrad": recipe.experts.delay_wgrad,
+        "overlap_grad_reduce": recipe.sync.overlap_grad_reduce,
+    }
     try:
         shape = shape or shape_of(configuration, with_adapter_settings(recipe, recipe.model), dtype)
         return Job(
@@ -98,12 +105,7 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None, shape: Mod
                 getattr(configuration, "n_group", None) or 1,
                 getattr(configuration, "topk_group", None) or 1,
             ),
-            rows=legacy_value("experts.rows", recipe.mode.quantization),
-            link_bytes=recipe.experts.traffic_budget and float(recipe.experts.traffic_budget),
-            link_share=recipe.experts.traffic_budget_fraction,
-            ahead=recipe.experts.overlap_forward_backward,
-            defer=recipe.experts.delay_wgrad,
-            early=recipe.sync.overlap_grad_reduce,
+            **renamed,
             uses_pairs=recipe.objective.uses_pairs,
             dpo=_reference_of(recipe),
             is_pretrained=recipe.model.pretrained is not None,
@@ -163,12 +165,12 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
         error_feedback=sync.error_feedback is not None,
         requantize=sync.requantizes,
         outer_momentum=sync.outer.momentum > 0,
-        early=sync.overlap_grad_reduce,
+        overlap_grad_reduce=sync.overlap_grad_reduce,
         exchange=recipe.experts.exchange,
         exchange_every=recipe.experts.exchange_every,
         interleave=recipe.experts.interleave,
-        ahead=recipe.experts.overlap_forward_backward,
-        defer=recipe.experts.delay_wgrad,
+        overlap_forward_backward=recipe.experts.overlap_forward_backward,
+        delay_wgrad=recipe.experts.delay_wgrad,
         row_codec=job.dtype,
         zero=engines[0].zero,
         offload=engines[0].offload,
@@ -176,7 +178,7 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
         tensor_parallel=engines[0].tensor_parallel,
         engines=engines if len(set(engines)) > 1 else (),
         micro_batches=recipe.train.gradient_accumulation_steps,
-        local_parallel=bool(recipe.experts.expert_parallel),
+        expert_parallel=bool(recipe.experts.expert_parallel),
     )
 
 
@@ -195,11 +197,11 @@ def _engines(recipe: Recipe) -> tuple[Engine, ...]:
     )
 
 
-def _pipeline_candidate(recipe: Recipe, job: Job, cover: int | None) -> Candidate:
+def _pipeline_candidate(recipe: Recipe, job: Job, warmup: int | None) -> Candidate:
     """Convert a recipe with a cross-cluster pipeline to the planner's configuration format.
 
-    The pipeline hides link latency by running extra warm-up micro-batches. `cover` is the number of extra micro-batches
-    per link, or None to let the planner choose.
+    The pipeline hides link latency by running extra warm-up micro-batches. `warmup` is the number of extra
+    micro-batches per link, or None to let the planner choose.
 
     If the recipe does not assign layers to clusters, the planner assigns them.
     """
@@ -211,15 +213,15 @@ def _pipeline_candidate(recipe: Recipe, job: Job, cover: int | None) -> Candidat
         replicated=job.model.num_experts,
         exchange="local",
         micro_batches=recipe.train.gradient_accumulation_steps,
-        local_parallel=bool(recipe.experts.expert_parallel),
+        expert_parallel=bool(recipe.experts.expert_parallel),
         layers=tuple(given[name] for name in topology.names) if given else (),
         stages=recipe.stages,
         engines=_engines(recipe),
     )
     partitioner = Partitioner(job, relative_speed_fleet(recipe, job), layout, Layouts(job))
-    if cover is None:
-        return next(partitioner.fitting(), replace(partitioner.fastest, cover=0))
-    return partitioner.with_warmup(cover) or replace(partitioner.fastest, cover=cover)
+    if warmup is None:
+        return next(partitioner.fitting(), replace(partitioner.fastest, warmup_micro_batches=0))
+    return partitioner.with_warmup(warmup) or replace(partitioner.fastest, warmup_micro_batches=warmup)
 
 
 def relative_speed_fleet(recipe: Recipe, job: Job) -> Fleet:

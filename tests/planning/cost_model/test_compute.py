@@ -184,7 +184,7 @@ def test_a_pipeline_passes_hidden_vectors() -> None:
 
 
 def test_expert_parallelism_replaces_reduction_with_all_to_all() -> None:
-    result, tokens = collectives(local_parallel=True), 4 * 4096
+    result, tokens = collectives(expert_parallel=True), 4 * 4096
     assert result.reduce_s < 0.1 * collectives().reduce_s
     each = 2 / 8 * tokens * 4096 * 2  # two of eight experts; a rank has one
     way = each * (7 / 4e11 + 8 / 5e10)
@@ -192,7 +192,7 @@ def test_expert_parallelism_replaces_reduction_with_all_to_all() -> None:
 
 
 def test_single_rank_has_no_communication() -> None:
-    lone = collectives(replace(SITE, ranks=1), local_parallel=True, zero=3)
+    lone = collectives(replace(SITE, ranks=1), expert_parallel=True, zero=3)
     assert (lone.reduce_s, lone.gather_s, lone.stage_s, lone.experts_s) == (0, 0, 0, 0)
 
 
@@ -235,7 +235,7 @@ def test_fetched_weights_reach_all_ranks() -> None:
     assert whole_s(times_for(2)) == pytest.approx(whole_s(everything), rel=0.03)
     assert times_for(4).exposed_s(1e3) > times_for(4).fetched_s
     assert times_for(4, exchange_every=10).fetched_s == pytest.approx(times_for(4).fetched_s / 10)
-    assert times_for(2, local_parallel=True).fetched_s == times_for(2).fetched_s
+    assert times_for(2, expert_parallel=True).fetched_s == times_for(2).fetched_s
 
 
 def test_invalid_candidates_are_rejected() -> None:

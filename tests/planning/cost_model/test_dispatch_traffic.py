@@ -60,7 +60,7 @@ def test_bytes_and_loss_of_the_recorded_runs() -> None:
 def test_fractional_budget_holds_per_link_at_steady_state(every: int) -> None:
     sites = fleet(*(site(name, ranks=64) for name in "abc")).at(1e9)
     sites = replace(sites, paths={**sites.paths, (2, 0): replace(sites.paths[2, 0], bytes_per_s=2e8)})
-    job = JOB.model_copy(update={"batch": 768, "link_share": 0.4})
+    job = JOB.model_copy(update={"batch": 768, "traffic_budget_fraction": 0.4})
     config = Candidate(
         strategy="diloco",
         every=400,
@@ -74,5 +74,5 @@ def test_fractional_budget_holds_per_link_at_steady_state(every: int) -> None:
         assert result.wan_bytes[pair] / result.step_s == pytest.approx(0.4 * slower_way, rel=0.02)
     if every == 1:
         assert "of dispatches" in make_row(job, sites, config, result).penalty.source
-    plenty, free = sites.at(1e14), job.model_copy(update={"link_share": None})
+    plenty, free = sites.at(1e14), job.model_copy(update={"traffic_budget_fraction": None})
     assert predict(job, plenty, config) == predict(free, plenty, config)

@@ -94,7 +94,7 @@ def test_bytes_per_parameter_in_fp32(zero: int, whole: int, shared: int) -> None
 @pytest.mark.parametrize("spread", [False, True])
 def test_muon_keeps_one_moment_for_decoder_layers(spread: bool) -> None:
     shape = CATALOGUE["Mixtral-8x7B"].shape
-    counts, (job, candidate) = count(shape), single_cluster(shape, zero=3, local_parallel=spread)
+    counts, (job, candidate) = count(shape), single_cluster(shape, zero=3, expert_parallel=spread)
     result = {
         optimizer: memory(
             job.model_copy(update={"optimizer": optimizer}), site(), candidate, experts_held=8, cluster=0
@@ -199,8 +199,8 @@ def test_replicated_experts_are_synced_like_the_trunk() -> None:
 
 
 LAYOUTS: dict[str, tuple[dict[str, Any], dict[tuple[int, int], float]]] = {
-    "expert parallel, ZeRO-3": ({"zero": 3, "local_parallel": True}, {(8, 2): 0.88, (32, 8): 0.85}),
-    "expert parallel, ZeRO-1": ({"zero": 1, "local_parallel": True}, {(8, 2): 0.87, (32, 8): 0.87}),
+    "expert parallel, ZeRO-3": ({"zero": 3, "expert_parallel": True}, {(8, 2): 0.88, (32, 8): 0.85}),
+    "expert parallel, ZeRO-1": ({"zero": 1, "expert_parallel": True}, {(8, 2): 0.87, (32, 8): 0.87}),
     "2 stages, 4 micro-batches": ({"stages": 2, "micro_batches": 4}, {(8, 2): 0.58, (32, 8): 0.56}),
     "2 stages, 8 micro-batches": ({"stages": 2, "micro_batches": 8}, {(8, 2): 0.49, (32, 8): 0.50}),
     "ZeRO-1": ({"zero": 1}, {(8, 2): 0.89, (32, 8): 0.85}),
@@ -375,7 +375,7 @@ def test_dispatched_token_counts() -> None:
 
 
 def test_expert_parallel_shards_are_not_partitioned_again() -> None:
-    spread, shared = rank_memory(SMALL, 4, local_parallel=True), rank_memory(SMALL, 4)
+    spread, shared = rank_memory(SMALL, 4, expert_parallel=True), rank_memory(SMALL, 4)
     counts = count(SMALL)
     assert spread.expert_weights == 2 * 2 * 4 * counts.one_expert
     assert spread.expert_optimizer == 4 * spread.expert_weights
@@ -384,7 +384,7 @@ def test_expert_parallel_shards_are_not_partitioned_again() -> None:
     assert spread.exchange_buffers > shared.exchange_buffers == 0
     assert spread.updated_parameters == pytest.approx(shared.updated_parameters)
     assert (
-        rank_memory(SMALL, 16, local_parallel=True).expert_weights == 2 * 4 * counts.one_expert
+        rank_memory(SMALL, 16, expert_parallel=True).expert_weights == 2 * 4 * counts.one_expert
     )  # half have none
 
 

@@ -74,13 +74,17 @@ def test_zero_sharding_is_used_if_stages_are_impossible() -> None:
 
 def test_warmup_hides_latency_and_costs_memory() -> None:
     far = fleet(site("a"), site("b"), bytes_per_s=1e11, one_way_s=0.1)
-    bare, covered = (predict(JOB, far, pipeline(12, 12, cover=cover)) for cover in (0, 8))
+    bare, covered = (predict(JOB, far, pipeline(12, 12, warmup_micro_batches=warmup)) for warmup in (0, 8))
     assert covered.step_s < bare.step_s / 2
     assert covered.memory[0].activations > bare.memory[0].activations
     assert covered.memory[1] == bare.memory[1]
-    assert row_of(far).candidate.cover > 0
+    assert row_of(far).candidate.warmup_micro_batches > 0
     mixed = pipeline(
-        4, 8, 12, cover=2, engines=(Engine(1, False, 2), Engine(3, False, 1), Engine(1, False, 2))
+        4,
+        8,
+        12,
+        warmup_micro_batches=2,
+        engines=(Engine(1, False, 2), Engine(3, False, 1), Engine(1, False, 2)),
     )
     flying = [[stage.in_flight for stage in stages(JOB.model, mixed.of(at), at)] for at in range(3)]
     assert flying == [[9, 8], [5], [2, 1]]
@@ -95,7 +99,7 @@ def test_the_simulator_agrees_with_the_formula(layers: tuple[int, ...], micro_ba
         bytes_per_s=1e11,
         one_way_s=0.01,
     )
-    candidate = pipeline(*layers, micro_batches=micro_batches, cover=2, recompute=False)
+    candidate = pipeline(*layers, micro_batches=micro_batches, warmup_micro_batches=2, recompute=False)
     tokens = JOB.tokens_per_step // micro_batches
     times = layer_times(JOB, clusters.sites[0], tokens=tokens, candidate=candidate)
     passes = []
@@ -113,7 +117,13 @@ def test_the_simulator_agrees_with_the_formula(layers: tuple[int, ...], micro_ba
 
 @pytest.mark.parametrize(("bytes_per_s", "one_way_s"), [(1e11, 1e-4), (1e11, 0.1), (1e8, 0.01), (2e9, 0.05)])
 @pytest.mark.parametrize(
-    "changes", [{}, {"cover": 3}, {"cover": 8, "stages": 4}, {"zero": 3, "micro_batches": 4}]
+    "changes",
+    [
+        {},
+        {"warmup_micro_batches": 3},
+        {"warmup_micro_batches": 8, "stages": 4},
+        {"zero": 3, "micro_batches": 4},
+    ],
 )
 def test_screen_matches_the_simulator(bytes_per_s: float, one_way_s: float, changes: dict[str, Any]) -> None:
     """Includes bottleneck links, insufficient warm-up and a tied embedding."""
@@ -132,7 +142,7 @@ def test_screen_matches_the_simulator(bytes_per_s: float, one_way_s: float, chan
             "layers: expected 2 layer counts, one per cluster, got .* must sum to the model's 24",
         ),
         (pipeline(23, 1, stages=2), "at least one layer per pipeline stage"),
-        (pipeline(12, 12, cover=-1), "cover: expected at least 0"),
+        (pipeline(12, 12, warmup_micro_batches=-1), "warmup_micro_batches: expected at least 0"),
         (replace(pipeline(12, 12), strategy="allreduce"), "layers: has no effect with strategy allreduce"),
     ],
 )
@@ -146,7 +156,10 @@ def test_recipe_converts_to_and_from_a_pipeline(tmp_path: Path) -> None:
     clusters = [{"name": name, "processes": 8, "accelerator": "h100"} for name in "ab"]
     links = [{"between": ["a", "b"], "bandwidth": "8 Gbit/s", "rtt": "40 ms"}]
     topology = Topology.from_dict({"clusters": clusters, "links": links})
-    requested, both = job(model=DEEP, rows="int8"), fleet(site("a", interruptions_per_hour=1.0), site("b"))
+    requested, both = (
+        job(model=DEEP, dispatch_quantization="int8"),
+        fleet(site("a", interruptions_per_hour=1.0), site("b")),
+    )
     rows = plan(requested, both, strategies=["pipeline", "diloco"], exchange=["local"], together=True).rows
     row, other = (
         next(row for row in rows if row.candidate.strategy == name) for name in ("pipeline", "diloco")
@@ -161,7 +174,7 @@ def test_recipe_converts_to_and_from_a_pipeline(tmp_path: Path) -> None:
         assert (
             written.cross_cluster_pipeline.activation_quantization,
             written.cross_cluster_pipeline.warmup_micro_batches,
-        ) == ("int8", row.candidate.cover)
+        ) == ("int8", row.candidate.warmup_micro_batches)
         assert (written.fabric.min_clusters, written.train.checkpoint_interval_s) == (
             None,
             row.checkpoint_interval_s,

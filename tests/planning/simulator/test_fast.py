@@ -62,10 +62,19 @@ CASES: list[tuple[dict[str, object], dict[str, object]]] = [
     ({"strategy": "allreduce"}, {"rate": 1e9}),
     ({"strategy": "allreduce", "micro_batches": 8}, {"rate": 1e7}),
     ({"strategy": "allreduce", "micro_batches": 4, "interleave": 2}, {"rate": 1e8}),
-    ({"strategy": "allreduce", "micro_batches": 4, "interleave": 2, "ahead": True}, {"rate": 1e8}),
-    ({"strategy": "allreduce", "micro_batches": 2, "ahead": True, "defer": 2}, {"rate": 1e8}),
-    ({"strategy": "allreduce", "early": True, "exchange_every": 2, "defer": 1}, {"rate": 1e8}),
-    ({"strategy": "diloco", "every": 4, "exchange_every": 2, "defer": 1}, {"rate": 1e9}),
+    (
+        {"strategy": "allreduce", "micro_batches": 4, "interleave": 2, "overlap_forward_backward": True},
+        {"rate": 1e8},
+    ),
+    (
+        {"strategy": "allreduce", "micro_batches": 2, "overlap_forward_backward": True, "delay_wgrad": 2},
+        {"rate": 1e8},
+    ),
+    (
+        {"strategy": "allreduce", "overlap_grad_reduce": True, "exchange_every": 2, "delay_wgrad": 1},
+        {"rate": 1e8},
+    ),
+    ({"strategy": "diloco", "every": 4, "exchange_every": 2, "delay_wgrad": 1}, {"rate": 1e9}),
     ({"strategy": "butterfly", "stages": 4, "micro_batches": 8, "interleave": 4}, {"rate": 1e9}),
     ({"strategy": "butterfly", "stages": 4, "micro_batches": 8}, {"rate": 1e7}),
     ({"strategy": "diloco", "every": 5, "stages": 2, "micro_batches": 16}, {"rate": 1e8}),
@@ -131,13 +140,17 @@ def test_forward_backward_overlap_takes_the_maximum_of_compute_and_transfer(rati
         strategy="diloco", every=9, batches=(3072,) * 3, pinned=(8,) * 3, micro_batches=16, interleave=4
     )
 
-    def step(rate: float, ahead: bool) -> tuple[float, float]:
-        simulator = Simulator(job, fleet_of(rate=rate, uneven=False), replace(config, ahead=ahead))
+    def step(rate: float, overlaps: bool) -> tuple[float, float]:
+        simulator = Simulator(
+            job, fleet_of(rate=rate, uneven=False), replace(config, overlap_forward_backward=overlaps)
+        )
         simulator.step(0)
         return simulator.now.max(), simulator.links.sent.max()
 
     computing_s, sent = step(1e15, False)
-    (without_s, _), (with_s, same) = (step(sent / (ratio * computing_s), ahead) for ahead in (False, True))
+    (without_s, _), (with_s, same) = (
+        step(sent / (ratio * computing_s), overlaps) for overlaps in (False, True)
+    )
     assert same == pytest.approx(sent)
     assert with_s == pytest.approx(max(1, ratio) * computing_s, rel=0.03)
     assert (without_s > 1.08 * with_s) == (ratio == 0.9)
@@ -148,8 +161,10 @@ def test_delayed_wgrad_fills_waits_and_conserves_compute(ratio: float) -> None:
     job = Job(model={**SHAPE, "first_k_dense": 0, "vocab_size": 64}, sequence_length=128, batch=9216)
     config = Candidate(strategy="allreduce", batches=(3072,) * 3, pinned=(8,) * 3, micro_batches=2)
 
-    def step(rate: float, defer: int) -> Simulator:
-        simulator = Simulator(job, fleet_of(rate=rate, uneven=False), replace(config, defer=defer))
+    def step(rate: float, delay_wgrad: int) -> Simulator:
+        simulator = Simulator(
+            job, fleet_of(rate=rate, uneven=False), replace(config, delay_wgrad=delay_wgrad)
+        )
         simulator.step(0)
         return simulator
 
@@ -158,9 +173,9 @@ def test_delayed_wgrad_fills_waits_and_conserves_compute(ratio: float) -> None:
 
     free = step(1e15, 0)
     computing_s, sent = free.now.max(), free.links.sent.max()
-    plain, deferring = (step(sent / (ratio * computing_s), defer) for defer in (0, 2))
-    assert busy_s(deferring) == pytest.approx(busy_s(plain))
-    assert min(deferring.waits.values()) >= 0
-    assert max(busy_s(plain), ratio * computing_s) <= deferring.now.max() <= plain.now.max()
-    assert (plain.now.max() - deferring.now.max() > 0.02 * computing_s) == (ratio > 0.1)
-    assert deferring.traffic.memory[0].total > plain.traffic.memory[0].total
+    plain, delaying = (step(sent / (ratio * computing_s), delay_wgrad) for delay_wgrad in (0, 2))
+    assert busy_s(delaying) == pytest.approx(busy_s(plain))
+    assert min(delaying.waits.values()) >= 0
+    assert max(busy_s(plain), ratio * computing_s) <= delaying.now.max() <= plain.now.max()
+    assert (plain.now.max() - delaying.now.max() > 0.02 * computing_s) == (ratio > 0.1)
+    assert delaying.traffic.memory[0].total > plain.traffic.memory[0].total

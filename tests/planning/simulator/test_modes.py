@@ -143,13 +143,15 @@ def test_combine_overlaps_with_shared_experts() -> None:
 def test_dispatch_quantization_saves_bytes() -> None:
     """A token of 256 fp32 values takes 259 bytes in int8 with scales, or 512 in bf16."""
     result = {
-        rows: predict(JOB.model_copy(update={"rows": rows}), fleet_of(), candidate()).wan_bytes[0, 1]
-        for rows in ("exact", "safe", "half")
+        name: predict(
+            JOB.model_copy(update={"dispatch_quantization": name}), fleet_of(), candidate()
+        ).wan_bytes[0, 1]
+        for name in ("none", "int8_bf16", "int8")
     }
     half = TOKENS / 2 * (1 - comb(4, 2) / comb(8, 2))
-    for rows, both_ways in (("safe", 259 + 512), ("half", 2 * 259)):
+    for name, both_ways in (("int8_bf16", 259 + 512), ("int8", 2 * 259)):
         saved = LAYERS * half * 2 * (2 * 1024 - both_ways)
-        assert result["exact"] - result[rows] == pytest.approx(saved)
+        assert result["none"] - result[name] == pytest.approx(saved)
 
 
 def test_exchange_every_other_step() -> None:
@@ -242,7 +244,7 @@ def test_traffic_budget_caps_token_bytes() -> None:
     """A budget above the demand has no effect."""
 
     def token_traffic(limit: float | None) -> float:
-        job = JOB.model_copy(update={"link_bytes": limit})
+        job = JOB.model_copy(update={"traffic_budget": limit})
         result = predict(job, fleet_of(), candidate()).wan_bytes[0, 1]
         return result - predict(job, fleet_of(), candidate(exchange="local")).wan_bytes[0, 1]
 

@@ -28,7 +28,9 @@ def step(how: Candidate, rate: float) -> Simulator:
 @pytest.mark.parametrize("exchange", ["local", "tokens", "weights"])
 @pytest.mark.parametrize("rate", [1e6, 1e8, 1e10])
 def test_overlap_shortens_the_wait_for_equal_traffic(exchange: Any, rate: float) -> None:
-    late, early = (step(replace(LATE, exchange=exchange, early=early), rate) for early in (False, True))
+    late, early = (
+        step(replace(LATE, exchange=exchange, overlap_grad_reduce=early), rate) for early in (False, True)
+    )
     np.testing.assert_allclose(early.links.sent, late.links.sent)
     assert early.now.max() >= early.links.sent.max() / rate
     rest = 1 - count_overlappable(JOB.model) / count(JOB.model).trunk
@@ -38,20 +40,24 @@ def test_overlap_shortens_the_wait_for_equal_traffic(exchange: Any, rate: float)
 
 def test_local_routing_allows_more_overlap() -> None:
     def saved_s(exchange: Any) -> float:
-        late, early = (step(replace(LATE, exchange=exchange, early=early), 1e7) for early in (False, True))
+        late, early = (
+            step(replace(LATE, exchange=exchange, overlap_grad_reduce=early), 1e7) for early in (False, True)
+        )
         return late.waits["sync"] - early.waits["sync"]
 
     assert saved_s("local") > 2 * saved_s("tokens")
 
 
 def test_overlapped_gradients_are_not_sharded() -> None:
-    late, early = (step(replace(LATE, early=early), 1e9).traffic.memory[0] for early in (False, True))
+    late, early = (
+        step(replace(LATE, overlap_grad_reduce=early), 1e9).traffic.memory[0] for early in (False, True)
+    )
     assert early.total - late.total == pytest.approx(4 * count_overlappable(JOB.model))
 
 
 @pytest.mark.parametrize("other", [{"zero": 3}, {"stages": 2}, {"strategy": "diloco", "every": 4}])
 def test_unsupported_layouts_are_rejected(other: dict[str, Any]) -> None:
     with pytest.raises(
-        FieldError, match=r"early: .*(no rank has the whole trunk|do not all-reduce) gradient"
+        FieldError, match=r"overlap_grad_reduce: .*(no rank has the whole trunk|do not all-reduce) gradient"
     ):
-        step(replace(LATE, early=True, **other), 1e9)
+        step(replace(LATE, overlap_grad_reduce=True, **other), 1e9)
