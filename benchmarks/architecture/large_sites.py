@@ -6,8 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 from benchmarks import fleet
+from benchmarks.planning.dispatch_bytes import dispatch_bytes
 from moe_fragment.planning.design.architecture import Design
-from moe_fragment.planning.design.traffic import dispatch_bytes
 from moe_fragment.units import parse_rate
 from moe_fragment.viz.data.design import DESIGNED, PLAIN, Sites, plan_designs
 

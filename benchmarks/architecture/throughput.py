@@ -18,11 +18,11 @@ from typing import Any
 from benchmarks import fleet
 from benchmarks.experts.slow_links import build_expert_parallel
 from benchmarks.fleet import Wiring, say
+from benchmarks.planning.dispatch_bytes import dispatch_bytes
 from benchmarks.planning.predicted_runs import NEVER, balance
 from benchmarks.relay import Hop, network
 from benchmarks.train.throughput import VOCABULARY, Case, build_fragmented, turn_fragmented, turn_plain
 from moe_fragment.planning.design.architecture import Design
-from moe_fragment.planning.design.traffic import dispatch_bytes
 
 TRANSFER_PER_COMPUTE = 10.0
 RTT_S = 0.03

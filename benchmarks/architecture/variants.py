@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from benchmarks.planning.dispatch_bytes import dispatch_bytes
 from moe_fragment.observe.architecture_results import DENSE, EVERY
 from moe_fragment.planning.design.architecture import Design
-from moe_fragment.planning.design.traffic import dispatch_bytes
 
 SITES = 4
 ONE_SITE = "one-site"

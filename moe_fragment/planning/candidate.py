@@ -150,6 +150,11 @@ class Candidate:
         return self.mode.keeps_replicas and any(self.pinned)
 
     @property
+    def replicates_model(self) -> bool:
+        """Whether every cluster holds and trains the whole model."""
+        return self.mode.replicates_trunk and not any(self.pinned)
+
+    @property
     def sends_tokens(self) -> bool:
         """Whether tokens are sent to experts on other clusters."""
         return self.mode.dispatches_tokens and len(self.batches) > 1 and any(self.pinned)

@@ -19,7 +19,7 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.adapters import with_scaled_adapters
 from moe_fragment.planning.search.preference import NEARLY_AS_FAST, burden, quantization_concession
 from moe_fragment.planning.search.quantization import jobs_to_try
-from moe_fragment.planning.search.recommend import NEGLIGIBLE_S, Scope, rank_plans, replicates_model
+from moe_fragment.planning.search.recommend import NEGLIGIBLE_S, Scope, rank_plans
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.settings.model import ExpertQuantization
 from moe_fragment.settings.recipe import Recipe
@@ -119,7 +119,7 @@ class VariantPlanner:
         rows = self.plans(variant)
         if len(self._fleet.sites) == 1:
             return rows
-        scope = replace(self.scope, placements="common" if replicates_model(rows[0].candidate) else "all")
+        scope = replace(self.scope, placements="common" if rows[0].candidate.replicates_model else "all")
         self._plans[variant] = rank_plans(self.job(variant), self._fleet, scope)
         return self._plans[variant]
 
@@ -164,7 +164,7 @@ class VariantPlanner:
         job = self.job(variant)
         # If a variant that syncs more per token is best with replicated experts, so is this one, provided that it fits.
         may_replicate = any(
-            rows and replicates_model(rows[0].candidate) and _syncs_at_least(rows[0].job, job)
+            rows and rows[0].candidate.replicates_model and _syncs_at_least(rows[0].job, job)
             for rows in self._plans.values()
         )
         if may_replicate and (

@@ -6,12 +6,12 @@ import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from benchmarks.planning.dispatch_bytes import dispatch_bytes
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.design import scaling
 from moe_fragment.planning.design.architecture import Design
 from moe_fragment.planning.design.comparison import narrower_designs
 from moe_fragment.planning.design.quality import MIN_MOE_LAYERS, leverage
-from moe_fragment.planning.design.traffic import dispatch_bytes
 from moe_fragment.planning.shape import ModelShape
 
 

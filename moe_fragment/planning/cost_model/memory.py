@@ -117,9 +117,7 @@ def memory(
         sent=dispatched_tokens(job, site, candidate, experts_held=experts_held, cluster=cluster),
         experts=experts_held,
         replicas=math.ceil(replica_count(job, candidate, cluster) / stage_ranks(site, candidate)),
-        snapshots=sum(candidate.pinned) * snapshot_bytes(job) / rails
-        if candidate.mode.keeps_replicas
-        else 0.0,
+        snapshots=sum(candidate.pinned) * snapshot_bytes(job) / rails if candidate.uses_replicas else 0.0,
         outer=outer_state(
             candidate,
             count_synced(job.model, candidate.replicated),
@@ -228,9 +226,8 @@ class _Rank:
         experts = expert_parallel_state(shard, dtype, muon_share=float(self.job.optimizer == "muon"))
         frozen, frozen_shard = self.frozen_bytes(stage, trained)
         on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 has separate accumulation and step buffers.
-        extra_gradients += (
-            4.0 * count_overlappable(self.job.model) if self.candidate.overlap_grad_reduce else 0.0
-        )
+        if self.candidate.overlap_grad_reduce:
+            extra_gradients += 4.0 * count_overlappable(self.job.model)
         if self.candidate.delay_wgrad and not self.candidate.expert_parallel:
             extra_gradients += 4.0 * stage.sparse * self.experts * trained.one_expert
         saved = state.masters + state.moments + experts.masters + experts.moments

@@ -10,7 +10,7 @@ from moe_fragment.planning.design.quality import MIN_MOE_LAYERS, NARROWINGS, SPA
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.preference import NEARLY_AS_FAST, burden
-from moe_fragment.planning.search.recommend import Scope, rank_plans, replicates_model
+from moe_fragment.planning.search.recommend import Scope, rank_plans
 from moe_fragment.planning.search.result import PlanRow
 
 
@@ -29,7 +29,7 @@ class PlannedDesign:
     @property
     def fits_every_cluster(self) -> bool:
         """Whether the plan keeps the whole model and its optimizer in the device memory of every cluster."""
-        return replicates_model(self.row.candidate) and not self.row.candidate.offload
+        return self.row.candidate.replicates_model and not self.row.candidate.offload
 
     @property
     def is_pipeline(self) -> bool:

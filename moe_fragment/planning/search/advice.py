@@ -122,15 +122,11 @@ def advice(job: Job, fleet: Fleet, rows: Sequence[PlanRow], objective: str) -> t
     )
 
 
-def _time_and_cost(row: PlanRow) -> str:
-    """Format the total training time and price of the plan `row`.
-
-    If the plan is expected to worsen the loss, both figures include the extra training needed to compensate.
-    """
-    seconds, price = (row.job.tokens or 0.0) / row.useful_tokens_per_s, row.usd_per_hour
-    return format_duration(seconds) + (
-        "" if price is None else f" and {format_usd(seconds / 3600 * price)} USD"
-    )
+def _time_and_cost(row: PlanRow, *, useful: bool = True) -> str:
+    """Format a plan's total training time and price. With `useful`, both include making up for its loss penalty."""
+    seconds = (row.job.tokens or 0.0) / (row.useful_tokens_per_s if useful else row.tokens_per_s)
+    cost = "" if row.usd_per_hour is None else f" and {format_usd(seconds / 3600 * row.usd_per_hour)} USD"
+    return format_duration(seconds) + cost
 
 
 def _limits(job: Job, best: PlanRow) -> Iterator[str]:
@@ -316,13 +312,12 @@ def _checkpoints(best: PlanRow) -> Iterator[str]:
 
 def _target(job: Job, best: PlanRow, rows: Sequence[PlanRow], objective: str) -> Iterator[str]:
     if job.tokens is not None and not (job.budget_usd or job.deadline_s):
-        seconds, price = job.tokens / best.tokens_per_s, best.usd_per_hour
-        cost = "" if price is None else f" and {format_usd(seconds / 3600 * price)} USD"
+        cost = _time_and_cost(best, useful=False)
         if best.best_case is not best:
             cost += (
                 f" ({format_duration(job.tokens / best.best_case.tokens_per_s)} at the fast end of the range)"
             )
-        yield f"{job.tokens:,.0f} tokens take {format_duration(seconds)}{cost}"
+        yield f"{job.tokens:,.0f} tokens take {cost}"
     priced = [row for row in rows if row.usd_per_hour is not None and not row.too_full]
     if objective == "fastest" and priced:
         cheap = min(priced, key=lambda row: row.better("cheapest"))

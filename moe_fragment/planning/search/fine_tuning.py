@@ -75,7 +75,7 @@ def trains_adapters(job: Job) -> bool:
 
 def replicates_adapters(job: Job, candidate: Candidate) -> bool:
     """Return whether every cluster trains all adapters, as in the measured runs."""
-    return trains_adapters(job) and candidate.mode.replicates_trunk and not any(candidate.pinned)
+    return trains_adapters(job) and candidate.replicates_model
 
 
 def is_fine_tuning(job: Job) -> bool:

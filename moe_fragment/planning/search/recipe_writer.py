@@ -77,7 +77,11 @@ def write_recipe(
     else:
         data = _updated_recipe(row, topology, recipe)
     written = Recipe.from_dict(copy.deepcopy(data), where=str(path))
-    _check_placement(written, row)
+    model = row.job.model
+    if model.num_experts and not written.mode.splits_layers:  # Placing the experts validates the placement.
+        written.place(
+            written.fleet(), num_experts=model.num_experts, layers=model.moe_layers, top_k=model.top_k
+        )
     if timeouts := raised_timeouts(row, written.fabric):
         data["fabric"] = {**data.get("fabric", {}), **timeouts}
     try:
@@ -173,14 +177,6 @@ def _new_recipe(row: PlanRow, topology: Topology, name: str, pretrained: str | N
         **({"fabric": {"min_clusters": row.min_clusters}} if row.min_clusters > 1 else {}),
         "train": {"steps": steps, "optimizer": job.optimizer, **decided["train"]},
     }
-
-
-def _check_placement(recipe: Recipe, row: PlanRow) -> None:
-    """Raise `ConfigError` if the recipe's expert placement is invalid for the model."""
-    model = row.job.model
-    if not model.num_experts or recipe.mode.partition_unit != "experts":
-        return
-    recipe.place(recipe.fleet(), num_experts=model.num_experts, layers=model.moe_layers, top_k=model.top_k)
 
 
 def _heading(row: PlanRow) -> str:
@@ -307,13 +303,12 @@ def _sync(row: PlanRow) -> dict[str, Any]:
         values["error_feedback"] = 1.0
     if c.is_requantized and not c.overlaps_interval:  # Overlapped local SGD has it by default.
         values["requantize"] = True
-    known = c.mode.sync.options
-    given = {field: value for field, value in values.items() if field in known and value is not None}
-    return {
-        "strategy": c.strategy,
-        **given,
-        **({"overlap_grad_reduce": True} if c.overlap_grad_reduce else {}),
+    if c.overlap_grad_reduce:
+        values["overlap_grad_reduce"] = True
+    given = {
+        name: value for name, value in values.items() if name in c.mode.sync.options and value is not None
     }
+    return {"strategy": c.strategy, **given}
 
 
 def _deepspeed(config: Mapping[str, Any], row: PlanRow) -> dict[str, Any]:

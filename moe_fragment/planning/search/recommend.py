@@ -159,11 +159,6 @@ def is_exact(candidate: Candidate) -> bool:
     return candidate.mode.all_reduces_gradients and not is_lossy
 
 
-def replicates_model(candidate: Candidate) -> bool:
-    """Return whether every cluster holds and trains the whole model."""
-    return candidate.mode.replicates_trunk and not any(candidate.pinned)
-
-
 def _search(job: Job, fleet: Fleet, scope: Scope, *, offload: bool | None) -> Search:
     steps = job.steps
     wants_momentum = not prefers_averaging(job)
@@ -196,7 +191,7 @@ def _search(job: Job, fleet: Fleet, scope: Scope, *, offload: bool | None) -> Se
 
 def _has_placement(candidate: Candidate, scope: Scope) -> bool:
     if scope.placements == "replicated":
-        return replicates_model(candidate)
+        return candidate.replicates_model
     if scope.placements == "pipeline":
         return candidate.mode.splits_layers
     if scope.placements == "dispatch":

@@ -9,6 +9,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from typing import Any
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows, allows_exchange
@@ -71,9 +72,8 @@ BASELINES: tuple[Callable[[Screened], bool], ...] = (
     lambda entry: (
         len(entry.fleet.sites) > 1
         and entry.candidate.mode.all_reduces_gradients
-        and entry.candidate.mode.replicates_trunk
         and not quantizes_gradients(entry.candidate)
-        and not any(entry.candidate.pinned)
+        and entry.candidate.replicates_model
     ),
     lambda entry: entry.candidate.mode.splits_layers,
     *(
@@ -134,7 +134,8 @@ class Search:
         rows = []
         for index, entry in enumerate(chosen_kinds):
             self._progress("simulating", index / len(chosen_kinds))
-            rows.append(self._predict(entry.fleet, entry.candidate))
+            prediction = predict(self._job, entry.fleet, entry.candidate)
+            rows.append(make_row(self._job, entry.fleet, entry.candidate, prediction))
         self._progress("simulating", 1.0)
         return sorted(rows, key=lambda row: row.better(self._objective))
 
@@ -248,10 +249,11 @@ class Search:
                 with_rails = with_stage_rails(fleet, layout)
                 screen = Screen.within_budget(self._job, with_rails, layout)
                 for candidate in self._strategies(layout):
-                    if self._allowed(candidate):
-                        yield self._score(
-                            with_rails, self._with_overlapped_reduce(with_rails, candidate), screen
-                        )
+                    if not self._allowed(candidate):
+                        continue
+                    if self._job.overlap_grad_reduce and len(fleet.sites) > 1 and self._job.model.num_experts:
+                        candidate = self._if_possible(with_rails, candidate, overlap_grad_reduce=True)
+                    yield self._score(with_rails, candidate, screen)
         if len(fleet.sites) > 1:
             yield from self.pipelines(fleet)
 
@@ -297,30 +299,16 @@ class Search:
                     balanced = replace(balanced, interleave=self._interleave_chunks(fleet, balanced))
                 if self._job.overlap_forward_backward and allows(balanced, overlap_forward_backward=True):
                     balanced = replace(balanced, overlap_forward_backward=True)
-                if self._job.delay_wgrad and allows(balanced, delay_wgrad=self._job.delay_wgrad):
-                    balanced = self._if_fits(
-                        fleet, replace(balanced, delay_wgrad=self._job.delay_wgrad), balanced
-                    )
+                if self._job.delay_wgrad:
+                    balanced = self._if_possible(fleet, balanced, delay_wgrad=self._job.delay_wgrad)
             yield balanced
 
-    def _with_overlapped_reduce(self, fleet: Fleet, candidate: Candidate) -> Candidate:
-        """Return the training configuration with its gradient all-reduce overlapped with compute, if possible.
-
-        The job must request the overlap. The configuration must support it and still fit in memory. Otherwise,
-        `candidate` is returned unchanged.
-        """
-        is_wanted = self._job.overlap_grad_reduce and len(fleet.sites) > 1 and self._job.model.num_experts > 0
-        if is_wanted and allows(candidate, overlap_grad_reduce=True):
-            return self._if_fits(fleet, replace(candidate, overlap_grad_reduce=True), candidate)
-        return candidate
-
-    def _if_fits(self, fleet: Fleet, wanted: Candidate, otherwise: Candidate) -> Candidate:
-        """Return the training configuration `wanted` if it fits in memory.
-
-        If it does not fit, return the fallback configuration passed as `otherwise`.
-        """
-        fits = wanted == otherwise or math.isfinite(self.layouts.slowest_s(fleet, wanted))
-        return wanted if fits else otherwise
+    def _if_possible(self, fleet: Fleet, candidate: Candidate, **changes: Any) -> Candidate:
+        """Return `candidate` with `changes` if the rules allow them and it still fits in memory, or else unchanged."""
+        wanted = replace(candidate, **changes)
+        return (
+            wanted if allows(wanted) and math.isfinite(self.layouts.slowest_s(fleet, wanted)) else candidate
+        )
 
     def _interleave_chunks(self, fleet: Fleet, candidate: Candidate) -> int:
         """Return the number of chunks to split each micro-batch into.
@@ -407,9 +395,6 @@ class Search:
         placement = "one" if not any(c.pinned) else "half" if c.replicated else "pinned"
         fidelity = c.codec if quantizes_gradients(c) else "", c.every if c.overlaps_interval else 0
         return entry.fleet.sites, c.strategy, fidelity, c.exchange, c.exchange_every, placement
-
-    def _predict(self, fleet: Fleet, candidate: Candidate) -> PlanRow:
-        return make_row(self._job, fleet, candidate, predict(self._job, fleet, candidate))
 
 
 def with_stage_rails(fleet: Fleet, candidate: Candidate) -> Fleet:

@@ -19,7 +19,6 @@ def check(job: Job, candidate: Candidate, sites: Sequence[Site] = ()) -> None:
         FieldError: an option is invalid or conflicts with another. The error names the field to change.
     """
     strategy = candidate.strategy
-    exchange = candidate.exchange
     mode = candidate.mode
     experts = job.model.num_experts
     placed = sum(candidate.pinned) + candidate.replicated
@@ -40,11 +39,11 @@ def check(job: Job, candidate: Candidate, sites: Sequence[Site] = ()) -> None:
             f"every {candidate.every} steps, the overlap must be under {candidate.every / candidate.fragments:g} "
             f"steps, got {candidate.overlap}",
         )
-    if mode.splits_layers and exchange != "local":
+    if mode.splits_layers and candidate.exchange != "local":
         raise FieldError(
             "exchange",
             f"strategy '{strategy}' cannot use other clusters' experts; expected exchange mode 'local', got "
-            f"'{exchange}'",
+            f"'{candidate.exchange}'",
         )
     if mode.splits_layers and candidate.replicated != experts:
         raise FieldError(
@@ -73,7 +72,7 @@ def check(job: Job, candidate: Candidate, sites: Sequence[Site] = ()) -> None:
         for field, value, only in (("fragments", candidate.fragments, 1), ("overlap", candidate.overlap, 0)):
             if value != only:
                 raise FieldError(field, f"expected {only} with strategy {strategy}, got {value}")
-    if str(exchange) == "outputs":
+    if str(candidate.exchange) == "outputs":
         raise FieldError("exchange", NO_OUTPUTS)
     if candidate.overlap_grad_reduce and not experts:
         raise FieldError(

@@ -12,7 +12,7 @@ import numpy as np
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.simulator.links import Links
 from moe_fragment.planning.simulator.passes import DIRECTION_NAMES, Pass, PassDirection, schedule_1f1b
-from moe_fragment.planning.simulator.trace import Trace
+from moe_fragment.planning.simulator.traffic import LayerTraffic
 
 
 class PipelineEngine:
@@ -20,8 +20,7 @@ class PipelineEngine:
 
     Args:
         stages: the cost of each stage's forward and backward pass, in pipeline order.
-        hop_s: for each cluster, the seconds that a transfer between two of its own stages takes.
-        boundary: the (activation, gradient) bytes that neighbouring clusters exchange per micro-batch.
+        traffic: gives the size and time of the transfers between stages.
     """
 
     def __init__(
@@ -29,11 +28,10 @@ class PipelineEngine:
         stages: list[dict[PassDirection, Pass]],
         candidate: Candidate,
         links: Links,
-        hop_s: np.ndarray,
-        boundary: tuple[float, float],
-        trace: Trace | None = None,
+        traffic: LayerTraffic,
     ) -> None:
-        self.links, self.hop_s, self.boundary, self.trace = links, hop_s.tolist(), boundary, trace
+        self.links = links
+        self._traffic = traffic
         self._stages = stages
         self._owner = [cluster for cluster, count in enumerate(candidate.stages_C) for _ in range(count)]
         places = [stage + owner * candidate.warmup_micro_batches for stage, owner in enumerate(self._owner)]
@@ -80,21 +78,21 @@ class PipelineEngine:
     def _hop(self, stage: int, target: int, name: str, start: float) -> float:
         link = self._owner[stage], self._owner[target]
         if link[0] == link[1]:
-            return start + float(self.hop_s[link[0]])
+            return start + float(self._traffic.hop_s[link[0]])
         other = 2 * link[0] - link[1]  # The opposite neighbour shares this cluster's egress.
-        concurrent = (other,) if 0 <= other < len(self.hop_s) else ()
+        concurrent = (other,) if 0 <= other < len(self._traffic.hop_s) else ()
         return self.links.send(
-            start, link, self.boundary[target < stage], name, side=False, concurrent=concurrent
+            start, link, self._traffic.boundary[target < stage], name, side=False, concurrent=concurrent
         )
 
     def _compute(self, stage: int, direction: PassDirection, batch: int, start: float) -> float:
         """Simulate a stage's forward or backward pass for micro-batch `batch`, and return the finish time."""
-        if self.trace is None:
+        if self.links.trace is None:
             return start + self._work_s[stage][direction]
-        mask = np.arange(len(self.hop_s)) == self._owner[stage]
+        mask = np.arange(len(self._traffic.hop_s)) == self._owner[stage]
         now = start * mask
         for name, seconds in self._stages[stage][direction].parts():
-            self.trace.work(name, stage, now, now + seconds * mask)
+            self.links.trace.work(name, stage, now, now + seconds * mask)
             now = now + seconds * mask
-        self.trace.work(f"{DIRECTION_NAMES[direction]} {batch}", stage, start * mask, now)
+        self.links.trace.work(f"{DIRECTION_NAMES[direction]} {batch}", stage, start * mask, now)
         return float(now.max())

@@ -69,7 +69,7 @@ def _run_sync_free(simulator: Simulator, begin: int, end: int) -> None:
     index, period = begin, simulator.candidate.exchange_every
     seen: dict[tuple[int, bytes], tuple[int, StepState]] = {}
     while index < end:
-        view = b"" if simulator.independent else simulator.view()
+        view = simulator.view() if simulator.candidate.mode.steps_in_lockstep else b""
         earlier, state = seen.setdefault((index % period, view), (index, simulator.state()))
         if earlier < index:
             times = (end - index) // (index - earlier)

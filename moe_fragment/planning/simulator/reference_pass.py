@@ -18,12 +18,7 @@ from moe_fragment.planning.simulator.links import Links, Messages
 from moe_fragment.planning.simulator.passes import passes
 from moe_fragment.planning.simulator.traffic import traffic_of
 
-_EXACT = {
-    "dispatch_quantization": "none",
-    "traffic_budget": None,
-    "traffic_budget_fraction": None,
-    "shared_bytes": None,
-}
+_EXACT = {"dispatch_quantization": "none", "traffic_budget": None, "shared_bytes": None}
 
 
 class ReferencePass(NamedTuple):

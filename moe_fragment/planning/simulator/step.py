@@ -62,11 +62,9 @@ class Simulator:
         """Maps a step to the arrival times of the background transfers that must complete by its end."""
         self.waits = {"exchange": 0.0, "sync": 0.0, "meeting": 0.0, "local": 0.0}
         """Seconds spent waiting by cause, averaged over clusters and stages. `meeting` is commit votes."""
-        self.independent = not candidate.mode.steps_in_lockstep
-        """Whether clusters take their local steps without a commit vote."""
+        self._skips_repeats = not plain and trace is None
         self._engines = {
-            exchanges: self._engine(exchanges, trace, plain=plain or trace is not None)
-            for exchanges in {False, candidate.uses_remote_experts}
+            exchanges: self._engine(exchanges) for exchanges in {False, candidate.uses_remote_experts}
         }
         self._reference_passes = {
             exchanges: reference_pass(job, fleet, candidate, exchanges=exchanges)
@@ -83,9 +81,9 @@ class Simulator:
         self._remainder_s = remainder_s(job, candidate, self.links) if candidate.overlap_grad_reduce else 0.0
         self._send_schedule = send_schedule(candidate)
         self._cache: dict[tuple[object, ...], tuple[np.ndarray, np.ndarray, np.ndarray, float]] = {}
-        self._uses_cache = not plain and trace is None
         self._vote = self.links.messages(float(COMMIT_VOTE_BYTES * self.links.rails))
-        fragments = [size / self._fragments for size in self.traffic.domains]
+        count = candidate.fragments if candidate.has_local_steps else 1
+        fragments = [size / count for size in self.traffic.domains]
         if candidate.overlaps_interval:
             fragments = [sum(fragments)]
         self._parts = [
@@ -127,30 +125,26 @@ class Simulator:
         """
         later = times * (self.now - since.now)
         self.now = self.now + later
-        if not self.independent:  # Clusters in lockstep advance equally, and so do their queues.
+        if (
+            self.candidate.mode.steps_in_lockstep
+        ):  # Clusters in lockstep advance equally, and so do their queues.
             self.links.free[0] = self.links.free[0] + later.max()
         self.links.sent += times * (self.links.sent - since.sent)
         for cause, seconds in since.waits.items():
             self.waits[cause] += times * (self.waits[cause] - seconds)
 
-    @property
-    def _fragments(self) -> int:
-        return self.candidate.fragments if self.candidate.has_local_steps else 1
-
-    def _engine(
-        self, exchanges: bool, trace: Trace | None, *, plain: bool
-    ) -> list[ReferenceEngine | FastEngine] | PipelineEngine:
+    def _engine(self, exchanges: bool) -> list[ReferenceEngine | FastEngine] | PipelineEngine:
         traffic, batches, links = self.traffic, self.candidate.micro_batches, self.links
         if self.candidate.delay_wgrad:
             traffic = without_wgrad(traffic)
         stages = passes(traffic, self.candidate, links, exchanges=exchanges)
         if self.candidate.mode.splits_layers:
-            return PipelineEngine(stages, self.candidate, links, traffic.hop_s, traffic.boundary, trace)
+            return PipelineEngine(stages, self.candidate, links, traffic)
         runs = [(stages, batches)]
         if self.candidate.overlap_forward_backward and exchanges and batches > 1 and len(links.rate) > 1:
             runs = [([overlap_passes(stages[0], self.candidate.interleave)], batches - 1), (stages, 1)]
-        if plain:
-            return [ReferenceEngine(*run, links, traffic.hop_s, trace) for run in runs]
+        if not self._skips_repeats:
+            return [ReferenceEngine(*run, links, traffic.hop_s, links.trace) for run in runs]
         return [FastEngine(*run, links, traffic.hop_s) for run in runs]
 
     def exchanges(self, index: int) -> bool:
@@ -198,7 +192,7 @@ class Simulator:
                 self.now = np.maximum(self.now, before + self._work_s[0])
         self.now = np.maximum(self.now, before)
         self._record_wait("sync", before)
-        if not self.independent:
+        if self.candidate.mode.steps_in_lockstep:
             self._commit_vote()
         before = self.now
         self.now = self.now + self.traffic.optimizer_s
@@ -244,7 +238,7 @@ class Simulator:
         # With local routing, the result depends on neither the other clusters' clocks nor the links.
         is_local = not exchanges and not self.candidate.mode.splits_layers
         key = (exchanges,) if is_local else (exchanges, ticks(self.now - first), links.relative(first))
-        cached = self._cache.get(key) if self._uses_cache else None
+        cached = self._cache.get(key) if self._skips_repeats else None
         if cached is None:
             begun, sent, queue = self.now, links.sent.copy(), links.free[0]
             links.free[0] = queue.copy()
@@ -361,7 +355,7 @@ class Simulator:
         """
         self._wait_for_due(done)
         delay = self.candidate.overlap if self.candidate.mode.sync.uses_fragments else self.candidate.every
-        size = sum(self.traffic.domains) / self._fragments
+        size = sum(self.traffic.domains) / self.candidate.fragments
         up, down = push_bytes(self.candidate, size, self.links.rails)
         others = len(self.now) - 1
         for _ in range(self._send_schedule[done % self.candidate.every]):

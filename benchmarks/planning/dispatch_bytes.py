@@ -13,8 +13,7 @@ from moe_fragment.settings.strategies import ALL_REDUCE
 
 def dispatch_bytes(shape: ModelShape, *, clusters: int, quantization: DispatchQuantization) -> float:
     """Return the bytes that one token causes on all links, in forward and backward. Unquantized tokens are bf16."""
-    job = Job(model=shape, sequence_length=1, batch=clusters)
-    job = job.model_copy(update={"dispatch_quantization": quantization})
+    job = Job(model=shape, sequence_length=1, batch=clusters, dispatch_quantization=quantization)
     pinned = split(shape.num_experts, [1.0] * clusters)
     candidate = Candidate(strategy=ALL_REDUCE, batches=(1,) * clusters, pinned=pinned, row_codec="bf16")
     remote_clusters = float(dispatch_counts(job, candidate)[0].sum()) / clusters
