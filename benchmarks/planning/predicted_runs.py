@@ -23,12 +23,17 @@ LEARNING_RATE = 1e-5
 """Small enough that routing stays uniform."""
 SETTLING = 48
 """Steps until a fractional traffic budget reaches its steady state."""
-WARM_UP, LEAST_STEPS, LEAST_PERIODS = 4, 12, 3
+WARM_UP = 4
+LEAST_STEPS = 12
+LEAST_PERIODS = 3
 NEVER = {"strategy": "local_sgd", "every": 10**6}
-SMALL_BYTES, LARGE_BYTES = 16, 8 * 2**20
+SMALL_BYTES = 16
+LARGE_BYTES = 8 * 2**20
 ROUNDS = 30
-ATTEMPTS, MOST_OTHERS, PATIENCE_S = 3, 0.08, 300.0
-"""Attempts per measurement, tolerated background CPU load, and the longest wait for an idle machine."""
+# Attempts per measurement, tolerated background CPU load, and the longest wait for an idle machine.
+ATTEMPTS = 3
+MOST_OTHERS = 0.08
+PATIENCE_S = 300.0
 
 
 def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) -> int:
@@ -122,7 +127,8 @@ def balance(model: Any) -> None:
 def held_experts(work: Workload, names: tuple[str, ...]) -> dict[str, list[int]]:
     """Return each cluster's expert indices: pinned ones first, then replicated ones."""
     everywhere = list(range(sum(work.pinned), EXPERTS))
-    first, table = 0, {}
+    first = 0
+    table = {}
     for name, count in zip(names, work.pinned, strict=True):
         table[name] = [*range(first, first + count), *everywhere]
         first += count
@@ -158,7 +164,8 @@ def steps(rank: Rank, work: Workload, first: int, count: int, attempt: int) -> d
 
     stepper = rank.keep["stepper"]
     rank.fabric.meter.drain()
-    ends, waits = [time.monotonic()], []
+    ends = [time.monotonic()]
+    waits = []
     for step in range(first + attempt * count, first + (attempt + 1) * count):
         report = stepper.step(step, batches_of(rank, work, step), learning_rate=LEARNING_RATE)
         if report.outcome != OK:
@@ -182,7 +189,8 @@ def ping(rank: Rank, rounds: int, attempt: int) -> dict[str, float]:
 
     from moe_fragment.fabric.collectives import all_gather
 
-    fabric, result = rank.fabric, {name: [] for name in ("small", "large")}
+    fabric = rank.fabric
+    result = {name: [] for name in ("small", "large")}
 
     def exchange(name: str, size: int) -> None:
         started = time.monotonic()
@@ -224,7 +232,9 @@ def undisturbed(group: fleet.Group, case: Any, *arguments: Any) -> Timed:
 
 def during(act: Any, *arguments: Any) -> Timed:
     """Call `act` and measure the background CPU load during the call."""
-    started, busy, own = time.monotonic(), busy_s(), own_s()
+    started = time.monotonic()
+    busy = busy_s()
+    own = own_s()
     result = act(*arguments)
     others = busy_s() - busy - (own_s() - own)
     return Timed(result, max(0.0, others) / (time.monotonic() - started) / psutil.cpu_count())

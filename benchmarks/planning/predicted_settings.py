@@ -181,7 +181,9 @@ class Messages:
 
 def fleet_of(setting: Setting, compute: Compute, messages: Messages) -> Fleet:
     """Build the planner's fleet from a setting and its calibration measurements."""
-    work, topology, job = setting.workload, setting.topology(), setting.workload.job()
+    work = setting.workload
+    topology = setting.topology()
+    job = setting.workload.job()
     flops = training_flops_per_token(job.model, job.sequence_length)
     sites = []
     for cluster, (name, size) in enumerate(zip(topology.names, work.sizes, strict=True)):

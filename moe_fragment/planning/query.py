@@ -121,7 +121,8 @@ class PlanQuery:
                     raise ConfigError(f"{option}: expected one of {', '.join(known)}, got {name!r}")
         notes = list[str]()
         job = self._job(notes)
-        topology, left_out = self.full_topology(), dict[str, str]()
+        topology = self.full_topology()
+        left_out = dict[str, str]()
         if topology.is_local:
             job = job.model_copy(update={"expert_source": "checkpoint"})
         lacking = clusters_lacking_dtype(topology, job.dtype, self.own_accelerators)

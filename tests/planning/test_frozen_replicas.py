@@ -84,7 +84,8 @@ def test_the_all_to_all_wait_is_averaged_over_pipeline_stages() -> None:
     ],
 )
 def test_a_saturated_link_sets_the_step_time(sync: dict[str, Any]) -> None:
-    slow, candidate = PAIR.at(1e6), replace(REPLICAS, **sync)
+    slow = PAIR.at(1e6)
+    candidate = replace(REPLICAS, **sync)
     result = predict(job(), slow, candidate)
     assert result.step_s == pytest.approx(result.wan_bytes[0, 1] / 1e6, rel=0.03)
     assert Screen(job(), slow, candidate).step_s(candidate) == pytest.approx(result.step_s, rel=0.03)
@@ -97,7 +98,8 @@ def test_updates_hide_behind_compute_on_a_long_link() -> None:
 
 
 def test_asynchronous_strategies_drop_updates_instead_of_waiting() -> None:
-    slow, candidate = PAIR.at(2e8), replace(REPLICAS, strategy="decoupled", fragments=4, overlap=4)
+    slow = PAIR.at(2e8)
+    candidate = replace(REPLICAS, strategy="decoupled", fragments=4, overlap=4)
     rare, frequent = (
         make_row(each, slow, candidate, predict(each, slow, candidate))
         for each in (job(replica_refresh_every=100), job(replica_refresh_every=1))

@@ -101,7 +101,8 @@ def test_fleet_combines_configured_links_and_measurements() -> None:
     fleet = fleet_of(setting, Compute((0.1, 0.2, 0.4)), MESSAGES)
     assert [site.step_s_per_token for site in fleet.sites] == [0.1 / 512, 0.2 / 512, 0.4 / 512]
     assert fleet.sites[0].flops == pytest.approx(2 * fleet.sites[1].flops)
-    near, far = fleet.paths[0, 1], fleet.paths[2, 0]
+    near = fleet.paths[0, 1]
+    far = fleet.paths[2, 0]
     assert (near.bytes_per_s, near.one_way_s) == (200e6 / 8, 0.01)
     assert (far.bytes_per_s, far.one_way_s) == (50e6 / 8, 0.05)
     assert set(fleet.paths) == set(itertools.permutations(range(3), 2))

@@ -157,5 +157,6 @@ def test_search_with_a_fully_frozen_trunk() -> None:
 
 
 def test_a_fully_frozen_stage_is_not_launchable() -> None:
-    job, stages = make_job(freeze=["embed_tokens", "layers.?", "layers.1?"]), replace(PINNED, stages=2)
+    job = make_job(freeze=["embed_tokens", "layers.?", "layers.1?"])
+    stages = replace(PINNED, stages=2)
     assert make_row(job, FLEET, stages, predict(job, FLEET, stages)).obstacles == ("a fully frozen stage",)

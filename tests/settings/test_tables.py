@@ -30,7 +30,8 @@ def test_every_strategy_has_a_row() -> None:
 
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_a_strategy_has_its_defaults(name: StrategyName) -> None:
-    known, config = STRATEGIES[name], SyncConfig(strategy=name)
+    known = STRATEGIES[name]
+    config = SyncConfig(strategy=name)
     assert known.options <= set(map(SyncConfig.documented_name, SyncConfig.model_fields))
     assert known.defaults.keys() <= known.options
     for field, value in known.defaults.items():
@@ -73,7 +74,8 @@ def test_every_stage_can_encode() -> None:
     "spec", [None, "bf16", "int4", "sigma", ["topk", "int8"], [{"threshold": {"rms": 2}}, "sign"]], ids=str
 )
 def test_options_agree_with_the_encoder(spec: Any) -> None:
-    read, built = read_codec(spec), parse_codec(spec)
+    read = read_codec(spec)
+    built = parse_codec(spec)
     for fact in ("value_bits", "bits", "lossless", "sparse"):
         assert getattr(read, fact) == getattr(built, fact)
     assert read.payload_bytes(10_000) == built.payload_bytes(10_000)

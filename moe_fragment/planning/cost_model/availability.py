@@ -37,9 +37,12 @@ ARRIVAL_SHARE = 0.5
 AT_ONCE_S = 1.0
 """If a rejoining cluster can receive the model state within this many seconds, the other clusters pause for it. Applies
 only to strategies with outer steps."""
-STATE_BYTES, MERGED_BYTES, COPY_BYTES = 12, 8, 4
-"""Bytes per parameter sent to a rejoining cluster. In order: weights and Adam moments for gradient all-reduce, global
-weights and outer momentum for strategies with outer steps, and weights only for asynchronous strategies."""
+STATE_BYTES = 12
+"""Bytes per parameter sent to a rejoining cluster under gradient all-reduce: weights and Adam moments."""
+MERGED_BYTES = 8
+"""The same under strategies with outer steps: global weights and outer momentum."""
+COPY_BYTES = 4
+"""The same under asynchronous strategies: only weights."""
 
 
 def availability(
@@ -124,12 +127,16 @@ def elastic_goodput(
     """
     if len(fleet.sites) == 1:
         return restart_goodput(fleet, step_s)
-    global_batch, active, paused = sum(candidate.batches), 0.0, 0.0
+    global_batch = sum(candidate.batches)
+    active = 0.0
+    paused = 0.0
     mode = candidate.mode
     round_s = outer_step_interval(candidate) * step_s
     discarded_s = step_s / 2 if mode.steps_in_lockstep else 0.0
     for index, (batch, site) in enumerate(zip(candidate.batches, fleet.sites, strict=True)):
-        rate, transfer_s, wait_s = site.interruptions_per_hour / 3600, 0.0, 0.0
+        rate = site.interruptions_per_hour / 3600
+        transfer_s = 0.0
+        wait_s = 0.0
         if not rate:
             active += batch / global_batch
             continue
@@ -140,7 +147,8 @@ def elastic_goodput(
             transfer_s = catch_up_s(job, fleet, candidate, index)
             wait_s = rejoin_stall_s(job, fleet, candidate, index)
             if not mode.splits_layers and cluster_loss(job, fleet, candidate, index, memory).halts_progress:
-                absent_s, wait_s = 0.0, wait_s + absent_s
+                wait_s += absent_s
+                absent_s = 0.0
         if mode.meets_only_at_outer_steps and not immediate:  # Training resumes at a later outer step.
             transfer_s = max(1, math.ceil(transfer_s / round_s)) * round_s
         # On average, a failure loses half a sync interval, and a rejoin waits for half the time between outer steps.
@@ -170,7 +178,8 @@ def rejoin_stall_s(job: Job, fleet: Fleet, candidate: Candidate, site: int) -> f
     * If clusters sync asynchronously, they all-reduce their weights to make them equal. This happens once after the
       failure and once after the rejoin.
     """
-    clusters, replicas_s = len(fleet.sites), full_transfer_s(job, fleet, candidate)
+    clusters = len(fleet.sites)
+    replicas_s = full_transfer_s(job, fleet, candidate)
     if clusters == 1 or not candidate.mode.sync.asynchronous:
         return replicas_s
     path = fleet.paths[(site + 1) % clusters, site]
@@ -209,5 +218,7 @@ def catches_up_immediately(job: Job, fleet: Fleet, candidate: Candidate, site: i
 
 
 # Released names.
-everyone_stops, others_go_on = restart_goodput, elastic_goodput
-welcome_s, arrival_s = rejoin_stall_s, catch_up_s
+everyone_stops = restart_goodput
+others_go_on = elastic_goodput
+welcome_s = rejoin_stall_s
+arrival_s = catch_up_s

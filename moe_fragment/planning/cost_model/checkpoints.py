@@ -37,7 +37,8 @@ def pause_s(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> floa
 
     Training waits for the snapshot. It also waits for a write that is unfinished one step before the next checkpoint.
     """
-    write_s, steps = save_s(job, fleet, candidate), interval_steps(job, fleet, candidate, step_s)
+    write_s = save_s(job, fleet, candidate)
+    steps = interval_steps(job, fleet, candidate, step_s)
     return write_s * SNAPSHOT_S / SAVE_S + max(0.0, write_s - (steps - 1) * step_s)
 
 

@@ -115,7 +115,8 @@ def _failover(
     Survivors load frozen copies of the experts into spare memory. Survivors with access to newer weights are chosen
     first. If no weights are available or the copies do not fit, the prediction is that training waits.
     """
-    sites, sources = fleet.sites, _sources(job, len(fleet.sites), lost)
+    sites = fleet.sites
+    sources = _sources(job, len(fleet.sites), lost)
     if not sources:
         return ClusterLoss(
             "wait",
@@ -123,7 +124,8 @@ def _failover(
             fix="set fabric.backup_bandwidth_fraction, unless the clusters share a file system",
         )
     size = stored_bytes(job) * max(stage.sparse for stage in stages(job.model, candidate, lost))
-    experts, widths = candidate.pinned[lost], {i: stage_ranks(sites[i], candidate) for i in sources}
+    experts = candidate.pinned[lost]
+    widths = {i: stage_ranks(sites[i], candidate) for i in sources}
     free = {
         i: ALLOCATABLE_SHARE * sites[i].memory_bytes - memory[i].total if memory else math.inf
         for i in sources

@@ -15,8 +15,9 @@ from moe_fragment.planning.cost_model.wire_bytes import wire_bytes
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 
-ID_BYTES, WEIGHT_BYTES = 2, 4
-"""Bytes that a dispatched token carries per selected expert: the expert index and the fp32 routing weight."""
+# Bytes that a dispatched token carries per selected expert: the expert index and the fp32 routing weight.
+ID_BYTES = 2
+WEIGHT_BYTES = 4
 _CONVERGENCE_RATIO = 1.005
 """The search for the steady-state step time stops when its upper bound is within this factor of its lower bound."""
 
@@ -51,7 +52,8 @@ def dispatch_counts(job: Job, candidate: Candidate) -> tuple[np.ndarray, np.ndar
     Returns two matrices, in which entry [i, j] counts the tokens from cluster i to cluster j. The first matrix assumes
     unlimited traffic. The second applies the job's limit on cross-cluster traffic.
     """
-    shape, clusters = job.model, len(candidate.batches)
+    shape = job.model
+    clusters = len(candidate.batches)
     dispatches = candidate.mode.dispatches_tokens and shape.num_experts
     chance = [
         _dispatch_probability(job, candidate, number) if dispatches else 0.0 for number in candidate.pinned
@@ -97,7 +99,8 @@ def with_steady_state_budget(
         or not dispatch_counts(job, candidate)[0].any()
     ):
         return job
-    low_s, high_s = step_s(job.model_copy(update={"traffic_budget": 1.0})), step_s(job)
+    low_s = step_s(job.model_copy(update={"traffic_budget": 1.0}))
+    high_s = step_s(job)
     while high_s > _CONVERGENCE_RATIO * low_s:
         middle_s = sqrt(low_s * high_s)
         predicted_s = step_s(with_byte_budget(job, fleet, middle_s))
@@ -113,7 +116,8 @@ def _dispatch_probability(job: Job, candidate: Candidate, pinned: int) -> float:
     Some routers limit each token to a few groups of experts, as in DeepSeek-V3. The estimate ignores that limit if any
     group is split across clusters.
     """
-    (groups, chosen), top_k = job.groups, job.model.top_k
+    groups, chosen = job.groups
+    top_k = job.model.top_k
     size = job.model.num_experts // groups
     if chosen >= groups or chosen * size < top_k or any(number % size for number in candidate.pinned):
         return hit_probability(job.model, pinned)

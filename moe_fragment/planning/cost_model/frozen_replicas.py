@@ -59,11 +59,12 @@ def snapshot_bytes(job: Job) -> float:
     The receiver uses this data to update its read-only copies, so only trainable parameters are sent. The values may be
     quantized, but LoRA factors and biases keep at least 8 bits.
     """
-    shape, item, quantization = job.model, ITEM_BYTES[job.dtype], job.replica_quantization
+    shape = job.model
+    item = ITEM_BYTES[job.dtype]
     trained = count_trainable(shape).one_expert
     small = min(trained, _expert_parameters(job)[1])
-    size = small * replica_bytes_per_parameter("none" if quantization == "none" else "int8", item)
-    size += (trained - small) * replica_bytes_per_parameter(quantization, item)
+    size = small * replica_bytes_per_parameter("none" if job.replica_quantization == "none" else "int8", item)
+    size += (trained - small) * replica_bytes_per_parameter(job.replica_quantization, item)
     return (shape.num_layers - shape.dense_layers) * size
 
 

@@ -106,10 +106,12 @@ def trainable_stages(
     if shape.trainable is None:
         trained = count_trainable(shape)
         return [(stage, trained) for stage in distinct_stages(parts)]
-    first, distinct = cluster_partition(shape, candidate, cluster)[0], {}
+    first = cluster_partition(shape, candidate, cluster)[0]
+    distinct = {}
     for stage in parts:
         layers = range(first, first + stage.dense + stage.sparse)
-        trained, first = count_trainable(shape, layers), layers.stop
+        trained = count_trainable(shape, layers)
+        first = layers.stop
         # Among equal stages, the first has the most micro-batches in flight.
         if (kind := (stage._replace(in_flight=0), trained)) not in distinct:
             distinct[kind] = stage, trained
@@ -229,7 +231,8 @@ def check_experts(shape: ModelShape, candidate: Candidate, experts_held: int, cl
     range, or if there is not one count per cluster.
     """
     _check_cluster(candidate, cluster)
-    clusters, experts = len(candidate.batches), shape.num_experts
+    clusters = len(candidate.batches)
+    experts = shape.num_experts
     if len(candidate.pinned) != clusters:
         raise FieldError(
             "pinned",

@@ -82,7 +82,9 @@ def local_collectives(
     * A cluster may keep copies of other clusters' frozen experts. These copies are always sharded over the ranks, so
       they need a separate token exchange.
     """
-    shape, counts, item = job.model, count(job.model), ITEM_BYTES[job.dtype]
+    shape = job.model
+    counts = count(job.model)
+    item = ITEM_BYTES[job.dtype]
     width = stage_ranks(site, candidate)
     tokens = micro_batch_tokens(job, site, candidate, cluster)
     check_experts(shape, candidate, experts_held, cluster)
@@ -162,7 +164,8 @@ def _zero(
         trained_parts: like `parts`, but counting only trainable parameters. Used for all other collectives.
         item: bytes per weight.
     """
-    total, micro = sum(times * part for times, part in trained_parts), candidate.micro_batches
+    total = sum(times * part for times, part in trained_parts)
+    micro = candidate.micro_batches
     match candidate.zero:
         case 0:
             return _all_reduce(site, width, item * total), 0.0

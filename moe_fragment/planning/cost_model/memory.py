@@ -215,15 +215,16 @@ class _Rank:
 
     def estimate(self, stage: StageLayers, trained: TrainableParameters) -> Memory:
         """Estimate the memory of a rank that runs `stage`."""
-        zero, dtype, offload = self.candidate.zero, self.job.dtype, self.candidate.offload
+        zero = self.candidate.zero
+        offload = self.candidate.offload
         trained = without_split(trained, self.job.model, self.candidate.tensor_parallel)
         shared = self.engine.partitioned_parameters(stage, trained)
         ends = stage.end_parameters(trained, tied=not self.counts.head)  # These never use Muon.
         muon_share = 1 - ends / shared if self.job.optimizer == "muon" and shared else 0.0
-        state = zero_state(shared, dtype, zero, self.width, offload=offload, muon_share=muon_share)
+        state = zero_state(shared, self.job.dtype, zero, self.width, offload=offload, muon_share=muon_share)
         state, extra_gradients = with_split_state(state, self.job, self.candidate.tensor_parallel, self.width)
         shard = stage.sparse * self.shard_experts * trained.one_expert
-        experts = expert_parallel_state(shard, dtype, muon_share=float(self.job.optimizer == "muon"))
+        experts = expert_parallel_state(shard, self.job.dtype, muon_share=float(self.job.optimizer == "muon"))
         frozen, frozen_shard = self.frozen_bytes(stage, trained)
         on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 has separate accumulation and step buffers.
         if self.candidate.overlap_grad_reduce:
@@ -318,15 +319,15 @@ class _Rank:
         """
         if not stage.sparse:
             return 0.0
-        shape, item = self.job.model, self.item
-        total = 2 * sum(self.sent) * shape.expert_width * item
+        shape = self.job.model
+        total = 2 * sum(self.sent) * shape.expert_width * self.item
         if self.candidate.mode.gathers_weights:
             # One gathered and one reordered copy, plus the stacked weights that are saved for backward.
             stacks = 1 if self.candidate.recomputes(self.job) else stage.in_flight * stage.sparse
-            total += (2 + stacks) * item * (shape.num_experts - self.experts) * self.counts.one_expert
+            total += (2 + stacks) * self.item * (shape.num_experts - self.experts) * self.counts.one_expert
         for sharded in filter(None, (self.shard_experts, self.replicas if self.width > 1 else 0)):
             ranks = self.width * hit_probability(shape, sharded)
-            total += 2 * 2 * (self.tokens + self.sent[1]) * ranks * shape.expert_width * item
+            total += 2 * 2 * (self.tokens + self.sent[1]) * ranks * shape.expert_width * self.item
         return total
 
     def retained(self, stage: StageLayers, trained: TrainableParameters, saved_bytes: float) -> float:
@@ -346,7 +347,8 @@ class _Rank:
 
         The gradient norm and AdamW work on one chunk at a time. Muon needs orthogonalization buffers.
         """
-        shape, matrices = self.job.model, 0.0
+        shape = self.job.model
+        matrices = 0.0
         if self.job.optimizer == "muon":
             widest = max(
                 shape.intermediate_size or 0,

@@ -103,12 +103,13 @@ def outer_state(
     spanned = float(candidate.fragments)
     if layers is not None and ranks > 1 and candidate.zero < 3:
         spanned = min(spanned, max(1.0, layers / ranks))
-    vector, fragment = FP32_BYTES * interval, FP32_BYTES * interval / spanned
-    strategy, on_rail = candidate.mode.sync, parameters / rails / candidate.fragments
+    vector = FP32_BYTES * interval
+    fragment = FP32_BYTES * interval / spanned
+    on_rail = parameters / rails / candidate.fragments
     payload, rail_payload = (wire_bytes(size, candidate.codec) for size in (interval / spanned, on_rail))
     windows = all_reduce_windows(on_rail)
     window = FP32_BYTES * on_rail / windows
-    if strategy.asynchronous:
+    if candidate.mode.sync.asynchronous:
         peers = clusters - 1 if cluster == 0 else 1
         # The pseudo-gradient, the weights at the push, and the new global weights; on the server also decoded pushes.
         buffers = fragment * (3 + (peers if cluster == 0 else 0))
@@ -118,7 +119,7 @@ def outer_state(
         # The local contribution and every cluster's encoded one. An exact sum is reduced in place.
         buffers = fragment + (clusters * payload if bits < 32 else payload)
     else:
-        buffers = fragment * strategy.has_local_steps  # The pseudo-gradient. Gradients are read in place.
+        buffers = fragment * candidate.has_local_steps  # The pseudo-gradient. Gradients are read in place.
         if bits < 32:  # The rank's encoded shard, and every cluster's payload for the rail.
             buffers += (
                 payload + (_REQUANTIZED_PAYLOADS if candidate.is_requantized else clusters) * rail_payload

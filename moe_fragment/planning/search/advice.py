@@ -145,7 +145,8 @@ def _limits(job: Job, best: PlanRow) -> Iterator[str]:
 
 
 def _batch(best: PlanRow) -> Iterator[str]:
-    batch, full = best.candidate.sequences, best.full_batch
+    batch = best.candidate.sequences
+    full = best.full_batch
     if full > (1 + MIN_REPORTED_SHARE) * batch:
         crosses = best.candidate.mode.dispatches_tokens and len(best.clusters) > 1
         yield (
@@ -185,7 +186,8 @@ def _dispatch(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
         dispatching.prediction.wan_bytes.items(),
         key=lambda pair: pair[1] / dispatching.fleet.paths[pair[0]].bytes_per_s,
     )
-    path, names = dispatching.fleet.paths[i, j], dispatching.clusters
+    path = dispatching.fleet.paths[i, j]
+    names = dispatching.clusters
     back = dispatching.fleet.paths[j, i]
     link = (
         f"{names[i]} to {names[j]} carries {format_size(sent)} per step at {format_rate(path.bytes_per_s)}, "

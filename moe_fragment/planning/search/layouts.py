@@ -103,7 +103,8 @@ class Layouts:
 
     def cluster_cost(self, fleet: Fleet, candidate: Candidate, cluster: int) -> ClusterCost:
         """Estimate one cluster's step time and memory under `candidate`, ignoring cross-cluster communication."""
-        c, site = candidate.of(cluster), fleet.sites[cluster]
+        c = candidate.of(cluster)
+        site = fleet.sites[cluster]
         number = self._site_ids.get(site)
         if number is None:
             number = self._site_ids.setdefault(replace(site, name="", flops_source=""), len(self._site_ids))
@@ -289,14 +290,16 @@ class Layouts:
         count = 1
         while count < min(candidate.stages // 2, most):
             count *= 2
-        most, last = max(1, most), 0
+        most = max(1, most)
+        last = 0
         while last < most and count <= MOST_MICRO_BATCHES:
             if last < (needed := math.ceil(most / math.ceil(most / count))):
                 yield (last := needed)
             count *= 2
 
     def _estimate(self, fleet: Fleet, candidate: Candidate, cluster: int) -> ClusterCost:
-        job, site = self._job, fleet.sites[cluster]
+        job = self._job
+        site = fleet.sites[cluster]
         held = candidate.replicated + candidate.pinned[cluster]
         used = memory(
             job, site, candidate, experts_held=held, cluster=cluster, rails=min(fleet.rails, site.ranks)

@@ -41,13 +41,15 @@ def best_pipeline(job: Job, fleet: Fleet, start: Candidate, layouts: Layouts) ->
         (Partitioner(job, fleet, candidate, layouts) for candidate in layouts.every(fleet, start)),
         key=Partitioner.rough_s,
     )
-    best_s, best = math.inf, None
+    best_s = math.inf
+    best = None
     for partitioner in partitioners:
         if partitioner.rough_s() >= PRUNE_RATIO * best_s:
             break
         for candidate in partitioner.fitting():
             if (step_s := Screen(job, fleet, candidate).step_s(candidate)) < best_s:
-                best_s, best = step_s, candidate
+                best_s = step_s
+                best = candidate
     return best
 
 
@@ -58,13 +60,17 @@ class Partitioner:
     """
 
     def __init__(self, job: Job, fleet: Fleet, layout: Candidate, layouts: Layouts) -> None:
-        self._layout, self._fleet, self._layouts = layout, fleet, layouts
-        self._count, self._stages_C = job.model.num_layers, layout.stages_C
+        self._layout = layout
+        self._fleet = fleet
+        self._layouts = layouts
+        self._count = job.model.num_layers
+        self._stages_C = layout.stages_C
         self._layer_s_C: list[float] = []
         for index, site in enumerate(fleet.sites):
             tokens = micro_batch_tokens(job, site, layout.of(index), index)
             times = layer_times(job, site, tokens=tokens, candidate=layout.of(index))
-            dense, rows = job.model.dense_layers, tokens * job.model.top_k
+            dense = job.model.dense_layers
+            rows = tokens * job.model.top_k
             all_layers_s = times.stage_s(dense=dense, sparse=self._count - dense, rows=rows, ends=False)
             self._layer_s_C.append(all_layers_s / self._count)
         self._head_s = sum(times.ends)
@@ -130,10 +136,8 @@ class Partitioner:
         The extra micro-batches hide the network delay between clusters, but use memory. Layers are moved off clusters
         that run out of memory. Return None if no assignment of layers fits.
         """
-        candidate, limit_C = (
-            replace(self.fastest, warmup_micro_batches=count),
-            [self._count] * len(self._stages_C),
-        )
+        candidate = replace(self.fastest, warmup_micro_batches=count)
+        limit_C = [self._count] * len(self._stages_C)
         while full := [
             index
             for index in range(len(limit_C))
@@ -160,7 +164,8 @@ class Partitioner:
 
         def overflows(count: int) -> bool:
             layers = [*candidate.layers]
-            layers[index], layers[neighbour] = count, layers[neighbour] + layers[index] - count
+            layers[neighbour] += layers[index] - count
+            layers[index] = count
             return not self._layouts.cluster_cost(
                 self._fleet, replace(candidate, layers=tuple(layers)), index
             ).fits
@@ -175,7 +180,8 @@ class Partitioner:
 
         A cluster can run several stages. `count` is the number of layers to divide among those stages.
         """
-        stages, layer_s = self._stages_C[index], self._layer_s_C[index]
+        stages = self._stages_C[index]
+        layer_s = self._layer_s_C[index]
         head_s = self._head_s if index == len(self._stages_C) - 1 else 0.0
         return max(math.ceil(count / stages) * layer_s, count // stages * layer_s + head_s)
 

@@ -73,7 +73,9 @@ class Plan:
         warning = f"Plans with {unsupported} are predictions only: launch cannot run them"
         return (warning,) if unsupported else ()
 
-    launched, unlaunched = best_launchable, launch_warnings  # Released names.
+    # Released names.
+    launched = best_launchable
+    unlaunched = launch_warnings
 
 
 def plan(
@@ -230,7 +232,8 @@ def _subset_bandwidth_notes(fleet: Fleet, best: PlanRow) -> Iterator[str]:
     """
     names = [site.name for site in fleet.sites]
     for (i, j), path in best.fleet.paths.items():
-        source, target = best.clusters[i], best.clusters[j]
+        source = best.clusters[i]
+        target = best.clusters[j]
         if path != fleet.paths[names.index(source), names.index(target)]:
             yield (
                 f"{source} to {target} without the excluded clusters: {format_rate(path.bytes_per_s)} "

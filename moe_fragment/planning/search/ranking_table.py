@@ -63,13 +63,18 @@ def is_over_limit(row: PlanRow) -> bool:
 
 def cells(row: PlanRow) -> dict[str, str]:
     """Format a plan's values, keyed by column heading."""
-    c, prediction, price = row.candidate, row.prediction, row.usd_per_billion_tokens
+    c = row.candidate
+    prediction = row.prediction
+    price = row.usd_per_billion_tokens
     strategy = row.method + (f" H={c.every}" if c.every > 1 else "")
-    settings, experts = row.name.removeprefix(strategy).strip(), "replicated"
+    settings = row.name.removeprefix(strategy).strip()
+    experts = "replicated"
     if len(row.clusters) == 1:
-        strategy, experts = f"{row.clusters[0][:16]} alone", "all local"
+        strategy = f"{row.clusters[0][:16]} alone"
+        experts = "all local"
     elif c.mode.splits_layers:
-        strategy, experts = "pipeline", "by layer"
+        strategy = "pipeline"
+        experts = "by layer"
     elif any(c.pinned):
         interval = f"/{c.exchange_every}" if c.exchange_every > 1 else ""
         experts = _EXCHANGES[c.exchange] + interval + ("+r" if c.replicated else "")

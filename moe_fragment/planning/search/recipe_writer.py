@@ -139,8 +139,10 @@ def _keep_data_at_its_sites(data: dict[str, Any], recipe: Recipe, clusters: tupl
     Raises:
         ConfigError: a remaining cluster would need a dataset that is stored only on other clusters.
     """
-    fleet, section = recipe.fleet(), data.get("data", {})
-    before, users = recipe.data_readers(), DataConfig(**section).users(clusters)
+    fleet = recipe.fleet()
+    section = data.get("data", {})
+    before = recipe.data_readers()
+    users = DataConfig(**section).users(clusters)
     for name, domain in section.get("domains", {}).items():
         readers = clusters if "cross_cluster_pipeline" in data else users[name]
         by_cluster = [field for field in PATH_FIELDS if isinstance(domain.get(field), dict)]
@@ -207,7 +209,8 @@ def recipe_sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, An
         raise ConfigError(
             f"{row.name} does not fit the memory of {', '.join(row.too_full)}; choose another plan"
         )
-    c, names = row.candidate, row.clusters
+    c = row.candidate
+    names = row.clusters
     if c.mode.splits_layers:
         layers = {name: cluster_partition(row.job.model, c, index)[1] for index, name in enumerate(names)}
         pipeline = {
@@ -278,7 +281,8 @@ def _placement(row: PlanRow) -> dict[str, Any]:
     if not any(c.pinned):
         return {"policy": "replicated"}
     replicated = _range(sum(c.pinned), sum(c.pinned) + c.replicated)
-    table, first = {}, 0
+    table = {}
+    first = 0
     for name, count in zip(row.clusters, c.pinned, strict=True):
         table[name] = _range(first, first + count) + replicated
         first += count

@@ -44,7 +44,8 @@ def _choice_json(plan: Plan, row: PlanRow) -> dict[str, Any]:
 
     The summary gives throughput and price. If the job has a token target, it also gives the time and cost to reach it.
     """
-    price, target = row.usd_per_billion_useful_tokens, plan.job.tokens
+    price = row.usd_per_billion_useful_tokens
+    target = plan.job.tokens
     return {
         "clusters": list(row.clusters),
         "name": row.name,
@@ -60,7 +61,8 @@ def _choice_json(plan: Plan, row: PlanRow) -> dict[str, Any]:
 
 def row_json(row: PlanRow) -> dict[str, Any]:
     """Return one plan as a JSON object, in seconds, bytes and US dollars."""
-    c, prediction = row.candidate, row.prediction
+    c = row.candidate
+    prediction = row.prediction
     return {
         "name": row.name,
         "clusters": list(row.clusters),
@@ -151,7 +153,9 @@ def print_plan(
         explain: also print how the estimates for the best configuration were derived.
     """
     console = Console(emoji=False, highlight=False)
-    best, launchable, listed = plan.best, plan.best_launchable, _listed(plan, shown)
+    best = plan.best
+    launchable = plan.best_launchable
+    listed = _listed(plan, shown)
     _print_details(console, "Closest to the limits" if is_over_limit(best) else "Recommended", best)
     if launchable is not None and launchable is not best:
         _print_details(console, "Best that launch can run", launchable)
@@ -235,10 +239,13 @@ def _choices(plan: Plan, console: Console) -> None:
     """Print the training time and cost of the best plan on each subset of clusters."""
     if len(plan.choices) < 2:
         return
-    tokens, listed, lines = plan.job.tokens or 1e9, plan.choices[:SHOWN], []
+    tokens = plan.job.tokens or 1e9
+    listed = plan.choices[:SHOWN]
+    lines = []
     cheapest = min(plan.choices, key=lambda row: row.usd_per_billion_useful_tokens or math.inf)
     for row in listed if cheapest in listed else (*listed, cheapest):
-        price, rate = row.usd_per_billion_useful_tokens, row.fleet.interruptions_per_hour
+        price = row.usd_per_billion_useful_tokens
+        rate = row.fleet.interruptions_per_hour
         name = row.name + (" (over the limit)" if row.excess > 1 else "")
         name += " (masked)" if row.candidate.masked_steps else ""
         mtbf = format_duration(3600 / rate) if rate else "-"
@@ -250,7 +257,8 @@ def _choices(plan: Plan, console: Console) -> None:
 
 
 def _explain(plan: Plan, console: Console) -> None:
-    row, counts = plan.best, count(plan.job.model)
+    row = plan.best
+    counts = count(plan.job.model)
     flops = training_flops_per_token(plan.job.model, plan.job.attention_length)
     console.print(
         f"\n[bold]Model[/]: {counts.total / 1e9:.4g} billion parameters, {counts.active / 1e9:.4g} active; trunk "
@@ -304,7 +312,8 @@ def _explain(plan: Plan, console: Console) -> None:
 
 
 def _link(row: PlanRow, i: int, j: int, sent: float) -> tuple[str, ...]:
-    path, back = row.fleet.paths[i, j], row.fleet.paths[j, i]
+    path = row.fleet.paths[i, j]
+    back = row.fleet.paths[j, i]
     usd = path.usd_per_gb * sent / row.tokens_per_step  # The 1e9 bytes and 1e9 tokens cancel.
     return (
         f"{row.clusters[i]} to {row.clusters[j]}",

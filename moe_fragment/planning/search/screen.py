@@ -19,7 +19,7 @@ from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.links import Links
 from moe_fragment.planning.simulator.sync import blocking_work_s, payloads, work_s
-from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
+from moe_fragment.planning.simulator.traffic import traffic_of
 
 
 class Screen:
@@ -31,15 +31,18 @@ class Screen:
 
     def __init__(self, job: Job, fleet: Fleet, candidate: Candidate) -> None:
         self.job = job
-        self._fleet, self._links = fleet, Links(fleet)
+        self._fleet = fleet
+        self._links = Links(fleet)
         self._clusters = len(fleet.sites)
         self._syncs: dict[tuple[str, str, int], tuple[float, float]] = {}
         self._usd_per_byte = np.zeros((self._clusters,) * 2)
         for pair, path in fleet.paths.items():
             self._usd_per_byte[pair] = path.usd_per_gb / 1e9
-        self._traffic: LayerTraffic = traffic_of(job, fleet, candidate)
-        self.memory = self._traffic.memory
-        traffic, m, p = self._traffic, candidate.micro_batches, candidate.stages
+        traffic = traffic_of(job, fleet, candidate)
+        self._traffic = traffic
+        self.memory = traffic.memory
+        m = candidate.micro_batches
+        p = candidate.stages
         recomputes = int(traffic.recomputes)
         self._crosses = candidate.uses_remote_experts and self._clusters > 1
         rows = traffic.own_rows_s + traffic.guest_rows_s if self._crosses else traffic.home_rows_s
@@ -78,7 +81,9 @@ class Screen:
         The estimate includes two causes of stalls. A link may transfer micro-batches more slowly than the stages
         compute them. There may also be too few micro-batches in flight to hide a link's latency.
         """
-        traffic, links, m = self._traffic, self._links, candidate.micro_batches
+        traffic = self._traffic
+        links = self._links
+        m = candidate.micro_batches
         owners = [cluster for cluster, count in enumerate(candidate.stages_C) for _ in range(count)]
         stage_s = [
             float(dense * dense_s[owner] + sparse * sparse_s[owner])
@@ -88,7 +93,8 @@ class Screen:
         hop_s = [2 * float(traffic.hop_s[owner]) for owner in owners[:-1]]
         ends = list(accumulate(candidate.stages_C[:-1]))
         link_warmups = [candidate.warmup_micro_batches * (stage in ends) for stage in range(1, len(owners))]
-        warmup, serial_s = pipeline_partition.warmup_counts([1] * len(owners), link_warmups), {}
+        warmup = pipeline_partition.warmup_counts([1] * len(owners), link_warmups)
+        serial_s = {}
         for index, end in enumerate(ends):
             pairs = (index, index + 1), (index + 1, index)
             serial_s[end] = [
@@ -149,7 +155,8 @@ class Screen:
         The parameters are synced in `candidate.fragments` pieces. The transfer time is for one piece. The CPU time is
         what the gateways spend on all pieces together.
         """
-        key, domains = (candidate.strategy, candidate.codec, candidate.fragments), self._traffic.domains
+        key = candidate.strategy, candidate.codec, candidate.fragments
+        domains = self._traffic.domains
         if candidate.overlaps_interval:
             domains = (sum(domains),)
         if key not in self._syncs:
@@ -171,7 +178,9 @@ class Screen:
         micro-batch may be split into chunks, so that one chunk computes while another communicates. The wait hidden in
         this way is subtracted.
         """
-        traffic, m, p = self._traffic, candidate.micro_batches, candidate.stages
+        traffic = self._traffic
+        m = candidate.micro_batches
+        p = candidate.stages
         parts = self._parts(candidate)
         total = sum(sparse for _, sparse in traffic.layers)
         deepest = max(sparse for _, sparse in traffic.layers)
@@ -217,7 +226,8 @@ class Screen:
 
         Entry [i, j] of the matrix is the traffic from cluster i to cluster j.
         """
-        traffic, remote = self._traffic, 1 - np.eye(self._clusters)
+        traffic = self._traffic
+        remote = 1 - np.eye(self._clusters)
         total = sum(sparse for _, sparse in traffic.layers) * candidate.micro_batches
         sent = refresh_bytes(self.job, candidate)
         if self._crosses:

@@ -108,7 +108,10 @@ class Search:
         progress: Callable[[str, float], None] = lambda part, done: None,
         layouts: Layouts | None = None,
     ) -> None:
-        self._job, self._fleet, self._objective, self._allowed = job, fleet, objective, allowed
+        self._job = job
+        self._fleet = fleet
+        self._objective = objective
+        self._allowed = allowed
         self._progress = progress
         self.layouts = layouts or Layouts(job)
         self._screened: dict[tuple[int, ...], list[Screened]] = {}
@@ -145,7 +148,8 @@ class Search:
         A fleet of more than `MAX_EXHAUSTIVE` clusters has too many subsets to list. In that case, only single clusters
         and the subsets in `shown` are covered. `shown` holds the subsets that already appear in the search results.
         """
-        few, known = len(self._fleet.sites) <= MAX_EXHAUSTIVE, set()
+        few = len(self._fleet.sites) <= MAX_EXHAUSTIVE
+        known = set()
         for entry in ranked:
             sites = entry.fleet.sites
             if sites not in known and (few or len(sites) == 1 or sites in shown):
@@ -360,7 +364,8 @@ class Search:
         # Unless it serves its experts, a cluster without data would be idle.
         least = int(not candidate.uses_remote_experts)
         quanta = [site.ranks // candidate.stages * candidate.micro_batches for site in fleet.sites]
-        best, best_s = candidate, self.layouts.slowest_s(fleet, candidate)
+        best = candidate
+        best_s = self.layouts.slowest_s(fleet, candidate)
         for quantum in (quanta, None):
             shares = weights
             for _ in range(BALANCE_ROUNDS):
@@ -369,7 +374,8 @@ class Search:
                     self.layouts.cluster_cost(fleet, balanced, i).step_s for i in range(len(fleet.sites))
                 ]
                 if max(times) < best_s:
-                    best, best_s = balanced, max(times)
+                    best = balanced
+                    best_s = max(times)
                 if not all(math.isfinite(s) and s > 0 for s in times) or not all(balanced.batches):
                     break
                 shares = [batch / s for batch, s in zip(balanced.batches, times, strict=True)]
@@ -405,4 +411,7 @@ def with_stage_rails(fleet: Fleet, candidate: Candidate) -> Fleet:
     return replace(fleet, rails=max(1, fleet.rails // candidate.stages) * candidate.stages)
 
 
-WHOLE, TURNS, REFINED = MAX_EXHAUSTIVE, MAX_INTERLEAVE, BALANCE_ROUNDS  # Released names.
+# Released names.
+WHOLE = MAX_EXHAUSTIVE
+TURNS = MAX_INTERLEAVE
+REFINED = BALANCE_ROUNDS

@@ -57,7 +57,8 @@ class DelayedWgrad:
         first_s = ReferenceEngine([{**stage, "B": _EMPTY_PASS}], 1, links, traffic.hop_s).run(
             np.zeros_like(layer_s)
         )
-        forward_s, backward_s = stage["F"].compute_s, stage["B"].compute_s
+        forward_s = stage["F"].compute_s
+        backward_s = stage["B"].compute_s
         self._unfilled_s = first_s - forward_s + candidate.micro_batches * (forward_s + backward_s)
 
     def split(self, took_s: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:

@@ -120,7 +120,9 @@ class _Timeline:
         min_clusters: int,
         next_absence: Callable[[int, float], Iterable[Absence]],
     ) -> None:
-        self._job, self._fleet, self._candidate = job, fleet, candidate
+        self._job = job
+        self._fleet = fleet
+        self._candidate = candidate
         clusters = len(fleet.sites)
         self._min_clusters = clusters if candidate.mode.splits_layers else max(1, min_clusters)
         self._next_absence = next_absence
@@ -146,12 +148,16 @@ class _Timeline:
         """The time at which each cluster last became ready to rejoin."""
         self._catching_up: dict[int, float] = {}
         """Maps each cluster that is catching up to the start time of its state transfer."""
-        every, fragments = candidate.every, candidate.fragments
+        every = candidate.every
+        fragments = candidate.fragments
         self._outer_steps = {(index + 1) * every // fragments % every for index in range(fragments)}
         """Offsets within a sync interval at which outer steps occur."""
         self._joined_at = [0] * clusters
         """The step at which each cluster last joined."""
-        self._now_s, self._tokens, self._steps, self._interruptions = 0.0, 0.0, 0, 0
+        self._now_s = 0.0
+        self._tokens = 0.0
+        self._steps = 0
+        self._interruptions = 0
         for site in range(clusters):
             self._schedule_next(site)
 
@@ -188,7 +194,8 @@ class _Timeline:
                 self._tokens += completed * tokens
                 self._now_s += completed * step_s
                 if self._steps > furthest:
-                    idle, furthest = 0, self._steps
+                    idle = 0
+                    furthest = self._steps
                 if completed == room:
                     continue
             if change_s == until_s:
@@ -320,7 +327,8 @@ class _Timeline:
 
     def _predict_step(self, members: tuple[int, ...], training: Collection[int]) -> tuple[float, float]:
         """Return the seconds and tokens of a step on the clusters `members`, without checkpoint pauses."""
-        fleet, left = self._fleet.only(members), _on_survivors(self._candidate, members, training)
+        fleet = self._fleet.only(members)
+        left = _on_survivors(self._candidate, members, training)
         key = tuple(replace(site, name="") for site in fleet.sites), tuple(fleet.paths.values()), left
         if key not in self._cache:
             prediction: Prediction = predict(self._job, fleet, left)

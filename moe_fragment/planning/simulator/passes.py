@@ -144,13 +144,14 @@ def passes(
     mode = candidate.mode if exchanges else expert_parallelism("local")
     forward, forward_tail = _interleave(*_forward(traffic, mode, links), candidate.interleave)
     backward, backward_tail = _interleave(*_backward(traffic, mode, links), candidate.interleave)
-    dense, head = traffic.dense_s, traffic.ends_s
+    dense = traffic.dense_s
     dense_back = traffic.recomputes * _recompute("dense layer", dense) + _bwd("dense layer", dense)
     result: list[dict[PassDirection, Pass]] = []
     for stage, (dense_layers, sparse) in enumerate(traffic.layers):
         last = stage == len(traffic.layers) - 1
         dense_work = Work(_fwd("dense layer", dense), dense_layers)
-        head_work, head_back = Work(last * _fwd("head", head)), Work(last * _bwd("head", head))
+        head_work = Work(last * _fwd("head", traffic.ends_s))
+        head_back = Work(last * _bwd("head", traffic.ends_s))
         down = Pass(dense_work, sparse, forward if sparse else (), forward_tail, head_work)
         up = Pass(
             head_back, sparse, backward if sparse else (), backward_tail, Work(dense_back, dense_layers)
@@ -198,7 +199,8 @@ def _backward(
     traffic: LayerTraffic, mode: Parallelism, links: Links
 ) -> tuple[tuple[LayerExchange, ...], Work]:
     """Return the cross-cluster all-to-alls in one MoE layer's backward pass, and the compute that follows them."""
-    trunk, recomputes = _bwd("trunk", traffic.trunk_s - traffic.shared_s), traffic.recomputes
+    trunk = _bwd("trunk", traffic.trunk_s - traffic.shared_s)
+    recomputes = traffic.recomputes
     shared = _bwd("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
     trunk_again = recomputes * _recompute("trunk", traffic.trunk_s)
     if not mode.uses_remote_experts:
@@ -217,7 +219,8 @@ def _backward(
         return (
             LayerExchange("weight gradients", Work(recomputed + remote), back, Work(shared + local)),
         ), Work(trunk)
-    combined, gradients = links.messages(traffic.combine_gradient), links.messages(traffic.dispatch_gradient)
+    combined = links.messages(traffic.combine_gradient)
+    gradients = links.messages(traffic.dispatch_gradient)
     return (
         LayerExchange("combine gradient", Work(), combined, Work(recomputed + shared)),
         LayerExchange("dispatch gradient", Work(remote), gradients, Work(local)),

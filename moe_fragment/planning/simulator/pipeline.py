@@ -47,7 +47,8 @@ class PipelineEngine:
         `now` holds each cluster's start time. Return each cluster's finish time, and the total seconds that pipeline
         stages waited for their inputs.
         """
-        owner, clocks = self._owner, [float(now[cluster]) for cluster in self._owner]
+        owner = self._owner
+        clocks = [float(now[cluster]) for cluster in self._owner]
         waits = 0.0
         position = [0] * len(owner)
         arrived: dict[tuple[PassDirection, int, int], float] = {}

@@ -66,7 +66,8 @@ def _run_sync_free(simulator: Simulator, begin: int, end: int) -> None:
 
     Once the step timings become periodic, the remaining whole periods are extrapolated to save time.
     """
-    index, period = begin, simulator.candidate.exchange_every
+    index = begin
+    period = simulator.candidate.exchange_every
     seen: dict[tuple[int, bytes], tuple[int, StepState]] = {}
     while index < end:
         view = simulator.view() if simulator.candidate.mode.steps_in_lockstep else b""
@@ -91,7 +92,8 @@ def _find_cycle(simulator: Simulator, steps: int) -> tuple[StepState, StepState,
     Two equal snapshots mark a period. If none match after `MOST_ROUNDS` snapshots, the second half of the simulation is
     treated as the period.
     """
-    states, seen = [simulator.state()], {simulator.view(): 0}
+    states = [simulator.state()]
+    seen = {simulator.view(): 0}
     for done in range(1, MOST_ROUNDS + 1):
         run(simulator, (done - 1) * steps, done * steps)
         states.append(simulator.state())

@@ -54,7 +54,9 @@ class Simulator:
     def __init__(
         self, job: Job, fleet: Fleet, candidate: Candidate, trace: Trace | None = None, *, plain: bool = False
     ) -> None:
-        self.job, self.fleet, self.candidate = job, fleet, candidate
+        self.job = job
+        self.fleet = fleet
+        self.candidate = candidate
         self.traffic: LayerTraffic = traffic_of(job, fleet, candidate)
         self.links = Links(fleet, trace)
         self.now = np.zeros(len(fleet.sites))
@@ -134,7 +136,9 @@ class Simulator:
             self.waits[cause] += times * (self.waits[cause] - seconds)
 
     def _engine(self, exchanges: bool) -> list[ReferenceEngine | FastEngine] | PipelineEngine:
-        traffic, batches, links = self.traffic, self.candidate.micro_batches, self.links
+        traffic = self.traffic
+        batches = self.candidate.micro_batches
+        links = self.links
         if self.candidate.delay_wgrad:
             traffic = without_wgrad(traffic)
         stages = passes(traffic, self.candidate, links, exchanges=exchanges)
@@ -197,7 +201,8 @@ class Simulator:
         before = self.now
         self.now = self.now + self.traffic.optimizer_s
         self._record_span("optimizer", before)
-        before, voted_s = self.now, self.waits["meeting"]
+        before = self.now
+        voted_s = self.waits["meeting"]
         if self.candidate.overlaps_interval:
             self._sync_overlapped(index + 1)
         elif self.candidate.mode.has_outer_steps:
@@ -234,13 +239,16 @@ class Simulator:
 
         `exchanges` is whether the step uses experts on other clusters.
         """
-        first, links = float(self.now.min()), self.links
+        first = float(self.now.min())
+        links = self.links
         # With local routing, the result depends on neither the other clusters' clocks nor the links.
         is_local = not exchanges and not self.candidate.mode.splits_layers
         key = (exchanges,) if is_local else (exchanges, ticks(self.now - first), links.relative(first))
         cached = self._cache.get(key) if self._skips_repeats else None
         if cached is None:
-            begun, sent, queue = self.now, links.sent.copy(), links.free[0]
+            begun = self.now
+            sent = links.sent.copy()
+            queue = links.free[0]
             links.free[0] = queue.copy()
             self.now, waited = self._run(exchanges)
             cached = self.now - begun, links.free[0] - first, links.sent - sent, waited
@@ -277,7 +285,8 @@ class Simulator:
         engine = self._engines[exchanges]
         if isinstance(engine, PipelineEngine):
             return engine.run(self.now)
-        now, waits = self.now, 0.0
+        now = self.now
+        waits = 0.0
         for phase in engine:
             phase.waits = 0.0
             now = phase.run(now)

@@ -11,14 +11,18 @@ from moe_fragment.planning.cost_model.outer_state import is_sharded
 from moe_fragment.planning.cost_model.wire_bytes import FP32_BITS, bits_per_parameter
 from moe_fragment.planning.fleet import Fleet
 
-PUSH_BYTES, ANSWER_BYTES = 40, 8
-"""Header bytes per rail of an asynchronous push and of the server's reply."""
+# Header bytes per rail of an asynchronous push and of the server's reply.
+PUSH_BYTES = 40
+ANSWER_BYTES = 8
 
-SUM_S, ROUND_S, PUSH_S = 19e-9, 29e-9, 48e-9
-"""Single-thread seconds per parameter for a gradient all-reduce, an outer step, and an asynchronous push with its
-reply. They are fitted to `benchmarks.sync.host_cost`, whose results are in `docs/benchmarks/sync.md`."""
-ENCODE_S, DECODE_S = 7e-9, 3e-9
-"""Extra seconds per parameter to encode and to decode one cluster's update, from the same fit."""
+# Single-thread seconds per parameter for a gradient all-reduce, an outer step, and an asynchronous push with its
+# reply. They are fitted to `benchmarks.sync.host_cost`, whose results are in `docs/benchmarks/sync.md`.
+SUM_S = 19e-9
+ROUND_S = 29e-9
+PUSH_S = 48e-9
+# Extra seconds per parameter to encode and to decode one cluster's update, from the same fit.
+ENCODE_S = 7e-9
+DECODE_S = 3e-9
 
 
 def work_s(candidate: Candidate, size: float, fleet: Fleet) -> np.ndarray:
@@ -116,5 +120,6 @@ def send_schedule(candidate: Candidate) -> Counter[int]:
     if not candidate.has_local_steps:
         return Counter()
     lead = 0 if candidate.mode.sync.asynchronous else candidate.overlap
-    parts, every = candidate.fragments, candidate.every
+    parts = candidate.fragments
+    every = candidate.every
     return Counter(((part + 1) * every // parts - lead) % every for part in range(parts))

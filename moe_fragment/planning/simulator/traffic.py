@@ -85,7 +85,9 @@ def traffic_of(job: Job, fleet: Fleet, candidate: Candidate) -> LayerTraffic:
 
 @lru_cache(maxsize=64)
 def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candidate) -> LayerTraffic:
-    shape, counts, trained = job.model, count(job.model), count_trainable(job.model)
+    shape = job.model
+    counts = count(job.model)
+    trained = count_trainable(job.model)
     is_pipeline = candidate.mode.splits_layers
     check(job, candidate, sites)
     held = [candidate.replicated + pinned for pinned in candidate.pinned]
@@ -104,7 +106,8 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     local = [
         local_collectives(job, site, layout, experts_held=held[i], cluster=i) for i, site, layout in clusters
     ]
-    experts, top_k = max(1, shape.num_experts), shape.top_k
+    experts = max(1, shape.num_experts)
+    top_k = shape.top_k
     row_s = np.array([cost.expert_row for cost in times]).T
     pinned = np.array(candidate.pinned, dtype=float)
     pairs = np.array(tokens, dtype=float) * top_k
@@ -120,7 +123,8 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         if dispatches
         else pairs - local_pairs
     )
-    rows, size = dispatch_counts(job, candidate)[1] / candidate.micro_batches, token_bytes(job, candidate)
+    rows = dispatch_counts(job, candidate)[1] / candidate.micro_batches
+    size = token_bytes(job, candidate)
     parts = [stages(shape, layout, i) for i, _, layout in clusters]
     layers = tuple(
         (stage.dense, stage.sparse) for part in parts[: None if is_pipeline else 1] for stage in part

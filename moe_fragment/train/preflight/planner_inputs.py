@@ -70,9 +70,11 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None, shape: Mod
     deepspeed = resolve_config(
         recipe.deepspeed, recipe.fleet().names[0], lambda: topology or recipe.fleet(), hidden_size
     ).config
-    train, length = recipe.train, recipe.data.sequence_length
+    train = recipe.train
+    length = recipe.data.sequence_length
     steps = train.steps or preview(recipe, ())["steps"]  # None if epochs depend on data at other sites
-    fleet, fraction = topology or recipe.fleet(), recipe.fabric.backup_bandwidth_fraction
+    fleet = topology or recipe.fleet()
+    fraction = recipe.fabric.backup_bandwidth_fraction
     has_backups = recipe.fabric.object_store is None if fraction is None else fraction > 0
     requires_all = recipe.fabric.min_clusters == len(recipe.fleet().names)
     dtype: Literal["bf16", "fp32"] = "bf16" if is_bf16(deepspeed) else "fp32"
@@ -144,11 +146,12 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
     """Convert a recipe's placement, sync and parallelism settings to a configuration that the planner can evaluate."""
     if recipe.mode.splits_layers:
         return _pipeline_candidate(recipe, job, recipe.mode.warmup_micro_batches)
-    topology, model, sync = recipe.fleet(), job.model, recipe.sync
+    topology = recipe.fleet()
+    sync = recipe.sync
     if job.tokens is not None:
         sync = sync.fitted(math.ceil(job.steps), recipe.train.momentum)
-    layers = model.moe_layers
-    placement = recipe.place(topology, num_experts=model.num_experts, layers=layers, top_k=None)
+    layers = job.model.moe_layers
+    placement = recipe.place(topology, num_experts=job.model.num_experts, layers=layers, top_k=None)
     # Tables may differ by layer; the planner uses the first MoE layer for all.
     held = [{*placement.experts_of(layers[0], cluster)} for cluster in range(len(topology.names))]
     everywhere = set.intersection(*held)
@@ -205,7 +208,8 @@ def _pipeline_candidate(recipe: Recipe, job: Job, warmup: int | None) -> Candida
 
     If the recipe does not assign layers to clusters, the planner assigns them.
     """
-    topology, given = recipe.fleet(), recipe.given_layers
+    topology = recipe.fleet()
+    given = recipe.given_layers
     layout = Candidate(
         strategy="pipeline",
         batches=recipe.batches(topology),

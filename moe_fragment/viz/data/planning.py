@@ -36,8 +36,9 @@ RATES: Floats = np.logspace(6, 13, 29) / 8
 """Bandwidths to evaluate, in bytes per second: 1 Mbit/s to 10 Tbit/s with four points per decade."""
 TARGETS = (0.5, 0.8, 0.9, 0.95, 0.99)
 """Compute utilisation targets for the required bandwidth, as in Streaming DiLoCo (arXiv:2501.18512, table 4)."""
-STEPS_BEFORE_SYNC, TIMELINE_STEPS = 20, 40
-"""Number of steps that a timeline chart shows before the sync, and its duration in multiples of a step's compute."""
+# Number of steps that a timeline chart shows before the sync, and its duration in multiples of a step's compute.
+STEPS_BEFORE_SYNC = 20
+TIMELINE_STEPS = 40
 _COARSE_STRIDE = 2
 """Sync methods that are slow to predict are evaluated at only every n-th bandwidth of `RATES`."""
 _MAX_QUICK_INTERVAL = 50

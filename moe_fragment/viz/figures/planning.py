@@ -82,7 +82,8 @@ def plan_table(rows: Sequence[PlanRow], chosen: int | None, title_suffix: str) -
 
 
 def _cells(rank: int, row: PlanRow) -> tuple[str, ...]:
-    prediction, price = row.prediction, row.usd_per_billion_tokens
+    prediction = row.prediction
+    price = row.usd_per_billion_tokens
     used, site = max(
         zip(prediction.memory, row.fleet.sites, strict=True),
         key=lambda pair: pair[0].total / pair[1].memory_bytes,

@@ -56,7 +56,8 @@ def whole_s(found: LayerTimes, asked: Job, tokens: float) -> float:
 
 @pytest.mark.parametrize("name", CATALOGUE)
 def test_parts_add_up_to_the_training_flops(name: str) -> None:
-    requested, tokens = job(name), 8192
+    requested = job(name)
+    tokens = 8192
     whole = whole_s(layer_times(requested, SITE, tokens=tokens), requested, tokens) * SITE.flops
     assert whole == pytest.approx(tokens * training_flops_per_token(requested.model, 4096), rel=1e-12)
 
@@ -64,7 +65,8 @@ def test_parts_add_up_to_the_training_flops(name: str) -> None:
 @pytest.mark.parametrize("name", CATALOGUE)
 @pytest.mark.parametrize("checkpointing", [False, True])
 def test_measured_step_time_is_reproduced(name: str, checkpointing: bool) -> None:
-    requested, tokens = job(name, checkpointing=checkpointing), 5000.0
+    requested = job(name, checkpointing=checkpointing)
+    tokens = 5000.0
     result = layer_times(requested, replace(SITE, step_s_per_token=3e-5), tokens=tokens)
     assert whole_s(result, requested, tokens) == pytest.approx(tokens * 3e-5, rel=1e-12)
 
@@ -146,8 +148,10 @@ def collectives(where: Site = SITE, **changes: Any) -> LocalTimes:
 
 
 def test_zero_1_reduces_once_and_gathers() -> None:
-    result, total = collectives(), count(MIXTRAL).total
-    inside, across = 2 * 7 / 8 / 4e11, 2 * 1 / 2 / 8 / 5e10
+    result = collectives()
+    total = count(MIXTRAL).total
+    inside = 2 * 7 / 8 / 4e11
+    across = 2 * 1 / 2 / 8 / 5e10
     latency = FABRIC_LATENCY_S + NCCL_DELAYS * 1e-5
     assert result.reduce_s == pytest.approx(4 * total * (inside + across) + latency)
     assert result.gather_s == pytest.approx((2 * total * (inside + across) + latency) / 2)
@@ -184,7 +188,8 @@ def test_a_pipeline_passes_hidden_vectors() -> None:
 
 
 def test_expert_parallelism_replaces_reduction_with_all_to_all() -> None:
-    result, tokens = collectives(expert_parallel=True), 4 * 4096
+    result = collectives(expert_parallel=True)
+    tokens = 4 * 4096
     assert result.reduce_s < 0.1 * collectives().reduce_s
     each = 2 / 8 * tokens * 4096 * 2  # two of eight experts; a rank has one
     way = each * (7 / 4e11 + 8 / 5e10)

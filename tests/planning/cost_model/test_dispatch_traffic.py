@@ -74,5 +74,6 @@ def test_fractional_budget_holds_per_link_at_steady_state(every: int) -> None:
         assert result.wan_bytes[pair] / result.step_s == pytest.approx(0.4 * slower_way, rel=0.02)
     if every == 1:
         assert "of dispatches" in make_row(job, sites, config, result).penalty.source
-    plenty, free = sites.at(1e14), job.model_copy(update={"traffic_budget_fraction": None})
+    plenty = sites.at(1e14)
+    free = job.model_copy(update={"traffic_budget_fraction": None})
     assert predict(job, plenty, config) == predict(free, plenty, config)

@@ -94,7 +94,8 @@ def test_bytes_per_parameter_in_fp32(zero: int, whole: int, shared: int) -> None
 @pytest.mark.parametrize("spread", [False, True])
 def test_muon_keeps_one_moment_for_decoder_layers(spread: bool) -> None:
     shape = CATALOGUE["Mixtral-8x7B"].shape
-    counts, (job, candidate) = count(shape), single_cluster(shape, zero=3, expert_parallel=spread)
+    counts = count(shape)
+    job, candidate = single_cluster(shape, zero=3, expert_parallel=spread)
     result = {
         optimizer: memory(
             job.model_copy(update={"optimizer": optimizer}), site(), candidate, experts_held=8, cluster=0
@@ -110,14 +111,16 @@ def test_muon_keeps_one_moment_for_decoder_layers(spread: bool) -> None:
 def test_zero_2_is_within_deepspeeds_estimate() -> None:
     # estimate_zero2_model_states_mem_needs, no offload: 2 N + 18 N / n, of which 2 are bf16 gradients that the fp32
     # accumulation does not keep.
-    total, result = count(LLAMA_3_8B).total, rank_memory(LLAMA_3_8B, zero=2)
+    total = count(LLAMA_3_8B).total
+    result = rank_memory(LLAMA_3_8B, zero=2)
     estimate = 2 * total + 18 * total / 8
     assert result.states < estimate < result.states + result.workspace
 
 
 def test_zero_2_offloaded() -> None:
     # The same with cpu_offload: 2 N on the accelerator, 16 N / n and more on the host.
-    total, result = count(LLAMA_3_8B).total, rank_memory(LLAMA_3_8B, zero=2, offload=True)
+    total = count(LLAMA_3_8B).total
+    result = rank_memory(LLAMA_3_8B, zero=2, offload=True)
     assert result.states == 2 * total
     assert result.host == pytest.approx(16 * total / 8)
     assert result.step_workspace == 2 * 2 * BUCKET  # the bf16 bucket and its copy
@@ -264,8 +267,10 @@ def test_activations_are_what_autograd_keeps(dtype: Any, hidden: int, experts: i
         assert logits.grad_fn is not None
         return sum(storage.nbytes() for storage in held.values()), config.to_dict()
 
-    (one, config), (three, _) = kept(1), kept(3)
-    shape, item = from_transformers(config), activations.ITEM_BYTES[dtype]
+    one, config = kept(1)
+    three, _ = kept(3)
+    shape = from_transformers(config)
+    item = activations.ITEM_BYTES[dtype]
     predicted = activations.sparse_layer_bytes(shape, item) + top_k * activations.row_bytes(shape, item)
     assert predicted == pytest.approx((three - one) / 2 / 128, rel=0.02)
 
@@ -375,7 +380,8 @@ def test_dispatched_token_counts() -> None:
 
 
 def test_expert_parallel_shards_are_not_partitioned_again() -> None:
-    spread, shared = rank_memory(SMALL, 4, expert_parallel=True), rank_memory(SMALL, 4)
+    spread = rank_memory(SMALL, 4, expert_parallel=True)
+    shared = rank_memory(SMALL, 4)
     counts = count(SMALL)
     assert spread.expert_weights == 2 * 2 * 4 * counts.one_expert
     assert spread.expert_optimizer == 4 * spread.expert_weights

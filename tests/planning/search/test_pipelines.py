@@ -104,7 +104,8 @@ def test_the_simulator_agrees_with_the_formula(layers: tuple[int, ...], micro_ba
     times = layer_times(JOB, clusters.sites[0], tokens=tokens, candidate=candidate)
     passes = []
     for at, held in enumerate(layers):
-        last, rows = at == len(layers) - 1, tokens * JOB.model.top_k
+        last = at == len(layers) - 1
+        rows = tokens * JOB.model.top_k
         forward_s = held * (times.trunk[0] + rows * times.expert_row[0]) + last * times.ends[0]
         passes.append((forward_s, times.stage_s(dense=0, sparse=held, rows=rows, ends=last) - forward_s))
     away_s = 2 * ((tokens * JOB.model.hidden_size * 2 + FRAME_BYTES) / 1e11 + 0.01)
@@ -156,10 +157,8 @@ def test_recipe_converts_to_and_from_a_pipeline(tmp_path: Path) -> None:
     clusters = [{"name": name, "processes": 8, "accelerator": "h100"} for name in "ab"]
     links = [{"between": ["a", "b"], "bandwidth": "8 Gbit/s", "rtt": "40 ms"}]
     topology = Topology.from_dict({"clusters": clusters, "links": links})
-    requested, both = (
-        job(model=DEEP, dispatch_quantization="int8"),
-        fleet(site("a", interruptions_per_hour=1.0), site("b")),
-    )
+    requested = job(model=DEEP, dispatch_quantization="int8")
+    both = fleet(site("a", interruptions_per_hour=1.0), site("b"))
     rows = plan(requested, both, strategies=["pipeline", "diloco"], exchange=["local"], together=True).rows
     row, other = (
         next(row for row in rows if row.candidate.strategy == name) for name in ("pipeline", "diloco")

@@ -21,7 +21,8 @@ from tests.planning.search.fleets import fleet, site
 @pytest.mark.parametrize(("exchange", "rows"), [("tokens", "int8"), ("local", "none")])
 def test_quantization_is_kept_with_token_dispatch(tmp_path: Path, exchange: Any, rows: str) -> None:
     recipe = Recipe.load("demo", ["experts.dispatch_quantization=int8"])
-    topology, job = recipe.fleet(), job_from_recipe(recipe)
+    topology = recipe.fleet()
+    job = job_from_recipe(recipe)
     sites = fleet(*(site(name, ranks=1) for name in topology.names))
     held = [job.model.num_experts // len(topology.names)] * len(topology.names)
     config = Candidate(
@@ -51,7 +52,8 @@ def test_dispatch_options_are_kept_with_token_dispatch(tmp_path: Path, exchange:
         job_from_recipe(recipe), sites, strategies=["allreduce"], exchange=[exchange], together=True
     ).best
     written = Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe))
-    like, field = recipe if exchange == "tokens" else Recipe.load("many-experts"), setting.partition("=")[0]
+    like = recipe if exchange == "tokens" else Recipe.load("many-experts")
+    field = setting.partition("=")[0]
     assert getattr(written.experts, field) == getattr(like.experts, field)
 
 
@@ -70,7 +72,8 @@ def test_overlapped_reduce_is_kept_if_supported(tmp_path: Path, strategy: str, k
 
 def test_tensor_parallelism_is_dropped_because_plans_assume_none(tmp_path: Path) -> None:
     recipe = Recipe.load("tensor-parallel")
-    job, sites = job_from_recipe(recipe), fleet(site("alpha", ranks=2), site("beta", ranks=2))
+    job = job_from_recipe(recipe)
+    sites = fleet(site("alpha", ranks=2), site("beta", ranks=2))
     config = Candidate(strategy="allreduce", batches=(8, 8), pinned=(8, 8))
     row = make_row(job, sites, config, predict(job, sites, config))
     written = Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe))
@@ -89,8 +92,10 @@ def test_delayed_wgrad_is_kept_only_if_it_fits(delay_wgrad: int, kept: int) -> N
 
 @pytest.mark.parametrize("clusters", [1, 3])
 def test_a_recipe_that_requires_all_clusters_still_does(tmp_path: Path, clusters: int) -> None:
-    recipe, topology = Recipe.load("demo", ["fabric.min_clusters=2"]), Topology.load("three-local")
-    job, sites = job_from_recipe(recipe), fleet(*(site(name, ranks=1) for name in topology.names[:clusters]))
+    recipe = Recipe.load("demo", ["fabric.min_clusters=2"])
+    topology = Topology.load("three-local")
+    job = job_from_recipe(recipe)
+    sites = fleet(*(site(name, ranks=1) for name in topology.names[:clusters]))
     batches = split_batch(job.batch, [1] * clusters)
     config = Candidate(
         strategy="allreduce", batches=batches, pinned=(0,) * clusters, replicated=8, exchange="local"
@@ -113,7 +118,8 @@ def test_replica_options_are_kept_where_they_apply(
     tmp_path: Path, *, exchange: Any, mode: str, field: str, value: object, kept_by: set[str]
 ) -> None:
     recipe = Recipe.load("demo", [f"experts.exchange={mode}", f"experts.{field}={value}"])
-    topology, job = recipe.fleet(), job_from_recipe(recipe)
+    topology = recipe.fleet()
+    job = job_from_recipe(recipe)
     sites = fleet(*(site(name, ranks=1) for name in topology.names))
     config = Candidate(
         strategy="allreduce", batches=recipe.batches(topology), pinned=(4, 4), exchange=exchange
@@ -135,7 +141,8 @@ def test_replica_options_are_kept_where_they_apply(
 )
 def test_plan_and_recipe_save_equally_often(tmp_path: Path, overrides: list[str], expected: object) -> None:
     recipe = Recipe.load("demo", ["train.steps=20", *overrides])
-    topology, job = recipe.fleet(), job_from_recipe(recipe)
+    topology = recipe.fleet()
+    job = job_from_recipe(recipe)
     sites = fleet(*(site(name, ranks=1) for name in topology.names))
     config = Candidate(strategy="allreduce", batches=recipe.batches(topology), pinned=(4, 4))
     row = make_row(job, sites, config, predict(job, sites, config))

@@ -101,7 +101,8 @@ def test_fast_engine_matches_the_reference(
     even = {"batches": batches, "pinned": (8, 8, 8), "row_codec": "int8"}
     config = Candidate(**(even | changes))  # type: ignore[arg-type]
     fleet = fleet_of(uneven=uneven, **network)
-    fast, plain = Simulator(JOB, fleet, config), Simulator(JOB, fleet, config, plain=True)
+    fast = Simulator(JOB, fleet, config)
+    plain = Simulator(JOB, fleet, config, plain=True)
     for index in range(2 * config.every + 3):
         fast.step(index)
         plain.step(index)
@@ -122,10 +123,12 @@ def test_prediction_matches_simulating_every_step(
     result = predict(JOB, fleet, config)
     simulator = Simulator(JOB, fleet, config)
     period = config.every * config.exchange_every
-    warm, steps = MOST_ROUNDS * period, 12 * period
+    warm = MOST_ROUNDS * period
+    steps = 12 * period
     for index in range(warm):
         simulator.step(index)
-    begun, sent = simulator.now, simulator.links.sent.copy()
+    begun = simulator.now
+    sent = simulator.links.sent.copy()
     for index in range(warm, warm + steps):
         simulator.step(index)
     assert [result.step_s] * 3 == pytest.approx(((simulator.now - begun) / steps).tolist(), rel=1e-6)
@@ -172,7 +175,8 @@ def test_delayed_wgrad_fills_waits_and_conserves_compute(ratio: float) -> None:
         return simulator.now.mean() - sum(simulator.waits.values())
 
     free = step(1e15, 0)
-    computing_s, sent = free.now.max(), free.links.sent.max()
+    computing_s = free.now.max()
+    sent = free.links.sent.max()
     plain, delaying = (step(sent / (ratio * computing_s), delay_wgrad) for delay_wgrad in (0, 2))
     assert busy_s(delaying) == pytest.approx(busy_s(plain))
     assert min(delaying.waits.values()) >= 0

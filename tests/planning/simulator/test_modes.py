@@ -18,9 +18,12 @@ from tests.planning.simulator.test_simulator import JOB, candidate, fleet_of
 
 TRUNK_BYTES = 4 * count(JOB.model).trunk
 EXPERT_BYTES = 4 * count(JOB.model).one_expert
-LAYERS, EXPERTS, TOKENS = 4, 8, 8 * 128
+LAYERS = 4
+EXPERTS = 8
+TOKENS = 8 * 128
 SYNCED_BYTES = TRUNK_BYTES + LAYERS * EXPERTS * EXPERT_BYTES
-ONE_WAY_S, RATE = 0.01, 1e7
+ONE_WAY_S = 0.01
+RATE = 1e7
 VOTE_BYTES = 40 + FRAME_BYTES
 REPLICATED = {"pinned": (0, 0), "replicated": EXPERTS, "exchange": "local"}
 ASYNCHRONOUS = {**REPLICATED, "every": 4}
@@ -174,8 +177,10 @@ def test_decoupled_clusters_run_at_their_own_speed() -> None:
     fleet = replace(fleet, sites=(fleet.sites[0], replace(fleet.sites[1], flops=0.5e11)))
     config = candidate(**ASYNCHRONOUS, strategy="decoupled", fragments=2, overlap=1, codec="int8")
     result = predict(JOB, fleet, config)
-    alone, gateway = compute_s(TOKENS // 2), SYNCED_BYTES / 4 * (PUSH_S + ENCODE_S + DECODE_S) / 4
-    fast, slow = alone + gateway, 2 * alone + gateway
+    alone = compute_s(TOKENS // 2)
+    gateway = SYNCED_BYTES / 4 * (PUSH_S + ENCODE_S + DECODE_S) / 4
+    fast = alone + gateway
+    slow = 2 * alone + gateway
     step = 2 / (1 / fast + 1 / slow)
     assert result.step_s == pytest.approx(step)
     assert result.terms["sync"] == pytest.approx(gateway)
@@ -190,7 +195,8 @@ def test_decoupled_waits_for_a_slow_link() -> None:
     """Only the remote cluster waits: for its push and the reply, minus the overlap."""
     config = candidate(**ASYNCHRONOUS, strategy="decoupled", overlap=1)
     result = predict(JOB, fleet_of(), config)
-    step, gateway = compute_s(TOKENS // 2), SYNCED_BYTES / 4 * PUSH_S
+    step = compute_s(TOKENS // 2)
+    gateway = SYNCED_BYTES / 4 * PUSH_S
     other = (3 * step + gateway + pushed_s(SYNCED_BYTES)) / 4
     assert result.step_s == pytest.approx(2 / (1 / (step + gateway / 4) + 1 / other))
 
