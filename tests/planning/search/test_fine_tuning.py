@@ -129,7 +129,7 @@ def test_results_on_adapters_are_not_applied_to_full_weights(make_job, reason):
     grids = search_grids(job, SLOW_LINK)
     assert "sign" not in grids["local_sgd"].codecs
     assert "int4" not in grids["allreduce"].codecs
-    assert grids["overlapped_local_sgd"] is None
+    assert "overlapped_local_sgd" not in grids
 
 
 def test_scaling_laws_are_quoted_only_for_long_runs_from_scratch():
