@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from benchmarks.planning.dispatch_bytes import dispatch_bytes
 from moe_fragment.observe.architecture_results import DENSE, EVERY
 from moe_fragment.planning.design.architecture import Design
-from moe_fragment.planning.design.traffic import dispatch_bytes
 
 SITES = 4
 ONE_SITE = "one-site"
@@ -27,7 +27,7 @@ VARIANTS = (DENSE, *DESIGNS)
 def planned_bytes(variant: str) -> float:
     """Return a variant's token traffic on four sites, in bf16. A model that one site holds has none."""
     is_pinned = variant != DENSE and DESIGNS[variant].expansion == _EVERY.expansion
-    return dispatch_bytes(DESIGNS[variant].shape, clusters=SITES, rows="exact") if is_pinned else 0.0
+    return dispatch_bytes(DESIGNS[variant].shape, clusters=SITES, quantization="none") if is_pinned else 0.0
 
 
 def model_config(variant: str) -> dict[str, Any]:

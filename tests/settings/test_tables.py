@@ -10,7 +10,7 @@ import pytest
 from moe_fragment.codecs import parse_codec
 from moe_fragment.codecs.stage import STAGES as ENCODERS
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter, describe_codec
-from moe_fragment.planning.search.strategies import HAS_PUBLISHED_PENALTY, SEARCH_GRIDS
+from moe_fragment.planning.search.strategies import PUBLISHED_PENALTIES, SEARCH_GRIDS
 from moe_fragment.settings.spelling import standard_value
 from moe_fragment.settings.strategies import PRESETS, STRATEGIES, StrategyName
 from moe_fragment.settings.sync import SyncConfig
@@ -30,7 +30,8 @@ def test_every_strategy_has_a_row() -> None:
 
 @pytest.mark.parametrize("name", STRATEGIES)
 def test_a_strategy_has_its_defaults(name: StrategyName) -> None:
-    known, config = STRATEGIES[name], SyncConfig(strategy=name)
+    known = STRATEGIES[name]
+    config = SyncConfig(strategy=name)
     assert known.options <= set(map(SyncConfig.documented_name, SyncConfig.model_fields))
     assert known.defaults.keys() <= known.options
     for field, value in known.defaults.items():
@@ -42,17 +43,15 @@ def test_a_strategy_has_its_defaults(name: StrategyName) -> None:
     assert known.momentum == ("outer" in known.options and config.outer.momentum > 0)
 
 
-def test_plans_know_every_strategy() -> None:
-    assert SEARCH_GRIDS.keys() == STRATEGIES.keys()
-    assert HAS_PUBLISHED_PENALTY.keys() == {
-        name for name, known in STRATEGIES.items() if known.has_local_steps
-    }
+def test_planner_tables_name_known_strategies() -> None:
+    assert SEARCH_GRIDS.keys() <= STRATEGIES.keys()
+    assert {"overlapped_local_sgd", "teleport"}.isdisjoint(SEARCH_GRIDS)
+    assert all(STRATEGIES[name].has_local_steps for name in PUBLISHED_PENALTIES)
 
 
-@pytest.mark.parametrize("name", [name for name, tried in SEARCH_GRIDS.items() if tried])
+@pytest.mark.parametrize("name", SEARCH_GRIDS)
 def test_planner_uses_only_supported_fields(name: StrategyName) -> None:
     tried = SEARCH_GRIDS[name]
-    assert tried is not None
     known = STRATEGIES[name].options
     for field, values, plain in (
         ("every", tried.every, 1),
@@ -75,7 +74,8 @@ def test_every_stage_can_encode() -> None:
     "spec", [None, "bf16", "int4", "sigma", ["topk", "int8"], [{"threshold": {"rms": 2}}, "sign"]], ids=str
 )
 def test_options_agree_with_the_encoder(spec: Any) -> None:
-    read, built = read_codec(spec), parse_codec(spec)
+    read = read_codec(spec)
+    built = parse_codec(spec)
     for fact in ("value_bits", "bits", "lossless", "sparse"):
         assert getattr(read, fact) == getattr(built, fact)
     assert read.payload_bytes(10_000) == built.payload_bytes(10_000)

@@ -73,13 +73,13 @@ def cluster_loss(
         return ClusterLoss("stop", "training stops, and resumes from the last checkpoint")
     if job.min_clusters >= len(fleet.sites):
         return ClusterLoss("stop", "the others save and stop (fabric.min_clusters)")
-    if candidate.strategy == "pipeline":
+    if candidate.mode.splits_layers:
         return ClusterLoss("wait", f"{_WAIT}, because the pipeline needs its layers")
     if not candidate.pinned[lost]:
         return ClusterLoss("continue", "the others continue, because they hold all experts")
-    if candidate.exchange == "local":
+    if candidate.mode.masks_remote_experts:
         return ClusterLoss("continue", "the others continue with its experts masked, as in every step")
-    if candidate.exchange == "replicas":
+    if candidate.mode.keeps_replicas:
         return ClusterLoss(
             "replicas", "the others continue with the frozen replicas that they hold", ("memory",)
         )
@@ -115,7 +115,8 @@ def _failover(
     Survivors load frozen copies of the experts into spare memory. Survivors with access to newer weights are chosen
     first. If no weights are available or the copies do not fit, the prediction is that training waits.
     """
-    sites, sources = fleet.sites, _sources(job, len(fleet.sites), lost)
+    sites = fleet.sites
+    sources = _sources(job, len(fleet.sites), lost)
     if not sources:
         return ClusterLoss(
             "wait",
@@ -123,7 +124,8 @@ def _failover(
             fix="set fabric.backup_bandwidth_fraction, unless the clusters share a file system",
         )
     size = stored_bytes(job) * max(stage.sparse for stage in stages(job.model, candidate, lost))
-    experts, widths = candidate.pinned[lost], {i: stage_ranks(sites[i], candidate) for i in sources}
+    experts = candidate.pinned[lost]
+    widths = {i: stage_ranks(sites[i], candidate) for i in sources}
     free = {
         i: ALLOCATABLE_SHARE * sites[i].memory_bytes - memory[i].total if memory else math.inf
         for i in sources

@@ -23,7 +23,6 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.pipeline_partition import warmup_counts
 from moe_fragment.planning.shape import ModelShape
 from moe_fragment.schema import FieldError
-from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 
 IMBALANCE = 1.25
 """Load of the busiest cluster's or rank's experts relative to the mean. Assumed, not fitted: single experts vary
@@ -77,8 +76,7 @@ def micro_batch_tokens(job: Job, site: Site, candidate: Candidate, cluster: int)
         raise FieldError("batches", f"expected non-negative batch sizes, got {min(candidate.batches)}")
     if candidate.micro_batches < 1:
         raise FieldError("micro_batches", f"expected at least 1, got {candidate.micro_batches}")
-    is_pipeline = candidate.strategy == "pipeline"
-    sequences = sum(candidate.batches) if is_pipeline else candidate.batches[cluster]
+    sequences = candidate.batches[cluster] if candidate.mode.splits_batch else candidate.sequences
     group = candidate.tensor_parallel
     per_group = math.ceil(sequences * group / (stage_ranks(site, candidate) * candidate.micro_batches))
     return math.ceil(per_group * job.tokens_per_sequence / group)
@@ -91,7 +89,7 @@ def stages(shape: ModelShape, candidate: Candidate, cluster: int) -> tuple[Stage
     (arXiv:2104.04473, section 2.2).
 
     If the pipeline spans clusters, p includes the stages of all later clusters. A stage also keeps extra
-    micro-batches in flight to hide network delay: `candidate.cover` for each cluster boundary after the stage.
+    micro-batches in flight to hide network delay: `warmup_micro_batches` for each later cluster boundary.
     """
     part = cluster_partition(shape, candidate, cluster)
     return _stages(shape.num_layers, shape.moe_layers, *part, candidate.stages, candidate.micro_batches)
@@ -108,10 +106,12 @@ def trainable_stages(
     if shape.trainable is None:
         trained = count_trainable(shape)
         return [(stage, trained) for stage in distinct_stages(parts)]
-    first, distinct = cluster_partition(shape, candidate, cluster)[0], {}
+    first = cluster_partition(shape, candidate, cluster)[0]
+    distinct = {}
     for stage in parts:
         layers = range(first, first + stage.dense + stage.sparse)
-        trained, first = count_trainable(shape, layers), layers.stop
+        trained = count_trainable(shape, layers)
+        first = layers.stop
         # Among equal stages, the first has the most micro-batches in flight.
         if (kind := (stage._replace(in_flight=0), trained)) not in distinct:
             distinct[kind] = stage, trained
@@ -126,7 +126,7 @@ def has_frozen_stage(shape: ModelShape, candidate: Candidate) -> bool:
     if shape.trainable is None:
         return False
     for cluster, pinned in enumerate(candidate.pinned):
-        experts = 0 if candidate.local_parallel else pinned + candidate.replicated
+        experts = 0 if candidate.expert_parallel else pinned + candidate.replicated
         for stage, trained in trainable_stages(shape, candidate.of(cluster), cluster):
             ends = stage.end_parameters(trained, tied=shape.tie_word_embeddings)
             if not stage.layer_parameters(trained, experts) + ends:
@@ -143,7 +143,7 @@ def cluster_partition(shape: ModelShape, candidate: Candidate, cluster: int) -> 
     Raises:
         FieldError: there are more stages than layers, or `candidate.layers` does not match the model.
     """
-    stages_C = candidate.stages_C if candidate.strategy == "pipeline" else (candidate.stages,)
+    stages_C = candidate.stages_C if candidate.mode.splits_layers else (candidate.stages,)
     total = sum(stages_C)
     if total > shape.num_layers:
         raise FieldError(
@@ -151,7 +151,7 @@ def cluster_partition(shape: ModelShape, candidate: Candidate, cluster: int) -> 
         )
     if len(stages_C) == 1:
         return 0, shape.num_layers, 0
-    warmup = warmup_counts(stages_C, [candidate.cover] * (len(stages_C) - 1))[cluster]
+    warmup = warmup_counts(stages_C, [candidate.warmup_micro_batches] * (len(stages_C) - 1))[cluster]
     layers = candidate.layers
     if not layers:
         low, high = (
@@ -173,7 +173,7 @@ def boundary_bytes(job: Job, candidate: Candidate) -> tuple[float, float]:
     The result is (activation bytes sent forward, gradient bytes sent backward).
     """
     rows = candidate.sequences * job.tokens_per_sequence / candidate.micro_batches
-    forward, backward = ROW_LEVELS[job.rows].row_bytes(job.model.hidden_size, ITEM_BYTES[job.dtype])
+    forward, backward = job.dispatch_formats.row_bytes(job.model.hidden_size, ITEM_BYTES[job.dtype])
     return rows * forward, rows * backward
 
 
@@ -231,7 +231,8 @@ def check_experts(shape: ModelShape, candidate: Candidate, experts_held: int, cl
     range, or if there is not one count per cluster.
     """
     _check_cluster(candidate, cluster)
-    clusters, experts = len(candidate.batches), shape.num_experts
+    clusters = len(candidate.batches)
+    experts = shape.num_experts
     if len(candidate.pinned) != clusters:
         raise FieldError(
             "pinned",
@@ -273,21 +274,18 @@ def expert_rows(job: Job, site: Site, candidate: Candidate, *, experts_held: int
     shape = job.model
     check_experts(shape, candidate, experts_held, cluster)
     local_pairs = micro_batch_tokens(job, site, candidate, cluster) * shape.top_k
-    if not shape.num_experts or (not local_pairs and candidate.exchange != "tokens"):
+    if not shape.num_experts or (not local_pairs and not candidate.mode.dispatches_tokens):
         return 0.0
     pinned = candidate.pinned[cluster]
-    is_sharded = candidate.local_parallel or (
-        candidate.exchange == "replicas" and experts_held < shape.num_experts
+    is_sharded = candidate.expert_parallel or (
+        candidate.mode.keeps_replicas and experts_held < shape.num_experts
     )
     imbalance = IMBALANCE if is_sharded and stage_ranks(site, candidate) > 1 else 1.0
-    is_local = candidate.strategy == "pipeline" or candidate.exchange != "tokens"
-    if is_local or len(candidate.batches) == 1 or not any(candidate.pinned):
+    if not candidate.sends_tokens:
         return imbalance * local_pairs
-    pairs = float(local_pairs)
-    if candidate.exchange == "tokens":
-        others = sum(candidate.batches) - candidate.batches[cluster]
-        width = stage_ranks(site, candidate) * candidate.micro_batches
-        pairs += others * job.tokens_per_sequence * shape.top_k / width
+    others = sum(candidate.batches) - candidate.batches[cluster]
+    width = stage_ranks(site, candidate) * candidate.micro_batches
+    pairs = local_pairs + others * job.tokens_per_sequence * shape.top_k / width
     pinned_pairs = IMBALANCE * pairs * pinned / shape.num_experts
     return min(
         pinned_pairs + imbalance * local_pairs * (experts_held - pinned) / shape.num_experts,
@@ -305,7 +303,7 @@ def dispatched_tokens(
     """
     shape = job.model
     check_experts(shape, candidate, experts_held, cluster)
-    if candidate.exchange != "tokens" or not shape.num_experts or len(candidate.batches) == 1:
+    if not candidate.mode.dispatches_tokens or not shape.num_experts or len(candidate.batches) == 1:
         return 0.0, 0.0
     tokens = micro_batch_tokens(job, site, candidate, cluster)
     width = stage_ranks(site, candidate) * candidate.micro_batches

@@ -63,7 +63,6 @@ from moe_fragment.planning.cost_model.zero_buffers import STACKED_SHARE, ZeroBuf
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
-from moe_fragment.settings.dispatch_quantization import ROW_LEVELS
 from moe_fragment.settings.train import gradient_chunk
 
 MUON_CHUNK = 2**22
@@ -118,9 +117,7 @@ def memory(
         sent=dispatched_tokens(job, site, candidate, experts_held=experts_held, cluster=cluster),
         experts=experts_held,
         replicas=math.ceil(replica_count(job, candidate, cluster) / stage_ranks(site, candidate)),
-        snapshots=sum(candidate.pinned) * snapshot_bytes(job) / rails
-        if candidate.exchange == "replicas"
-        else 0.0,
+        snapshots=sum(candidate.pinned) * snapshot_bytes(job) / rails if candidate.uses_replicas else 0.0,
         outer=outer_state(
             candidate,
             count_synced(job.model, candidate.replicated),
@@ -183,7 +180,7 @@ class _Rank:
             channel = wire_bytes(1, self.candidate.row_codec)
         except ValueError as error:
             raise FieldError("row_codec", str(error)) from None
-        return sum(self.sent) * sum(ROW_LEVELS[self.job.rows].row_bytes(self.job.model.expert_width, channel))
+        return sum(self.sent) * sum(self.job.dispatch_formats.row_bytes(self.job.model.expert_width, channel))
 
     @property
     def shard_experts(self) -> int:
@@ -191,7 +188,7 @@ class _Rank:
 
         This is 0 if expert parallelism is off.
         """
-        return math.ceil(self.experts / self.width) if self.candidate.local_parallel else 0
+        return math.ceil(self.experts / self.width) if self.candidate.expert_parallel else 0
 
     @property
     def partitioned_experts(self) -> int:
@@ -199,7 +196,7 @@ class _Rank:
 
         This is 0 with expert parallelism, because the experts are then kept outside the DeepSpeed engine.
         """
-        return 0 if self.candidate.local_parallel else self.experts
+        return 0 if self.candidate.expert_parallel else self.experts
 
     @property
     def dequantization(self) -> float:
@@ -218,19 +215,21 @@ class _Rank:
 
     def estimate(self, stage: StageLayers, trained: TrainableParameters) -> Memory:
         """Estimate the memory of a rank that runs `stage`."""
-        zero, dtype, offload = self.candidate.zero, self.job.dtype, self.candidate.offload
+        zero = self.candidate.zero
+        offload = self.candidate.offload
         trained = without_split(trained, self.job.model, self.candidate.tensor_parallel)
         shared = self.engine.partitioned_parameters(stage, trained)
         ends = stage.end_parameters(trained, tied=not self.counts.head)  # These never use Muon.
         muon_share = 1 - ends / shared if self.job.optimizer == "muon" and shared else 0.0
-        state = zero_state(shared, dtype, zero, self.width, offload=offload, muon_share=muon_share)
+        state = zero_state(shared, self.job.dtype, zero, self.width, offload=offload, muon_share=muon_share)
         state, extra_gradients = with_split_state(state, self.job, self.candidate.tensor_parallel, self.width)
         shard = stage.sparse * self.shard_experts * trained.one_expert
-        experts = expert_parallel_state(shard, dtype, muon_share=float(self.job.optimizer == "muon"))
+        experts = expert_parallel_state(shard, self.job.dtype, muon_share=float(self.job.optimizer == "muon"))
         frozen, frozen_shard = self.frozen_bytes(stage, trained)
         on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 has separate accumulation and step buffers.
-        extra_gradients += 4.0 * count_overlappable(self.job.model) if self.candidate.early else 0.0
-        if self.candidate.defer and not self.candidate.local_parallel:
+        if self.candidate.overlap_grad_reduce:
+            extra_gradients += 4.0 * count_overlappable(self.job.model)
+        if self.candidate.delay_wgrad and not self.candidate.expert_parallel:
             extra_gradients += 4.0 * stage.sparse * self.experts * trained.one_expert
         saved = state.masters + state.moments + experts.masters + experts.moments
         saved += self.outer.copies + self.outer.error_feedback / 2  # The pending residual is not saved.
@@ -267,7 +266,9 @@ class _Rank:
             error_feedback=self.outer.error_feedback,
             sync_buffers=self.outer.buffers + self.snapshots,
             staging=self.staged if stage.sparse else 0.0,
-            sync_messages=0.0 if self.outer.copies or self.candidate.early else self.outer.buffers,
+            sync_messages=0.0
+            if self.outer.copies or self.candidate.overlap_grad_reduce
+            else self.outer.buffers,
             snapshot=saved if self.job.saves_periodically else 0.0,
             retained=self.retained(stage, trained, layers.saved_bytes) if self.on_cpu else 0.0,
             start=self.start(stage, state.weights + experts.weights, frozen + frozen_shard),
@@ -318,15 +319,15 @@ class _Rank:
         """
         if not stage.sparse:
             return 0.0
-        shape, item = self.job.model, self.item
-        total = 2 * sum(self.sent) * shape.expert_width * item
-        if self.candidate.exchange == "weights":
+        shape = self.job.model
+        total = 2 * sum(self.sent) * shape.expert_width * self.item
+        if self.candidate.mode.gathers_weights:
             # One gathered and one reordered copy, plus the stacked weights that are saved for backward.
             stacks = 1 if self.candidate.recomputes(self.job) else stage.in_flight * stage.sparse
-            total += (2 + stacks) * item * (shape.num_experts - self.experts) * self.counts.one_expert
+            total += (2 + stacks) * self.item * (shape.num_experts - self.experts) * self.counts.one_expert
         for sharded in filter(None, (self.shard_experts, self.replicas if self.width > 1 else 0)):
             ranks = self.width * hit_probability(shape, sharded)
-            total += 2 * 2 * (self.tokens + self.sent[1]) * ranks * shape.expert_width * item
+            total += 2 * 2 * (self.tokens + self.sent[1]) * ranks * shape.expert_width * self.item
         return total
 
     def retained(self, stage: StageLayers, trained: TrainableParameters, saved_bytes: float) -> float:
@@ -346,7 +347,8 @@ class _Rank:
 
         The gradient norm and AdamW work on one chunk at a time. Muon needs orthogonalization buffers.
         """
-        shape, matrices = self.job.model, 0.0
+        shape = self.job.model
+        matrices = 0.0
         if self.job.optimizer == "muon":
             widest = max(
                 shape.intermediate_size or 0,

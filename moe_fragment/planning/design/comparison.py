@@ -10,7 +10,7 @@ from moe_fragment.planning.design.quality import MIN_MOE_LAYERS, NARROWINGS, SPA
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.preference import NEARLY_AS_FAST, burden
-from moe_fragment.planning.search.recommend import Scope, rank_plans, replicates_model
+from moe_fragment.planning.search.recommend import Scope, rank_plans
 from moe_fragment.planning.search.result import PlanRow
 
 
@@ -29,12 +29,12 @@ class PlannedDesign:
     @property
     def fits_every_cluster(self) -> bool:
         """Whether the plan keeps the whole model and its optimizer in the device memory of every cluster."""
-        return replicates_model(self.row.candidate) and not self.row.candidate.offload
+        return self.row.candidate.replicates_model and not self.row.candidate.offload
 
     @property
     def is_pipeline(self) -> bool:
         """Whether the plan divides the layers among the clusters."""
-        return self.row.candidate.strategy == "pipeline"
+        return self.row.candidate.mode.splits_layers
 
     def speedup_over(self, other: PlannedDesign) -> float:
         """Estimate how many times as fast as `other` this design reaches the same loss."""
@@ -74,8 +74,9 @@ class DesignPlanner:
         first = self.plan(designs[0])
         if len(self.fleet.sites) == 1 or (first and first.fits_every_cluster):
             return first
-        rows = "half" if self.job.rows == "exact" else self.job.rows
-        quantized = replace(self, job=self.job.model_copy(update={"rows": rows}))
+        quantized = self
+        if self.job.dispatch_quantization == "none":
+            quantized = replace(self, job=self.job.model_copy(update={"dispatch_quantization": "int8"}))
         best = min(filter(None, map(quantized.plan, designs)), key=lambda found: found.burden, default=None)
         if best is None:
             return first

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from moe_fragment.planning.cost_model.availability import needs_all_clusters
 from moe_fragment.planning.cost_model.checkpoints import interval_steps, peer_restore_s, save_s
 from moe_fragment.planning.cost_model.frozen_replicas import full_transfer_s
 from moe_fragment.planning.fleet import Fleet
@@ -70,9 +69,9 @@ def wait_label(row: PlanRow, term: str) -> str:
     `row` is the training plan being described. `term` names one component of its step time, such as "sync". The
     components are listed in `Prediction.terms`.
     """
-    if term == "exchange" and row.candidate.strategy == "pipeline":
+    if term == "exchange" and row.candidate.mode.splits_layers:
         return "for other pipeline stages"
-    if term == "sync" and row.candidate.exchange == "replicas":
+    if term == "sync" and row.candidate.mode.keeps_replicas:
         return "for trunk sync and replica updates"
     return _WAITS[term]
 
@@ -123,15 +122,11 @@ def advice(job: Job, fleet: Fleet, rows: Sequence[PlanRow], objective: str) -> t
     )
 
 
-def _time_and_cost(row: PlanRow) -> str:
-    """Format the total training time and price of the plan `row`.
-
-    If the plan is expected to worsen the loss, both figures include the extra training needed to compensate.
-    """
-    seconds, price = (row.job.tokens or 0.0) / row.useful_tokens_per_s, row.usd_per_hour
-    return format_duration(seconds) + (
-        "" if price is None else f" and {format_usd(seconds / 3600 * price)} USD"
-    )
+def _time_and_cost(row: PlanRow, *, useful: bool = True) -> str:
+    """Format a plan's total training time and price. With `useful`, both include making up for its loss penalty."""
+    seconds = (row.job.tokens or 0.0) / (row.useful_tokens_per_s if useful else row.tokens_per_s)
+    cost = "" if row.usd_per_hour is None else f" and {format_usd(seconds / 3600 * row.usd_per_hour)} USD"
+    return format_duration(seconds) + cost
 
 
 def _limits(job: Job, best: PlanRow) -> Iterator[str]:
@@ -150,9 +145,10 @@ def _limits(job: Job, best: PlanRow) -> Iterator[str]:
 
 
 def _batch(best: PlanRow) -> Iterator[str]:
-    batch, full = best.candidate.sequences, best.full_batch
+    batch = best.candidate.sequences
+    full = best.full_batch
     if full > (1 + MIN_REPORTED_SHARE) * batch:
-        crosses = best.candidate.exchange == "tokens" and len(best.clusters) > 1
+        crosses = best.candidate.mode.dispatches_tokens and len(best.clusters) > 1
         yield (
             f"Use --batch {full} to fill every micro-batch: {full / batch - 1:.1%} more tokens per step in the "
             f"same compute time{', plus their dispatch traffic' if crosses else ''}"
@@ -178,8 +174,7 @@ def _rates(best: PlanRow) -> Iterator[str]:
 
 def dispatches_tokens(row: PlanRow) -> bool:
     """Return whether the plan dispatches tokens across clusters in every step."""
-    c = row.candidate
-    return len(row.clusters) > 1 and any(c.pinned) and (c.exchange, c.exchange_every) == ("tokens", 1)
+    return row.candidate.sends_tokens and row.candidate.exchange_every == 1
 
 
 def _dispatch(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
@@ -191,7 +186,8 @@ def _dispatch(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
         dispatching.prediction.wan_bytes.items(),
         key=lambda pair: pair[1] / dispatching.fleet.paths[pair[0]].bytes_per_s,
     )
-    path, names = dispatching.fleet.paths[i, j], dispatching.clusters
+    path = dispatching.fleet.paths[i, j]
+    names = dispatching.clusters
     back = dispatching.fleet.paths[j, i]
     link = (
         f"{names[i]} to {names[j]} carries {format_size(sent)} per step at {format_rate(path.bytes_per_s)}, "
@@ -285,7 +281,7 @@ def _failures(best: PlanRow) -> Iterator[str]:
         goodput = f"for a goodput of {best.goodput:.1%}"
         if len(best.clusters) == 1:
             yield f"{lost}; training stops until it recovers, {goodput}"
-        elif needs_all_clusters(best.candidate):
+        elif best.candidate.mode.splits_layers:
             yield f"{lost}; all clusters stop until it recovers, {goodput}"
         elif best.min_clusters > 1:
             yield (
@@ -318,13 +314,12 @@ def _checkpoints(best: PlanRow) -> Iterator[str]:
 
 def _target(job: Job, best: PlanRow, rows: Sequence[PlanRow], objective: str) -> Iterator[str]:
     if job.tokens is not None and not (job.budget_usd or job.deadline_s):
-        seconds, price = job.tokens / best.tokens_per_s, best.usd_per_hour
-        cost = "" if price is None else f" and {format_usd(seconds / 3600 * price)} USD"
+        cost = _time_and_cost(best, useful=False)
         if best.best_case is not best:
             cost += (
                 f" ({format_duration(job.tokens / best.best_case.tokens_per_s)} at the fast end of the range)"
             )
-        yield f"{job.tokens:,.0f} tokens take {format_duration(seconds)}{cost}"
+        yield f"{job.tokens:,.0f} tokens take {cost}"
     priced = [row for row in rows if row.usd_per_hour is not None and not row.too_full]
     if objective == "fastest" and priced:
         cheap = min(priced, key=lambda row: row.better("cheapest"))

@@ -30,7 +30,6 @@ from moe_fragment.planning.cost_model.local_collectives import local_collectives
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE, Memory, memory
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS
 
 MOST_MICRO_BATCHES = 1024
 _PAST_OPTIMUM = 1.1
@@ -104,19 +103,20 @@ class Layouts:
 
     def cluster_cost(self, fleet: Fleet, candidate: Candidate, cluster: int) -> ClusterCost:
         """Estimate one cluster's step time and memory under `candidate`, ignoring cross-cluster communication."""
-        c, site = candidate.of(cluster), fleet.sites[cluster]
+        c = candidate.of(cluster)
+        site = fleet.sites[cluster]
         number = self._site_ids.get(site)
         if number is None:
             number = self._site_ids.setdefault(replace(site, name="", flops_source=""), len(self._site_ids))
             self._site_ids[site] = number
         key = (
             number,
-            (c.strategy, c.replicated, c.fragments, c.codec, c.early, c.exchange, c.row_codec),
-            (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.local_parallel, c.defer),
+            (c.strategy, c.replicated, c.fragments, c.codec, c.overlap_grad_reduce, c.exchange, c.row_codec),
+            (c.zero, c.offload, c.recompute, c.stages, c.micro_batches, c.expert_parallel, c.delay_wgrad),
             (c.batches[cluster], sum(c.batches), c.pinned[cluster], len(c.pinned)),
             # Position matters only for a pipeline's layers, and because cluster 0 hosts the asynchronous server.
-            cluster_partition(self._job.model, c, cluster) if c.strategy == "pipeline" else None,
-            cluster == 0 and c.strategy in ASYNCHRONOUS,
+            cluster_partition(self._job.model, c, cluster) if c.mode.splits_layers else None,
+            cluster == 0 and c.mode.sync.asynchronous,
         )
         if key not in self._cache:
             self._cache[key] = self._estimate(fleet, c, cluster)
@@ -152,7 +152,7 @@ class Layouts:
                 families.setdefault(family(option), option)
             return list(families.values())
         kinds = [timed]
-        if candidate.exchange == "tokens" and len(fleet.sites) > 1:
+        if candidate.mode.dispatches_tokens and len(fleet.sites) > 1:
             kinds.append([pair for pair in timed if allows(pair[1], interleave=2)])
         chosen: list[Candidate] = []
         for kind in filter(None, kinds):
@@ -263,7 +263,7 @@ class Layouts:
 
     def _splits(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
         common = math.gcd(*(site.ranks for site in fleet.sites)) if self._pipelines else 1
-        clusters = len(fleet.sites) if candidate.strategy == "pipeline" else 1
+        clusters = len(fleet.sites) if candidate.mode.splits_layers else 1
         for count in (n for n in range(1, common + 1) if common % n == 0):
             if count * clusters > self._job.model.num_layers:
                 break
@@ -272,8 +272,8 @@ class Layouts:
             )
             for zero in (1, 2, 3):
                 for expert_parallel in (False, True) if can_shard_experts else (False,):
-                    if allows(candidate, stages=count, zero=zero, local_parallel=expert_parallel):
-                        yield replace(candidate, stages=count, zero=zero, local_parallel=expert_parallel)
+                    if allows(candidate, stages=count, zero=zero, expert_parallel=expert_parallel):
+                        yield replace(candidate, stages=count, zero=zero, expert_parallel=expert_parallel)
 
     def _micro_batches(self, fleet: Fleet, candidate: Candidate) -> Iterator[int]:
         """Yield the numbers of micro-batches per step that the planner should try, in increasing order.
@@ -285,19 +285,21 @@ class Layouts:
             math.ceil(batch / stage_ranks(site, candidate))
             for batch, site in zip(candidate.batches, fleet.sites, strict=True)
         )
-        if candidate.strategy == "pipeline":
+        if candidate.mode.splits_layers:
             most = min(sum(candidate.batches) // stage_ranks(site, candidate) for site in fleet.sites)
         count = 1
         while count < min(candidate.stages // 2, most):
             count *= 2
-        most, last = max(1, most), 0
+        most = max(1, most)
+        last = 0
         while last < most and count <= MOST_MICRO_BATCHES:
             if last < (needed := math.ceil(most / math.ceil(most / count))):
                 yield (last := needed)
             count *= 2
 
     def _estimate(self, fleet: Fleet, candidate: Candidate, cluster: int) -> ClusterCost:
-        job, site = self._job, fleet.sites[cluster]
+        job = self._job
+        site = fleet.sites[cluster]
         held = candidate.replicated + candidate.pinned[cluster]
         used = memory(
             job, site, candidate, experts_held=held, cluster=cluster, rails=min(fleet.rails, site.ranks)

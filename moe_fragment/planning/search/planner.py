@@ -8,12 +8,13 @@ from dataclasses import dataclass
 from types import MappingProxyType
 from typing import Literal, get_args
 
-from moe_fragment.planning.candidate import Candidate, PlannedStrategy
+from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows, allows_exchange
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
+from moe_fragment.planning.mode import PlannedStrategy
 from moe_fragment.planning.search.advice import advice
 from moe_fragment.planning.search.layouts import Layouts, fullness
 from moe_fragment.planning.search.quantization import describe_quantization, jobs_to_try, quantization_hint
@@ -72,7 +73,9 @@ class Plan:
         warning = f"Plans with {unsupported} are predictions only: launch cannot run them"
         return (warning,) if unsupported else ()
 
-    launched, unlaunched = best_launchable, launch_warnings  # Released names.
+    # Released names.
+    launched = best_launchable
+    unlaunched = launch_warnings
 
 
 def plan(
@@ -229,7 +232,8 @@ def _subset_bandwidth_notes(fleet: Fleet, best: PlanRow) -> Iterator[str]:
     """
     names = [site.name for site in fleet.sites]
     for (i, j), path in best.fleet.paths.items():
-        source, target = best.clusters[i], best.clusters[j]
+        source = best.clusters[i]
+        target = best.clusters[j]
         if path != fleet.paths[names.index(source), names.index(target)]:
             yield (
                 f"{source} to {target} without the excluded clusters: {format_rate(path.bytes_per_s)} "

@@ -21,10 +21,11 @@ from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError, dump_yaml, parse_yaml
 from moe_fragment.settings.data import PATH_FIELDS, DataConfig
 from moe_fragment.settings.deepspeed import is_bf16, offloads
-from moe_fragment.settings.experts import ExpertsConfig
+from moe_fragment.settings.experts import ExchangeMode
+from moe_fragment.settings.mode import expert_parallelism
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.settings.spelling import standard_value, to_standard
-from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
+from moe_fragment.settings.spelling import to_standard
+from moe_fragment.settings.strategies import ALL_REDUCE
 from moe_fragment.topology import Topology
 from moe_fragment.units import exact_duration
 
@@ -76,7 +77,11 @@ def write_recipe(
     else:
         data = _updated_recipe(row, topology, recipe)
     written = Recipe.from_dict(copy.deepcopy(data), where=str(path))
-    _check_placement(written, row)
+    model = row.job.model
+    if model.num_experts and not written.mode.splits_layers:  # Placing the experts validates the placement.
+        written.place(
+            written.fleet(), num_experts=model.num_experts, layers=model.moe_layers, top_k=model.top_k
+        )
     if timeouts := raised_timeouts(row, written.fabric):
         data["fabric"] = {**data.get("fabric", {}), **timeouts}
     try:
@@ -134,8 +139,10 @@ def _keep_data_at_its_sites(data: dict[str, Any], recipe: Recipe, clusters: tupl
     Raises:
         ConfigError: a remaining cluster would need a dataset that is stored only on other clusters.
     """
-    fleet, section = recipe.fleet(), data.get("data", {})
-    before, users = recipe.data_readers(), DataConfig(**section).users(clusters)
+    fleet = recipe.fleet()
+    section = data.get("data", {})
+    before = recipe.data_readers()
+    users = DataConfig(**section).users(clusters)
     for name, domain in section.get("domains", {}).items():
         readers = clusters if "cross_cluster_pipeline" in data else users[name]
         by_cluster = [field for field in PATH_FIELDS if isinstance(domain.get(field), dict)]
@@ -174,14 +181,6 @@ def _new_recipe(row: PlanRow, topology: Topology, name: str, pretrained: str | N
     }
 
 
-def _check_placement(recipe: Recipe, row: PlanRow) -> None:
-    """Raise `ConfigError` if the recipe's expert placement is invalid for the model."""
-    model = row.job.model
-    if not model.num_experts or recipe.mode.partition_unit != "experts":
-        return
-    recipe.place(recipe.fleet(), num_experts=model.num_experts, layers=model.moe_layers, top_k=model.top_k)
-
-
 def _heading(row: PlanRow) -> str:
     """Return the YAML comment that summarizes the plan at the top of the recipe."""
     return f"# Written by `moe-fragment plan`: {row.name}, {row.placement}.\n# {summarize(row)}.\n"
@@ -210,15 +209,16 @@ def recipe_sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, An
         raise ConfigError(
             f"{row.name} does not fit the memory of {', '.join(row.too_full)}; choose another plan"
         )
-    c, names = row.candidate, row.clusters
-    if c.strategy == "pipeline":
+    c = row.candidate
+    names = row.clusters
+    if c.mode.splits_layers:
         layers = {name: cluster_partition(row.job.model, c, index)[1] for index, name in enumerate(names)}
         pipeline = {
             "layers": layers,
-            "activation_quantization": standard_value("experts.rows", row.job.rows),
-            "warmup_micro_batches": c.cover,
+            "activation_quantization": row.job.dispatch_quantization,
+            "warmup_micro_batches": c.warmup_micro_batches,
         }
-        across = {"cross_cluster_pipeline": pipeline, "experts": {"expert_parallel": c.local_parallel}}
+        across = {"cross_cluster_pipeline": pipeline, "experts": {"expert_parallel": c.expert_parallel}}
     else:
         across = {"placement": _placement(row), "experts": _experts(row), "sync": _sync(row)}
     saves: dict[str, int | str] = {}
@@ -251,26 +251,27 @@ def _topology(topology: Topology, row: PlanRow) -> dict[str, Any]:
 
 def _experts(row: PlanRow) -> dict[str, Any]:
     c = row.candidate
-    exchange = "tokens" if len(row.clusters) == 1 else c.exchange
+    exchange: ExchangeMode = "tokens" if len(row.clusters) == 1 else c.exchange
+    mode = expert_parallelism(exchange)
     section: dict[str, Any] = {"exchange": exchange}
-    for option in ("exchange_every", "interleave", "ahead", "defer"):
+    for option in ("exchange_every", "interleave", "overlap_forward_backward", "delay_wgrad"):
         if getattr(c, option) != getattr(Candidate, option):  # Defaults are omitted.
-            section[ExpertsConfig.documented_name(option)] = getattr(c, option)
-    if exchange == "tokens":
-        if row.job.link_bytes:
-            section["traffic_budget"] = f"{row.job.link_bytes:.0f} B"
-        elif row.job.link_share:
-            section["traffic_budget_fraction"] = row.job.link_share
-        if row.job.rows != "exact":
-            section["dispatch_quantization"] = standard_value("experts.rows", row.job.rows)
+            section[option] = getattr(c, option)
+    if mode.dispatches_tokens:
+        if row.job.traffic_budget:
+            section["traffic_budget"] = f"{row.job.traffic_budget:.0f} B"
+        elif row.job.traffic_budget_fraction:
+            section["traffic_budget_fraction"] = row.job.traffic_budget_fraction
+        if row.job.dispatch_quantization != "none":
+            section["dispatch_quantization"] = row.job.dispatch_quantization
     for option, applies in (
-        ("replica_quantization", exchange != "local"),
-        ("replica_refresh_every", exchange == "replicas"),
-        ("on_cluster_loss", exchange in ("tokens", "weights")),
+        ("replica_quantization", not mode.masks_remote_experts),
+        ("replica_refresh_every", mode.keeps_replicas),
+        ("on_cluster_loss", mode.uses_remote_experts),
     ):
         if applies and (value := getattr(row.job, option)) != Job.model_fields[option].default:
             section[option] = value
-    return section | {"expert_parallel": c.local_parallel}
+    return section | {"expert_parallel": c.expert_parallel}
 
 
 def _placement(row: PlanRow) -> dict[str, Any]:
@@ -280,7 +281,8 @@ def _placement(row: PlanRow) -> dict[str, Any]:
     if not any(c.pinned):
         return {"policy": "replicated"}
     replicated = _range(sum(c.pinned), sum(c.pinned) + c.replicated)
-    table, first = {}, 0
+    table = {}
+    first = 0
     for name, count in zip(row.clusters, c.pinned, strict=True):
         table[name] = _range(first, first + count) + replicated
         first += count
@@ -305,10 +307,12 @@ def _sync(row: PlanRow) -> dict[str, Any]:
         values["error_feedback"] = 1.0
     if c.is_requantized and not c.overlaps_interval:  # Overlapped local SGD has it by default.
         values["requantize"] = True
-    assert c.strategy != "pipeline", "a cross-cluster pipeline has no sync section"
-    known = STRATEGIES[c.strategy].options
-    given = {field: value for field, value in values.items() if field in known and value is not None}
-    return {"strategy": c.strategy, **given, **({"overlap_grad_reduce": True} if c.early else {})}
+    if c.overlap_grad_reduce:
+        values["overlap_grad_reduce"] = True
+    given = {
+        name: value for name, value in values.items() if name in c.mode.sync.options and value is not None
+    }
+    return {"strategy": c.strategy, **given}
 
 
 def _deepspeed(config: Mapping[str, Any], row: PlanRow) -> dict[str, Any]:

@@ -17,10 +17,9 @@ from moe_fragment.planning.cost_model.dispatch_traffic import with_steady_state_
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_bytes
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT
 from moe_fragment.planning.simulator.links import Links
 from moe_fragment.planning.simulator.sync import blocking_work_s, payloads, work_s
-from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
+from moe_fragment.planning.simulator.traffic import traffic_of
 
 
 class Screen:
@@ -32,15 +31,18 @@ class Screen:
 
     def __init__(self, job: Job, fleet: Fleet, candidate: Candidate) -> None:
         self.job = job
-        self._fleet, self._links = fleet, Links(fleet)
+        self._fleet = fleet
+        self._links = Links(fleet)
         self._clusters = len(fleet.sites)
         self._syncs: dict[tuple[str, str, int], tuple[float, float]] = {}
         self._usd_per_byte = np.zeros((self._clusters,) * 2)
         for pair, path in fleet.paths.items():
             self._usd_per_byte[pair] = path.usd_per_gb / 1e9
-        self._traffic: LayerTraffic = traffic_of(job, fleet, candidate)
-        self.memory = self._traffic.memory
-        traffic, m, p = self._traffic, candidate.micro_batches, candidate.stages
+        traffic = traffic_of(job, fleet, candidate)
+        self._traffic = traffic
+        self.memory = traffic.memory
+        m = candidate.micro_batches
+        p = candidate.stages
         recomputes = int(traffic.recomputes)
         self._crosses = candidate.uses_remote_experts and self._clusters > 1
         rows = traffic.own_rows_s + traffic.guest_rows_s if self._crosses else traffic.home_rows_s
@@ -48,7 +50,7 @@ class Screen:
             part.sum(axis=0) + recomputes * part[0] for part in (traffic.dense_s, traffic.trunk_s + rows)
         )
         one_sparse = one_sparse + (2 + recomputes) * traffic.experts_s
-        if candidate.strategy == "pipeline":
+        if candidate.mode.splits_layers:
             compute_s = self._pipeline_s(candidate, one_dense, one_sparse)
         else:
             layers = np.max(
@@ -79,7 +81,9 @@ class Screen:
         The estimate includes two causes of stalls. A link may transfer micro-batches more slowly than the stages
         compute them. There may also be too few micro-batches in flight to hide a link's latency.
         """
-        traffic, links, m = self._traffic, self._links, candidate.micro_batches
+        traffic = self._traffic
+        links = self._links
+        m = candidate.micro_batches
         owners = [cluster for cluster, count in enumerate(candidate.stages_C) for _ in range(count)]
         stage_s = [
             float(dense * dense_s[owner] + sparse * sparse_s[owner])
@@ -88,8 +92,9 @@ class Screen:
         stage_s[-1] += float(traffic.ends_s[:, -1].sum())
         hop_s = [2 * float(traffic.hop_s[owner]) for owner in owners[:-1]]
         ends = list(accumulate(candidate.stages_C[:-1]))
-        link_warmups = [candidate.cover * (stage in ends) for stage in range(1, len(owners))]
-        warmup, serial_s = pipeline_partition.warmup_counts([1] * len(owners), link_warmups), {}
+        link_warmups = [candidate.warmup_micro_batches * (stage in ends) for stage in range(1, len(owners))]
+        warmup = pipeline_partition.warmup_counts([1] * len(owners), link_warmups)
+        serial_s = {}
         for index, end in enumerate(ends):
             pairs = (index, index + 1), (index + 1, index)
             serial_s[end] = [
@@ -124,20 +129,18 @@ class Screen:
         The estimate includes cross-cluster synchronization, using the plan's sync settings.
         """
         step_s = self._step_without_refresh_s(candidate)
-        if candidate.exchange != "replicas" or candidate.strategy in ASYNCHRONOUS:
+        if not candidate.mode.keeps_replicas or candidate.mode.sync.asynchronous:
             return step_s
         return max(step_s, self._serial(self._bytes_per_step(candidate)))
 
     def _step_without_refresh_s(self, candidate: Candidate) -> float:
         base = self._passes_s(candidate)
-        every_step = candidate.strategy in (*GRADIENT, "pipeline")
-        independent = not candidate.uses_remote_experts and not every_step
-        if not independent:
+        if candidate.mode.steps_in_lockstep:
             base += self._vote_s
         if self._clusters == 1:
             return base
         transfer_s, work = self._sync_s(candidate)
-        if every_step:
+        if not candidate.has_local_steps:
             return base + transfer_s + work
         if candidate.overlaps_interval:
             blocking_s = float(blocking_work_s(sum(self._traffic.domains), self._fleet).max())
@@ -152,7 +155,8 @@ class Screen:
         The parameters are synced in `candidate.fragments` pieces. The transfer time is for one piece. The CPU time is
         what the gateways spend on all pieces together.
         """
-        key, domains = (candidate.strategy, candidate.codec, candidate.fragments), self._traffic.domains
+        key = candidate.strategy, candidate.codec, candidate.fragments
+        domains = self._traffic.domains
         if candidate.overlaps_interval:
             domains = (sum(domains),)
         if key not in self._syncs:
@@ -174,7 +178,9 @@ class Screen:
         micro-batch may be split into chunks, so that one chunk computes while another communicates. The wait hidden in
         this way is subtracted.
         """
-        traffic, m, p = self._traffic, candidate.micro_batches, candidate.stages
+        traffic = self._traffic
+        m = candidate.micro_batches
+        p = candidate.stages
         parts = self._parts(candidate)
         total = sum(sparse for _, sparse in traffic.layers)
         deepest = max(sparse for _, sparse in traffic.layers)
@@ -195,7 +201,7 @@ class Screen:
         there are two: the weights and their gradients.
         """
         traffic = self._traffic
-        if candidate.exchange == "weights":
+        if candidate.mode.gathers_weights:
             return [traffic.weights, traffic.weights.T]
         return [traffic.dispatch, traffic.combine, traffic.combine_gradient, traffic.dispatch_gradient]
 
@@ -220,13 +226,14 @@ class Screen:
 
         Entry [i, j] of the matrix is the traffic from cluster i to cluster j.
         """
-        traffic, remote = self._traffic, 1 - np.eye(self._clusters)
+        traffic = self._traffic
+        remote = 1 - np.eye(self._clusters)
         total = sum(sparse for _, sparse in traffic.layers) * candidate.micro_batches
         sent = refresh_bytes(self.job, candidate)
         if self._crosses:
             parts = self._parts(candidate)
             sent = total * np.sum(parts, axis=0) / candidate.exchange_every
-        elif candidate.strategy == "pipeline":
+        elif candidate.mode.splits_layers:
             forward, back = (candidate.micro_batches * size for size in traffic.boundary)
             sent = forward * np.eye(self._clusters, k=1) + back * np.eye(self._clusters, k=-1)
         if self._clusters > 1:

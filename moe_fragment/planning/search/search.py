@@ -9,6 +9,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from typing import Any
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows, allows_exchange
@@ -70,11 +71,11 @@ class Screened:
 BASELINES: tuple[Callable[[Screened], bool], ...] = (
     lambda entry: (
         len(entry.fleet.sites) > 1
-        and entry.candidate.strategy == ALL_REDUCE
+        and entry.candidate.mode.all_reduces_gradients
         and not quantizes_gradients(entry.candidate)
-        and not any(entry.candidate.pinned)
+        and entry.candidate.replicates_model
     ),
-    lambda entry: entry.candidate.strategy == "pipeline",
+    lambda entry: entry.candidate.mode.splits_layers,
     *(
         lambda entry, mode=mode: (
             any(entry.candidate.pinned)
@@ -107,7 +108,10 @@ class Search:
         progress: Callable[[str, float], None] = lambda part, done: None,
         layouts: Layouts | None = None,
     ) -> None:
-        self._job, self._fleet, self._objective, self._allowed = job, fleet, objective, allowed
+        self._job = job
+        self._fleet = fleet
+        self._objective = objective
+        self._allowed = allowed
         self._progress = progress
         self.layouts = layouts or Layouts(job)
         self._screened: dict[tuple[int, ...], list[Screened]] = {}
@@ -133,7 +137,8 @@ class Search:
         rows = []
         for index, entry in enumerate(chosen_kinds):
             self._progress("simulating", index / len(chosen_kinds))
-            rows.append(self._predict(entry.fleet, entry.candidate))
+            prediction = predict(self._job, entry.fleet, entry.candidate)
+            rows.append(make_row(self._job, entry.fleet, entry.candidate, prediction))
         self._progress("simulating", 1.0)
         return sorted(rows, key=lambda row: row.better(self._objective))
 
@@ -143,7 +148,8 @@ class Search:
         A fleet of more than `MAX_EXHAUSTIVE` clusters has too many subsets to list. In that case, only single clusters
         and the subsets in `shown` are covered. `shown` holds the subsets that already appear in the search results.
         """
-        few, known = len(self._fleet.sites) <= MAX_EXHAUSTIVE, set()
+        few = len(self._fleet.sites) <= MAX_EXHAUSTIVE
+        known = set()
         for entry in ranked:
             sites = entry.fleet.sites
             if sites not in known and (few or len(sites) == 1 or sites in shown):
@@ -247,10 +253,11 @@ class Search:
                 with_rails = with_stage_rails(fleet, layout)
                 screen = Screen.within_budget(self._job, with_rails, layout)
                 for candidate in self._strategies(layout):
-                    if self._allowed(candidate):
-                        yield self._score(
-                            with_rails, self._with_overlapped_reduce(with_rails, candidate), screen
-                        )
+                    if not self._allowed(candidate):
+                        continue
+                    if self._job.overlap_grad_reduce and len(fleet.sites) > 1 and self._job.model.num_experts:
+                        candidate = self._if_possible(with_rails, candidate, overlap_grad_reduce=True)
+                    yield self._score(with_rails, candidate, screen)
         if len(fleet.sites) > 1:
             yield from self.pipelines(fleet)
 
@@ -294,30 +301,18 @@ class Search:
             if len(fleet.sites) > 1:
                 if allows(balanced, interleave=MAX_INTERLEAVE):
                     balanced = replace(balanced, interleave=self._interleave_chunks(fleet, balanced))
-                if self._job.ahead and allows(balanced, ahead=True):
-                    balanced = replace(balanced, ahead=True)
-                if self._job.defer and allows(balanced, defer=self._job.defer):
-                    balanced = self._if_fits(fleet, replace(balanced, defer=self._job.defer), balanced)
+                if self._job.overlap_forward_backward and allows(balanced, overlap_forward_backward=True):
+                    balanced = replace(balanced, overlap_forward_backward=True)
+                if self._job.delay_wgrad:
+                    balanced = self._if_possible(fleet, balanced, delay_wgrad=self._job.delay_wgrad)
             yield balanced
 
-    def _with_overlapped_reduce(self, fleet: Fleet, candidate: Candidate) -> Candidate:
-        """Return the training configuration with its gradient all-reduce overlapped with compute, if possible.
-
-        The job must request the overlap. The configuration must support it and still fit in memory. Otherwise,
-        `candidate` is returned unchanged.
-        """
-        is_wanted = self._job.early and len(fleet.sites) > 1 and self._job.model.num_experts > 0
-        if is_wanted and allows(candidate, early=True):
-            return self._if_fits(fleet, replace(candidate, early=True), candidate)
-        return candidate
-
-    def _if_fits(self, fleet: Fleet, wanted: Candidate, otherwise: Candidate) -> Candidate:
-        """Return the training configuration `wanted` if it fits in memory.
-
-        If it does not fit, return the fallback configuration passed as `otherwise`.
-        """
-        fits = wanted == otherwise or math.isfinite(self.layouts.slowest_s(fleet, wanted))
-        return wanted if fits else otherwise
+    def _if_possible(self, fleet: Fleet, candidate: Candidate, **changes: Any) -> Candidate:
+        """Return `candidate` with `changes` if the rules allow them and it still fits in memory, or else unchanged."""
+        wanted = replace(candidate, **changes)
+        return (
+            wanted if allows(wanted) and math.isfinite(self.layouts.slowest_s(fleet, wanted)) else candidate
+        )
 
     def _interleave_chunks(self, fleet: Fleet, candidate: Candidate) -> int:
         """Return the number of chunks to split each micro-batch into.
@@ -369,7 +364,8 @@ class Search:
         # Unless it serves its experts, a cluster without data would be idle.
         least = int(not candidate.uses_remote_experts)
         quanta = [site.ranks // candidate.stages * candidate.micro_batches for site in fleet.sites]
-        best, best_s = candidate, self.layouts.slowest_s(fleet, candidate)
+        best = candidate
+        best_s = self.layouts.slowest_s(fleet, candidate)
         for quantum in (quanta, None):
             shares = weights
             for _ in range(BALANCE_ROUNDS):
@@ -378,7 +374,8 @@ class Search:
                     self.layouts.cluster_cost(fleet, balanced, i).step_s for i in range(len(fleet.sites))
                 ]
                 if max(times) < best_s:
-                    best, best_s = balanced, max(times)
+                    best = balanced
+                    best_s = max(times)
                 if not all(math.isfinite(s) and s > 0 for s in times) or not all(balanced.batches):
                     break
                 shares = [batch / s for batch, s in zip(balanced.batches, times, strict=True)]
@@ -405,9 +402,6 @@ class Search:
         fidelity = c.codec if quantizes_gradients(c) else "", c.every if c.overlaps_interval else 0
         return entry.fleet.sites, c.strategy, fidelity, c.exchange, c.exchange_every, placement
 
-    def _predict(self, fleet: Fleet, candidate: Candidate) -> PlanRow:
-        return make_row(self._job, fleet, candidate, predict(self._job, fleet, candidate))
-
 
 def with_stage_rails(fleet: Fleet, candidate: Candidate) -> Fleet:
     """Return a copy of `fleet` whose rails can be divided evenly among the pipeline stages of `candidate`.
@@ -417,4 +411,7 @@ def with_stage_rails(fleet: Fleet, candidate: Candidate) -> Fleet:
     return replace(fleet, rails=max(1, fleet.rails // candidate.stages) * candidate.stages)
 
 
-WHOLE, TURNS, REFINED = MAX_EXHAUSTIVE, MAX_INTERLEAVE, BALANCE_ROUNDS  # Released names.
+# Released names.
+WHOLE = MAX_EXHAUSTIVE
+TURNS = MAX_INTERLEAVE
+REFINED = BALANCE_ROUNDS

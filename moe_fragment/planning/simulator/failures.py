@@ -14,12 +14,7 @@ from moe_fragment.planning.cost_model.availability import (
     NOTICE_S,
     catch_up_s,
     catches_up_immediately,
-    has_outer_steps,
-    needs_all_clusters,
     rejoin_stall_s,
-    rejoins_at_outer_step,
-    steps_in_lockstep,
-    takes_local_steps,
 )
 from moe_fragment.planning.cost_model.checkpoints import interval_steps, pause_s, resume_s, save_s
 from moe_fragment.planning.cost_model.cluster_loss import cluster_loss
@@ -125,9 +120,11 @@ class _Timeline:
         min_clusters: int,
         next_absence: Callable[[int, float], Iterable[Absence]],
     ) -> None:
-        self._job, self._fleet, self._candidate = job, fleet, candidate
+        self._job = job
+        self._fleet = fleet
+        self._candidate = candidate
         clusters = len(fleet.sites)
-        self._min_clusters = clusters if needs_all_clusters(candidate) else max(1, min_clusters)
+        self._min_clusters = clusters if candidate.mode.splits_layers else max(1, min_clusters)
         self._next_absence = next_absence
         self._cache: dict[object, tuple[float, float]] = {}
         memory = traffic_of(job, fleet, candidate).memory
@@ -151,12 +148,16 @@ class _Timeline:
         """The time at which each cluster last became ready to rejoin."""
         self._catching_up: dict[int, float] = {}
         """Maps each cluster that is catching up to the start time of its state transfer."""
-        every, fragments = candidate.every, candidate.fragments
+        every = candidate.every
+        fragments = candidate.fragments
         self._outer_steps = {(index + 1) * every // fragments % every for index in range(fragments)}
         """Offsets within a sync interval at which outer steps occur."""
         self._joined_at = [0] * clusters
         """The step at which each cluster last joined."""
-        self._now_s, self._tokens, self._steps, self._interruptions = 0.0, 0.0, 0, 0
+        self._now_s = 0.0
+        self._tokens = 0.0
+        self._steps = 0
+        self._interruptions = 0
         for site in range(clusters):
             self._schedule_next(site)
 
@@ -166,7 +167,9 @@ class _Timeline:
         This queues two events: the cluster's failure and its recovery.
         """
         heapq.heappush(self._events, (absence.from_s, absence.site, False, absence.until_s))
-        later_s = 0.0 if self._stops or has_outer_steps(self._candidate) else self._catch_up_s(absence.site)
+        later_s = (
+            0.0 if self._stops or self._candidate.mode.has_outer_steps else self._catch_up_s(absence.site)
+        )
         heapq.heappush(self._events, (absence.until_s + later_s, absence.site, True, absence.until_s))
 
     def _catch_up_s(self, site: int) -> float:
@@ -191,7 +194,8 @@ class _Timeline:
                 self._tokens += completed * tokens
                 self._now_s += completed * step_s
                 if self._steps > furthest:
-                    idle, furthest = 0, self._steps
+                    idle = 0
+                    furthest = self._steps
                 if completed == room:
                     continue
             if change_s == until_s:
@@ -227,10 +231,10 @@ class _Timeline:
         """The number of steps until a recovered cluster can next be admitted."""
         if not self._waiting:
             return math.inf
-        needs_outer_step = rejoins_at_outer_step(self._candidate) or all(
+        needs_outer_step = self._candidate.mode.meets_only_at_outer_steps or all(
             site in self._catching_up for site in self._waiting
         )
-        if not (has_outer_steps(self._candidate) and needs_outer_step):
+        if not (self._candidate.mode.has_outer_steps and needs_outer_step):
             return 1
         return min((at - self._steps - 1) % self._candidate.every + 1 for at in self._outer_steps)
 
@@ -239,10 +243,10 @@ class _Timeline:
         waiting = self._waiting
         if self._trains:
             merged = self._steps % self._candidate.every in self._outer_steps
-            if rejoins_at_outer_step(self._candidate) and not merged:
+            if self._candidate.mode.meets_only_at_outer_steps and not merged:
                 return
             waiting = [site for site in waiting if self._ready_s[site] <= self._now_s]
-            if has_outer_steps(self._candidate):
+            if self._candidate.mode.has_outer_steps:
                 # A cluster catches up between outer steps and starts training at one, unless catch-up is immediate.
                 ready = [
                     site
@@ -288,7 +292,7 @@ class _Timeline:
             self._now_s = max(self._now_s, at_s)
             self._roll_back(tokens)
         elif trained:
-            if steps_in_lockstep(self._candidate):
+            if self._candidate.mode.steps_in_lockstep:
                 self._now_s = max(self._now_s, at_s)
             self._now_s += NOTICE_S
             self._discard_local_steps(site)
@@ -306,7 +310,7 @@ class _Timeline:
 
     def _discard_local_steps(self, site: int) -> None:
         """Discard the tokens that a failed cluster has trained on since the last outer step."""
-        if takes_local_steps(self._candidate):
+        if self._candidate.has_local_steps:
             merged = self._steps - self._steps % self._candidate.every
             unsynced = self._steps - max(merged, self._joined_at[site])
             self._tokens -= unsynced * self._candidate.batches[site] * self._job.tokens_per_sequence
@@ -323,7 +327,8 @@ class _Timeline:
 
     def _predict_step(self, members: tuple[int, ...], training: Collection[int]) -> tuple[float, float]:
         """Return the seconds and tokens of a step on the clusters `members`, without checkpoint pauses."""
-        fleet, left = self._fleet.only(members), _on_survivors(self._candidate, members, training)
+        fleet = self._fleet.only(members)
+        left = _on_survivors(self._candidate, members, training)
         key = tuple(replace(site, name="") for site in fleet.sites), tuple(fleet.paths.values()), left
         if key not in self._cache:
             prediction: Prediction = predict(self._job, fleet, left)

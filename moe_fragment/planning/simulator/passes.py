@@ -13,10 +13,10 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.simulator.links import Links, Messages
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.simulator.traffic import LayerTraffic
+from moe_fragment.settings.mode import Parallelism, expert_parallelism
 
 PassDirection = Literal["F", "B"]
 DIRECTION_NAMES: dict[PassDirection, str] = {"F": "forward", "B": "backward"}
-_REMOTE_WORK = {"tokens": "experts (remote tokens)", "weights": "fetched experts"}
 
 
 def schedule_1f1b(stage: int, stages: int, micro_batches: int) -> list[tuple[PassDirection, int]]:
@@ -141,16 +141,17 @@ def passes(
     Like autograd, the simulation computes input gradients and weight gradients together. An input gradient is therefore
     sent only when both are done.
     """
-    mode = candidate.exchange if exchanges else "local"
+    mode = candidate.mode if exchanges else expert_parallelism("local")
     forward, forward_tail = _interleave(*_forward(traffic, mode, links), candidate.interleave)
     backward, backward_tail = _interleave(*_backward(traffic, mode, links), candidate.interleave)
-    dense, head = traffic.dense_s, traffic.ends_s
+    dense = traffic.dense_s
     dense_back = traffic.recomputes * _recompute("dense layer", dense) + _bwd("dense layer", dense)
     result: list[dict[PassDirection, Pass]] = []
     for stage, (dense_layers, sparse) in enumerate(traffic.layers):
         last = stage == len(traffic.layers) - 1
         dense_work = Work(_fwd("dense layer", dense), dense_layers)
-        head_work, head_back = Work(last * _fwd("head", head)), Work(last * _bwd("head", head))
+        head_work = Work(last * _fwd("head", traffic.ends_s))
+        head_back = Work(last * _bwd("head", traffic.ends_s))
         down = Pass(dense_work, sparse, forward if sparse else (), forward_tail, head_work)
         up = Pass(
             head_back, sparse, backward if sparse else (), backward_tail, Work(dense_back, dense_layers)
@@ -171,18 +172,21 @@ def _bwd(name: str, part: np.ndarray) -> Parts:
     return (f"{name}: input gradients", part[1]), (f"{name}: weight gradients", part[2])
 
 
-def _forward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[LayerExchange, ...], Work]:
-    """Return the cross-cluster all-to-alls in one MoE layer's forward pass, and the compute that follows them.
+def _remote_work(mode: Parallelism) -> str:
+    return "fetched experts" if mode.gathers_weights else "experts (remote tokens)"
 
-    `mode` says how remote experts are used: by sending `tokens`, by fetching `weights`, or not at all (`local`).
-    """
+
+def _forward(
+    traffic: LayerTraffic, mode: Parallelism, links: Links
+) -> tuple[tuple[LayerExchange, ...], Work]:
+    """Return the cross-cluster all-to-alls in one MoE layer's forward pass, and the compute that follows them."""
     trunk = _fwd("trunk", traffic.trunk_s - traffic.shared_s)
     shared = _fwd("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
     local = _fwd("experts (local tokens)", traffic.own_rows_s) + _all_to_all(traffic)
-    if mode == "local":
+    if not mode.uses_remote_experts:
         return (), Work(trunk + shared + _fwd("experts", traffic.home_rows_s) + _all_to_all(traffic))
-    remote = Work(_fwd(_REMOTE_WORK[mode], traffic.guest_rows_s))
-    if mode == "weights":
+    remote = Work(_fwd(_remote_work(mode), traffic.guest_rows_s))
+    if mode.gathers_weights:
         return (
             LayerExchange("weights", Work(trunk), links.messages(traffic.weights), Work(local + shared)),
         ), remote
@@ -191,15 +195,15 @@ def _forward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[Laye
     return (dispatch, combine), Work()
 
 
-def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[LayerExchange, ...], Work]:
-    """Return the cross-cluster all-to-alls in one MoE layer's backward pass, and the compute that follows them.
-
-    `mode` says how remote experts are used: by sending `tokens`, by fetching `weights`, or not at all (`local`).
-    """
-    trunk, recomputes = _bwd("trunk", traffic.trunk_s - traffic.shared_s), traffic.recomputes
+def _backward(
+    traffic: LayerTraffic, mode: Parallelism, links: Links
+) -> tuple[tuple[LayerExchange, ...], Work]:
+    """Return the cross-cluster all-to-alls in one MoE layer's backward pass, and the compute that follows them."""
+    trunk = _bwd("trunk", traffic.trunk_s - traffic.shared_s)
+    recomputes = traffic.recomputes
     shared = _bwd("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
     trunk_again = recomputes * _recompute("trunk", traffic.trunk_s)
-    if mode == "local":
+    if not mode.uses_remote_experts:
         experts_again = recomputes * (_recompute("experts", traffic.home_rows_s) + _all_to_all(traffic))
         experts = _bwd("experts", traffic.home_rows_s) + _all_to_all(traffic)
         return (), Work(trunk_again + experts_again + experts + shared + trunk)
@@ -207,15 +211,16 @@ def _backward(traffic: LayerTraffic, mode: str, links: Links) -> tuple[tuple[Lay
     local_again = recomputes * (
         _recompute("experts (local tokens)", traffic.own_rows_s) + _all_to_all(traffic)
     )
-    remote = _bwd(_REMOTE_WORK[mode], traffic.guest_rows_s)
+    remote = _bwd(_remote_work(mode), traffic.guest_rows_s)
     # Recomputation reuses the data received in forward, so it needs no communication.
-    recomputed = trunk_again + local_again + recomputes * _recompute(_REMOTE_WORK[mode], traffic.guest_rows_s)
-    if mode == "weights":
+    recomputed = trunk_again + local_again + recomputes * _recompute(_remote_work(mode), traffic.guest_rows_s)
+    if mode.gathers_weights:
         back = links.messages(traffic.weights.T)
         return (
             LayerExchange("weight gradients", Work(recomputed + remote), back, Work(shared + local)),
         ), Work(trunk)
-    combined, gradients = links.messages(traffic.combine_gradient), links.messages(traffic.dispatch_gradient)
+    combined = links.messages(traffic.combine_gradient)
+    gradients = links.messages(traffic.dispatch_gradient)
     return (
         LayerExchange("combine gradient", Work(), combined, Work(recomputed + shared)),
         LayerExchange("dispatch gradient", Work(remote), gradients, Work(local)),

@@ -12,7 +12,6 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_bytes, refresh_steps
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.simulator.compatibility import ASYNCHRONOUS, GRADIENT, PARAMETER
 from moe_fragment.planning.simulator.delayed_wgrad import DelayedWgrad, without_wgrad
 from moe_fragment.planning.simulator.fast import FastEngine
 from moe_fragment.planning.simulator.forward_backward_overlap import overlap_passes
@@ -25,7 +24,6 @@ from moe_fragment.planning.simulator.reference_pass import reference_pass
 from moe_fragment.planning.simulator.sync import blocking_work_s, payloads, push_bytes, send_schedule, work_s
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
-from moe_fragment.settings.strategies import STRATEGIES
 
 COMMIT_VOTE_BYTES = 40
 """Bytes per rail of a commit vote, the message by which clusters agree to apply a step (a status and four numbers)."""
@@ -56,7 +54,9 @@ class Simulator:
     def __init__(
         self, job: Job, fleet: Fleet, candidate: Candidate, trace: Trace | None = None, *, plain: bool = False
     ) -> None:
-        self.job, self.fleet, self.candidate = job, fleet, candidate
+        self.job = job
+        self.fleet = fleet
+        self.candidate = candidate
         self.traffic: LayerTraffic = traffic_of(job, fleet, candidate)
         self.links = Links(fleet, trace)
         self.now = np.zeros(len(fleet.sites))
@@ -64,14 +64,9 @@ class Simulator:
         """Maps a step to the arrival times of the background transfers that must complete by its end."""
         self.waits = {"exchange": 0.0, "sync": 0.0, "meeting": 0.0, "local": 0.0}
         """Seconds spent waiting by cause, averaged over clusters and stages. `meeting` is commit votes."""
-        self.independent = not candidate.uses_remote_experts and candidate.strategy in (
-            *PARAMETER,
-            *ASYNCHRONOUS,
-        )
-        """Whether clusters take their local steps without a commit vote."""
+        self._skips_repeats = not plain and trace is None
         self._engines = {
-            exchanges: self._engine(exchanges, trace, plain=plain or trace is not None)
-            for exchanges in {False, candidate.uses_remote_experts}
+            exchanges: self._engine(exchanges) for exchanges in {False, candidate.uses_remote_experts}
         }
         self._reference_passes = {
             exchanges: reference_pass(job, fleet, candidate, exchanges=exchanges)
@@ -79,18 +74,18 @@ class Simulator:
         }
         self._delayed = {
             exchanges: DelayedWgrad(self.traffic, candidate, fleet, exchanges=exchanges)
-            for exchanges in (self._engines if candidate.defer else ())
+            for exchanges in (self._engines if candidate.delay_wgrad else ())
         }
         self._lead_s = {
             exchanges: lead_s(job, passes(self.traffic, candidate, self.links, exchanges=exchanges)[0]["B"])
-            for exchanges in (self._engines if candidate.early else ())
+            for exchanges in (self._engines if candidate.overlap_grad_reduce else ())
         }
-        self._remainder_s = remainder_s(job, candidate, self.links) if candidate.early else 0.0
+        self._remainder_s = remainder_s(job, candidate, self.links) if candidate.overlap_grad_reduce else 0.0
         self._send_schedule = send_schedule(candidate)
         self._cache: dict[tuple[object, ...], tuple[np.ndarray, np.ndarray, np.ndarray, float]] = {}
-        self._uses_cache = not plain and trace is None
         self._vote = self.links.messages(float(COMMIT_VOTE_BYTES * self.links.rails))
-        fragments = [size / self._fragments for size in self.traffic.domains]
+        count = candidate.fragments if candidate.has_local_steps else 1
+        fragments = [size / count for size in self.traffic.domains]
         if candidate.overlaps_interval:
             fragments = [sum(fragments)]
         self._parts = [
@@ -104,7 +99,7 @@ class Simulator:
         updates = refresh_bytes(job, candidate)
         self.refresh_delay = 0
         """Steps after which clusters wait for an update of their frozen replicas; 0 if they never wait."""
-        if updates.any() and candidate.strategy not in ASYNCHRONOUS:
+        if updates.any() and not candidate.mode.sync.asynchronous:
             self.refresh_delay = min(math.ceil(refresh_steps(job, candidate) / 4), _MAX_REFRESH_DELAY)
         self._update = self.links.messages(updates)
         self._update_arrivals = deque([self.now] * self.refresh_delay)
@@ -132,30 +127,28 @@ class Simulator:
         """
         later = times * (self.now - since.now)
         self.now = self.now + later
-        if not self.independent:  # Clusters in lockstep advance equally, and so do their queues.
+        if (
+            self.candidate.mode.steps_in_lockstep
+        ):  # Clusters in lockstep advance equally, and so do their queues.
             self.links.free[0] = self.links.free[0] + later.max()
         self.links.sent += times * (self.links.sent - since.sent)
         for cause, seconds in since.waits.items():
             self.waits[cause] += times * (self.waits[cause] - seconds)
 
-    @property
-    def _fragments(self) -> int:
-        return 1 if self.candidate.strategy in GRADIENT else self.candidate.fragments
-
-    def _engine(
-        self, exchanges: bool, trace: Trace | None, *, plain: bool
-    ) -> list[ReferenceEngine | FastEngine] | PipelineEngine:
-        traffic, batches, links = self.traffic, self.candidate.micro_batches, self.links
-        if self.candidate.defer:
+    def _engine(self, exchanges: bool) -> list[ReferenceEngine | FastEngine] | PipelineEngine:
+        traffic = self.traffic
+        batches = self.candidate.micro_batches
+        links = self.links
+        if self.candidate.delay_wgrad:
             traffic = without_wgrad(traffic)
         stages = passes(traffic, self.candidate, links, exchanges=exchanges)
-        if self.candidate.strategy == "pipeline":
-            return PipelineEngine(stages, self.candidate, links, traffic.hop_s, traffic.boundary, trace)
+        if self.candidate.mode.splits_layers:
+            return PipelineEngine(stages, self.candidate, links, traffic)
         runs = [(stages, batches)]
-        if self.candidate.ahead and exchanges and batches > 1 and len(links.rate) > 1:
+        if self.candidate.overlap_forward_backward and exchanges and batches > 1 and len(links.rate) > 1:
             runs = [([overlap_passes(stages[0], self.candidate.interleave)], batches - 1), (stages, 1)]
-        if plain:
-            return [ReferenceEngine(*run, links, traffic.hop_s, trace) for run in runs]
+        if not self._skips_repeats:
+            return [ReferenceEngine(*run, links, traffic.hop_s, links.trace) for run in runs]
         return [FastEngine(*run, links, traffic.hop_s) for run in runs]
 
     def exchanges(self, index: int) -> bool:
@@ -189,12 +182,12 @@ class Simulator:
         # The all-to-alls inside a cluster are part of the passes, so the clocks already include them.
         self.waits["local"] += float(self.traffic.step_experts_s.mean())
         before = self.now + left_s
-        if self.candidate.defer and self.links.trace is not None:
+        if self.candidate.delay_wgrad and self.links.trace is not None:
             self.links.trace.work(_WGRAD_SPAN, 0, self.now, before)
-        if self.candidate.strategy in (*GRADIENT, "pipeline"):
+        if not self.candidate.has_local_steps:
             for domain, (messages, work) in enumerate(zip(self._parts, self._work_s, strict=True)):
                 self.now = self.now + work
-                if self.candidate.early and not domain:
+                if self.candidate.overlap_grad_reduce and not domain:
                     self._reduce_overlapped(
                         messages, self._lead_s[self.exchanges(index)] + self.traffic.local_s
                     )
@@ -203,17 +196,18 @@ class Simulator:
                 self.now = np.maximum(self.now, before + self._work_s[0])
         self.now = np.maximum(self.now, before)
         self._record_wait("sync", before)
-        if not self.independent:
+        if self.candidate.mode.steps_in_lockstep:
             self._commit_vote()
         before = self.now
         self.now = self.now + self.traffic.optimizer_s
         self._record_span("optimizer", before)
-        before, voted_s = self.now, self.waits["meeting"]
+        before = self.now
+        voted_s = self.waits["meeting"]
         if self.candidate.overlaps_interval:
             self._sync_overlapped(index + 1)
-        elif self.candidate.strategy in PARAMETER:
+        elif self.candidate.mode.has_outer_steps:
             self._sync(index + 1)
-        elif self.candidate.strategy in ASYNCHRONOUS:
+        elif self.candidate.mode.sync.asynchronous:
             self._push(index + 1)
         if self.refresh_delay:
             self._update_arrivals.append(
@@ -245,13 +239,16 @@ class Simulator:
 
         `exchanges` is whether the step uses experts on other clusters.
         """
-        first, links = float(self.now.min()), self.links
+        first = float(self.now.min())
+        links = self.links
         # With local routing, the result depends on neither the other clusters' clocks nor the links.
-        is_local = not exchanges and self.candidate.strategy != "pipeline"
+        is_local = not exchanges and not self.candidate.mode.splits_layers
         key = (exchanges,) if is_local else (exchanges, ticks(self.now - first), links.relative(first))
-        cached = self._cache.get(key) if self._uses_cache else None
+        cached = self._cache.get(key) if self._skips_repeats else None
         if cached is None:
-            begun, sent, queue = self.now, links.sent.copy(), links.free[0]
+            begun = self.now
+            sent = links.sent.copy()
+            queue = links.free[0]
             links.free[0] = queue.copy()
             self.now, waited = self._run(exchanges)
             cached = self.now - begun, links.free[0] - first, links.sent - sent, waited
@@ -270,7 +267,7 @@ class Simulator:
         `begun` is the time at which each cluster started the step. `exchanges` is whether the step uses experts on
         other clusters. Returns the seconds of this computation that remain on each cluster after backward.
         """
-        if not self.candidate.defer:
+        if not self.candidate.delay_wgrad:
             return 0.0
         before = self.now
         filled_s, on_top_s, left_s = self._delayed[exchanges].split(before - begun)
@@ -288,7 +285,8 @@ class Simulator:
         engine = self._engines[exchanges]
         if isinstance(engine, PipelineEngine):
             return engine.run(self.now)
-        now, waits = self.now, 0.0
+        now = self.now
+        waits = 0.0
         for phase in engine:
             phase.waits = 0.0
             now = phase.run(now)
@@ -326,7 +324,7 @@ class Simulator:
         for due in [due for due in self.due if due <= done]:
             for arrival in self.due.pop(due):
                 self.now = np.maximum(self.now, arrival)
-                if self.candidate.strategy in PARAMETER:
+                if self.candidate.mode.has_outer_steps:
                     self._commit_vote()
 
     def _add_due(self, due: int, arrival: np.ndarray) -> None:
@@ -365,9 +363,8 @@ class Simulator:
         Each cluster sends its update to the parameter server on cluster 0, which replies immediately.
         """
         self._wait_for_due(done)
-        strategy = self.candidate.strategy
-        due_next_sync = strategy in ASYNCHRONOUS and not STRATEGIES[strategy].uses_fragments
-        size = sum(self.traffic.domains) / self._fragments
+        delay = self.candidate.overlap if self.candidate.mode.sync.uses_fragments else self.candidate.every
+        size = sum(self.traffic.domains) / self.candidate.fragments
         up, down = push_bytes(self.candidate, size, self.links.rails)
         others = len(self.now) - 1
         for _ in range(self._send_schedule[done % self.candidate.every]):
@@ -379,7 +376,7 @@ class Simulator:
                 arrival[cluster] = self.links.send(
                     received_s, (0, cluster), down, "reply", side=True, concurrent=concurrent
                 )
-            self._add_due(done + (self.candidate.every if due_next_sync else self.candidate.overlap), arrival)
+            self._add_due(done + delay, arrival)
         self._wait_for_due(done)
 
     def _record_wait(self, cause: str, before: np.ndarray) -> None:

@@ -85,8 +85,10 @@ def traffic_of(job: Job, fleet: Fleet, candidate: Candidate) -> LayerTraffic:
 
 @lru_cache(maxsize=64)
 def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candidate) -> LayerTraffic:
-    shape, counts, trained = job.model, count(job.model), count_trainable(job.model)
-    is_pipeline = candidate.strategy == "pipeline"
+    shape = job.model
+    counts = count(job.model)
+    trained = count_trainable(job.model)
+    is_pipeline = candidate.mode.splits_layers
     check(job, candidate, sites)
     held = [candidate.replicated + pinned for pinned in candidate.pinned]
     clusters = [(i, site, candidate.of(i)) for i, site in enumerate(sites)]
@@ -104,23 +106,25 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
     local = [
         local_collectives(job, site, layout, experts_held=held[i], cluster=i) for i, site, layout in clusters
     ]
-    experts, top_k = max(1, shape.num_experts), shape.top_k
+    experts = max(1, shape.num_experts)
+    top_k = shape.top_k
     row_s = np.array([cost.expert_row for cost in times]).T
     pinned = np.array(candidate.pinned, dtype=float)
     pairs = np.array(tokens, dtype=float) * top_k
-    dispatches = candidate.exchange == "tokens" and len(sites) > 1
+    dispatches = candidate.mode.dispatches_tokens and len(sites) > 1
     batch_tokens = (
         np.array(candidate.batches, dtype=float) * job.tokens_per_sequence / candidate.micro_batches
     )
     width = np.array([stage_ranks(site, layout) for _, site, layout in clusters], dtype=float)
-    fetches = candidate.exchange == "weights" and len(sites) > 1
+    fetches = candidate.mode.gathers_weights and len(sites) > 1
     local_pairs = pairs * (pinned + candidate.replicated) / experts if dispatches or fetches else pairs
     remote_pairs = (
         (batch_tokens.sum() - batch_tokens) * top_k * pinned / experts / width
         if dispatches
         else pairs - local_pairs
     )
-    rows, size = dispatch_counts(job, candidate)[1] / candidate.micro_batches, token_bytes(job, candidate)
+    rows = dispatch_counts(job, candidate)[1] / candidate.micro_batches
+    size = token_bytes(job, candidate)
     parts = [stages(shape, layout, i) for i, _, layout in clusters]
     layers = tuple(
         (stage.dense, stage.sparse) for part in parts[: None if is_pipeline else 1] for stage in part

@@ -36,8 +36,9 @@ RATES: Floats = np.logspace(6, 13, 29) / 8
 """Bandwidths to evaluate, in bytes per second: 1 Mbit/s to 10 Tbit/s with four points per decade."""
 TARGETS = (0.5, 0.8, 0.9, 0.95, 0.99)
 """Compute utilisation targets for the required bandwidth, as in Streaming DiLoCo (arXiv:2501.18512, table 4)."""
-STEPS_BEFORE_SYNC, TIMELINE_STEPS = 20, 40
-"""Number of steps that a timeline chart shows before the sync, and its duration in multiples of a step's compute."""
+# Number of steps that a timeline chart shows before the sync, and its duration in multiples of a step's compute.
+STEPS_BEFORE_SYNC = 20
+TIMELINE_STEPS = 40
 _COARSE_STRIDE = 2
 """Sync methods that are slow to predict are evaluated at only every n-th bandwidth of `RATES`."""
 _MAX_QUICK_INTERVAL = 50
@@ -167,7 +168,7 @@ class Comparison:
         The result is cached. Scaling the bandwidth of all links does not change the curve, so it needs no new
         prediction. `check` is called before each point and may raise to cancel.
         """
-        is_slow = _is_expensive(row.candidate) or row.candidate.exchange == "replicas"
+        is_slow = _is_expensive(row.candidate) or row.candidate.mode.keeps_replicas
         rates = RATES[::_COARSE_STRIDE] if is_slow else RATES
 
         def curve() -> UtilisationCurve:
@@ -204,7 +205,7 @@ def _is_expensive(candidate: Candidate) -> bool:
 
     The simulator normally saves time by skipping repetitive work, but some plans allow little skipping.
     """
-    if candidate.exchange == "replicas":
+    if candidate.mode.keeps_replicas:
         return candidate.every > _MAX_QUICK_INTERVAL
     return candidate.uses_remote_experts and candidate.stages > 1
 

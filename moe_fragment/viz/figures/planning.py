@@ -30,7 +30,7 @@ def kind(row: PlanRow) -> str:
     """Return a label for how a training plan splits the model across clusters, such as "pipeline"."""
     if len(row.clusters) == 1:
         return "one cluster"
-    if row.candidate.strategy == "pipeline":
+    if row.candidate.mode.splits_layers:
         return "pipeline"
     return MODES[row.candidate.exchange] if any(row.candidate.pinned) else "all replicated"
 
@@ -82,7 +82,8 @@ def plan_table(rows: Sequence[PlanRow], chosen: int | None, title_suffix: str) -
 
 
 def _cells(rank: int, row: PlanRow) -> tuple[str, ...]:
-    prediction, price = row.prediction, row.usd_per_billion_tokens
+    prediction = row.prediction
+    price = row.usd_per_billion_tokens
     used, site = max(
         zip(prediction.memory, row.fleet.sites, strict=True),
         key=lambda pair: pair[0].total / pair[1].memory_bytes,
