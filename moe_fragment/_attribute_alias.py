@@ -42,11 +42,15 @@ def renamed_fields(**new_names: str) -> Callable[[_Class], _Class]:
                 fields[new_names[old]] = fields.pop(old)
             initialize(self, **fields)
 
+        def load_pickle(self: object, state: dict[str, Any]) -> None:
+            vars(self).update({new_names.get(name, name): value for name, value in state.items()})
+
         for old, new in new_names.items():
             setattr(cls, old, Alias(new))
             parameters.append(signature.parameters[new].replace(name=old))
         vars(accept_old_names)["__signature__"] = signature.replace(parameters=parameters)
         cls.__init__ = accept_old_names
+        cls.__setstate__ = load_pickle
         return cls
 
     return decorate

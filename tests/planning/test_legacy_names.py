@@ -1,6 +1,7 @@
 """`Candidate`, `Job` and the JSON of a plan keep their released names beside the documented ones."""
 
 import inspect
+import pickle
 from dataclasses import FrozenInstanceError, replace
 from typing import Any
 
@@ -37,6 +38,13 @@ def test_candidate_accepts_both_names(old: str, new: str, value: Any) -> None:
         assert name in inspect.signature(Candidate).parameters
         with pytest.raises(FrozenInstanceError):
             setattr(plain, name, value)
+
+
+def test_candidate_loads_a_pickle_with_an_old_name() -> None:
+    old = Candidate(strategy="allreduce", batches=(1,), pinned=(8,))
+    del vars(old)["delay_wgrad"]
+    vars(old)["defer"] = 2
+    assert pickle.loads(pickle.dumps(old)).delay_wgrad == 2
 
 
 def test_candidate_refuses_an_unknown_name() -> None:
