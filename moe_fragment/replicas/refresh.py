@@ -31,7 +31,8 @@ from moe_fragment.replicas.sources import ReplicaSources
 from moe_fragment.replicas.store import ReplicaStore
 from moe_fragment.replicas.transport import ReplicaChannel, Snapshot, redistribute
 from moe_fragment.settings.fleet import FleetConfig
-from moe_fragment.sync.sharded_state import Shard, ShardedState, is_expert
+from moe_fragment.sync.protocol import SyncStrategy
+from moe_fragment.sync.sharded_state import Shard, is_expert
 
 _INSTALL_BYTES = 256 * 2**20
 """The maximum size of the snapshots that a gateway hands to the other ranks at once."""
@@ -49,18 +50,20 @@ class ReplicaRefresh(ReplicaPolicy):
         store: ReplicaStore,
         sources: ReplicaSources,
         report: Report,
-        shards: ShardedState,
+        sync: SyncStrategy,
     ) -> None:
-        self._config, self._store, self._sources, self._report, self._shards = (
-            config,
-            store,
-            sources,
-            report,
-            shards,
-        )
-        self._fabric, self._placement = fabric, placement = store.fabric, store.placement
-        self._interval, self._is_asynchronous = config.replica_refresh_steps, config.sync.is_asynchronous
-        self._channel = ReplicaChannel(newest_only=self._is_asynchronous)
+        fabric = store.fabric
+        placement = store.placement
+        self._config = config
+        self._store = store
+        self._sources = sources
+        self._report = report
+        self._shards = sync.layout.shards
+        self._fabric = fabric
+        self._placement = placement
+        self._interval = config.replica_refresh_steps
+        self._has_common_step = sync.has_common_step
+        self._channel = ReplicaChannel(newest_only=not sync.has_common_step)
         fabric.on_replica_links = self._channel.connect
         everything = set(range(placement.num_experts))
         store.allocate(
@@ -71,7 +74,7 @@ class ReplicaRefresh(ReplicaPolicy):
             complete=True,
         )
         self._positions = {layer: position for position, layer in enumerate(placement.layers)}
-        owned = [shard for shard in shards.shards if is_expert(shard.name)]
+        owned = [shard for shard in self._shards.shards if is_expert(shard.name)]
         self._by_phase: dict[int, list[Shard]] = defaultdict(list)
         self._by_layer: dict[int, list[Shard]] = defaultdict(list)
         for shard in owned:
@@ -96,7 +99,7 @@ class ReplicaRefresh(ReplicaPolicy):
     def start(self, progress: Progress, newcomers: Sequence[int]) -> None:
         fabric, step = self._fabric, progress.step
         announce_phase("receiving the expert replicas")
-        if not newcomers and not self._is_asynchronous:  # otherwise a rendezvous has opened the links
+        if not newcomers and self._has_common_step:  # otherwise a rendezvous has opened the links
             fabric.update_membership(step)
         self.admit(step, newcomers or fabric.present)
         with fabric.busy(self._config.fabric.load_timeout_s, loading=True):
@@ -177,7 +180,7 @@ class ReplicaRefresh(ReplicaPolicy):
             fabric.force_reconnect(peer, "its link for replica updates has closed")
         due = step - math.ceil(self._interval / 4)
         with fabric.busy(timeouts.join_timeout_s):
-            if not self._is_asynchronous and fabric.cluster in fabric.contributing:
+            if self._has_common_step and fabric.cluster in fabric.contributing:
                 with fabric.clock.waiting():
                     self._channel.wait_for_step(due, fabric.contributing, timeouts.quorum_timeout_s)
             self._install(due)
@@ -237,7 +240,7 @@ class ReplicaRefresh(ReplicaPolicy):
         """
         is_done = False
         while not is_done:
-            snapshots = self._channel.take(math.inf if self._is_asynchronous else step, _INSTALL_BYTES)
+            snapshots = self._channel.take(step if self._has_common_step else math.inf, _INSTALL_BYTES)
             received = redistribute(self._fabric, snapshots, self._holder.__getitem__)
             for steps, rows in stack_snapshots(received):
                 self._store.write_many(steps, rows)

@@ -221,7 +221,7 @@ def build_replica_policy(
             setting=experts.local_routing_setting,
         )
     if config.mode.keeps_replicas:
-        return ReplicaRefresh(config, store, sources, report, state.shards)
+        return ReplicaRefresh(config, store, sources, report, state.sync)
     if config.mode.uses_remote_experts:
         return ReplicaFailover(config, store, sources, report)
     return ReplicaPolicy()

@@ -158,7 +158,7 @@ def test_parameter_server_matches_torch_across_a_resume():
         push(sync, copy, 0, UPDATES[:2])
         checkpoint = saved(sync, copy)
         sync.close()
-        assert checkpoint[0]["optimizer"][0]["optimizer"]["steps"] == 2
+        assert checkpoint[0]["served_state"][0]["optimizer"]["steps"] == 2
         sync, copy = resumed(fabric, checkpoint, policy)
         push(sync, copy, 4, UPDATES[2:])
         sync.close()

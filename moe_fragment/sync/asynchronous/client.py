@@ -427,7 +427,7 @@ class AsynchronousSync:
             "fragments": [fragment.metadata() for fragment in self._fragments],
             "outstanding": None if self._pushed is None else self._pushed.metadata(),
             "counts": [counts],
-            "optimizer": self._served and [state.metadata() for state in self._served.optimizer_states],
+            "served_state": self._served and [state.metadata() for state in self._served.optimizer_states],
         }
 
     def restore(self, read: Reader, numbers: Mapping[str, Any], *, holds: Callable[[str, str], bool]) -> None:
@@ -454,7 +454,11 @@ class AsynchronousSync:
             self._pushed = pushed or self._pushed
         vectors = [fragment.vector for fragment in self._fragments]
         self._served = ServerState.restore(
-            vectors, read, holds, lambda: _saved_counts(numbers["counts"], "served"), numbers.get("optimizer")
+            vectors,
+            read,
+            holds,
+            lambda: _saved_counts(numbers["counts"], "served"),
+            numbers.get("served_state"),
         )
 
     def describe_reset(self) -> str:
