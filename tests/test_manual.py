@@ -89,6 +89,8 @@ def test_recipe_excerpts_are_valid() -> None:
 
 def test_tutorial_quotes_the_example_scripts() -> None:
     setup, loop, engine, _ = code_blocks(PAGES["docs/tutorials/own-loop.md"], "python")
+    (optimizer,) = code_blocks(PAGES["docs/reference/training-loop.md"], "python")
+    assert optimizer in (EXAMPLES / "outer_adam.py").read_text()
     assert f"{setup}\n{loop}" in (EXAMPLES / "pytorch_loop.py").read_text()
     assert set(engine.splitlines()) <= set((EXAMPLES / "deepspeed_loop.py").read_text().splitlines())
 
