@@ -166,7 +166,7 @@ _MOVED = {
     "sync.butterfly": "sync.local_steps.gossip",
     "sync.config": "settings.sync",
     "sync.diloco": "sync.local_steps.diloco",
-    "sync.diloco_groups": "sync.local_steps.groups",
+    "sync.diloco_groups": "sync.local_steps.diloco",
     "sync.diloco_state": "sync.local_steps.fragment",
     "sync.feedback": "sync.error_feedback",
     "sync.fragments": "settings.fragments",

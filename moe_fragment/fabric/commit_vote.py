@@ -3,6 +3,14 @@
 Each cluster sends its outcome to all others over the rails, along with control flags and a few metrics. Unless
 something fails, this is a step's only control message. Use it through `with fabric.commit_scope(step) as scope`.
 
+A transfer that fails before the vote does not raise, but sets `StepFailure.error`:
+
+1. Its gateway closes all its links and marks the step as `lost`. The transfers of its peers then fail too.
+2. A gateway with an error sends no vote, and the cluster's other gateways vote `FAILED`. Applying a step takes an `OK`
+   from every cluster, so none applies it.
+3. Each cluster requests a rendezvous. The retry's `Fabric.begin_step` runs it: the clusters that are still alive agree
+   on the members, clear the error, and open new links.
+
 If a link fails during the vote, the clusters still reach the same result:
 
 1. A cluster that received all votes keeps training until its next transfer fails.

@@ -11,7 +11,7 @@ from moe_fragment.fabric.ballot import B
 OK = 2
 """The outcome of a step that is committed."""
 OVERFLOW = 1
-"""The outcome of a step that is skipped because of non-finite values."""
+"""The outcome of a step that is skipped, for example because of non-finite values."""
 FAILED = 0
 """The outcome of a step that is discarded and retried."""
 

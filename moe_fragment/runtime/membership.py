@@ -27,7 +27,7 @@ class MembershipTracker:
         self._progress = progress
         self._hooks = hooks
         self._state = state
-        self.merge_failures = OuterStepFailures(context.config.fabric.max_retries)
+        self.outer_step_failures = OuterStepFailures(context.config.fabric.max_retries)
         self._present = context.fabric.all_clusters
 
     def report(self, kind: str, message: str) -> None:
@@ -49,12 +49,12 @@ class MembershipTracker:
             if cluster not in self._fabric.present:
                 self.report_lost(self._fabric.names[cluster], consequence, step)
         self._present = self._fabric.present
-        self.merge_failures.reset()
+        self.outer_step_failures.reset()
 
     def record_joining(self, joining: Sequence[int]) -> None:
         """Count the clusters in `joining` as present, so that they are reported as lost if they fail to join."""
         self._present = tuple(sorted({*self._present, *joining}))
-        self.merge_failures.reset()
+        self.outer_step_failures.reset()
 
     def reset(self) -> None:
         """Accept the fleet's current membership without reporting a change."""

@@ -1,7 +1,7 @@
-"""The stages of an optimizer step: `begin`, `reduce`, `vote` and `apply`. `train_step.py` shows their order.
+"""The first five stages of a step: `begin`, `forward_and_backward`, `reduce`, `vote` and `apply`.
 
-The sync strategy decides how gradients are reduced, scaled and clipped, and whether the clusters vote together. For a
-loss per sample, read samples for tokens throughout.
+`train_step.py` calls them. The sync strategy decides how gradients are reduced, scaled and clipped, and whether the
+clusters vote together. For a loss per sample, read samples for tokens throughout.
 
 With `exchange_every: k`, tokens are dispatched in steps 0, k, 2k, ... and routed locally otherwise. Only the step index
 decides this, so retries, resumes and rejoining clusters agree. Locally routed steps vote too, so that expert
@@ -295,7 +295,11 @@ class StepExecutor:
         return ballot.is_finite and check.is_plausible(ballot.trunk_square)
 
     def apply(self, gradients: ReducedGradients, vote: StepVote) -> StepReport:
-        """Run the optimizer if the step is committed, and otherwise discard it. Collective over the cluster only."""
+        """Run the optimizer if the step is committed, and otherwise discard it. Collective over the cluster only.
+
+        Discarding clears all gradients. Weights, optimizer state and router biases stay as they were. The outcome
+        `OVERFLOW` stands for any step that is skipped instead of retried.
+        """
         scale = self.sync.gradient_scale(vote.ballots, self.expected_tokens)
         outcome, reason = self._decide(vote, scale)
         if outcome == OK:

@@ -80,7 +80,7 @@ class Step:
         self._totals = totals
         self._ranges = ranges
         self._read = read
-        self._scope = scope
+        self._attempt = scope
         """The `StepRunner.train_step` that has yielded this step. Exiting it runs the remaining stages."""
         self._backwards = 0
         self._backward_totals = DeviceTotals()
@@ -111,7 +111,7 @@ class Step:
             self._finish(error)
         except FleetError as failure:
             self.error = failure
-        return True
+        return True  # `FleetManager.steps` raises a `FleetError` later, unless it can recover from it
 
     def _finish(self, error: BaseException | None) -> None:
         try:
@@ -121,12 +121,14 @@ class Step:
                 raise self._count_error(self._backwards)
             self._totals.add(self._backward_totals.read())
         except BaseException as failure:
-            self._scope.__exit__(type(failure), failure, failure.__traceback__)
+            self._attempt.__exit__(type(failure), failure, failure.__traceback__)
             raise
-        self._scope.__exit__(None, None, None)
+        self._attempt.__exit__(None, None, None)
 
     def batches(self) -> Iterator[Any]:
-        """Yield this rank's micro-batches; run each before taking the next. A retry yields the same samples.
+        """Yield this rank's micro-batches; run each before taking the next.
+
+        A retry yields the same samples, unless a lost cluster has changed the batch shares.
 
         A rank without samples gets a placeholder batch, whose loss `backward` ignores. The rank must still run the
         forward and backward passes, because its experts serve the other clusters.

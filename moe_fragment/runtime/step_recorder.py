@@ -1,4 +1,4 @@
-"""The bookkeeping of a step that was applied or skipped: the progress, the run log, callbacks and bad clusters."""
+"""Reports a step that was applied or skipped to the run log and the callbacks, and acts on bad clusters."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from moe_fragment.checkpoint.checkpointer import Checkpointer
-from moe_fragment.fabric import OK, FleetError
+from moe_fragment.fabric import FleetError
 from moe_fragment.runtime.containment import Containment
 from moe_fragment.runtime.data_plan import RunData
 from moe_fragment.runtime.hooks import HookDispatcher
@@ -44,15 +44,9 @@ class StepRecorder:
         self._containment = containment
 
     @contextmanager
-    def recording(self, step: Step) -> Iterator[None]:
-        """Count `step` before the block, which runs its outer steps. Then log it, and act on its result."""
+    def logging(self, step: Step, *, is_idle: bool) -> Iterator[None]:
+        """Log `step` and act on its result after the block, which runs its outer steps."""
         report = step.report
-        is_idle = not (self._executor.sync.lockstep or self._data.count(self._assignment))
-        self._progress.step += 1
-        # A batch without target tokens is skipped too, but has nothing to train on.
-        self._assignment.record_step(
-            report.contributors, is_applied=report.outcome == OK or not report.tokens
-        )
         try:
             yield
         except FleetError:  # the step will be saved and never repeated, so it must reach the log
@@ -88,4 +82,4 @@ class StepRecorder:
 
     def _check_outer_steps(self, syncs: Sequence[SyncReport]) -> None:
         if not self._progress.is_at_end():  # the final outer step has its own retry loop
-            self._membership.merge_failures.check(syncs)
+            self._membership.outer_step_failures.check(syncs)

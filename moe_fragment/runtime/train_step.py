@@ -5,20 +5,22 @@ Every rank of every cluster runs the stages in the same order, which is why thei
 1. Begin. After a failed step, the clusters first rendezvous to agree on which of them are still alive.
 2. Forward and backward. MoE layers dispatch tokens, and the back end reduces gradients inside the cluster.
 3. Reduce. Under an all-reduce, the clusters sum their gradients. With local steps, they only measure them.
-4. Vote. Each cluster sends its outcome, token count, loss and gradient norms, and all adopt the worst outcome.
-5. Apply. All clusters run the optimizer, or all discard the step. A failed step is retried, and one that is not finite
-   or has no targets is skipped.
+4. Vote. Each cluster sends its outcome, token count, loss and gradient norms, and all adopt the worst outcome. With
+   local steps and no token traffic, the clusters are not in `lockstep`, and only each cluster's own ranks vote.
+5. Apply. All voters run the optimizer, or all discard the gradients. A step that is not finite or has no targets is
+   skipped. A failed step is retried: it has advanced neither the step counter nor the data, and `attempts` restores
+   torch's random generators. Python's and NumPy's are not restored.
 6. Outer step. With local steps, the clusters combine their weights if that is due.
 
 A failed transfer never raises in stages 2 and 3. It gives meaningless values and makes the vote fail, so the back end
-always ends at a gradient accumulation boundary.
+always ends at a gradient accumulation boundary. `fabric/commit_vote.py` explains how all clusters learn of it.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
@@ -40,6 +42,9 @@ from moe_fragment.sync.data_assignment import DataAssignment
 
 class StepRunner:
     """Runs one training step at a time. Its methods are collective over the fleet."""
+
+    _attempt: AbstractContextManager[Step]
+    """The running call of `train_step`. Its `Step` holds it too, in order to resume it."""
 
     def __init__(
         self,
@@ -69,7 +74,11 @@ class StepRunner:
 
     @contextmanager
     def train_step(self) -> Iterator[Step]:
-        """Run one attempt at the next step. It pauses at `yield` until the script leaves its `with step:` block."""
+        """Run one attempt at the next step.
+
+        The script runs the micro-batches at the `yield`. Leaving its `with step:` block resumes this function, or
+        raises the block's exception in it. A `FleetError` is kept in `step.error`, until `attempts` raises it.
+        """
         executor = self._executor
         index = self._progress.step
         learning_rate = self._lr.seek(self._assignment.state.schedule_index(can_rewind=self._lr.can_rewind))
@@ -83,7 +92,8 @@ class StepRunner:
         del gradients  # frees their memory for the outer step
         if step.report.outcome == FAILED:
             return
-        with self._recorder.recording(step):
+        is_idle = self._advance(step.report)
+        with self._recorder.logging(step, is_idle=is_idle):
             step.report, step.syncs = self._outer.after_step(self._policy.cluster_report(step.report))
 
     def attempts(self) -> Iterator[Step]:
@@ -125,6 +135,16 @@ class StepRunner:
         return Step(
             self._progress.step, learning_rate, self._executor, totals, ranges, self._read, self._attempt
         )
+
+    def _advance(self, report: StepReport) -> bool:
+        """Advance the step counter and the data position. Return whether this cluster had no samples left."""
+        is_idle = not (self._executor.sync.lockstep or self._data.count(self._assignment))
+        self._progress.step += 1
+        # A batch without target tokens is skipped too, but has nothing to train on.
+        self._assignment.record_step(
+            report.contributors, is_applied=report.outcome == OK or not report.tokens
+        )
+        return is_idle
 
     def _read(self, ranges: Ranges) -> list[Any]:
         return self._recorder.logger.integrity.read(partial(self._data.read, self._assignment, ranges))

@@ -158,7 +158,8 @@ class GradientSync:
         norm of its slice of the sum. Other ranks return 0.
         """
         assert self._receive is not None, "nothing has been sent"
-        receive, self._receive = self._receive, None
+        receive = self._receive
+        self._receive = None
         return receive(flats)
 
     def _start_all_reduce(self, interval: torch.Tensor, start: _StartCollective) -> Transfer[Any]:
@@ -176,14 +177,15 @@ class GradientSync:
         self, transfer: Transfer[Any] | None, interval: torch.Tensor, flats: Sequence[torch.Tensor]
     ) -> float:
         if transfer is not None:
-            transfer.wait()
+            transfer.wait()  # the fabric records a failure, and makes the step's vote fail
         squared = square_norm(interval) if self._fabric.is_gateway else 0.0
         self.vector.distribute(interval, flats)
         return squared
 
     def _start_all_gather(self, gradient: ChunkReader, seed: int, start: _StartCollective) -> None:
         assert self._compressed is not None
-        fabric, among = self._fabric, self._fabric.filter_present(self.among)
+        fabric = self._fabric
+        among = fabric.filter_present(self.among)
         sent = torch.empty(0, dtype=torch.uint8)
         seed = seed * fabric.clusters + fabric.cluster
         if fabric.cluster in among:
@@ -199,9 +201,12 @@ class GradientSync:
         among: Sequence[int],
         flats: Sequence[torch.Tensor],
     ) -> float:
-        compressed, fabric = self._compressed, self._fabric
+        compressed = self._compressed
+        fabric = self._fabric
         assert compressed is not None
-        owned, decay, raw_square = compressed.vector, 0.0, 0.0
+        owned = compressed.vector
+        decay = 0.0
+        raw_square = 0.0
         if self._feedback is not None:  # overlaps with the transfer
             decay = self._feedback.decay
             raw_square = math.fsum(square_norm(gradient(chunk)) for chunk in owned.chunks)
@@ -213,7 +218,8 @@ class GradientSync:
             sums = ((chunk, mean.mul_(len(among))) for chunk, mean in means)
         else:  # a cluster that takes no part in the sum keeps its gradient
             sums = ((chunk, gradient(chunk).to(owned.device)) for chunk in owned.chunks)
-        buffers, norms = owned.open(flats, read=False), SquareNorms(len(fabric.gateways), owned.device)
+        buffers = owned.open(flats, read=False)
+        norms = SquareNorms(len(fabric.gateways), owned.device)
         try:
             for chunk, total in sums:
                 norms.add(chunk.rail, total)

@@ -1,7 +1,9 @@
 """The strategy that sums gradients across clusters in every step, so that the fleet trains like one cluster.
 
-Gradients are averaged over the fleet's tokens, and clipped by the whole model's norm. If a transfer fails, the
-gradients are undefined, but nothing else has changed: the vote fails, and `finish_step` restores the residuals.
+Gradients are averaged over the fleet's tokens, and clipped by the whole model's norm. A `GradientSync` sums one group
+of parameters in place, through the fabric. If its transfer fails, it leaves undefined gradients, and the fabric makes
+the vote fail. A codec's new error-feedback residual is pending until `finish_step`, which keeps it only if the step is
+committed. Otherwise the old residual stays, or is zeroed if it is corrupt.
 """
 
 from __future__ import annotations

@@ -3,30 +3,31 @@
 Clusters take H local steps, and then an outer step combines their weights. The three methods differ only in their
 outer-step settings and in the number of fragments that the model is split into.
 
-Each rank stores the global weights of its own shard. A pseudo-gradient is the global minus the local fp32 weights. In
-an outer step, the clusters average their compressed pseudo-gradients for one fragment. The outer optimizer then updates
-the global weights. Finally, the local weights are interpolated towards the global weights (arXiv 2501.18512, algorithm
-2).
+Each rank stores the global weights of its own shard. The outer step of one fragment (arXiv 2501.18512, algorithm 2) has
+two votes, so that either all clusters apply it or none does:
 
-An outer step has two votes, so that either all clusters apply it or none does:
+1. `_start` computes the pseudo-gradient, which is the global minus the local fp32 weights. The clusters vote with their
+   token counts, health and norms.
+2. `_plan` leaves out a cluster whose pseudo-gradient is implausible. That cluster returns to the global weights.
+3. `_send` exchanges the pseudo-gradients, through the codec if any, and each cluster computes their weighted mean.
+   A failed transfer gives NaN. This stage can overlap with training, in a background thread and on a separate rail.
+4. `_vote_and_apply` votes on whether a valid mean has arrived everywhere. The ballots have statistics, and sometimes a
+   checksum of the new global weights. `run_jointly` then holds the result until the replicated experts have one too.
+5. `_apply` runs the outer optimizer on the global weights. The local weights become `mix` x local + (1 - `mix`) x
+   global, so by default they are replaced. The inner optimizer keeps its state.
 
-1. `_start`: the clusters vote with their token counts, health and norms.
-2. `_plan`: a cluster whose pseudo-gradient is implausible is left out, and returns to the global weights.
-3. `_send`: the clusters exchange their pseudo-gradients, and each computes the weighted mean.
-4. `_vote_and_apply`: the clusters vote on whether the mean has arrived everywhere.
-5. `_apply` runs the outer optimizer. After a failed vote, `_abandon` changes no weights, optimizer state or
-   error-feedback residual, and the outer step is retried after the next training step.
+After a failed vote, `_abandon` changes no weights or optimizer state, and keeps the old error-feedback residual unless
+it is corrupt. The outer step is retried after the next training step, with a new pseudo-gradient. The runtime ends the
+run if it fails more than `fabric.max_retries` times in a row.
 
-Stage 3 can overlap with training, in a background thread and on a separate rail.
-The sync schedule depends only on the fleet's step number. Only one fragment is transferred at a time, and other
-fragments that are due wait in a queue.
-
-One work buffer holds the pseudo-gradient and then the mean. The global weights are updated in place.
+The schedule depends only on the fleet's step number. One fragment is transferred at a time, and others that are due
+wait in a queue. One work buffer holds the pseudo-gradient and then the mean.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 
 from moe_fragment.fabric import FAILED, OK, CommitScope, FleetError
 from moe_fragment.sync.cluster_health import HealthReport, find_exclusions
@@ -47,7 +48,9 @@ class ParameterSync(GroupState):
     """
 
     def after_step(self, step: int, tokens: float, *, last: bool = False) -> list[SyncReport]:
-        """Start and finish the DiLoCo outer steps that are due after training step `step`, counted from 1.
+        """Run the outer steps that are due after training step `step`, counted from 1, for a group that is used alone.
+
+        Training does not call this method: `DiLoCoStrategy.outer_steps` calls `advance` and `run_due` for all groups.
 
         Args:
             tokens: number of tokens in the cluster's loss in this step, equal on all its ranks.
@@ -65,7 +68,7 @@ class ParameterSync(GroupState):
         return reports
 
     def advance(self, step: int, tokens: float, *, last: bool) -> None:
-        """Do the first half of `after_step`: count the step, and queue the fragments that are due. Not collective."""
+        """Count a training step, and queue the fragments that are due. Not collective."""
         self._measured = {}
         for index, fragment in enumerate(self.fragments):
             fragment.tokens += tokens
@@ -314,3 +317,44 @@ class ParameterSync(GroupState):
         settle_residual(fragment.feedback, False)
         fragment.not_before = step + 1
         return SyncReport(step, index, "failed", reason=reason)
+
+
+def run_in_turn(syncs: Sequence[ParameterSync], step: int, *, last: bool) -> Iterator[SyncReport]:
+    """Run and apply each group's outer steps on their own. Collective over the fleet."""
+    for index, sync in enumerate(syncs):
+        yield from _labeled(sync.run_due(step, last=last, later=() if index else syncs[1:]), index)
+
+
+def run_jointly(syncs: Sequence[ParameterSync], step: int, *, last: bool) -> Iterator[SyncReport]:
+    """Apply the outer steps of all groups, or of none. Collective over the fleet.
+
+    Each group must be one fragment, and has its own transfer and votes. If a cluster were lost between two groups, its
+    samples would be in only some of the weights, and could be neither skipped nor trained again without an error. The
+    divergence guard still judges each group on its own.
+    """
+    failure = "the outer step of other parameters was interrupted"
+    reports: list[SyncReport] = []
+    try:
+        for index, sync in enumerate(syncs):
+            own = sync.run_due(step, last=last, later=() if index else syncs[1:], hold=True)
+            reports += _labeled(own, index)
+            if any(report.outcome == "failed" for report in own):
+                failure = own[-1].reason
+                break
+        else:
+            failure = "" if _have_same_clusters(syncs) else "a cluster left between the trunk and the experts"
+    finally:  # a checkpoint may follow an exception, and must not contain a held step
+        for index, sync in enumerate(syncs):
+            reports += _labeled(sync.release(step, failure), index)
+    yield from sorted(reports, key=lambda report: report.experts)
+
+
+def _have_same_clusters(syncs: Sequence[ParameterSync]) -> bool:
+    """Return whether each cluster of a held outer step is in all held steps whose parameters it has."""
+    held = [(sync, sync.held_clusters) for sync in syncs if sync.held_clusters is not None]
+    involved = {cluster for _, clusters in held for cluster in clusters}
+    return all(involved.intersection(sync.among) == clusters for sync, clusters in held)
+
+
+def _labeled(reports: Sequence[SyncReport], group: int) -> list[SyncReport]:
+    return [replace(report, experts=group > 0) for report in reports]

@@ -81,6 +81,7 @@ class DiLoCoFragment:
         self.vector = reducer.vector
         self._device = reducer.vector.device
         self.outer = self.vector.collect(masters)
+        """The global weights."""
         self.optimizer_state = OuterState()
         self.feedback = reducer.feedback if isinstance(reducer, CompressedMean) else None
         self.final_feedback = reducer.final_feedback if isinstance(reducer, CompressedMean) else None
@@ -256,6 +257,7 @@ class InFlight:
     due: int
     tokens: float
     weights: dict[int, float]
+    """Each cluster's coefficient in the mean, before normalization."""
     squares: list[float]
     outer_square: float
     poisoned: list[int]

@@ -88,7 +88,7 @@ class GroupState:
             (fragment.vector for fragment in self.fragments), key=lambda vector: vector.size
         ).empty()
         self.before_meeting: Callable[[], None] = lambda: None
-        """Hook that runs before an outer step can change the global weights."""
+        """Runs before an outer step can change the global weights. `DiLoCoCatchUp` pauses its transfers in it."""
         self._pending: InFlight | None = None
         self._held: tuple[InFlight, OuterResult] | None = None
         self._holds = False

@@ -26,9 +26,8 @@ from moe_fragment.sync.gradient_check import GradientCheck
 from moe_fragment.sync.local_steps import saved_state
 from moe_fragment.sync.local_steps.catch_up import DiLoCoCatchUp
 from moe_fragment.sync.local_steps.data import LocalStepsData
-from moe_fragment.sync.local_steps.diloco import ParameterSync
+from moe_fragment.sync.local_steps.diloco import ParameterSync, run_in_turn, run_jointly
 from moe_fragment.sync.local_steps.fragment import DiLoCoFragment, Rounds
-from moe_fragment.sync.local_steps.groups import run_in_turn, run_jointly
 from moe_fragment.sync.outer_optimizer import OuterOptimizer, OuterSGD
 from moe_fragment.sync.protocol import (
     INCOMPATIBLE_CHECKPOINT,
@@ -133,7 +132,10 @@ class LocalStepsStrategy(SyncStrategy):
 
 
 class DiLoCoStrategy(LocalStepsStrategy):
-    """Takes synchronous outer steps at a fixed interval: DiLoCo, Streaming DiLoCo and local SGD."""
+    """Takes synchronous outer steps at a fixed interval: DiLoCo, Streaming DiLoCo and local SGD.
+
+    They differ only in their settings. `diloco` has one fragment, no overlap, no mix, and Nesterov SGD.
+    """
 
     def _build(self) -> CatchUp:
         self.syncs = self._build_groups()
