@@ -39,7 +39,8 @@ class InjectionPoints:
     """Pauses a rank of `cluster` at an injection point, using request files in `home`."""
 
     def __init__(self, home: Path, cluster: str) -> None:
-        self._asked, self._answered = home / f"{cluster}.moment", home / f"{cluster}.caught"
+        self._asked = home / f"{cluster}.moment"
+        self._answered = home / f"{cluster}.caught"
 
     def ask(self, moment: str, exchange: int = 0) -> None:
         """Pause the first rank that reaches `moment`; a non-zero `exchange` selects that all-to-all of the step."""
@@ -88,7 +89,8 @@ def reads(home: Path, cluster: str) -> dict[int, set[tuple[str, int]]]:
         last_tries = {(attempt, step): number for attempt, step, number, *_ in rows}
         for attempt, step, number, partition, first, count in rows:
             if attempt > attempts.get(step, 0.0):
-                attempts[step], result[step] = attempt, set()
+                attempts[step] = attempt
+                result[step] = set()
             if attempt == attempts[step] and number == last_tries[attempt, step]:
                 result[step] |= {(partition, position) for position in range(first, first + count)}
     return result
@@ -105,9 +107,12 @@ def train() -> None:
         from moe_fragment.sync.local_steps.catch_up import DiLoCoCatchUp
         from moe_fragment.train.evaluation import HeldOutEvaluator
         from moe_fragment.train.main import arguments, main
-    home, cluster = Path(os.environ[HOME]), arguments().parse_args().cluster
+    home = Path(os.environ[HOME])
+    cluster = arguments().parse_args().cluster
     moments = InjectionPoints(home, cluster)
-    post, evaluate, save = Rail.post, HeldOutEvaluator.evaluate, checkpoint._write_part
+    post = Rail.post
+    evaluate = HeldOutEvaluator.evaluate
+    save = checkpoint._write_part
     batches = RunData.read
     sequences = ClusterData.sequences
     give = DiLoCoCatchUp._send_chunks

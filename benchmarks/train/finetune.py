@@ -81,7 +81,8 @@ def _load_initial_factors(model: Any, adapters: Any, seed: int) -> None:
 
 def rows_in_training_order(recipe: Recipe) -> list[dict[str, Any]]:
     """Return the rows of the recipe's only JSON Lines file in the order in which the fleet reads them, unpacked."""
-    fleet, (domain,) = recipe.fleet(), recipe.data.domains
+    fleet = recipe.fleet()
+    (domain,) = recipe.data.domains
     lines = Path(recipe.data.paths(domain, fleet.names[0])["files"]).read_text().splitlines()
     clusters = [
         (open_data(recipe, name), size) for name, size in zip(fleet.names, recipe.batches(fleet), strict=True)
@@ -181,7 +182,8 @@ def train_cluster(rank: Rank, recipe: Recipe) -> dict[str, Any]:
     from moe_fragment.train.losses import recipe_objective
 
     fleet = recipe.fleet()
-    name, size = fleet.names[rank.cluster], recipe.batches(fleet)[rank.cluster]
+    name = fleet.names[rank.cluster]
+    size = recipe.batches(fleet)[rank.cluster]
     data = open_data(recipe, name)
     builder = ModelBuilder(recipe, ModelSpec(recipe.model, data.tokenizer), rank.fabric, lambda *_: None)
     builder.load(recipe)
@@ -196,7 +198,8 @@ def train_cluster(rank: Rank, recipe: Recipe) -> dict[str, Any]:
         sync=recipe.sync,
         router_bias_update_rate=builder.info.router_bias_update_rate,
     )
-    clock_s, tokens = [], []
+    clock_s = []
+    tokens = []
     for step in range(recipe.train.steps):
         batch = data.collate(data.sequences(step * size, size))
         with stepper.begin(step) as scope:

@@ -86,7 +86,8 @@ def assign_servers(
                     f"no remaining cluster has a backup or checkpoint of cluster {placement.clusters[owners[0]]} "
                     "from which to load all its experts (fabric.backup_bandwidth_fraction enables backups)"
                 )
-        servers[layer], counts = {}, dict.fromkeys(steps, 0)
+        servers[layer] = {}
+        counts = dict.fromkeys(steps, 0)
         for expert, offer in sorted(offers.items(), key=lambda item: len(item[1])):
             fitting = [cluster for cluster in offer if counts[cluster] < capacities[cluster]]
             if not fitting:
@@ -128,7 +129,10 @@ class ReplicaFailover(ReplicaPolicy):
     def __init__(
         self, config: FleetConfig, store: ReplicaStore, sources: ReplicaSources, report: Report
     ) -> None:
-        self._config, self._store, self._sources, self._report = config, store, sources, report
+        self._config = config
+        self._store = store
+        self._sources = sources
+        self._report = report
         self._fabric = store.fabric
         self._present: tuple[int, ...] = ()
         """The membership to which the replicas were last adapted; empty if they must be adapted again."""
@@ -144,20 +148,24 @@ class ReplicaFailover(ReplicaPolicy):
         self._present = ()  # a cluster may have restarted without ever being seen as absent
 
     def update(self, progress: Progress) -> None:
-        fabric, failures = self._fabric, 0
+        fabric = self._fabric
+        failures = 0
         self._calls += 1
         if self.problem and self._calls > _RETRY_CALLS:
             self._present = ()
         fabric.update_membership(progress.step)
         while fabric.present != self._present:
-            self._present, self._calls, self.problem = fabric.present, 0, ""
+            self._present = fabric.present
+            self._calls = 0
+            self.problem = ""
             try:
                 self._adapt(progress)
             except NoReplicaError as error:
                 self.problem = str(error)
                 self._drop()
             except _VoteFailedError:
-                self._present, failures = (), failures + 1
+                self._present = ()
+                failures += 1
                 if failures > self._config.fabric.max_retries:
                     raise FleetError(
                         f"the remaining clusters failed {failures} times to agree on which of them run frozen "
@@ -244,7 +252,8 @@ class ReplicaFailover(ReplicaPolicy):
         return message
 
     def _drop(self) -> None:
-        self._count, self._loaded = 0, None
+        self._count = 0
+        self._loaded = None
         self._store.allocate({})
         self._store.measure()
 

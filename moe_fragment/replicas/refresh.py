@@ -97,7 +97,8 @@ class ReplicaRefresh(ReplicaPolicy):
         return self._positions[layer] * self._placement.num_experts + expert
 
     def start(self, progress: Progress, newcomers: Sequence[int]) -> None:
-        fabric, step = self._fabric, progress.step
+        fabric = self._fabric
+        step = progress.step
         announce_phase("receiving the expert replicas")
         if not newcomers and self._has_common_step:  # otherwise a rendezvous has opened the links
             fabric.update_membership(step)
@@ -129,7 +130,9 @@ class ReplicaRefresh(ReplicaPolicy):
 
         Non-trainable parameters are never sent. The experts of an absent cluster may also be missing.
         """
-        fabric, store, found = self._fabric, self._store, {}
+        fabric = self._fabric
+        store = self._store
+        found = {}
         unsent = [
             name
             for name in store.names()
@@ -155,7 +158,8 @@ class ReplicaRefresh(ReplicaPolicy):
         store.measure()
 
     def admit(self, step: int, newcomers: Sequence[int]) -> None:
-        fabric, store = self._fabric, self._store
+        fabric = self._fabric
+        store = self._store
         relayed = defaultdict(list)
         # One running cluster passes on its replicas of the experts whose owners are absent.
         if fabric.cluster == next((cluster for cluster in fabric.present if cluster not in newcomers), None):
@@ -172,7 +176,8 @@ class ReplicaRefresh(ReplicaPolicy):
         self._channel.finish_initial_transfer(step, newcomers)
 
     def after_step(self, step: int, *, is_last: bool = False) -> None:
-        fabric, timeouts = self._fabric, self._config.fabric
+        fabric = self._fabric
+        timeouts = self._config.fabric
         if not self._sources.trains_experts or is_last:
             return
         self._publish(step, self._snapshot(self._by_phase[step % self._interval], step), fabric.present)
@@ -223,7 +228,8 @@ class ReplicaRefresh(ReplicaPolicy):
 
         A cluster does not receive the experts that it trains itself.
         """
-        gateways, by_peer = self._fabric.gateways, defaultdict(list)
+        gateways = self._fabric.gateways
+        by_peer = defaultdict(list)
 
         def gateway_of(name: str) -> int:  # the experts that are due in one step take different rails
             return gateways[sum(divmod(self._index(name), self._interval)) % len(gateways)]
@@ -249,7 +255,8 @@ class ReplicaRefresh(ReplicaPolicy):
             )
 
     def scalars(self, step: int) -> dict[str, float]:
-        fabric, scalars = self._fabric, self._store.scalars(step)
+        fabric = self._fabric
+        scalars = self._store.scalars(step)
         if fabric.present != fabric.all_clusters:
             servers = (
                 self._placement.serving(layer, fabric.cluster, present=fabric.present)

@@ -33,11 +33,15 @@ class HeldOutEvaluator(Callback):
     """Computes the loss on the held-out sequences of a recipe's datasets (`data.domains`)."""
 
     def __init__(self, recipe: Recipe, data: ClusterData) -> None:
-        self._recipe, self._data = recipe, data
+        self._recipe = recipe
+        self._data = data
 
     @running_model()
     def evaluate(self) -> None:
-        fleet, recipe, data, rank = self.fleet, self._recipe, self._data, self.fleet.rank
+        fleet = self.fleet
+        recipe = self._recipe
+        data = self._data
+        rank = self.fleet.rank
         shares = None
         if not recipe.mode.splits_batch:  # micro-batches of the training size are known to fit in memory
             count = len(data.evaluation())
@@ -173,7 +177,8 @@ def _assign(
     round-robin to those clusters' ranks. Every rank thus evaluates a part of each dataset that it can read. Clusters
     may have different trunk weights, so an uneven mix of datasets would bias the loss.
     """
-    local, counts = [groups[0].sequences[:0]], [0] * len(replicas)
+    local = [groups[0].sequences[:0]]
+    counts = [0] * len(replicas)
     for group, size in zip(groups, sizes, strict=True):
         readers = [cluster for cluster in fabric.contributing if cluster in group.clusters]
         ranks = sum(replicas[cluster] for cluster in readers)

@@ -100,7 +100,8 @@ class Loop:
     """A user's training loop on one rank."""
 
     def __init__(self, rank: Rank, setup: Setup) -> None:
-        self.rank, self.setup = rank, setup
+        self.rank = rank
+        self.setup = setup
         model = fragmented_model(rank)
         self.model, self.optimizer = setup.customize(model.bfloat16() if setup.bf16 else model, shard=True)
         if setup.wrapper == "plain":

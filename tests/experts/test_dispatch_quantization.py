@@ -23,7 +23,8 @@ from tests.fleet.harness import topology_of
 from tests.fleet.models import HIDDEN, build
 
 CPU = torch.device("cpu")
-TOKENS, TOP_K = 24, 3
+TOKENS = 24
+TOP_K = 3
 
 
 class Quantize(torch.autograd.Function):
@@ -91,7 +92,8 @@ def test_gradients_match_quantizing_single_process(level: DispatchQuantization) 
         return [output.detach(), hidden.grad, weights.grad]
 
     actual = together(clusters, work)
-    whole, exact = build("qwen3").model.layers[0].mlp.experts, build("qwen3").model.layers[0].mlp.experts
+    whole = build("qwen3").model.layers[0].mlp.experts
+    exact = build("qwen3").model.layers[0].mlp.experts
     for cluster, results in enumerate(actual):
         expected = in_one_process(whole, cluster, DISPATCH_FORMATS[level])
         unrounded = in_one_process(exact, cluster, DISPATCH_FORMATS["none"])
@@ -147,8 +149,12 @@ def test_bytes_compared_with_per_expert_dispatch() -> None:
 
     A flat exchange sends a row for each of the 4 that are elsewhere, with one id and weight.
     """
-    width, experts, top_k = 2048, 64, 8
-    vector, one_id, weight = (width, torch.bfloat16), (1, torch.int16), (1, torch.float32)
+    width = 2048
+    experts = 64
+    top_k = 8
+    vector = (width, torch.bfloat16)
+    one_id = (1, torch.int16)
+    weight = (1, torch.float32)
     ways = ((vector, one_id, weight), (vector,), (vector,), (vector, weight))
     flat = top_k / 2 * sum(RowLayout(columns).row_bytes for columns in ways)
     leaves = 1 - comb(experts // 2, top_k) / comb(experts, top_k)
@@ -178,7 +184,9 @@ def test_bytes_compared_with_per_expert_dispatch() -> None:
 @pytest.mark.slow
 def test_quantization_with_traffic_budget_sends_a_twelfth() -> None:
     """Bytes are measured on the links, with int4 dispatch and a budget of 85 % of the unconstrained traffic."""
-    tokens, width, clusters = 512, 2048, fabrics(2)
+    tokens = 512
+    width = 2048
+    clusters = fabrics(2)
     placement = Placement(clusters=NAMES[:2], num_experts=64, layers={0: [[*range(32)], [*range(32, 64)]]})
     sizes = {"hidden_size": width, "num_hidden_layers": 1, "num_experts": 64, "num_experts_per_tok": 8}
     models = [
@@ -192,7 +200,8 @@ def test_quantization_with_traffic_budget_sends_a_twelfth() -> None:
     ]
 
     def work(fabric: Fabric) -> float:
-        model, budget = models[fabric.cluster], None
+        model = models[fabric.cluster]
+        budget = None
         hidden = 0.2 * torch.randn(1, tokens, width, generator=torch.Generator().manual_seed(fabric.cluster))
         for step in range(7):
             with fabric.commit_scope(step) as scope:

@@ -79,7 +79,8 @@ REQUESTS = st.binary(max_size=31) | st.one_of(
 @example((LATE, request(1, 0, 0, 1)))  # experts that the donor does not hold
 @example((0, bytes(16)))  # a reply without the requested weights
 def test_malformed_catch_up_message_fails_only_the_rejoining_cluster(case):
-    (sender, body), shared = case, {}
+    (sender, body) = case
+    shared = {}
 
     def run(fabric):
         if fabric.cluster == sender:

@@ -20,7 +20,8 @@ from tests.fleet.harness import topology_of
 def test_threshold_meets_the_budget(allowed: float, shape: tuple[float, float]) -> None:
     """For any score distribution, mean traffic from step 10 on is within 5 % of the budget."""
     rng = np.random.default_rng(0)
-    threshold, usage = 0.0, []
+    threshold = 0.0
+    usage = []
     for _ in range(60):
         scores = rng.beta(*shape, size=2000)
         usage.append(float((scores >= threshold).mean()))
@@ -33,7 +34,9 @@ def test_threshold_meets_the_budget(allowed: float, shape: tuple[float, float]) 
 def test_excess_traffic_is_compensated(allowed: float) -> None:
     """Despite an unlimited first step and varying batches, each 50-step window is within 5 % of the budget."""
     rng = np.random.default_rng(0)
-    threshold, debt, usage = 0.0, 0.0, []
+    threshold = 0.0
+    debt = 0.0
+    usage = []
     for _ in range(300):
         scores = rng.beta(2, 12, size=2000) * rng.uniform(0.8, 1.2)
         usage.append(float((scores >= threshold).mean()) / allowed)
@@ -66,10 +69,8 @@ def test_fraction_uses_the_mean_step_time(monkeypatch: pytest.MonkeyPatch) -> No
     """The step before a dispatch step routes locally and is much shorter, so it must not set the budget."""
     clock = iter([100.0, 110.0, 111.0, 112.0, 119.0, 120.0, 121.0])
     monkeypatch.setattr("moe_fragment.runtime.traffic_budget.time", SimpleNamespace(monotonic=clock.__next__))
-    config, model = (
-        ExpertsConfig(traffic_budget_fraction=0.5, exchange_every=3),
-        SimpleNamespace(enable_token_dropping=lambda _: None),
-    )
+    config = ExpertsConfig(traffic_budget_fraction=0.5, exchange_every=3)
+    model = SimpleNamespace(enable_token_dropping=lambda _: None)
     budget = TrafficBudget(config, topology_of((1, 1)), fabrics(2)[0], model, Progress())
     step_times = []
     for _ in range(7):

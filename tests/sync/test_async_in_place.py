@@ -15,7 +15,8 @@ from tests.fabric.pair import fabrics, together
 from tests.sync.copies import Copy
 from tests.sync.test_async_syncer import push, syncer
 
-SIZE, ROUNDS = 5003, 3
+SIZE = 5003
+ROUNDS = 3
 SHARES = (1 / 5, 4 / 5)
 """The weights of two clusters that train on one and two tokens per step."""
 
@@ -60,13 +61,16 @@ def weighted(terms: list[Any]) -> Any:
 def test_pushes_and_merges_equal_whole_vector_arithmetic(
     spec: Any, decay: float | None, merge: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    codec, outer, velocity = parse_codec(spec), torch.ones(SIZE), torch.zeros(SIZE)
+    codec = parse_codec(spec)
+    outer = torch.ones(SIZE)
+    velocity = torch.zeros(SIZE)
     local = outer + torch.stack([gaussian(SIZE, 0), gaussian(SIZE, 1)])
     residuals = torch.zeros(2, SIZE)
     for step in range(1, ROUNDS + 1):
         updates = (decay or 0) * residuals + (outer - local)
         sent = [codec.decode(codec.encode(update), SIZE) for update in updates]
-        residuals, mean = updates - torch.stack(sent), weighted(sent)
+        residuals = updates - torch.stack(sent)
+        mean = weighted(sent)
         if merge == "rda":
             direction = weighted([vector / norm(vector) for vector in sent])
             mean = weighted([*map(norm, sent)]) * (direction / norm(direction))
@@ -87,7 +91,8 @@ def test_no_cluster_decodes_a_push_twice(
 ) -> None:
     """The server's cluster decodes both pushes. The other cluster decodes its own only for error feedback."""
     stage = type(parse_codec("int4").values)
-    calls, decoder = [], stage.decoder
+    calls = []
+    decoder = stage.decoder
 
     def counted(*arguments: Any) -> Any:
         calls.append(arguments)

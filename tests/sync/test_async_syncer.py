@@ -72,7 +72,8 @@ def test_split_quorum_releases_clusters_until_they_are_aligned(third_leaves: boo
 
 def test_separate_pushes_equal_one_joint_outer_step() -> None:
     """This also holds for unequal weights, once the server has seen a push from each cluster."""
-    alone, together = syncer(quorum=1, grace=0.0), syncer(quorum=3)
+    alone = syncer(quorum=1, grace=0.0)
+    together = syncer(quorum=3)
     for _ in range(2):
         start = alone.weights[0].clone()
         for cluster, tokens in enumerate((10.0, 20.0, 20.0)):

@@ -465,7 +465,8 @@ def test_resume_with_an_empty_fragment() -> None:
             options = {"masters": copy.masters, "publish": copy.publish, "codec": parse_codec("int8")}
             return AsynchronousSync(vectors, Policy(AVERAGE), every=2, **options)
 
-        first, second = build(), build()
+        first = build()
+        second = build()
         first.begin(0)
         metadata, pieces, _ = saved(first, copy)
         second.restore(partial(read_piece, pieces), metadata, holds=lambda *key: key in pieces)
@@ -480,7 +481,8 @@ def test_resume_with_an_empty_fragment() -> None:
 
 
 def test_background_error_is_raised_in_training(monkeypatch: pytest.MonkeyPatch) -> None:
-    [fabric], copy = fabrics(1), Copy(SIZES, 0.0)
+    [fabric] = fabrics(1)
+    copy = Copy(SIZES, 0.0)
     sync = asynchronous(fabric, copy, SERVER, every=1)
     monkeypatch.setattr(OuterSGD, "step_in_place", mock.Mock(side_effect=MemoryError("out of memory")))
     sync.begin(0)

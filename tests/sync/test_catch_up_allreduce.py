@@ -19,7 +19,8 @@ SHARED = {"experts.w#0": 13, "experts.w#1": 6}
 """Experts replicated on the first and last of three clusters."""
 MUON_MATRICES = ("layers.0.w", "experts.w#0")
 """Parameters whose update depends on the whole tensor, as under Muon."""
-LATE, BEFORE = 2, 4
+LATE = 2
+BEFORE = 4
 
 
 class FakeShards:
@@ -27,7 +28,9 @@ class FakeShards:
 
     def __init__(self, cluster: int) -> None:
         self.held = TRUNK | (SHARED if cluster != 1 else {}) | {f"experts.w#{2 + cluster}": 5}
-        self.shards, self.mirrors, at = [], [], 0
+        self.shards = []
+        self.mirrors = []
+        at = 0
         for name, size in sorted(self.held.items(), reverse=cluster % 2 == 0):
             self.shards.append(Shard(name, 0, size, 0, at))
             at += size
@@ -96,7 +99,8 @@ def train(
     catch_up = make_catch_up(fabric, held)
     catch_up.start([LATE], BEFORE, float(BEFORE))
     assert fabric.contributing == (0, 1)
-    step, caught_up_at = BEFORE, -1
+    step = BEFORE
+    caught_up_at = -1
     while step < steps:
         fabric.begin_step(step)
         catch_up.begin_step(step)

@@ -70,7 +70,8 @@ def train(
                 shared[0] = catch_up.metadata()
             fabric.gather("came", None)
             if late:
-                copies[0].flat[:], copies[1].flat[:] = 5.0, 6.0
+                copies[0].flat[:] = 5.0
+                copies[1].flat[:] = 6.0
                 for group in syncs:
                     for fragment in group.fragments:
                         fragment.outer[:] = 7.0

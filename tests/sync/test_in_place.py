@@ -49,8 +49,11 @@ def test_outer_steps_equal_whole_vector_arithmetic(
 
     states = together(fabrics(3), run)
     monkeypatch.setattr(chunks, "CHUNK_ELEMENTS", 8192)
-    codec, outer, velocity = parse_codec(spec), torch.ones(SIZE), torch.zeros(SIZE)
-    local, residuals = [outer] * 3, [torch.zeros(SIZE)] * 3
+    codec = parse_codec(spec)
+    outer = torch.ones(SIZE)
+    velocity = torch.zeros(SIZE)
+    local = [outer] * 3
+    residuals = [torch.zeros(SIZE)] * 3
     for step in (1, 2):
         mean = torch.zeros(SIZE)
         for cluster, share in enumerate((1 / 6, 2 / 6, 3 / 6)):
@@ -74,7 +77,8 @@ def test_outer_steps_equal_whole_vector_arithmetic(
 
 @pytest.mark.parametrize("spec", ["sign", "fp4", SPARSE], ids=str)
 def test_error_norms_equal_those_of_whole_vectors(spec: Any) -> None:
-    codec, update = parse_codec(spec), gaussian(SIZE)
+    codec = parse_codec(spec)
+    update = gaussian(SIZE)
     work = update.clone()
     own = EncodedUpdate(codec, codec.encode(update), work, work)
     sent = codec.decode(own.payload, SIZE)
@@ -91,7 +95,8 @@ def test_checksum_equals_its_definition(first: int) -> None:
 
 
 def test_checksum_before_the_vote_is_that_of_the_updated_weights() -> None:
-    copy, mean = Copy({"w": SIZE}), gaussian(SIZE)
+    copy = Copy({"w": SIZE})
+    mean = gaussian(SIZE)
     [fragment] = synced(fabrics(1)[0], copy, ROUNDS).fragments
     for _ in range(2):
         announced = fragment.checksum_after(ROUNDS.outer, mean)
@@ -102,7 +107,8 @@ def test_checksum_before_the_vote_is_that_of_the_updated_weights() -> None:
 @pytest.mark.parametrize("spec", ["fp4", SPARSE], ids=str)
 def test_each_cluster_decodes_each_payload_once(spec: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     stage = type(parse_codec(spec).values)
-    calls, decoder = [], stage.decoder
+    calls = []
+    decoder = stage.decoder
 
     def counted(*arguments: Any) -> Any:
         calls.append(arguments)
@@ -179,7 +185,8 @@ def test_custom_format_may_decode_only_whole_vectors() -> None:
             super().decode(payload, out, scratch)
             out.copy_(out.flip(0))
 
-    codec, values = Codec(Reversed()), gaussian(SIZE).bfloat16().float()
+    codec = Codec(Reversed())
+    values = gaussian(SIZE).bfloat16().float()
     payload = codec.encode(values)
     assert torch.equal(codec.decode(payload, SIZE), values)
     assert torch.equal(torch.cat([chunk.clone() for _, chunk in codec.decode_chunks(payload, SIZE)]), values)

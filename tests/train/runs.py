@@ -186,7 +186,8 @@ def train_at_paces(rank: Rank, recipe: dict[str, Any], seconds: list[float]) -> 
     """Train with simulated compute times per sequence, and return the starting step."""
     with run_on(rank, recipe) as run:
         began: int = run.fleet.progress.step
-        cluster, balancer = rank.place.cluster, run.fleet._loop.data.balancer
+        cluster = rank.place.cluster
+        balancer = run.fleet._loop.data.balancer
         record = balancer.record
 
         def timed(_compute_s: float) -> None:
@@ -199,7 +200,8 @@ def train_at_paces(rank: Rank, recipe: dict[str, Any], seconds: list[float]) -> 
 
 def train_unevenly(rank: Rank, recipe: dict[str, Any], rests: list[float]) -> tuple[int, list[float]]:
     """Sleep `rests` times the fastest step after each step. Return the starting step and each step's end time."""
-    ended, took_s = [], []
+    ended = []
+    took_s = []
     with run_on(rank, recipe) as run:
         began = run.fleet.progress.step
         attempts = run.fleet._loop.attempts
@@ -241,7 +243,8 @@ def train_on_a_full_disk(rank: Rank, recipe: dict[str, Any], full: int) -> str:
     from moe_fragment.checkpoint import format as checkpoint
     from moe_fragment.data.tokenizer import PreTrainedTokenizerFast
 
-    write, written = checkpoint.write_rank_file, list[Path]()
+    write = checkpoint.write_rank_file
+    written = list[Path]()
 
     def no_space_for_words(_tokenizer: Any, folder: Path) -> None:
         written.append(folder)
@@ -291,10 +294,8 @@ def restore_weights(rank: Rank, recipe: dict[str, Any]) -> tuple[list[str], bool
 
     kinds: set[str] = set()
     with run_on(rank, recipe) as run:
-        shards, last = (
-            run.fleet._loop.executor.shards,
-            Checkpoint(checkpoint_path(run.fleet.directory, run.fleet.progress.step)),
-        )
+        shards = run.fleet._loop.executor.shards
+        last = Checkpoint(checkpoint_path(run.fleet.directory, run.fleet.progress.step))
         masters = [master.clone() for master in shards.masters()]
         for flat, master in enumerate(shards.masters()):
             master.data.zero_()

@@ -87,9 +87,11 @@ def _mean_of_quotients(
     vectors: Sequence[torch.Tensor], divisors: Sequence[float], weights: Sequence[float]
 ) -> None:
     """Overwrite the first vector with the weighted mean of each vector divided by its divisor."""
-    totals, terms = chunk_buffer(vectors[0]), chunk_buffer(vectors[0])
+    totals = chunk_buffer(vectors[0])
+    terms = chunk_buffer(vectors[0])
     for span, chunk in chunks(vectors[0]):
-        total, term = totals[: len(chunk)].zero_(), terms[: len(chunk)]
+        total = totals[: len(chunk)].zero_()
+        term = terms[: len(chunk)]
         for vector, divisor, weight in zip(vectors, divisors, weights, strict=True):
             quotient = vector[span] if divisor == 1 else torch.div(vector[span], divisor, out=term)
             total.add_(torch.mul(quotient, weight / sum(weights), out=term))

@@ -130,10 +130,12 @@ class AsyncFragment:
 
     def capture(self, masters: Sequence[torch.Tensor], delta: torch.Tensor) -> tuple[torch.Tensor, float]:
         """Write the pseudo-gradient to `delta`. Return a copy of the local weights, and the squared norm of `delta`."""
-        captured, buffers = torch.empty_like(self.base), self.vector.open(masters)
+        captured = torch.empty_like(self.base)
+        buffers = self.vector.open(masters)
         norms = SquareNorms(1, self._device)
         for chunk in self.vector.chunks:
-            local, base = self.vector.read(buffers, chunk), self.base[chunk.span].to(self._device)
+            local = self.vector.read(buffers, chunk)
+            base = self.base[chunk.span].to(self._device)
             captured[chunk.span].copy_(local)
             with staged(delta[chunk.span], self._device, read=False) as difference:
                 norms.add(0, torch.sub(base, local, out=difference))
@@ -148,7 +150,9 @@ class AsyncFragment:
         error, pushed update]. The last two are zero without error feedback.
         """
         norms = self._move(masters, pushed.captured, answer.weights, keep=pushed.healthy)
-        self.base, self.version, self.counts = answer.weights, answer.version, answer.counts
+        self.base = answer.weights
+        self.version = answer.version
+        self.counts = answer.counts
         settle_residual(self.feedback, pushed.healthy)
         if self.codec is None or self.feedback is None or not pushed.healthy:
             return [*norms, 0.0, 0.0]
@@ -169,7 +173,8 @@ class AsyncFragment:
             pushed: the last update sent to the server, if its reply has not been applied. If it was implausible,
                 no local progress is kept.
         """
-        start, cluster = self.base, self.vector.fabric.cluster
+        start = self.base
+        cluster = self.vector.fabric.cluster
         if pushed is not None:
             merged = bool(counts[cluster] > self.counts[cluster])
             settle_residual(self.feedback, merged and pushed.healthy)
@@ -180,7 +185,9 @@ class AsyncFragment:
                 self.steps += pushed.steps
                 self.history.rate_sum += pushed.rate_sum
         self._move(masters, start, weights, keep=pushed is None or pushed.healthy)
-        self.base, self.counts, self.version = weights, counts, 0
+        self.base = weights
+        self.counts = counts
+        self.version = 0
 
     def _move(
         self, masters: Sequence[torch.Tensor], start: torch.Tensor, weights: torch.Tensor, *, keep: bool
@@ -189,7 +196,8 @@ class AsyncFragment:
 
         Returns the squared L2 norms of `weights - start` and `weights`.
         """
-        norms, buffers = SquareNorms(2, self._device), self.vector.open(masters)
+        norms = SquareNorms(2, self._device)
+        buffers = self.vector.open(masters)
         for chunk in self.vector.chunks:
             local = self.vector.read(buffers, chunk).float()
             old, new = (state[chunk.span].to(self._device) for state in (start, weights))
@@ -263,7 +271,9 @@ class AsyncFragment:
         The checkpoint may have been saved while an update awaited the parameter server's reply. In that case,
         `outstanding` holds the update's metadata, and the restored update is returned. Otherwise, the result is None.
         """
-        self.tokens, self.steps, self.counts = metadata["tokens"], metadata["steps"], counts
+        self.tokens = metadata["tokens"]
+        self.steps = metadata["steps"]
+        self.counts = counts
         self.push_weight = metadata.get("push_weight", 0.0)
         self.history = UpdateHistory.restore(metadata)
         self.base = read_interval(self.vector, OUTER, read)

@@ -21,7 +21,8 @@ class PushSchedule:
 
     def restart(self, step: int) -> None:
         """Continue after `step`, without counting the time since the previous step."""
-        every, parts = self._every, len(self._next_due)
+        every = self._every
+        parts = len(self._next_due)
         self._next_due = [step + 1 + ((i + 1) * every // parts - step - 1) % every for i in range(parts)]
         self._last_s = time.monotonic()
 

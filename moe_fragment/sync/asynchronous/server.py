@@ -37,7 +37,9 @@ class SyncerClient:
     """
 
     def __init__(self, fabric: Fabric, fragments: Sequence[AsyncFragment], server: int) -> None:
-        self._fabric, self._fragments, self._server = fabric, fragments, server
+        self._fabric = fabric
+        self._fragments = fragments
+        self._server = server
         self._mailbox = ShardedMailbox(fabric)
         self._group = self._mailbox.group
         self._latest: Future[Any] = completed(None)
@@ -59,7 +61,8 @@ class SyncerClient:
         return self._latest
 
     def _push(self, push: Push, seed: int, healthy: bool) -> Task[SyncerAnswer]:
-        fragment, mailbox = self._fragments[push.fragment], self._mailbox
+        fragment = self._fragments[push.fragment]
+        mailbox = self._mailbox
         header = [push.fragment, push.version, push.tokens, push.steps, push.step_s, push.read]
         payloads = []
         if healthy and fragment.codec is not None:

@@ -64,7 +64,8 @@ def push_twice(copy: Copy, spec: Any, device: torch.device) -> dict[str, torch.T
     """Run the arithmetic of two asynchronous outer steps in this thread."""
     [fabric] = fabrics(1)
     copy.flat = torch.ones(SIZE, device=device)
-    rails, masters = copy.vector(fabric, copy.sizes), copy.masters()
+    rails = copy.vector(fabric, copy.sizes)
+    masters = copy.masters()
     fragment = AsyncFragment(rails, masters, parse_codec(spec), 0.9, on_gateways=False, loads=Counter())
     served = ServerState([fragment.base], [OuterState()], [torch.zeros(2, dtype=torch.int64)])
     pieces = [[("embed", 0, 1000), ("b", 1000, SIZE - 1000)]]

@@ -42,7 +42,9 @@ from tests.patience import scale_timeout
 
 pytestmark = pytest.mark.slow
 
-CLUSTERS, RAILS, SEGMENT = (3, 2), 2, 2048
+CLUSTERS = (3, 2)
+RAILS = 2
+SEGMENT = 2048
 WHOLE = CanonicalVector({"a": 9001, "b": 2, "c": 11000})
 SIZE = WHOLE.size
 SPLICED = [
@@ -132,7 +134,8 @@ def whole_state(rank: Rank, sync: ParameterSync | GradientSync) -> dict[str, tor
 
 def transmitted(spec: Any, update: torch.Tensor, gradient: torch.Tensor | None = None) -> torch.Tensor:
     """Encode and decode each rail's slice as a whole, or each of its segments."""
-    codec, decoded = parse_codec(spec), []
+    codec = parse_codec(spec)
+    decoded = []
     for rail in range(RAILS):
         for at in torch.arange(*interval(SIZE, rail, RAILS)).split(SEGMENT if spec in SEGMENTED else SIZE):
             payload = codec.encode(update[at], gradient=None if gradient is None else gradient[at])
@@ -146,13 +149,18 @@ def assert_equal(actual: Any, expected: Any) -> None:
 
 @small_chunks()
 def outer_steps(rank: Rank, spec: Any, overlap: int) -> None:
-    shard, this = Shard(rank), rank.place.cluster
+    shard = Shard(rank)
+    this = rank.place.cluster
     sync = shard.sync(spec, overlap)
     assert shard.steps(sync, 1, 2, 3) == ["merged"]
-    saved, metadata = whole_state(rank, sync), sync.metadata()
+    saved = whole_state(rank, sync)
+    metadata = sync.metadata()
 
-    outer, velocity, shares = torch.ones(SIZE), torch.zeros(SIZE), torch.tensor([1 / 3, 2 / 3])
-    local, residuals = [outer] * 2, [velocity] * 2
+    outer = torch.ones(SIZE)
+    velocity = torch.zeros(SIZE)
+    shares = torch.tensor([1 / 3, 2 / 3])
+    local = [outer] * 2
+    residuals = [velocity] * 2
     for step in range(1, 5):
         before = local[this]
         local = [weights + change(step, cluster) for cluster, weights in enumerate(local)]
@@ -170,7 +178,8 @@ def outer_steps(rank: Rank, spec: Any, overlap: int) -> None:
     expected |= {"error_feedback": residuals[this]} if spec else {}
 
     resharded = Shard(rank, zero3=1)
-    resumed, resharded.flats = resharded.sync(spec, overlap), resharded.of(before)
+    resumed = resharded.sync(spec, overlap)
+    resharded.flats = resharded.of(before)
     resumed.restore(
         lambda kind, name, offset, size: saved[kind][WHOLE.starts[name] + offset :][:size], metadata
     )
@@ -189,7 +198,9 @@ def test_outer_steps_equal_whole_vector_arithmetic(fleets: Fleets, spec: Any, ov
 
 @small_chunks()
 def gradient_sums(rank: Rank, spec: Any) -> None:
-    shard, fabric, residuals = Shard(rank), rank.fabric, [torch.zeros(SIZE)] * 2
+    shard = Shard(rank)
+    fabric = rank.fabric
+    residuals = [torch.zeros(SIZE)] * 2
     sync = GradientSync(shard.vector, codec=parse_codec(spec), error_feedback=0.9)
     own = slice(shard.vector.low, shard.vector.high)
     for step, way in enumerate(("reduce", "overflow", "send", "bucket")):
@@ -223,7 +234,8 @@ def test_gradient_sums_equal_whole_vector_arithmetic(fleets: Fleets, spec: Any) 
 def costs(rank: Rank) -> tuple[int, int, int]:
     """Return this rank's elements of state, elements decoded and bytes sent within the cluster, for one outer step."""
     shard = Shard(rank)
-    sync, stage = shard.sync("fp4", overlap=1), type(parse_codec("fp4").values)
+    sync = shard.sync("fp4", overlap=1)
+    stage = type(parse_codec("fp4").values)
     with (
         mock.patch.object(dist, "isend", side_effect=dist.isend) as sends,
         mock.patch.object(stage, "decoder", autospec=True, side_effect=stage.decoder) as decodes,
@@ -246,7 +258,9 @@ def test_ranks_share_state_and_work_and_exchange_only_payloads(fleets: Fleets) -
 
 
 def encode_after_the_next_step(rank: Rank) -> None:
-    shard, trained, encode = Shard(rank), threading.Event(), compressed_mean.CompressedMean.encode
+    shard = Shard(rank)
+    trained = threading.Event()
+    encode = compressed_mean.CompressedMean.encode
     sync = shard.sync("bf16", overlap=1, outer=OuterSGD(1.0, 0.0))
 
     def delayed(*arguments: Any) -> torch.Tensor:
@@ -324,7 +338,8 @@ def test_clusters_agree_with_stochastic_rounding_or_a_custom_optimizer(
 
 
 def rejoin(rank: Rank, newcomer: int) -> dict[str, torch.Tensor]:
-    shard, fabric = Shard(rank), rank.fabric
+    shard = Shard(rank)
+    fabric = rank.fabric
     sync = shard.sync("int8", overlap=1)
     shard.steps(sync, 1, 2)
     shards: Any = SimpleNamespace(publish_masters=lambda: None, masters=lambda: shard.flats)
@@ -350,7 +365,8 @@ def test_rejoining_cluster_receives_the_state_of_all_ranks(fleets: Fleets, newco
 
 
 def fail_in_the_background(rank: Rank) -> None:
-    fabric, later = rank.fabric, mock.Mock()
+    fabric = rank.fabric
+    later = mock.Mock()
     with mock.patch.object(fabric._side_rail, "_background_error", None):  # other tests share the fabric
         for job in (mock.Mock(side_effect=MemoryError("out of memory")), later):
             with pytest.raises(MemoryError, match="out of memory"):
