@@ -64,7 +64,7 @@ def _begin_faulty_step(executor: Any, number: int) -> Any:
     if kind == "none" and "step" not in vars(executor.shards):
         _record_updates(executor.shards)
     if kind == "between" and not marker.exists():
-        executor.sync.syncs[1].before_meeting = partial(_die, marker)
+        executor.sync.syncs[1].before_outer_step = partial(_die, marker)
     return _begin(executor, number)
 
 

@@ -166,7 +166,8 @@ class _Observer:
         """Record the new global weights, and the local ones that add this cluster's later steps to them."""
         fabric = fragment.vector.fabric
         own = [
-            (name, fragment.outer[start : start + size]) for name, _, size, start in fragment.vector.pieces()
+            (name, fragment.global_weights[start : start + size])
+            for name, _, size, start in fragment.vector.pieces()
         ]
         pieces = [piece for rank in fabric.cluster_gather(own) for piece in rank]
         for part in self._parts:

@@ -74,7 +74,7 @@ def train(
                 copies[1].flat[:] = 6.0
                 for group in syncs:
                     for fragment in group.fragments:
-                        fragment.outer[:] = 7.0
+                        fragment.global_weights[:] = 7.0
                         fragment.optimizer_state = OuterState()
             catch_up.start([LATE], BEFORE, shared[0])
         reads = fabric.cluster in fabric.contributing
@@ -89,7 +89,7 @@ def train(
         last = step == steps
         reports = [report for group in syncs for report in group.after_step(step, 10 * reads, last=last)]
         if corrupt and late and step > BEFORE:
-            trunk.fragments[0].outer[0] += 1
+            trunk.fragments[0].global_weights[0] += 1
         if step > BEFORE:
             try:
                 catch_up.after_step(step, synced=bool(reports))
@@ -101,7 +101,7 @@ def train(
     catch_up.finish(steps, retries=1)
     assert fabric.contributing == survivors
     return torch.cat(
-        [fragment.outer for group in (trunk, experts) for fragment in group.fragments]
+        [fragment.global_weights for group in (trunk, experts) for fragment in group.fragments]
     ), caught_up_at
 
 

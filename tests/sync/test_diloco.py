@@ -307,7 +307,7 @@ def test_every_fragment_is_checked() -> None:
         copy = Copy(SIZES, 0.0)
         sync = synced(fabric, copy, Rounds(every=2, outer=AVERAGE, check_every=3), fragments=2)
         if fabric.cluster:
-            sync.fragments[0].outer += 1.0
+            sync.fragments[0].global_weights += 1.0
         try:
             for step in range(1, 9):
                 sync.after_step(step, 10)

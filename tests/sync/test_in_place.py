@@ -100,8 +100,8 @@ def test_checksum_before_the_vote_is_that_of_the_updated_weights() -> None:
     [fragment] = synced(fabrics(1)[0], copy, ROUNDS).fragments
     for _ in range(2):
         announced = fragment.checksum_after(ROUNDS.outer, mean)
-        fragment.optimizer_state.step(ROUNDS.outer, fragment.outer, mean, mean.device)
-        assert announced == checksum(fragment.outer, 0)
+        fragment.optimizer_state.step(ROUNDS.outer, fragment.global_weights, mean, mean.device)
+        assert announced == checksum(fragment.global_weights, 0)
 
 
 @pytest.mark.parametrize("spec", ["fp4", SPARSE], ids=str)

@@ -150,7 +150,7 @@ def test_corrupt_global_state_is_not_taken_for_a_bad_update(state, value):
         replica.train(1, 2)
         if fabric.cluster == 0:
             fragment = replica.sync.fragments[0]
-            {"outer": fragment.outer, **fragment.optimizer_state.tensors}[state][3] = value
+            {"outer": fragment.global_weights, **fragment.optimizer_state.tensors}[state][3] = value
         replica.train(3, 6)
         return replica
 

@@ -85,7 +85,7 @@ class DiLoCoCatchUp(CatchUp):
         self._next = (self._end, 0, 0)
         """The first element that this gateway has not received: (replica group, fragment, offset)."""
         for group_sync in groups:
-            group_sync.before_meeting = self._pause
+            group_sync.before_outer_step = self._pause
 
     def metadata(self) -> list[dict[str, Any]]:
         return [group_sync.metadata() for group_sync in self._groups]
@@ -262,7 +262,7 @@ class DiLoCoCatchUp(CatchUp):
         if fabric.cluster in verified:
             masters = self._shards.masters()
             for fragment in self._fragments:
-                fragment.vector.distribute(fragment.outer, masters)
+                fragment.vector.distribute(fragment.global_weights, masters)
             self._shards.publish_masters()
         elif fabric.cluster in complete:
             raise FleetError(
@@ -295,7 +295,7 @@ class DiLoCoCatchUp(CatchUp):
             answer = [torch.tensor([stopping, reported_step]).view(torch.float32)]
             if size and not stopping:
                 fragment = self._groups[group].fragments[index]
-                values = fragment.outer.new_empty(len(_parts(fragment)), size)
+                values = fragment.global_weights.new_empty(len(_parts(fragment)), size)
                 self._transfer(fragment, offset, values)
                 answer.append(values.view(-1))
             mailbox.send(cluster, torch.cat(answer).view(torch.uint8))
@@ -375,7 +375,7 @@ class DiLoCoCatchUp(CatchUp):
 
 
 def _parts(fragment: DiLoCoFragment) -> list[torch.Tensor]:
-    return [fragment.outer, *fragment.optimizer_state.tensors.values()]
+    return [fragment.global_weights, *fragment.optimizer_state.tensors.values()]
 
 
 def _read_reply(message: torch.Tensor, elements: int) -> tuple[bool, int, torch.Tensor]:

@@ -8,20 +8,21 @@ two votes, so that either all clusters apply it or none does:
 
 1. `_start` computes the pseudo-gradient, which is the global minus the local fp32 weights. The clusters vote with their
    token counts, health and norms.
-2. `_plan` leaves out a cluster whose pseudo-gradient is implausible. That cluster returns to the global weights.
-3. `_send` exchanges the pseudo-gradients, through the codec if any, and each cluster computes their weighted mean.
+2. `_plan` weights the clusters by their tokens since the last outer step. It excludes a cluster whose pseudo-gradient
+   is implausible. That cluster returns to the global weights, and resets its inner optimizer's moments.
+3. `_send` gives every cluster the weighted mean: by an all-reduce, or by sending a codec's payload to all peers.
    A failed transfer gives NaN. This stage can overlap with training, in a background thread and on a separate rail.
-4. `_vote_and_apply` votes on whether a valid mean has arrived everywhere. The ballots have statistics, and sometimes a
-   checksum of the new global weights. `run_jointly` then holds the result until the replicated experts have one too.
-5. `_apply` runs the outer optimizer on the global weights. The local weights become `mix` x local + (1 - `mix`) x
-   global, so by default they are replaced. The inner optimizer keeps its state.
+4. `_vote_on_mean` votes on whether a valid mean has arrived everywhere. The ballots have statistics, and sometimes a
+   checksum of the new global weights. The agreed result is held; `run_jointly` first waits for the other groups'.
+5. `_apply` runs the outer optimizer, on every rank for its own shard. The local weights become `mix` x local +
+   (1 - `mix`) x global, so by default they are replaced. The inner optimizer keeps its state.
 
 After a failed vote, `_abandon` changes no weights or optimizer state, and keeps the old error-feedback residual unless
 it is corrupt. The outer step is retried after the next training step, with a new pseudo-gradient. The runtime ends the
 run if it fails more than `fabric.max_retries` times in a row.
 
-The schedule depends only on the fleet's step number. One fragment is transferred at a time, and others that are due
-wait in a queue. One work buffer holds the pseudo-gradient and then the mean.
+All clusters compute the same schedule. One fragment is transferred at a time, and others that are due wait in a queue.
+One work buffer holds the pseudo-gradient and then the mean.
 """
 
 from __future__ import annotations
@@ -47,26 +48,6 @@ class ParameterSync(GroupState):
     `GroupState` describes the arguments.
     """
 
-    def after_step(self, step: int, tokens: float, *, last: bool = False) -> list[SyncReport]:
-        """Run the outer steps that are due after training step `step`, counted from 1, for a group that is used alone.
-
-        Training does not call this method: `DiLoCoStrategy.outer_steps` calls `advance` and `run_due` for all groups.
-
-        Args:
-            tokens: number of tokens in the cluster's loss in this step, equal on all its ranks.
-            last: whether training has ended. If True, every fragment is synced, and the global weights replace the
-                local weights. Calling again retries the fragments whose sync failed.
-
-        Raises:
-            FleetError: the rendezvous failed, or the clusters' global weights differ.
-        """
-        self.advance(step, tokens, last=last)
-        reports = self.run_due(step, last=last)
-        if any(self._fabric.cluster in report.poisoned for report in reports):
-            self.discard_local_progress()
-            self._health.record_restore()
-        return reports
-
     def advance(self, step: int, tokens: float, *, last: bool) -> None:
         """Count a training step, and queue the fragments that are due. Not collective."""
         self._measured = {}
@@ -89,16 +70,14 @@ class ParameterSync(GroupState):
         With `hold`, a successful outer step is neither applied nor reported until `release`. This needs a single
         fragment and no overlap, because the mean stays in the work buffer.
         """
-        self._holds = hold
         reports = []
         if self._pending is not None and (step >= self._pending.due or last):
             reports += self._finish(step)
-        while self._pending is None and not last and (due := self._next_due(step)) is not None:
-            reports += self._start(due, step, later)
-        if last:
-            for index, fragment in enumerate(self.fragments):
-                if not fragment.ended:
-                    reports += self._start(index, step, later, last=True)
+            reports += self._apply_held(step)
+        for index in self._due_fragments(step, last=last):
+            reports += self._start(index, step, later, last=last)
+            if not hold:
+                reports += self._apply_held(step)
         self._publish_changes()
         return reports
 
@@ -109,20 +88,31 @@ class ParameterSync(GroupState):
 
     def release(self, step: int, failure: str) -> list[SyncReport]:
         """Apply the outer step that `run_due` holds, if any. With a `failure`, retry it after the next step instead."""
+        reports = self._apply_held(step, failure)
+        self._publish_changes()
+        return reports
+
+    def _apply_held(self, step: int, failure: str = "") -> list[SyncReport]:
         if self._held is None:
             return []
         pending, result = self._held
         self._held = None
         if failure:
             return [self._abandon(pending, step, failure)]
-        report = self._apply(self.fragments[pending.fragment], pending, result, step)
-        self._publish_changes()
-        return [report]
+        return [self._apply(self.fragments[pending.fragment], pending, result, step)]
 
     def _publish_changes(self) -> None:
         if self._masters_changed:
             self._publish()
             self._masters_changed = False
+
+    def _due_fragments(self, step: int, *, last: bool) -> Iterator[int]:
+        """Yield the index of each fragment whose outer step starts now. Start it before taking the next."""
+        if last:
+            yield from (index for index, fragment in enumerate(self.fragments) if not fragment.ended)
+            return
+        while self._pending is None and (index := self._next_due(step)) is not None:
+            yield index
 
     def _next_due(self, step: int) -> int | None:
         """Return the index of the fragment whose outer step is most overdue, if any."""
@@ -138,8 +128,7 @@ class ParameterSync(GroupState):
 
         Collective over the cluster.
         """
-        unfinished = (index for index, fragment in enumerate(self.fragments) if not fragment.ended)
-        index = next(unfinished, None) if last else self._next_due(step)
+        index = next(self._due_fragments(step, last=last), None)
         return UpdateNorms() if index is None or self.in_flight else self._measure(index)
 
     def _measure(self, index: int) -> UpdateNorms:
@@ -151,16 +140,14 @@ class ParameterSync(GroupState):
         return self._measured[index]
 
     def _start(
-        self, index: int, step: int, later: Sequence[ParameterSync], *, last: bool = False
+        self, index: int, step: int, later: Sequence[ParameterSync], *, last: bool
     ) -> list[SyncReport]:
-        """Start a DiLoCo outer step for the model fragment `index`.
+        """Run stages 1 to 3 for the fragment `index`, and stage 4 unless the transfer overlaps with training.
 
-        The clusters first exchange their token counts and the norms of their pseudo-gradients and global weights. Then
-        they send the pseudo-gradients. If that transfer does not overlap with training, this call also finishes the
-        outer step. `last` marks the final sync of the run, which never overlaps.
+        Return a report only if the outer step has failed or is empty. The run's `last` sync never overlaps.
         """
         fragment = self.fragments[index]
-        self.before_meeting()
+        self.before_outer_step()
         with self._fabric.commit_scope(step) as scope:
             updates = [self._measure(index), *(sync.measure_next(step, last=last) for sync in later)]
             self._measured = {}
@@ -170,7 +157,7 @@ class ParameterSync(GroupState):
             return self._send(self._plan(index, step, verdict.ballots, later, last=last), scope)
 
     def _send(self, pending: InFlight, scope: CommitScope) -> list[SyncReport]:
-        """Send the pseudo-gradient in the work buffer, and finish the outer step unless it overlaps with training."""
+        """Send the pseudo-gradient in the work buffer, and vote on the mean unless it overlaps with training."""
         index = pending.fragment
         step = pending.captured
         fragment = self.fragments[index]
@@ -188,7 +175,7 @@ class ParameterSync(GroupState):
         OuterAverage(fragment, pending, self._rounds).start(seed, gradients)
         self._pending = pending
         if pending.due <= step:
-            return self._vote_and_apply(step, scope, arrived=self._wait_for_mean())
+            return self._vote_on_mean(step, scope, arrived=self._wait_for_mean())
         return []
 
     def _plan(
@@ -206,11 +193,11 @@ class ParameterSync(GroupState):
         reports = {cluster: report for cluster, report in ballots.items() if cluster in fabric.contributing}
         exclusions = find_exclusions(reports, [sync.among for sync in (self, *later)])
         self._health.record_verdict(fabric.cluster, exclusions)
-        poisoned = [exclusion.cluster for exclusion in exclusions]
+        excluded = [exclusion.cluster for exclusion in exclusions]
         accepted = {
             cluster: report.updates[0]
             for cluster, report in reports.items()
-            if cluster in self.among and cluster not in poisoned
+            if cluster in self.among and cluster not in excluded
         }
         fragment.history.accept(accepted.values())
         weights = {cluster: 0.0 for cluster in self.among if cluster in ballots}
@@ -224,7 +211,7 @@ class ParameterSync(GroupState):
             weights=weights,
             squares=[accepted.get(cluster, UpdateNorms()).square for cluster in fabric.all_clusters],
             outer_square=next((update.weights_square for update in accepted.values()), 0.0),
-            poisoned=poisoned,
+            poisoned=excluded,
             last=last,
             partial=last and not (fragment.owed_since and any(weights.values())),
             rate_sum=fragment.history.rate_sum,
@@ -233,18 +220,14 @@ class ParameterSync(GroupState):
         )
 
     def _finish(self, step: int) -> list[SyncReport]:
-        """Wait for the background transfer of pseudo-gradients and complete its outer step."""
-        self.before_meeting()
+        """Wait for the background transfer of pseudo-gradients, and vote on its result."""
+        self.before_outer_step()
         arrived = self._wait_for_mean()
         with self._fabric.commit_scope(step) as scope:
-            return self._vote_and_apply(step, scope, arrived=arrived)
+            return self._vote_on_mean(step, scope, arrived=arrived)
 
-    def _vote_and_apply(self, step: int, scope: CommitScope, *, arrived: bool) -> list[SyncReport]:
-        """Apply the pending outer step if all clusters received the pseudo-gradients.
-
-        `arrived` is this rank's own result. The clusters share their results in a vote, so that either all apply the
-        step or none does.
-        """
+    def _vote_on_mean(self, step: int, scope: CommitScope, *, arrived: bool) -> list[SyncReport]:
+        """Hold the pending outer step for `_apply_held` if its mean has `arrived` on all ranks, or else abandon it."""
         pending = self._pending
         assert pending is not None
         self._pending = None
@@ -255,13 +238,11 @@ class ParameterSync(GroupState):
             return [self._abandon(pending, step)]
         result = OuterResult(self._fabric, self.among, pending, verdict.ballots)
         self._compare_weights(step, result, pending.poisoned)
-        if self._holds:
-            self._held = (pending, result)
-            return []
-        return [self._apply(self.fragments[pending.fragment], pending, result, step)]
+        self._held = (pending, result)
+        return []
 
-    def _compare_weights(self, step: int, result: OuterResult, left_out: Sequence[int]) -> None:
-        if names := result.find_mismatch(left_out):
+    def _compare_weights(self, step: int, result: OuterResult, excluded: Sequence[int]) -> None:
+        if names := result.find_mismatch(excluded):
             self._health.record_fault(Fault.STATE)
             raise FleetError(
                 f"after step {step} clusters {names} hold different global weights; "
@@ -295,10 +276,10 @@ class ParameterSync(GroupState):
                 settle_residual(fragment.feedback, False)
                 return report
         if pending.partial:
-            OuterState().step(AVERAGE, fragment.outer, pending.mean, fragment.vector.device)
+            OuterState().step(AVERAGE, fragment.global_weights, pending.mean, fragment.vector.device)
         else:
             fragment.optimizer_state.step(
-                self._rounds.outer, fragment.outer, pending.mean, fragment.vector.device
+                self._rounds.outer, fragment.global_weights, pending.mean, fragment.vector.device
             )
         fragment.merges += 1
         fragment.share = pending.share_of(self._fabric.cluster) or fragment.share
@@ -317,6 +298,26 @@ class ParameterSync(GroupState):
         settle_residual(fragment.feedback, False)
         fragment.not_before = step + 1
         return SyncReport(step, index, "failed", reason=reason)
+
+    def after_step(self, step: int, tokens: float, *, last: bool = False) -> list[SyncReport]:
+        """Run the outer steps that are due after training step `step`, counted from 1, for a group that is used alone.
+
+        Training does not call this method: `DiLoCoStrategy.outer_steps` calls `advance` and `run_due` for all groups.
+
+        Args:
+            tokens: number of tokens in the cluster's loss in this step, equal on all its ranks.
+            last: whether training has ended. If True, every fragment is synced, and the global weights replace the
+                local weights. Calling again retries the fragments whose sync failed.
+
+        Raises:
+            FleetError: the rendezvous failed, or the clusters' global weights differ.
+        """
+        self.advance(step, tokens, last=last)
+        reports = self.run_due(step, last=last)
+        if any(self._fabric.cluster in report.poisoned for report in reports):
+            self.discard_local_progress()
+            self._health.record_restore()
+        return reports
 
 
 def run_in_turn(syncs: Sequence[ParameterSync], step: int, *, last: bool) -> Iterator[SyncReport]:

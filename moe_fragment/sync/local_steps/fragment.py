@@ -80,8 +80,7 @@ class DiLoCoFragment:
         self.reducer = reducer
         self.vector = reducer.vector
         self._device = reducer.vector.device
-        self.outer = self.vector.collect(masters)
-        """The global weights."""
+        self.global_weights = self.vector.collect(masters)
         self.optimizer_state = OuterState()
         self.feedback = reducer.feedback if isinstance(reducer, CompressedMean) else None
         self.final_feedback = reducer.final_feedback if isinstance(reducer, CompressedMean) else None
@@ -106,7 +105,7 @@ class DiLoCoFragment:
         norms = SquareNorms(2, self._device)
         buffers = self.vector.open(masters)
         for chunk in self.vector.chunks:
-            outer = self._load(self.outer, chunk)
+            outer = self._load(self.global_weights, chunk)
             with staged(out[chunk.span], self._device, read=False) as delta:
                 for span, local in chunks(self.vector.read(buffers, chunk)):
                     norms.add(0, torch.sub(outer[span], local, out=delta[span]))
@@ -117,7 +116,7 @@ class DiLoCoFragment:
         return to_device(state[chunk.span], self._device)
 
     def square_norm(self, state: torch.Tensor) -> float:
-        """Return the squared L2 norm of a host tensor with the same layout as `outer`."""
+        """Return the squared L2 norm of a host tensor with the same layout as `global_weights`."""
         norms = SquareNorms(1, self._device)
         for chunk in self.vector.chunks:
             norms.add(0, self._load(state, chunk))
@@ -125,7 +124,7 @@ class DiLoCoFragment:
 
     def checksum(self) -> int:
         """Return this rank's part of the global weights' checksum. The sum over ranks is equal in any layout."""
-        return self._checksum(lambda span: self.outer[span].to(self._device))
+        return self._checksum(lambda span: self.global_weights[span].to(self._device))
 
     def _checksum(self, weights: Callable[[slice], torch.Tensor]) -> int:
         total = torch.zeros((), dtype=torch.int64, device=self._device)  # overflow wraps around
@@ -143,7 +142,7 @@ class DiLoCoFragment:
         """
 
         def updated(span: slice) -> torch.Tensor:
-            weights = self.outer[span].to(self._device, copy=True)
+            weights = self.global_weights[span].to(self._device, copy=True)
             gradient = mean[span].to(self._device, copy=True)
             self.optimizer_state.copy(span, self._device).step(optimizer, weights, gradient, self._device)
             return weights
@@ -153,11 +152,11 @@ class DiLoCoFragment:
     def update_local_weights(self, masters: Sequence[torch.Tensor], mix: float) -> None:
         """Set `masters` to `mix` x local + (1 - `mix`) x global weights. Collective over the cluster."""
         if not mix:
-            self.vector.distribute(self.outer, masters)
+            self.vector.distribute(self.global_weights, masters)
             return
         buffers = self.vector.open(masters)
         for chunk in self.vector.chunks:
-            outer = self.outer[chunk.span].to(self._device)  # blocks, because no result is read back
+            outer = self.global_weights[chunk.span].to(self._device)  # blocks, because no result is read back
             if not outer.is_cpu:
                 local = self.vector.read(buffers, chunk)
                 self.vector.write(buffers, chunk, torch.lerp(outer.to(local.dtype), local, mix))
@@ -172,7 +171,7 @@ class DiLoCoFragment:
 
         `pending` is an outer step that has started but is not yet applied. If given, its tensors are included.
         """
-        yield from split_interval(self.vector, OUTER, self.outer)
+        yield from split_interval(self.vector, OUTER, self.global_weights)
         yield from self.optimizer_state.pieces(self.vector, OUTER_PREFIX)
         if self.feedback is not None:
             yield from split_interval(self.vector, FEEDBACK, self.feedback.state)
@@ -198,7 +197,7 @@ class DiLoCoFragment:
 
     def discard_local_progress(self, masters: Sequence[torch.Tensor]) -> None:
         """Set `masters` to the global weights. Collective over the cluster."""
-        self.vector.distribute(self.outer, masters)
+        self.vector.distribute(self.global_weights, masters)
         self.tokens = 0.0
 
     def adopt_schedule(self, schedule: Mapping[str, Any], donor: Mapping[str, Any]) -> None:
@@ -234,7 +233,7 @@ class DiLoCoFragment:
         self.tokens = local["tokens"]
         self.share = local.get("share")
         self.history = UpdateHistory.restore(local)
-        read_interval(self.vector, OUTER, read, out=self.outer)
+        read_interval(self.vector, OUTER, read, out=self.global_weights)
         self.optimizer_state = OuterState()  # frees the previous tensors first
         self.optimizer_state = OuterState.restore(self.vector, local, read, OUTER_PREFIX)
         if pending is not None:

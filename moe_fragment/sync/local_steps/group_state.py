@@ -87,11 +87,11 @@ class GroupState:
         self._work = max(
             (fragment.vector for fragment in self.fragments), key=lambda vector: vector.size
         ).empty()
-        self.before_meeting: Callable[[], None] = lambda: None
+        self.before_outer_step: Callable[[], None] = lambda: None
         """Runs before an outer step can change the global weights. `DiLoCoCatchUp` pauses its transfers in it."""
         self._pending: InFlight | None = None
         self._held: tuple[InFlight, OuterResult] | None = None
-        self._holds = False
+        """The outer step on which the clusters have agreed, until it is applied."""
         self._measured: dict[int, UpdateNorms] = {}
         """The index of the fragment whose current pseudo-gradient is already in the work buffer, with its norms."""
         self._masters_changed = False

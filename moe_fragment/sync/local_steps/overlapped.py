@@ -74,7 +74,7 @@ class OverlappedSync(ParameterSync):
 
     def _finish_and_start(self, step: int) -> Iterator[SyncReport]:
         previous = self._pending
-        self.before_meeting()
+        self.before_outer_step()
         has_arrived = previous is None or self._wait_for_mean()
         with self._fabric.commit_scope(step) as scope:
             update = self._measure(0) if previous is None else self._measure_progress()
@@ -102,6 +102,7 @@ class OverlappedSync(ParameterSync):
                 pending.due = step + self.every - step % self.every
                 self._capture()
             yield from self._send(pending, scope)
+        yield from self._apply_held(step)
 
     def _asks_to_block(self) -> bool:
         """The answer travels in the vote, because clusters learn of the causes at different times."""
@@ -125,7 +126,7 @@ class OverlappedSync(ParameterSync):
         norms = SquareNorms(1, vector.device)
         for chunk in vector.chunks:
             norms.add(0, self._captured[chunk.span].to(vector.device) - vector.read(buffers, chunk))
-        squares = [*norms.totals(), fragment.square_norm(fragment.outer)]
+        squares = [*norms.totals(), fragment.square_norm(fragment.global_weights)]
         return fragment.history.measure(self._fabric, squares, vector.size)
 
     def _update_local_weights(self, fragment: DiLoCoFragment, pending: InFlight) -> None:
@@ -136,7 +137,7 @@ class OverlappedSync(ParameterSync):
         buffers = vector.open(self._masters())
         for chunk in vector.chunks:
             progress = vector.read(buffers, chunk) - self._captured[chunk.span].to(vector.device)
-            vector.write(buffers, chunk, progress.add_(fragment.outer[chunk.span].to(vector.device)))
+            vector.write(buffers, chunk, progress.add_(fragment.global_weights[chunk.span].to(vector.device)))
         vector.flush(buffers)
 
     def agree_on_unfinished(self) -> None:

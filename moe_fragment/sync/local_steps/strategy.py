@@ -2,7 +2,7 @@
 
 Each cluster clips its own gradients. Those of the trunk and of the experts that all clusters hold are averaged over the
 cluster's tokens. The other experts receive the fleet's tokens, so theirs are averaged over the fleet. Unless tokens
-leave their cluster, the clusters step independently, without a rendezvous or a vote.
+leave their cluster, the clusters step independently, without a rendezvous or a vote between them.
 """
 
 from __future__ import annotations
@@ -134,7 +134,8 @@ class LocalStepsStrategy(SyncStrategy):
 class DiLoCoStrategy(LocalStepsStrategy):
     """Takes synchronous outer steps at a fixed interval: DiLoCo, Streaming DiLoCo and local SGD.
 
-    They differ only in their settings. `diloco` has one fragment, no overlap, no mix, and Nesterov SGD.
+    They differ only in their settings. `diloco` has one fragment and Nesterov SGD, and neither overlaps its transfer
+    with training nor mixes local and global weights.
     """
 
     def _build(self) -> CatchUp:
@@ -233,7 +234,7 @@ class DiLoCoStrategy(LocalStepsStrategy):
         masters = self.layout.shards.masters()
         self._set_aside = [(each, each.vector.collect(masters, pinned=False)) for each in self._fragments]
         for fragment in self._fragments:
-            fragment.vector.distribute(fragment.outer, masters)
+            fragment.vector.distribute(fragment.global_weights, masters)
         self.layout.shards.publish_masters()
         return True
 
@@ -257,7 +258,7 @@ class DiLoCoStrategy(LocalStepsStrategy):
 
     @property
     def _has_local_progress(self) -> bool:
-        """Whether the model's weights differ from the global ones. With an overlap or a mix, they always do."""
+        """Whether the model's weights differ from the global ones. They always do with `overlap` or `mix`."""
         if self.ended or self._set_aside:
             return False
         if self._config.mix or self._config.overlap or self.in_flight:

@@ -346,7 +346,7 @@ def rejoin(rank: Rank, newcomer: int) -> dict[str, torch.Tensor]:
     layout = ReplicaLayout(fabric, shards, [ReplicaGroup(sync.among, {})])
     catch_up = catch_up_diloco.DiLoCoCatchUp(layout, [sync])
     if fabric.cluster == newcomer:
-        sync.fragments[0].outer.fill_(7.0)
+        sync.fragments[0].global_weights.fill_(7.0)
     patch = partial(mock.patch.object, catch_up_diloco)
     with patch("_FIRST_ELEMENTS", 700), patch("_MAX_ELEMENTS", 700), patch("_INITIAL_WAIT_S", 0.05):
         catch_up.start([newcomer], 2, catch_up.metadata())
