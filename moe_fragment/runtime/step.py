@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from types import TracebackType
 from typing import Any, Protocol
 
@@ -43,9 +43,9 @@ class BatchSource(Protocol):
 class Step:
     """One attempt at an optimizer step, yielded by `FleetManager.steps`.
 
-    Run all micro-batches inside `with step:`. Leaving the block synchronizes the gradients, and the clusters vote on
-    whether to apply the step. All clusters then either clip the gradients and call the optimizer, or discard the
-    gradients.
+    Run all micro-batches inside `with step:`. Leaving the block reduces the gradients, and the clusters vote on whether
+    to apply the step. All clusters then either clip the gradients and call the optimizer, or discard the gradients.
+    With local steps and no token traffic, each cluster decides alone.
 
     Attributes:
         index: number of steps completed before this one.
@@ -80,8 +80,8 @@ class Step:
         self._totals = totals
         self._ranges = ranges
         self._read = read
-        self._attempt = scope
-        """The `StepRunner.train_step` that has yielded this step. Exiting it runs the remaining stages."""
+        self._scope = scope
+        """Leaving this context runs the remaining stages of `StepRunner.train_step`."""
         self._backwards = 0
         self._backward_totals = DeviceTotals()
         self._is_open = False
@@ -108,22 +108,16 @@ class Step:
     ) -> bool:
         self._is_open = False
         try:
-            self._finish(error)
+            with self._scope:
+                self._scope = nullcontext()  # the stages run once
+                if error is not None:
+                    raise error
+                if self._backwards != len(self._ranges):
+                    raise self._count_error(self._backwards)
+                self._totals.add(self._backward_totals.read())
         except FleetError as failure:
             self.error = failure
         return True  # `FleetManager.steps` raises a `FleetError` later, unless it can recover from it
-
-    def _finish(self, error: BaseException | None) -> None:
-        try:
-            if error is not None:
-                raise error
-            if self._backwards != len(self._ranges):
-                raise self._count_error(self._backwards)
-            self._totals.add(self._backward_totals.read())
-        except BaseException as failure:
-            self._attempt.__exit__(type(failure), failure, failure.__traceback__)
-            raise
-        self._attempt.__exit__(None, None, None)
 
     def batches(self) -> Iterator[Any]:
         """Yield this rank's micro-batches; run each before taking the next.
@@ -140,20 +134,24 @@ class Step:
                     yield batch
 
     def backward(
-        self, loss: torch.Tensor, tokens: int | torch.Tensor = 1, *, samples: int | None = None
+        self, loss: torch.Tensor, tokens: int | torch.Tensor | None = None, *, samples: int | None = None
     ) -> None:
         """Backpropagate one micro-batch, in place of `loss.backward()` or `engine.backward(loss)`.
 
         Args:
             loss: mean loss of the micro-batch, not divided by the gradient accumulation steps.
             tokens: number of tokens in that mean. The step optimizes the mean over all tokens of all micro-batches.
-            samples: number of samples in `loss`, if it is a mean over samples. `tokens` is then only logged.
+                Default: `samples`, or else 1.
+            samples: number of samples in `loss`, if it is a mean over samples. `tokens` is then only logged, and
+                weights the clusters in an outer step.
         """
         if not self._is_open:
             raise RuntimeError("step.backward() was called outside the step; call it inside `with step:`")
         if self._backwards == len(self._ranges):
             raise self._count_error(self._backwards + 1)
         first, end = self._ranges[self._backwards]
+        if tokens is None:
+            tokens = 1 if samples is None else samples
         # A count that is on the device stays there until the step ends.
         weight = _as_count((tokens if samples is None else samples) if first < end else 0)
         self._backwards += 1

@@ -9,7 +9,8 @@ Every rank of every cluster runs the stages in the same order, which is why thei
    local steps and no token traffic, the clusters are not in `lockstep`, and only each cluster's own ranks vote.
 5. Apply. All voters run the optimizer, or all discard the gradients. A step that is not finite or has no targets is
    skipped. A failed step is retried: it has advanced neither the step counter nor the data, and `attempts` restores
-   torch's random generators. Python's and NumPy's are not restored.
+   torch's random generators, but not Python's or NumPy's. If a cluster is gone, the batch shrinks by its share, unless
+   `train.keep_global_batch_size` is set, and the other clusters train on its samples later.
 6. Outer step. With local steps, the clusters combine their weights if that is due.
 
 A failed transfer never raises in stages 2 and 3. It gives meaningless values and makes the vote fail, so the back end
@@ -19,8 +20,8 @@ always ends at a gradient accumulation boundary. `fabric/commit_vote.py` explain
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Generator, Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any
 
@@ -43,8 +44,8 @@ from moe_fragment.sync.data_assignment import DataAssignment
 class StepRunner:
     """Runs one training step at a time. Its methods are collective over the fleet."""
 
-    _attempt: AbstractContextManager[Step]
-    """The running call of `train_step`. Its `Step` holds it too, in order to resume it."""
+    _attempt: Generator[Step, None, None]
+    """The running call of `train_step`."""
 
     def __init__(
         self,
@@ -72,12 +73,11 @@ class StepRunner:
         self._outer = outer
         self._recorder = recorder
 
-    @contextmanager
-    def train_step(self) -> Iterator[Step]:
+    def train_step(self) -> Generator[Step, None, None]:
         """Run one attempt at the next step.
 
-        The script runs the micro-batches at the `yield`. Leaving its `with step:` block resumes this function, or
-        raises the block's exception in it. A `FleetError` is kept in `step.error`, until `attempts` raises it.
+        The script runs the micro-batches at the `yield`. When it leaves its `with step:` block, `_resuming` continues
+        this function. `Step` keeps a `FleetError` in `step.error`, until `attempts` raises it.
         """
         executor = self._executor
         index = self._progress.step
@@ -107,16 +107,14 @@ class StepRunner:
         for _ in range(attempts):
             self._policy.wait_for_experts()
             self._attempt = self.train_step()
-            with (
-                self._attempt as step
-            ):  # `Step.__exit__` exits it earlier, unless the script never runs the step
+            with closing(self._attempt):
+                step = next(self._attempt)
                 yield step
                 if step.error is not None:
                     raise step.error
                 if self._executor.is_in_step:
-                    raise RuntimeError(
-                        f"step {number} was not run; run its micro-batches inside `with step:`"
-                    )
+                    problem = f"step {number} was not run; run its micro-batches inside `with step:`"
+                    self._attempt.throw(RuntimeError(problem))
             if step.report.outcome != FAILED:
                 return
             restore_random_state(rng)
@@ -132,9 +130,8 @@ class StepRunner:
         self._assignment.before_step()  # the rendezvous may have changed the batch shares
         count = self._data.count(self._assignment)
         ranges = self._rank.micro_batch_ranges(count, self._config.train.gradient_accumulation_steps)
-        return Step(
-            self._progress.step, learning_rate, self._executor, totals, ranges, self._read, self._attempt
-        )
+        on_exit = _resuming(self._attempt)
+        return Step(self._progress.step, learning_rate, self._executor, totals, ranges, self._read, on_exit)
 
     def _advance(self, report: StepReport) -> bool:
         """Advance the step counter and the data position. Return whether this cluster had no samples left."""
@@ -156,3 +153,13 @@ class StepRunner:
         self._executor.sync.catch_up.wait_for_donor(self._progress.step)
         _, syncs = self._outer.after_step(StepReport(OK, math.nan, 0, 0.0))
         self._recorder.record_passed_step(syncs)
+
+
+@contextmanager
+def _resuming(attempt: Generator[Step, None, None]) -> Iterator[None]:
+    """After the block, run the stages of `attempt` that follow its `yield`, or raise the block's exception there."""
+    try:
+        yield
+    except BaseException as error:
+        attempt.throw(error)
+    next(attempt, None)

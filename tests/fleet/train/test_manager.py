@@ -16,7 +16,9 @@ from moe_fragment.fabric import FAILED
 from tests.fleet.harness import topology_of
 from tests.train.runs import MODELS, shared_world
 
-SIZES, STEPS, GLOBAL_BATCH = (2, 1), 6, 12
+SIZES = (2, 1)
+STEPS = 6
+GLOBAL_BATCH = 12
 TOKENS = torch.randint(0, 50, (STEPS * GLOBAL_BATCH, 9), generator=torch.Generator().manual_seed(0))
 HELD_OUT = list(TOKENS[:7].split(2))
 
@@ -38,7 +40,8 @@ def loss_and_tokens(model, batch):
 
 @pytest.fixture(scope="module")
 def reference():
-    model, losses = build_model(), []
+    model = build_model()
+    losses = []
     optimizer, scheduler = build_optimizer(model)
     for batch in TOKENS.split(GLOBAL_BATCH):
         loss, _ = loss_and_tokens(model, batch)
@@ -90,7 +93,8 @@ def prepared(rank, home, sections, steps=STEPS):
 
 
 def train(rank, home, sections, stop_after=None, failing_attempt=None):
-    attempts, vote = [], rank.fabric.vote
+    attempts = []
+    vote = rank.fabric.vote
 
     def unreliable_vote(outcome, values):
         return vote(FAILED if rank.place.cluster and len(attempts) == failing_attempt else outcome, values)
@@ -169,6 +173,20 @@ def test_outer_steps_reach_callbacks(fleets, tmp_path, strategy):
         assert ("sync", "merged") in calls
 
 
+def count_samples(rank, home):
+    with prepared(rank, home, {"train": {"shares": {"ada": 5, "bob": 7}}}) as (fleet, model):
+        for step in fleet.steps():
+            with step:
+                for batch in step.batches():
+                    step.backward(model(input_ids=batch, labels=batch).loss, samples=len(batch))
+            break
+        return step.report.cluster_tokens
+
+
+def test_samples_weight_a_cluster_whose_script_passes_no_tokens(fleets, tmp_path):
+    assert [*chain(*fleets(*SIZES).run(count_samples, tmp_path))] == [5, 5, 7]
+
+
 def misuse(rank, home, mistake):
     steps = {"unequal steps": STEPS + rank.place.cluster, "no steps": 0}.get(mistake, STEPS)
     try:
@@ -180,6 +198,8 @@ def misuse(rank, home, mistake):
                     with step:
                         if mistake == "user error":
                             raise KeyError("input_ids")
+                        if mistake == "exhausted iterator":
+                            next(iter([]))
     except Exception as error:
         return f"{type(error).__name__}: {error}"
     return "no error"
@@ -194,6 +214,7 @@ def misuse(rank, home, mistake):
         ("no block", "step 1 was not run"),
         ("no backward", "called 0 times in step 1, but gradient_accumulation_steps is 2"),
         ("user error", "KeyError: 'input_ids'"),
+        ("exhausted iterator", "StopIteration: "),
     ],
 )
 def test_misuse_raises_on_every_rank(fleets, tmp_path, mistake, message):
