@@ -7,7 +7,7 @@ from moe_fragment.fabric.connect import connect
 from moe_fragment.fabric.fabric import Fabric
 from moe_fragment.fabric.routes import Route
 from moe_fragment.fabric.transfer import Transfer, WaitClock
-from moe_fragment.fabric.vote_result import FAILED, OK, OVERFLOW, VoteResult
+from moe_fragment.fabric.vote_result import FAILED, OK, OVERFLOW, SKIPPED, VoteResult
 from moe_fragment.settings.fabric import FabricConfig
 
 # Former names.
@@ -18,6 +18,7 @@ __all__ = [
     "FAILED",
     "OK",
     "OVERFLOW",
+    "SKIPPED",
     "CommitScope",
     "Coordinator",
     "Fabric",

@@ -83,7 +83,7 @@ class CommitScope:
     def vote(self, outcome: int = OK, values: Any = ()) -> VoteResult[Any]:
         """Vote on whether to commit the work in this `with` block, and return the result common to all clusters.
 
-        `outcome` is this rank's `OK`, `OVERFLOW` or `FAILED`. `values` is the cluster's ballot, which is all-gathered
+        `outcome` is this rank's `OK`, `SKIPPED` or `FAILED`. `values` is the cluster's ballot, which is all-gathered
         with the vote: a dataclass or a sequence of numbers, equal on all its ranks. A block may hold several votes.
         """
         ballot = values if is_dataclass(values) else list(values)

@@ -5,7 +5,8 @@ something fails, this is a step's only control message. Use it through `with fab
 
 A transfer that fails before the vote does not raise, but sets `StepFailure.error`:
 
-1. Its gateway closes all its links and marks the step as `lost`. The transfers of its peers then fail too.
+1. The gateway notices a closed connection, or that the peer has sent no heartbeat for `fabric.heartbeat_timeout`. It
+   marks the step as `lost`, which no cluster can commit, and closes all its links. Its peers' transfers then fail too.
 2. A gateway with an error sends no vote, and the cluster's other gateways vote `FAILED`. Applying a step takes an `OK`
    from every cluster, so none applies it.
 3. Each cluster requests a rendezvous. The retry's `Fabric.begin_step` runs it: the clusters that are still alive agree
@@ -134,22 +135,24 @@ class CommitVoter:
         """
         self._history.begin_vote()
         rows = self._queue.submit(partial(self._exchange_votes, local_outcome, values)).wait()
-        if self._group.cluster_min(int(rows is not None)):
+        if self._group.cluster_min(int(rows is not None)):  # every gateway has received all votes
             return self._group.cluster_broadcast(rows), False
         self._steps.request_rendezvous()
         is_gateway = self._gateway.rail is not None
         by_rank = self._group.cluster_gather((rows if is_gateway else None, self._failure.lost))
         rows = next((votes for votes, _ in by_rank if votes is not None), None)
-        if rows is not None or any(lost for _, lost in by_rank):
+        if rows is not None or any(
+            lost for _, lost in by_rank
+        ):  # one has them, or no cluster can have committed
             return rows, False
-        return self._steps.resolve_vote()
+        return self._steps.resolve_vote()  # asks at a rendezvous whether another cluster has received them
 
     def _exchange_votes(self, outcome: int, values: list[float]) -> list[list[float]] | None:
         rail = self._gateway.rail
         clusters = self._roster.clusters
         code = self._flags.encode(outcome)
         row = torch.tensor(flatten(self._message(code, values)), dtype=torch.float64)
-        if rail is None:
+        if rail is None:  # a placeholder, which `_run_vote` replaces with a gateway's result
             return [row.tolist()] * clusters
         if self._failure.error is not None:
             return None

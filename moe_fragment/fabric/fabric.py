@@ -507,7 +507,7 @@ class Fabric:
         detected. If a link fails during the vote, the clusters still reach the same result.
 
         Args:
-            outcome: this rank's `OK`, `OVERFLOW` or `FAILED`. The worst outcome in the cluster is sent.
+            outcome: this rank's `OK`, `SKIPPED` or `FAILED`. The worst outcome in the cluster is sent.
             values: numbers to all-gather losslessly with the vote. They must be equal on all ranks of this cluster.
         """
         return self._voter.vote(outcome, values)

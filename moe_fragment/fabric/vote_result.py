@@ -10,10 +10,12 @@ from moe_fragment.fabric.ballot import B
 
 OK = 2
 """The outcome of a step that is committed."""
-OVERFLOW = 1
+SKIPPED = 1
 """The outcome of a step that is skipped, for example because of non-finite values."""
 FAILED = 0
 """The outcome of a step that is discarded and retried."""
+OVERFLOW = SKIPPED
+"""A backward-compatible alias of `SKIPPED`."""
 
 
 @dataclass(frozen=True)

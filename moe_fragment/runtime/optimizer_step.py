@@ -20,7 +20,7 @@ import torch
 
 from moe_fragment.backends.base import Backend, StageTimes
 from moe_fragment.backends.totals import LossTotals
-from moe_fragment.fabric import FAILED, OK, OVERFLOW, CommitScope, Fabric, WaitClock
+from moe_fragment.fabric import FAILED, OK, SKIPPED, CommitScope, Fabric, WaitClock
 from moe_fragment.fabric.ballot import flatten, unflatten
 from moe_fragment.models.load_balancing import RouterBalance
 from moe_fragment.models.loss import Batch
@@ -270,7 +270,7 @@ class StepExecutor:
             traffic=sums.traffic,
             catch_up=catch_up.progress(),
         )
-        outcome = OK if self._is_usable(ballot) else OVERFLOW
+        outcome = OK if self._is_usable(ballot) else SKIPPED
         result = scope.vote(outcome if has_arrived else FAILED, ballot)
         if result.outcome != FAILED:
             catch_up.record_progress({cluster: each.catch_up for cluster, each in result.ballots.items()})
@@ -297,8 +297,7 @@ class StepExecutor:
     def apply(self, gradients: ReducedGradients, vote: StepVote) -> StepReport:
         """Run the optimizer if the step is committed, and otherwise discard it. Collective over the cluster only.
 
-        Discarding clears all gradients. Weights, optimizer state and router biases stay as they were. The outcome
-        `OVERFLOW` stands for any step that is skipped instead of retried.
+        Discarding clears all gradients. Weights, optimizer state and router biases stay as they were.
         """
         scale = self.sync.gradient_scale(vote.ballots, self.expected_tokens)
         outcome, reason = self._decide(vote, scale)
@@ -327,8 +326,8 @@ class StepExecutor:
             is_finite = math.isfinite(scale.norm) and all(
                 ballot.is_finite for ballot in vote.ballots.values()
             )
-            return OVERFLOW, "implausible gradient" if is_finite else "non-finite loss or gradient"
-        return (OK, "") if vote.terms else (OVERFLOW, "the batch has no target tokens")
+            return SKIPPED, "implausible gradient" if is_finite else "non-finite loss or gradient"
+        return (OK, "") if vote.terms else (SKIPPED, "the batch has no target tokens")
 
     def _report(self, vote: StepVote, outcome: int, reason: str, grad_norm: float) -> StepReport:
         if self.engine.device.type != "cpu":  # The step's duration includes the optimizer's kernels.

@@ -4,7 +4,7 @@ import math
 from dataclasses import dataclass
 from enum import IntEnum
 
-from moe_fragment.fabric import FAILED, OK, OVERFLOW
+from moe_fragment.fabric import FAILED, OK, SKIPPED
 from moe_fragment.fabric.ballot import flatten, unflatten
 from tests.fabric.pair import fabrics, together
 
@@ -36,10 +36,10 @@ def ballot_of(cluster):
 def test_every_cluster_receives_all_ballots():
     def run(fabric):
         with fabric.commit_scope(0) as scope:
-            return scope.vote(OVERFLOW if fabric.cluster else OK, ballot_of(fabric.cluster))
+            return scope.vote(SKIPPED if fabric.cluster else OK, ballot_of(fabric.cluster))
 
     for result in together(fabrics(2), run):
-        assert result.outcome == OVERFLOW
+        assert result.outcome == SKIPPED
         assert result.ballots == {0: ballot_of(0), 1: ballot_of(1)}
         other = result.ballots[1]
         assert type(other.count) is int

@@ -17,7 +17,7 @@ import pytest
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.data.site_local import SHARED, SITE_LOCAL
-from moe_fragment.fabric import OK, OVERFLOW
+from moe_fragment.fabric import OK, SKIPPED
 from moe_fragment.runtime.data_plan import RunData
 from moe_fragment.runtime.run_length import RunLength
 from moe_fragment.sync import SyncReport
@@ -209,7 +209,7 @@ class Fleet:
                 else ""
             )
             faults -= bool(fault)
-            cluster.train(OVERFLOW if fault == "skip" else OK)
+            cluster.train(SKIPPED if fault == "skip" else OK)
             if fault == "reject" or rng.random() < 0.3:
                 cluster.push(is_rejected=fault == "reject")
             elif rng.random() < 0.2:
@@ -260,7 +260,7 @@ def test_each_sample_is_merged_once_or_counted(is_mixed):
 
 def test_the_samples_of_a_skipped_step_are_counted():
     fleet = Fleet(0, is_mixed=False)
-    fleet.clusters["a"].train(OVERFLOW)
+    fleet.clusters["a"].train(SKIPPED)
     fleet.run(faults=0)
     assert fleet.planned - set(fleet.model) == set(fleet.skipped)
     assert fleet.clusters["b"].progress.data_state["ledger"]["skipped"] == {"a": fleet.shares["a"]}

@@ -11,7 +11,7 @@ import torch
 
 from moe_fragment import FleetManager, Step
 from moe_fragment.backends.deepspeed.baseline import build_plain_engine
-from moe_fragment.fabric import OVERFLOW
+from moe_fragment.fabric import SKIPPED
 from moe_fragment.selftest.worker.reference import plain_adamw, plain_loss, train_single_process
 from moe_fragment.sync.replicas import trunk_checksum
 from moe_fragment.sync.sharded_state import Shard, is_expert
@@ -66,7 +66,9 @@ def rejoin(trainer: RecipeTrainer) -> Iterator[dict[str, Any]]:
 
 def speed(trainer: RecipeTrainer) -> Iterator[dict[str, Any]]:
     """Alternate steps of the recipe and of plain DeepSpeed on the same batches. Yield their rates and last losses."""
-    recipe, fleet, device = trainer.recipe, trainer.fleet, trainer.fleet.device
+    recipe = trainer.recipe
+    fleet = trainer.fleet
+    device = trainer.fleet.device
     model = build_model(recipe.model, trainer.data.tokenizer).to(device).train()
     parameters = sum(parameter.numel() for parameter in model.parameters())
     optimizer = plain_adamw(model.parameters(), recipe, fused=True)
@@ -109,7 +111,7 @@ def _train(steps: Iterator[Step]) -> Iterator[Step]:
     for step in steps:
         with step:
             step.forward_backward()
-        if step.report.outcome == OVERFLOW:
+        if step.report.outcome == SKIPPED:
             raise FloatingPointError(f"step {step.index + 1} was skipped: {step.report.reason}")
         if step.committed:
             yield step

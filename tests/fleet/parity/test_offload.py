@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 
-from moe_fragment.fabric import FAILED, OK, OVERFLOW
+from moe_fragment.fabric import FAILED, OK, SKIPPED
 from tests.fleet.faults import Drop, Poison
 from tests.fleet.harness import Fleets
 from tests.fleet.parity.test_parity import assert_matches_single_process
@@ -87,7 +87,7 @@ def test_discarded_steps_leave_no_trace(fleets: Fleets, tmp_path: Path, name: st
     scenario = make_scenario(tmp_path, name)
     disturbed = run_and_compare_ranks(fleets, scenario, ((0, Drop(9, cluster=1)), (1, Poison()), (2, None)))
     clean = run_and_compare_ranks(fleets, scenario, ((0, None), (2, None)))
-    assert disturbed.outcomes == [FAILED, OK, OVERFLOW, OK]
+    assert disturbed.outcomes == [FAILED, OK, SKIPPED, OK]
     assert disturbed.committed() == clean.committed()
     assert clean.states[0] != clean.states[1]
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from moe_fragment.fabric import FAILED, OK, OVERFLOW
+from moe_fragment.fabric import FAILED, OK, SKIPPED
 from tests.fleet.faults import Drop, Event, LostVote, MaskedLabels, Poison, Script, StepTrace, run_script
 from tests.fleet.harness import Fleets
 from tests.fleet.training import Scenario
@@ -155,7 +155,7 @@ def test_nan_on_one_rank_changes_nothing_anywhere(fleets: Fleets, zero: str, pla
     scenario = Scenario(sizes=(2, 1), zero=zero, model="fragment", accumulation=2)
     poisoned = run_and_compare_ranks(fleets, scenario, ((0, None), (1, Poison(*place)), (2, None), (3, None)))
     clean = run_and_compare_ranks(fleets, scenario, ((0, None), (2, None), (3, None)))
-    assert poisoned.outcomes == [OK, OVERFLOW, OK, OK], poisoned.reasons
+    assert poisoned.outcomes == [OK, SKIPPED, OK, OK], poisoned.reasons
     assert poisoned.reasons[1] == "non-finite loss or gradient"
     assert poisoned.states[1] == poisoned.states[0]
     assert poisoned.committed() == clean.committed()
@@ -167,7 +167,7 @@ def test_a_step_without_loss_bearing_tokens_is_skipped(fleets: Fleets, zero: str
     scenario = Scenario(sizes=(2, 1), zero=zero, model="fragment")
     silent = run_and_compare_ranks(fleets, scenario, ((0, None), (1, MaskedLabels()), (2, None)))
     clean = run_and_compare_ranks(fleets, scenario, ((0, None), (2, None)))
-    assert silent.outcomes == [OK, OVERFLOW, OK]
+    assert silent.outcomes == [OK, SKIPPED, OK]
     assert silent.reasons[1] == "the batch has no target tokens"
     assert silent.states[1] == silent.states[0]
     assert silent.committed() == clean.committed()
@@ -187,7 +187,8 @@ def test_broken_exchange_in_any_pipeline_micro_batch(fleets: Fleets, stage: int)
     A commit vote that fails on one rail still arrives on the other.
     """
     scenario = Scenario(sizes=(2, 2), model="fragment", accumulation=4, partition=(2, 3))
-    events, places = [], []
+    events = []
+    places = []
     for number, work in enumerate(PIPED[stage]):
         if work in ("F0", "B0", "F2", "B3"):
             events.append(Drop(2 * number + number % 2, cluster=number % 2, rank=stage))
@@ -223,6 +224,6 @@ def test_nan_on_one_stage(fleets: Fleets) -> None:
     scenario = Scenario(sizes=(2, 2), model="fragment", accumulation=2, partition=(2, 3))
     poisoned = run_and_compare_ranks(fleets, scenario, ((0, None), (1, Poison(0, 1)), (2, None)))
     clean = run_and_compare_ranks(fleets, scenario, ((0, None), (2, None)))
-    assert poisoned.outcomes == [OK, OVERFLOW, OK], poisoned.reasons
+    assert poisoned.outcomes == [OK, SKIPPED, OK], poisoned.reasons
     assert poisoned.states[1] == poisoned.states[0]
     assert poisoned.committed() == clean.committed()
