@@ -18,7 +18,6 @@ _HEADER_BYTES = len(_MAGIC) + _SALT_BYTES
 _NONCE_BYTES = 12
 _NONCE = bytes(_NONCE_BYTES)
 """A constant nonce is safe, because a key encrypts only one object."""
-_TAG_BYTES = 16
 
 
 def derive_key(secret: str, purpose: str) -> bytes:
@@ -37,8 +36,6 @@ class ObjectCipher:
 
     Objects of the first format, which has one key per secret and a random nonce, are read but not written.
     """
-
-    OVERHEAD_BYTES = _HEADER_BYTES + _TAG_BYTES
 
     def __init__(self, secret: str, purpose: str = "object store") -> None:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM

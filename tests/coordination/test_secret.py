@@ -52,7 +52,7 @@ def test_every_object_has_its_own_key():
     for _ in range(100):
         stored = cipher.encrypt("name", b"content")
         assert stored.startswith(b"moe_frag\0\0\0\2")
-        assert len(stored) == len(b"content") + ObjectCipher.OVERHEAD_BYTES
+        assert len(stored) == 44 + len(b"content") + 16  # header, ciphertext and tag
         key = hmac.digest(master_key, stored[:44] + b"\1", "sha256")
         assert AESGCM(key).decrypt(bytes(12), stored[44:], b"name") == b"content"
         keys.add(key)
