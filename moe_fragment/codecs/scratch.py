@@ -26,10 +26,5 @@ class Scratch(threading.local):
         """Free this thread's buffers on `device`."""
         self._buffers = {key: buffer for key, buffer in self._buffers.items() if key[2] != device}
 
-    @property
-    def held_bytes(self) -> int:
-        """The total size of this thread's buffers."""
-        return sum(buffer.nbytes for buffer in self._buffers.values())
-
     def __reduce__(self) -> tuple[Any, ...]:
         return Scratch, ()  # a copy starts empty

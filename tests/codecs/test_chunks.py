@@ -10,7 +10,7 @@ import torch
 from moe_fragment.codecs import ErrorFeedback, chunks, parse_codec
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stages.pursuit import _extract_atom
-from tests.codecs.test_codec import FORMATS, SPARSIFIERS
+from tests.codecs.test_codec import FORMATS, SPARSIFIERS, scratch_bytes
 
 STEP = 1024
 BOUNDED: list[Any] = [*FORMATS, *([sparsifier, "int8"] for sparsifier in SPARSIFIERS[1:])]
@@ -50,7 +50,7 @@ def test_scratch_is_independent_of_the_vector_size(spec: Any, monkeypatch: pytes
     for size in (8 * STEP, 24 * STEP):
         codec = parse_codec(spec)
         ErrorFeedback(size, 1.0).encode(codec, gaussian(size))
-        held_bytes.append(codec.scratch.held_bytes)
+        held_bytes.append(scratch_bytes(codec))
     assert held_bytes[1] <= 1.2 * held_bytes[0]  # a sparsifier may keep less than one chunk
 
 

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from moe_fragment.codecs import NonFiniteError, parse_codec
+from moe_fragment.codecs import Codec, NonFiniteError, parse_codec
 
 FORMATS: list[Any] = [
     "fp32", "bf16", "fp16", {"fp8": {"block": 3}}, "fp8", "fp4", {"fp4": {"block": 7}}, "int8", "int4", "int2",
@@ -27,6 +27,11 @@ SPARSIFIERS: list[Any] = [
 SPECS = [spec if first is None else [first, spec] for first in SPARSIFIERS for spec in FORMATS]
 DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 SHAPES = st.lists(st.integers(0, 7), max_size=4)
+
+
+def scratch_bytes(codec: Codec) -> int:
+    """Return the total size of the scratch buffers that `codec` holds for this thread."""
+    return sum(buffer.nbytes for buffer in codec.scratch._buffers.values())
 
 
 @st.composite
@@ -197,25 +202,25 @@ def test_scratch_does_not_grow(spec: Any) -> None:
     """Scratch memory is allocated once for the largest input, and payloads never alias it."""
     codec, vector, total = parse_codec(spec), torch.randn(999), torch.zeros(999)
     codec.add(codec.encode(vector), total)
-    held = codec.scratch.held_bytes
+    held = scratch_bytes(codec)
     kept = codec.encode(vector)
     before = kept.clone()
     for size in (999, 500, 1, 0):
         codec.add(codec.encode(-vector[:size]), total[:size])
-        assert codec.scratch.held_bytes == held
+        assert scratch_bytes(codec) == held
     assert torch.equal(kept, before)
-    assert copy.deepcopy(codec).scratch.held_bytes == 0
+    assert scratch_bytes(copy.deepcopy(codec)) == 0
 
 
 def test_threads_share_no_scratch() -> None:
     codec = parse_codec("int4")
     seen: list[int] = []
     codec.encode(torch.randn(100))
-    thread = threading.Thread(target=lambda: seen.append(codec.scratch.held_bytes))
+    thread = threading.Thread(target=lambda: seen.append(scratch_bytes(codec)))
     thread.start()
     thread.join()
     assert seen == [0]
-    assert codec.scratch.held_bytes > 0
+    assert scratch_bytes(codec) > 0
 
 
 def test_gloo_sends_payloads_but_not_the_dtypes_inside() -> None:
