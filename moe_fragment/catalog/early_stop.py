@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from moe_fragment.schema import ConfigError
+from moe_fragment.schema.files import replace_text
 
 EARLY_STOP_FILE = "early_stop.json"
 
@@ -34,11 +34,11 @@ class EarlyStop(BaseModel):
     @staticmethod
     def clear(directory: Path) -> None:
         """Record that there is no decision. Unlike a deletion, this reaches copies and outdates other records."""
-        _write(directory, "{}")
+        replace_text(directory / EARLY_STOP_FILE, "{}")
 
     def write(self, directory: Path) -> None:
         """Replace the record atomically. Raise `ConfigError` if that fails."""
-        _write(directory, self.model_dump_json(indent=1))
+        replace_text(directory / EARLY_STOP_FILE, self.model_dump_json(indent=1))
 
     def applies_with(self, patience: int | None) -> bool:
         """Return whether a start with this `train.early_stopping_patience` would still end the run at `step`."""
@@ -51,12 +51,3 @@ def early_stop_written_at_ns(directory: Path) -> int:
         return (directory / EARLY_STOP_FILE).stat().st_mtime_ns
     except OSError:
         return 0
-
-
-def _write(directory: Path, text: str) -> None:
-    partial = directory / f".{EARLY_STOP_FILE}.partial"
-    try:
-        partial.write_text(text, encoding="utf-8")
-        partial.replace(directory / EARLY_STOP_FILE)
-    except OSError as error:
-        raise ConfigError(f"{directory / EARLY_STOP_FILE}: cannot be written ({error.strerror})") from None

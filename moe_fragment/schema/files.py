@@ -1,4 +1,4 @@
-"""Strict readers for YAML, JSON and command-line overrides, and the matching YAML writer."""
+"""Strict readers for YAML, JSON and command-line overrides, the matching YAML writer, and atomic writes."""
 
 from __future__ import annotations
 
@@ -48,6 +48,16 @@ def read_text(path: Path) -> str:
     if "\0" in text:  # Typical of UTF-16 without a byte order mark.
         raise ConfigError(f"{path}: expected UTF-8 text, but there are NUL bytes; save the file as UTF-8")
     return text.replace("\r\n", "\n")
+
+
+def replace_text(path: Path, text: str) -> None:
+    """Replace a UTF-8 text file atomically. Raise ``ConfigError`` if that fails."""
+    partial = path.with_name(f".{path.name}.partial")
+    try:
+        partial.write_text(text, encoding="utf-8")
+        partial.replace(path)
+    except OSError as error:
+        raise ConfigError(f"{path}: cannot be written ({error.strerror})") from None
 
 
 def load_yaml(path: str | Path) -> dict[str, Any]:
@@ -143,7 +153,8 @@ def load_json(path: Path, *, parse_float: Callable[[str], Any] | None = None) ->
 
 def _json_hint(error: json.JSONDecodeError) -> str:
     """Name the likely cause of a syntax error in hand-written JSON."""
-    before, rest = error.doc[: error.pos].rstrip(), error.doc[error.pos :]
+    before = error.doc[: error.pos].rstrip()
+    rest = error.doc[error.pos :]
     if before.endswith(",") and rest.startswith(("}", "]")):
         return "; remove the comma after the last entry"
     if not error.doc.strip():

@@ -7,7 +7,7 @@ from typing import Any
 
 from pydantic import BaseModel, NonNegativeInt
 
-from moe_fragment.schema import ConfigError
+from moe_fragment.schema.files import replace_text
 from moe_fragment.settings.data import DomainRecord
 
 DATA_RECORD = "data.json"
@@ -52,9 +52,4 @@ class DataRecord(BaseModel):
 
     def write(self, directory: Path) -> None:
         """Atomically replace `data.json` in a cluster's run directory."""
-        partial = directory / f".{DATA_RECORD}.partial"
-        try:
-            partial.write_text(self.model_dump_json(indent=1), encoding="utf-8")
-            partial.replace(directory / DATA_RECORD)
-        except OSError as error:
-            raise ConfigError(f"{directory / DATA_RECORD}: cannot be written ({error.strerror})") from None
+        replace_text(directory / DATA_RECORD, self.model_dump_json(indent=1))
