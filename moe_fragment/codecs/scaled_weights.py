@@ -10,7 +10,7 @@ import torch
 
 from moe_fragment.wire_formats.blocks import GlobalScale, ScaledFormat
 
-_FP8 = {"e4m3": torch.float8_e4m3fn, "e5m2": torch.float8_e5m2}
+FP8_DTYPES = {"e4m3": torch.float8_e4m3fn, "e5m2": torch.float8_e5m2}
 _E2M1 = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)
 _NIBBLE_VALUES = {"e2m1": (*_E2M1, *(-value for value in _E2M1)), "int4": tuple(range(-8, 8))}
 
@@ -63,7 +63,7 @@ def decode_scaled(matrix: ScaledMatrix, layout: ScaledFormat, buffer: torch.Tens
     global_scales, scales, zero_points, codes = matrix
     values = buffer.resize_(*codes.shape[:-1], codes.shape[-1] * 8 // layout.bits)
     if layout.bits == 8 and not codes.is_cpu:  # on CPU, this conversion is slower than a lookup
-        values.copy_(codes.view(_FP8[layout.element]))
+        values.copy_(codes.view(FP8_DTYPES[layout.element]))
     else:
         table = _byte_table(layout.element, values.dtype, values.device)
         torch.index_select(table, 0, codes.int().flatten(), out=values.flatten().view(table.dtype))
@@ -91,8 +91,8 @@ def _apply_global_scales(
 @cache
 def _byte_table(element: str, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
     """Return the value of each byte. Two 4-bit values are viewed as one integer, so that one lookup copies both."""
-    if element in _FP8:
-        return torch.arange(256, dtype=torch.uint8, device=device).view(_FP8[element]).to(dtype)
+    if element in FP8_DTYPES:
+        return torch.arange(256, dtype=torch.uint8, device=device).view(FP8_DTYPES[element]).to(dtype)
     values = _NIBBLE_VALUES[element]
     pairs = torch.tensor([(low, high) for high in values for low in values], dtype=dtype, device=device)
     return pairs.view(torch.int32 if dtype.itemsize == 2 else torch.int64).flatten()

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import torch
 
-from moe_fragment.codecs.scaled_weights import decode_scaled, unpack_scaled
+from moe_fragment.codecs.scaled_weights import FP8_DTYPES, decode_scaled, unpack_scaled
 from moe_fragment.codecs.weight_quantization import dequantize, quantize
 from moe_fragment.export.frozen_experts import FrozenExperts
 from moe_fragment.export.rounding import UpdateMeter, evenly_spaced
@@ -24,7 +24,6 @@ _SAMPLE_PROJECTIONS = 4
 _SAMPLE_EXPERTS = 2
 _UNIT_CODES = {"e4m3": 0x38, "e5m2": 0x3C, "e2m1": 0x22, "int4": 0x99}
 """The byte whose elements have the value 1."""
-_FP8 = {"e4m3": torch.float8_e4m3fn, "e5m2": torch.float8_e5m2}
 
 
 @dataclass(frozen=True)
@@ -74,8 +73,8 @@ def _element_scales(payload: torch.Tensor, layout: ScaledFormat, shape: torch.Si
 def _round_elements(values: torch.Tensor, layout: ScaledFormat) -> torch.Tensor:
     if layout.element == "int4":
         return values.round()
-    if layout.element in _FP8:
-        limit = torch.finfo(_FP8[layout.element]).max
-        return values.clamp(-limit, limit).to(_FP8[layout.element]).float()
+    if layout.element in FP8_DTYPES:
+        limit = torch.finfo(FP8_DTYPES[layout.element]).max
+        return values.clamp(-limit, limit).to(FP8_DTYPES[layout.element]).float()
     spacing = torch.where(values.abs() < 2, 0.5, torch.where(values.abs() < 4, 1.0, 2.0))
     return ((values / spacing).round() * spacing).clamp(-6, 6)
