@@ -41,11 +41,11 @@ class SyncKind(Enum):
     @staticmethod
     def of_checkpoint(state: Mapping[str, Any]) -> SyncKind:
         """Return the kind of the strategy that has written `state`, the `sync` entry of a manifest."""
-        if state["rounds"]:
+        if state.get("rounds"):
             return SyncKind.OUTER_STEPS
-        if state["again"]:
+        if state.get("again"):
             return SyncKind.GOSSIP
-        return SyncKind.ASYNCHRONOUS if state["pushed"] else SyncKind.GRADIENTS
+        return SyncKind.ASYNCHRONOUS if state.get("pushed") else SyncKind.GRADIENTS
 
 
 @dataclass(frozen=True, kw_only=True)
