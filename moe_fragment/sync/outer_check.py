@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 import torch
 
 from moe_fragment.schema import ConfigError
@@ -35,12 +33,17 @@ def check_outer_optimizer(optimizer: object, config: SyncConfig, device: torch.d
         )
     if config.outer != SyncConfig(strategy=config.strategy, preset=config.preset).outer:
         raise _error("replaces the optimizer of sync.outer; remove sync.outer")
-    state_names: Sequence[str] = optimizer.state_names
-    if isinstance(state_names, str) or not all(
-        name.isidentifier() and name != "weight" for name in state_names
-    ):
-        raise _error(f"state_names must be a tuple of identifiers other than 'weight', got {state_names!r}")
-    result = _train(optimizer, _ELEMENTS, device)
+    state_names = optimizer.state_names
+    if not _are_valid_names(state_names):
+        raise _error(
+            f"state_names must be a tuple of distinct identifiers other than 'weight', got {state_names!r}"
+        )
+    try:
+        result = _train(optimizer, _ELEMENTS, device)
+    except KeyError as error:
+        raise _error(
+            f"raised KeyError({error}); its state has only the state_names {state_names!r}"
+        ) from error
     if is_exploded(result):
         raise _error(
             f"gave a weight or state that is NaN or beyond {MAX_MAGNITUDE:g}; a gradient can be exactly 0"
@@ -55,6 +58,13 @@ def check_outer_optimizer(optimizer: object, config: SyncConfig, device: torch.d
             "element on its own, change only the weights and the state, and avoid fused operators such as lerp_"
         )
     return f"{type(optimizer).__name__} with test result {checksum(result.view(-1), 0) % 2**32:08x}"
+
+
+def _are_valid_names(names: object) -> bool:
+    if not isinstance(names, tuple | list):
+        return False
+    valid = {name for name in names if isinstance(name, str) and name.isidentifier() and name != "weight"}
+    return len(valid) == len(names)
 
 
 def _train(optimizer: OuterOptimizer, chunk: int, device: torch.device) -> torch.Tensor:

@@ -9,14 +9,13 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import torch
 
 from moe_fragment.codecs.chunks import chunk_buffer, chunks, scalar
 from moe_fragment.codecs.staging import to_device
-from moe_fragment.prose import join_names
 from moe_fragment.sync.sharded.device import pin, staged
 from moe_fragment.sync.sharded.vector import ShardedVector, chunk_spans
 from moe_fragment.sync.state import Reader, StoredPiece, read_interval, split_interval
@@ -141,12 +140,15 @@ class OuterState:
 
     tensors: dict[str, torch.Tensor] = field(default_factory=dict)
     steps: int = 0
+    optimizer_class: str = OuterSGD.__name__
+    """The name of the class that has computed this state."""
 
     def step(
         self, optimizer: OuterOptimizer, weights: torch.Tensor, gradient: torch.Tensor, device: torch.device
     ) -> None:
         """Update `weights` and this state in place, one chunk at a time on `device`."""
-        if self.tensors.keys() != set(optimizer.state_names):
+        if not self._belongs_to(optimizer):
+            self.optimizer_class = _class_name(optimizer)
             self.tensors = {name: _zeros_like(weights, device) for name in optimizer.state_names}
             self.steps = 0
         self.steps += 1
@@ -171,17 +173,27 @@ class OuterState:
         tensors = {
             name: each[span].to(device or each.device, copy=True) for name, each in self.tensors.items()
         }
-        return OuterState(tensors, self.steps)
+        return replace(self, tensors=tensors)
+
+    def _belongs_to(self, optimizer: OuterOptimizer) -> bool:
+        has_same_names = self.tensors.keys() == set(optimizer.state_names)
+        return has_same_names and self.optimizer_class == _class_name(optimizer)
 
     def describe_reset(self, optimizer: OuterOptimizer) -> str:
         """Return a warning if another optimizer has saved this state, so that the next `step` discards it."""
-        if not self.tensors or self.tensors.keys() == set(optimizer.state_names):
+        name = _class_name(optimizer)
+        has_nothing_to_lose = not self.steps or (not self.tensors and self.optimizer_class == name)
+        if has_nothing_to_lose or self._belongs_to(optimizer):
             return ""
-        return f"the outer optimizer has changed; its saved state ({join_names(self.tensors)}) is reset"
+        return (
+            f"warning: the outer optimizer has changed from {self.optimizer_class} with the state {[*self.tensors]} "
+            f"to {name} with {[*optimizer.state_names]}; its state is reset"
+        )
 
     def metadata(self) -> dict[str, Any]:
         """Return the fields for a checkpoint's manifest."""
-        return {"moved": bool(self.tensors), "optimizer": {"state": [*self.tensors], "steps": self.steps}}
+        optimizer = {"class": self.optimizer_class, "state": [*self.tensors], "steps": self.steps}
+        return {"moved": bool(self.tensors), "optimizer": optimizer}
 
     def pieces(self, vector: ShardedVector, prefix: str) -> Iterator[StoredPiece]:
         """Yield the tensors for a checkpoint. Their kinds are their names with `prefix`."""
@@ -194,7 +206,8 @@ class OuterState:
         # Earlier releases had only `OuterSGD`, and saved only whether it had a velocity.
         legacy = {"state": [_VELOCITY] if metadata["moved"] else [], "steps": int(metadata["moved"])}
         saved = metadata.get("optimizer", legacy)
-        return OuterState({name: vector.empty().zero_() for name in saved["state"]}, saved["steps"])
+        tensors = {name: vector.empty().zero_() for name in saved["state"]}
+        return OuterState(tensors, saved["steps"], saved.get("class", OuterSGD.__name__))
 
     @staticmethod
     def restore(vector: ShardedVector, metadata: Mapping[str, Any], read: Reader, prefix: str) -> OuterState:
@@ -203,6 +216,11 @@ class OuterState:
         for name, tensor in state.tensors.items():
             read_interval(vector, prefix + name, read, out=tensor)
         return state
+
+
+def _class_name(optimizer: OuterOptimizer) -> str:
+    """Subclasses of `OuterSGD` have its name, because earlier releases saved their velocity without one."""
+    return OuterSGD.__name__ if isinstance(optimizer, OuterSGD) else type(optimizer).__name__
 
 
 def _zeros_like(weights: torch.Tensor, device: torch.device) -> torch.Tensor:

@@ -13,6 +13,7 @@ import torch
 from moe_fragment import ConfigError, OuterOptimizer
 from moe_fragment.sync import OuterSGD, Policy, Rounds, SyncConfig
 from moe_fragment.sync.outer_check import check_outer_optimizer
+from moe_fragment.sync.outer_optimizer import OuterState
 from tests.fabric.pair import fabrics, together
 from tests.sync import test_catch_up_diloco as catch_up
 from tests.sync.copies import SIZES, Copy, read_piece, synced
@@ -73,9 +74,11 @@ def descend(weights, gradient, _):
         (OuterAdam(), SyncConfig(), "no effect with all-reduce; set sync.strategy to one of diloco, "),
         (OuterAdam(), SyncConfig(strategy="local_sgd"), "no effect with local SGD"),
         (OuterAdam(), SyncConfig(strategy="diloco", outer={"momentum": 0.5}), "remove sync.outer"),
-        (Rule(descend, "mean"), DILOCO, "tuple of identifiers"),
-        (Rule(descend, ("weight",)), DILOCO, "tuple of identifiers"),
-        (Rule(descend, ("a|b",)), DILOCO, "tuple of identifiers"),
+        *(
+            (Rule(descend, names), DILOCO, "tuple of distinct identifiers")
+            for names in ("mean", ("weight",), ("a|b",), ("mean", "mean"), (1,), None)
+        ),
+        (Rule(lambda _, __, state: state["square"], ("mean",)), DILOCO, "'square'.* only the state_names"),
         (OuterAdam(eps=0.0), DILOCO, "NaN"),
         (Rule(lambda weights, gradient, _: weights - gradient), DILOCO, "did not change the weights"),
         (Rule(lambda weights, gradient, _: weights.sub_(gradient / gradient.norm())), DILOCO, "other chunks"),
@@ -137,8 +140,39 @@ def test_state_of_another_optimizer_is_reset():
     del metadata["own"][0]["optimizer"]  # as in earlier releases
     trained, (metadata, pieces, _) = diloco(fabric, OuterAdam(), UPDATES, (metadata, pieces, weights))
     torch.testing.assert_close(trained - weights, expected_weights(0.0))
-    assert metadata["own"][0]["optimizer"] == {"state": ["exp_avg", "exp_avg_sq"], "steps": len(UPDATES)}
+    expected = {"class": "OuterAdam", "state": ["exp_avg", "exp_avg_sq"], "steps": len(UPDATES)}
+    assert metadata["own"][0]["optimizer"] == expected
     assert "outer_velocity" not in {kind for kind, _ in pieces}
+
+
+def test_built_in_optimizer_does_not_inherit_a_state_of_the_same_name():
+    def accumulate(weights, gradient, state):
+        weights.sub_(state["velocity"].add_(gradient))
+
+    [fabric] = fabrics(1)
+    weights, checkpoint = diloco(fabric, Rule(accumulate, ("velocity",)), UPDATES)
+    trained, _ = diloco(fabric, OuterSGD(), UPDATES, checkpoint)
+    torch.testing.assert_close(trained - weights, diloco(fabric, OuterSGD(), UPDATES)[0] - 1.0)
+
+
+@pytest.mark.parametrize(
+    ("saved_by", "resumed_by", "warning"),
+    [
+        (OuterAdam(), OuterAdam(learning_rate=0.1), ""),
+        (OuterSGD(momentum=0.0), OuterSGD(), ""),
+        (OuterSGD(), type("Subclass", (OuterSGD,), {})(), ""),
+        (OuterSGD(), OuterSGD(momentum=0.0), "from OuterSGD with the state ['velocity'] to OuterSGD with []"),
+        (Rule(descend, ("velocity",)), OuterSGD(), "from Rule with the state ['velocity'] to OuterSGD"),
+        (Rule(descend), OuterSGD(), "from Rule with the state [] to OuterSGD"),
+    ],
+)
+def test_resume_with_another_optimizer_warns(saved_by, resumed_by, warning):
+    state = OuterState()
+    assert not state.describe_reset(resumed_by)
+    state.step(saved_by, torch.ones(32), UPDATES[0].clone(), CPU)
+    described = state.describe_reset(resumed_by)
+    assert warning in described
+    assert bool(described) == bool(warning)
 
 
 def test_parameter_server_matches_torch_across_a_resume():
