@@ -81,7 +81,8 @@ class Watchdog:
 
         The process exits when `is_given_up()` has been True for `patience_s` seconds. Pass None to disable the check.
         """
-        self._is_given_up, self._patience_s = is_given_up or (lambda: False), patience_s
+        self._is_given_up = is_given_up or (lambda: False)
+        self._patience_s = patience_s
 
     def dead(self) -> list[Peer]:
         """Return the ranks on this host whose processes have exited."""

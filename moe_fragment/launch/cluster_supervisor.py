@@ -58,10 +58,15 @@ class ClusterSupervisor:
         *,
         multinode: bool,
     ) -> None:
-        self._config, self._cluster, self._address = config, cluster, address
-        self._progress, self._notice_s, self._multinode = progress, notice_s, multinode
+        self._config = config
+        self._cluster = cluster
+        self._address = address
+        self._progress = progress
+        self._notice_s = notice_s
+        self._multinode = multinode
         self._directory = config.run_directory / cluster
-        self._notice, self._request = PreemptionNotice(self._directory), STAY
+        self._notice = PreemptionNotice(self._directory)
+        self._request = STAY
         self._job_step = JobStepState(self._directory)
         self._job_step.write(ABORTED)  # a killed job may have left `PREEMPTED`
         topology = config.fleet()
@@ -94,7 +99,8 @@ class ClusterSupervisor:
         Return True if the training processes asked for all clusters to be restarted. For example, a cluster needs such
         a restart to join a pipeline that is already running. Also return True if the cluster `was_interrupted`.
         """
-        config, name = self._config, self._cluster
+        config = self._config
+        name = self._cluster
         self.was_interrupted = False
         shutdown.install()
         if self.finished_run.check():
@@ -129,7 +135,8 @@ class ClusterSupervisor:
                     self.is_preempted = True
                     if not launcher.is_training:
                         return False
-                    preempted_at_s, shutdown.graceful_stop = time.monotonic(), self._on_first_signal
+                    preempted_at_s = time.monotonic()
+                    shutdown.graceful_stop = self._on_first_signal
                 if preempted_at_s is not None:
                     self._preempt(launcher, time.monotonic() - preempted_at_s)
                     continue

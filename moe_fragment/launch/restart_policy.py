@@ -51,14 +51,15 @@ class RestartPolicy:
         report: Callable[[str], None],
         script: ScriptAttempt | None = None,
     ) -> None:
-        self._launchers, self._start_cluster, self._min_clusters, self._report = (
-            launchers,
-            start_cluster,
-            min_clusters,
-            report,
-        )
-        self._optional, self._frozen_s = optional, frozen_s
-        self._needs_all, self._is_waiting, self._script = needs_all, is_waiting, script
+        self._launchers = launchers
+        self._start_cluster = start_cluster
+        self._min_clusters = min_clusters
+        self._report = report
+        self._optional = optional
+        self._frozen_s = frozen_s
+        self._needs_all = needs_all
+        self._is_waiting = is_waiting
+        self._script = script
         self._failed: list[Launcher] = []
         """Failed launchers that have not been restarted yet, in order of failure."""
         self._trained: set[str] = set()
@@ -128,12 +129,15 @@ class RestartPolicy:
         return launcher.cluster in self._trained
 
     def _kill_frozen(self, running: Sequence[Launcher]) -> None:
-        now_s = self._polled_at_s = time.monotonic()
-        before, self._frozen_since = self._frozen_since, {}
+        now_s = time.monotonic()
+        self._polled_at_s = now_s
+        before = self._frozen_since
+        self._frozen_since = {}
         for launcher in running:
             if not launcher.is_frozen():
                 continue
-            since_s = self._frozen_since[launcher.process.pid] = before.get(launcher.process.pid, now_s)
+            since_s = before.get(launcher.process.pid, now_s)
+            self._frozen_since[launcher.process.pid] = since_s
             if now_s - since_s > self._frozen_s and len(running) > self._min_clusters:
                 self._report(
                     f"killing cluster {launcher.cluster}: one of its processes is suspended (SIGSTOP)"
@@ -147,9 +151,11 @@ class RestartPolicy:
             now_s = time.monotonic()
             if now_s - self._trains_since_s.get(launcher.process.pid, now_s) > _STEADY_S:
                 self._starts[name] = 0
-            starts = self._starts[name] = self._starts.get(name, 0) + 1
+            starts = self._starts.get(name, 0) + 1
+            self._starts[name] = starts
             if launcher.process.poll() == BAD_INPUT and not launcher.is_disk_full():
-                self._starts[name], self._due_s[name] = _MAX_STARTS, math.inf
+                self._starts[name] = _MAX_STARTS
+                self._due_s[name] = math.inf
                 self._report(
                     f"cluster {name} cannot rejoin, and {outcome} without it: {launcher.cause()}; its log is "
                     f"{launcher.log}"

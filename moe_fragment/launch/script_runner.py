@@ -44,7 +44,8 @@ def main() -> NoReturn:
         parser.add_argument(option)
     parser.add_argument("overrides", nargs="*")
     options = parser.parse_args()
-    rank, script = os.environ.get("RANK", "0"), ""
+    rank = os.environ.get("RANK", "0")
+    script = ""
     try:
         config = FleetConfig.load(options.recipe, options.overrides)
         script = str(config.script)

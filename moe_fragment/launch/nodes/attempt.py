@@ -48,8 +48,10 @@ class Attempt:
     """One start of the ranks on all `nodes` of the cluster whose run directory is `directory`."""
 
     def __init__(self, directory: Path, nodes: int) -> None:
-        self._directory, self._parent = directory, os.getppid()
-        self._order, self._file = Order(attempt=secrets.token_hex(8)), StateFile(directory, 0, Order)
+        self._directory = directory
+        self._parent = os.getppid()
+        self._order = Order(attempt=secrets.token_hex(8))
+        self._file = StateFile(directory, 0, Order)
         self._workers = {rank: StateFile(directory, rank, WorkerStatus) for rank in range(1, nodes)}
 
     def run(self, host: str, timeout_s: float, command: Sequence[str]) -> int:
@@ -85,7 +87,8 @@ class Attempt:
         """Wait until all workers are alive and `host` resolves to this node, then complete the order."""
         deadline_s = time.monotonic() + timeout_s
         while True:
-            address, alive = _own_address(host), self._poll()
+            address = _own_address(host)
+            alive = self._poll()
             missing = [str(rank) for rank in self._workers if rank not in alive]
             if address and not missing:
                 break
@@ -101,7 +104,8 @@ class Attempt:
                 f"have started, and that they share the file system of {self._directory}"
             )
         self._order.sessions = [alive[rank].session for rank in self._workers]
-        self._order.master_address, self._order.master_port = address, free_port()
+        self._order.master_address = address
+        self._order.master_port = free_port()
 
     def _wait(self, process: subprocess.Popen[bytes]) -> int:
         """Wait until the ranks of all nodes have ended or those of one have failed, and return the exit code."""

@@ -69,7 +69,8 @@ class StateFile(Generic[State]):
     """The state file of node `rank`, in the cluster's run `directory`."""
 
     def __init__(self, directory: Path, rank: int, kind: type[State]) -> None:
-        self._path, self._kind = node_directory(directory, rank) / "state.json", kind
+        self._path = node_directory(directory, rank) / "state.json"
+        self._kind = kind
         self._state: State | None = None
         self._changed_at_s: float | None = None
 

@@ -34,7 +34,9 @@ class Worker:
     """
 
     def __init__(self, config: FleetConfig, cluster: Cluster, rank: int, arguments: Sequence[str]) -> None:
-        self._config, self._cluster, self._rank = config, cluster, rank
+        self._config = config
+        self._cluster = cluster
+        self._rank = rank
         self._command = [*node_launcher_command(cluster, rank), *arguments]
         self._directory = config.run_directory / cluster.name
         self._status = WorkerStatus(session=secrets.token_hex(8))
@@ -72,7 +74,8 @@ class Worker:
         while True:
             self._status_file.write(self._updated_status())
             time.sleep(POLL_S)
-            order, now_s = orders.read() or Order(), time.monotonic()
+            order = orders.read() or Order()
+            now_s = time.monotonic()
             is_addressed = self._status.session in order.sessions
             if is_addressed and order.exit_code is not None:
                 return order.exit_code
@@ -98,14 +101,16 @@ class Worker:
 
     def _start(self, order: Order) -> None:
         command = with_master(self._command, order.master_address, order.master_port)
-        directory, cluster = node_directory(self._directory, self._rank), self._cluster
+        directory = node_directory(self._directory, self._rank)
+        cluster = self._cluster
         with termination_signals_blocked():
             self._launcher = Launcher.run(command, directory, cluster.name, cluster.size, environment())
         self._status = WorkerStatus(session=self._status.session, attempt=order.attempt)
         write_log(f"node {self._rank} has started its ranks; their output is in {self._launcher.log}")
 
     def _updated_status(self) -> WorkerStatus:
-        status, launcher = self._status, self._launcher
+        status = self._status
+        launcher = self._launcher
         status.is_preempted = self._preempted_at_s is not None
         if launcher is not None and (code := launcher.process.poll()) is not None:
             if code:
@@ -118,6 +123,7 @@ class Worker:
         """Kill whatever is left of this node's ranks, and record their exit code."""
         if self._launcher is not None:
             self._launcher.kill()
-            self._status.exit_code, self._launcher = self._launcher.process.wait(), None
+            self._status.exit_code = self._launcher.process.wait()
+            self._launcher = None
             if self._status.exit_code and not self._status.cause:
                 self._status.cause = "`join` has killed its ranks"

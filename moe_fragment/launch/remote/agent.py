@@ -44,9 +44,13 @@ from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster
 
-RUN, COPY, RANKS, COORDINATE = "run", "copy", "ranks", "lead"
+RUN = "run"
+COPY = "copy"
+RANKS = "ranks"
+COORDINATE = "lead"
 """Values of a request's `do` field: run a cluster, copy its results, run one host's ranks, or run the coordinator."""
-LEAVE, END = b"leave\n", b"end\n"
+LEAVE = b"leave\n"
+END = b"end\n"
 """Commands on stdin: checkpoint and leave the fleet, or exit immediately."""
 LOG = "launcher.log"
 _HEARTBEAT_TIMEOUT_S = 60.0
@@ -216,7 +220,8 @@ def _watch_stdin() -> None:
     The `LEAVE` command on stdin triggers a SIGTERM, so the cluster saves a checkpoint and exits. A closed stdin or a
     heartbeat timeout has the same effect. The `END` command forces a stop with a second SIGTERM.
     """
-    received, signalled = b"", False
+    received = b""
+    signalled = False
     while END not in received:
         ready, _, _ = select.select([0], [], [], _HEARTBEAT_TIMEOUT_S)
         data = os.read(0, 1024) if ready else b""

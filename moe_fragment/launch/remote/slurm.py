@@ -72,13 +72,15 @@ def run_jobs(
     with secret_in_file(directory), stop_on_signals() as shutdown:
         while not is_complete():
             mark_not_training(directory)
-            job, was_pending = submit(script, default_resources(spec)), True
+            job = submit(script, default_resources(spec))
+            was_pending = True
             sys.stderr.write(f"submitted Slurm job {job} for cluster {cluster}\n")
             sys.stderr.flush()
             try:
                 shutdown.graceful_stop = lambda job=job: _preempt_job(job)
                 while (state := _state(job)).partition(" ")[0] in _ACTIVE_STATES:
-                    requested_s, is_pending = shutdown.requested_at_s, state.startswith("PENDING")
+                    requested_s = shutdown.requested_at_s
+                    is_pending = state.startswith("PENDING")
                     if is_pending and requested_s is not None:
                         return
                     if is_pending and not was_pending:  # Slurm has requeued the job

@@ -49,7 +49,8 @@ def main(arguments: Sequence[str]) -> int:
     arguments.
     """
     cluster, directory, *launcher_arguments = arguments
-    state, code = JobStepState(Path(directory)), 1
+    state = JobStepState(Path(directory))
+    code = 1
     try:
         code = run_ranks(Cluster.read(json.loads(cluster)), state, launcher_arguments)
     except ConfigError as error:
