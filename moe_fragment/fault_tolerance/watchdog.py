@@ -23,8 +23,8 @@ from dataclasses import dataclass
 
 import psutil
 
+from moe_fragment.launch.exit_record import ExitRecord, report_error
 from moe_fragment.launch.parent_watch import LAUNCH_PID, is_alive
-from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.prose import join_names
 
 _POLL_INTERVAL_S = 2.0
@@ -95,7 +95,7 @@ class Watchdog:
             time.sleep(0.05)
         if dead:
             names = join_names(map(str, dead))
-            write_log(f"moe-fragment: {names} died, so {self.this} is exiting")
+            report_error(ExitRecord(f"{names} died, so {self.this} is exiting"))
 
     def _wait_for_signal(self) -> None:
         launch = int(os.environ.get(LAUNCH_PID, "0"))
@@ -118,7 +118,7 @@ class Watchdog:
 
     @staticmethod
     def _end(reason: str) -> None:
-        write_log(f"moe-fragment: {reason}")
+        report_error(ExitRecord(reason))
         os._exit(1)
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from moe_fragment.coordination import FleetError, is_fleet_training, is_fleet_training_in_store
 from moe_fragment.coordination.object_store import is_store
 from moe_fragment.launch.completion import ScriptAttempt, has_finished
+from moe_fragment.launch.exit_record import ExitKind
 from moe_fragment.launch.finished_run import FinishedRun
 from moe_fragment.launch.interruption import RETRY_NOTE, find_interruption
 from moe_fragment.launch.job_step import ABORTED, PREEMPTED, JobStepState
@@ -40,6 +41,14 @@ _SLURM_OUTER_STEP_WAIT_S = 15.0
 """Longest wait for an outer step once Slurm preempts the job. By default, Slurm kills the job 30 s later."""
 _MAX_INTERRUPTIONS = 10
 """How often a cluster starts again after losing its peers, without saving a newer checkpoint in between."""
+
+
+class RankInputError(ConfigError):
+    """A cluster has exited because of invalid input. `recorded` has its error messages, without any other output."""
+
+    def __init__(self, launcher: Launcher) -> None:
+        super().__init__(launcher.failure_report())
+        self.recorded = "\n".join(record.message for record in launcher.exit_records() if record.is_error)
 
 
 class ClusterSupervisor:
@@ -187,7 +196,7 @@ class ClusterSupervisor:
         If it exited instead, the replacement of a preempted peer would wait for it, and a platform would count the
         exit against its few retries.
         """
-        reason = find_interruption(launcher.output())
+        reason = find_interruption(launcher.exit_records())
         if not reason or launcher.process.returncode == BAD_INPUT:
             return False
         # `RestartPolicy` restarts a member of a running fleet. Only a platform brings back a fleet that has collapsed.
@@ -197,7 +206,7 @@ class ClusterSupervisor:
         self._interruptions[step] += 1
         if self._interruptions[step] > _MAX_INTERRUPTIONS:
             return False
-        launcher.note(RETRY_NOTE)
+        launcher.note(RETRY_NOTE, ExitKind.RETRYING)
         self._report(f"cluster {self._cluster} starts again: {reason}")
         return True
 
@@ -282,4 +291,6 @@ class ClusterSupervisor:
 
 def _failure(launcher: Launcher, kind: type[LaunchError] = LaunchError) -> Exception:
     """Return the exception that describes why a cluster failed: a `kind`, unless its input was invalid."""
-    return (ConfigError if launcher.process.returncode == BAD_INPUT else kind)(launcher.failure_report())
+    if launcher.process.returncode == BAD_INPUT:
+        return RankInputError(launcher)
+    return kind(launcher.failure_report())

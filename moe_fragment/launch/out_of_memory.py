@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 
 from moe_fragment.launch.exit_codes import exception_chain
+from moe_fragment.launch.exit_record import ExitKind, ExitRecord
 from moe_fragment.launch.memory_fallback import (
     FallbackFile,
     accepts,
@@ -15,13 +16,13 @@ from moe_fragment.launch.memory_fallback import (
     sharding_overrides,
     with_fallback,
 )
-from moe_fragment.launch.processes import ERROR_PREFIX, IN_FIRST_STEP, OUT_OF_MEMORY
 from moe_fragment.launch.restart_policy import BAD_INPUT
 from moe_fragment.launch.startup_phases import PHASES, STEP_COMPLETED, reached_phases
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
 
+OUT_OF_MEMORY = "out of device memory"
 _ACCELERATOR = re.compile(r"\b(CUDA|HIP|XPU)\b.*out of memory|_STATUS_ALLOC_FAILED", re.IGNORECASE)
 """Matches failed allocations of torch, the driver, NCCL, cuBLAS and cuDNN."""
 _CPU = re.compile(r"DefaultCPUAllocator: (can't allocate|not enough) memory")
@@ -29,8 +30,8 @@ _CPU = re.compile(r"DefaultCPUAllocator: (can't allocate|not enough) memory")
 
 def explain_out_of_memory(
     error: BaseException, config: FleetConfig, cluster: str, rank: int
-) -> tuple[int, str] | None:
-    """Return this rank's exit code and message if `error` is due to a lack of device memory, and otherwise None.
+) -> tuple[int, ExitRecord] | None:
+    """Return this rank's exit code and record if `error` is due to a lack of device memory, and otherwise None.
 
     A rank that has not completed a step would fail again, so its exit code prevents a restart. Later, a restart may
     help, for example against fragmentation.
@@ -40,7 +41,7 @@ def explain_out_of_memory(
         return None
     in_step = PHASES[-1] in reached_phases
     code = 1 if STEP_COMPLETED in reached_phases else BAD_INPUT
-    activity = describe_activity()
+    kind, problem = classify_out_of_memory()
     if not isinstance(config, Recipe):
         remedies = ["smaller micro-batches", "activation checkpointing"] if in_step else []
         remedies.append("a higher ZeRO stage")
@@ -51,17 +52,16 @@ def explain_out_of_memory(
         if config.model.lora is not None and config.model.expert_quantization == "none":
             remedies.append("model.expert_quantization in a new run")
     advice = ", ".join([*remedies, "or more devices"]) if remedies else "more devices"
-    message = (
-        f"cluster {cluster}, rank {rank}: {OUT_OF_MEMORY} {activity}; try {advice}\n{ERROR_PREFIX}{detail}"
-    )
-    return code, message
+    return code, ExitRecord(f"cluster {cluster}, rank {rank}: {problem}; try {advice}", kind, detail)
 
 
-def describe_activity() -> str:
-    """Return what this rank is doing, to follow `OUT_OF_MEMORY` in a message."""
+def classify_out_of_memory() -> tuple[ExitKind, str]:
+    """Return the kind and the description of a failed allocation, which depend on what this rank is doing."""
     if STEP_COMPLETED in reached_phases:
-        return "during training"
-    return IN_FIRST_STEP if PHASES[-1] in reached_phases else "while loading the model"
+        return ExitKind.OUT_OF_MEMORY, f"{OUT_OF_MEMORY} during training"
+    if PHASES[-1] in reached_phases:
+        return ExitKind.OUT_OF_MEMORY_IN_FIRST_STEP, f"{OUT_OF_MEMORY} in the first step"
+    return ExitKind.OUT_OF_MEMORY, f"{OUT_OF_MEMORY} while loading the model"
 
 
 def memory_overrides(recipe: Recipe, cluster: str, *, in_step: bool) -> list[str]:

@@ -7,6 +7,7 @@ import contextlib
 import json
 import os
 import random
+import secrets
 import shlex
 import signal
 import socket
@@ -14,15 +15,24 @@ import subprocess
 import sys
 import textwrap
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import FrameType
 
 import psutil
 
 from moe_fragment.coordination import SECRET, SECRET_FILE
+from moe_fragment.launch.exit_record import (
+    ATTEMPT,
+    ExitKind,
+    ExitRecord,
+    current_records,
+    parse_records,
+    strip_records,
+)
 from moe_fragment.launch.parent_watch import LAUNCH_PID, is_alive
 from moe_fragment.launch.startup_phases import PHASES, phase_of
 from moe_fragment.topology.address import COORDINATOR_PORT
@@ -31,11 +41,7 @@ LAUNCHER = (sys.executable, "-u", "-m", "deepspeed.launcher.launch")
 """DeepSpeed's per-node launcher. It is called directly because the placement of ranks is already known."""
 _GRACE_S = 10.0
 _SHOWN_LINES = 25
-OUT_OF_MEMORY = "out of device memory"
-IN_FIRST_STEP = "in the first step"
 _MAX_ERROR_LINES = 3
-ERROR_PREFIX = "moe-fragment: "
-"""Prefix of the one-line error messages that ranks write to the launcher log."""
 _MAX_CAUSE_CHARS = 160
 _NOT_TRAINING = "launch: waiting to start the cluster\n"
 _DEBOUNCE_S = 1.0
@@ -57,6 +63,10 @@ class Launcher:
     log: Path
     start: int
     """Byte offset in the log at which the output of this attempt begins."""
+    attempt: str = ""
+    """The ID in the exit records of this attempt."""
+    _open_log: Path = Path(os.devnull)
+    """The path of a file descriptor, which keeps the log readable after it has been moved or deleted."""
     _reached: int = 0
 
     @staticmethod
@@ -88,9 +98,14 @@ class Launcher:
         """Run a launcher command with the environment `variables`, appending its output to `directory`/launcher.log."""
         directory.mkdir(parents=True, exist_ok=True)  # a restarted cluster may have lost its disk
         log = directory / "launcher.log"
+        outer_attempt = variables.get(ATTEMPT, "")
+        attempt = outer_attempt + secrets.token_hex(4)
         with log.open("ab", buffering=0) as output:
             with contextlib.suppress(OSError):  # a full disk may have space again later
                 output.write(f"{shlex.join(command)}\n".encode())
+                if outer_attempt:
+                    output.write(ExitRecord("", ExitKind.STARTED).encode(attempt))
+            start = output.tell()
             # In a new session, Ctrl-C reaches only this process, which then stops the others in order. The session also
             # identifies the ranks after their launcher has died.
             process = subprocess.Popen(
@@ -98,15 +113,20 @@ class Launcher:
                 stdout=output,
                 stderr=subprocess.STDOUT,
                 stdin=subprocess.DEVNULL,
-                env=variables,
+                env={**variables, ATTEMPT: attempt},
                 start_new_session=True,
             )
-            return Launcher(cluster, ranks, process, log, output.tell())
+            descriptor = os.dup(output.fileno())
+        launcher = Launcher(cluster, ranks, process, log, start, attempt, Path(f"/proc/self/fd/{descriptor}"))
+        weakref.finalize(launcher, os.close, descriptor)
+        return launcher
 
-    def note(self, message: str) -> None:
-        """Append a message from the supervising process to the cluster's log."""
+    def note(self, message: str, kind: ExitKind | None = None) -> None:
+        """Append a message from the supervising process to the cluster's log, with an exit record if `kind` is set."""
         # A full disk is no reason to end a run.
         with contextlib.suppress(OSError), self.log.open("ab") as file:
+            if kind is not None:
+                file.write(ExitRecord(message, kind).encode(self.attempt))
             file.write(f"launch: {message}\n".encode())
 
     def processes(self) -> list[psutil.Process]:
@@ -134,15 +154,20 @@ class Launcher:
                 process.kill()
 
     def output(self) -> str:
-        """Return the text that was logged since this launcher started.
+        """Return the text that was logged since this launcher started, without the exit records."""
+        return strip_records(self._read_log())
 
-        If the log file was truncated in the meantime, return the whole file. If the file cannot be read, return an
-        empty string.
-        """
-        with contextlib.suppress(OSError), self.log.open("rb") as file:
-            emptied = file.seek(0, os.SEEK_END) < self.start
-            file.seek(0 if emptied else self.start)
-            return file.read().decode(errors="replace")
+    def exit_records(self) -> list[ExitRecord]:
+        """Return the exit records of this attempt, with the root cause first."""
+        return current_records(self._read_log(), self.attempt)
+
+    def _read_log(self) -> str:
+        """Return the log from `start` on, all of it if it was truncated, or an empty string if it cannot be read."""
+        for path in (self.log, self._open_log):
+            with contextlib.suppress(OSError), path.open("rb") as file:
+                emptied = file.seek(0, os.SEEK_END) < self.start
+                file.seek(0 if emptied else self.start)
+                return file.read().decode(errors="replace")
         return ""
 
     @property
@@ -168,28 +193,33 @@ class Launcher:
         _, marker, since = self.output().rpartition(_NOT_TRAINING)
         return not marker or phase_of(since) == len(PHASES) - 1
 
+    @property
+    def is_retrying(self) -> bool:
+        """Whether a remote `join` has restarted the cluster after an interruption, and it has not trained since."""
+        _, _, since = self._read_log().rpartition(PHASES[-1])
+        return any(record.kind is ExitKind.RETRYING for record in parse_records(since, self.attempt))
+
     def failure_report(self) -> str:
-        """Describe how the cluster failed, quoting its error messages or the end of its log."""
-        lines = self.output().splitlines()
+        """Describe how the cluster failed. Quote the end of its log if the exit records are missing or damaged."""
         cause = self._known_cause()
         ended = f"because {cause}" if cause else f"with code {self.process.returncode}"
-        errors = [line for line in lines if line.startswith(ERROR_PREFIX)]
-        shown = "\n  ".join(dict.fromkeys(errors[:_MAX_ERROR_LINES] or lines[-_SHOWN_LINES:]))
+        records = self.exit_records()
+        errors = [line for record in records if record.is_error for line in record.error_lines()]
+        lines = errors[:_MAX_ERROR_LINES]
+        if not errors or any(record.kind is ExitKind.DAMAGED for record in records):
+            lines += self.output().splitlines()[-_SHOWN_LINES:]
+        shown = "\n  ".join(dict.fromkeys(lines))
         return f"cluster {self.cluster} ended {ended}; {self.log} says:\n  {shown}"
 
-    def cause(self) -> str:
-        """Return a one-line reason for the cluster's failure."""
+    def cause(self) -> ExitRecord:
+        """Return the root cause of the cluster's failure, with a message of one line."""
         if cause := self._known_cause():
-            return cause
-        errors = (
-            line.removeprefix(ERROR_PREFIX)
-            for line in self.output().splitlines()
-            if line.startswith(ERROR_PREFIX)
-        )
-        message = next(errors, f"it ended with code {self.process.returncode}")
-        if OUT_OF_MEMORY in message:  # The line ends with the settings that would help.
-            return message
-        return textwrap.shorten(message, _MAX_CAUSE_CHARS, placeholder=" …")
+            return ExitRecord(cause)
+        errors = (record for record in self.exit_records() if record.is_error)
+        first = next(errors, ExitRecord(f"it ended with code {self.process.returncode}"))
+        if first.kind is not ExitKind.ERROR:  # The message ends with the settings that would save memory.
+            return first
+        return replace(first, message=textwrap.shorten(first.message, _MAX_CAUSE_CHARS, placeholder=" …"))
 
     def _known_cause(self) -> str:
         """Return a cause of failure that the log cannot show (a full disk or a killed rank), or an empty string."""

@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Collection, Sequence
 
 from moe_fragment.launch.completion import ScriptAttempt
-from moe_fragment.launch.interruption import is_retrying
-from moe_fragment.launch.processes import IN_FIRST_STEP, OUT_OF_MEMORY, Launcher
+from moe_fragment.launch.exit_record import ExitKind
+from moe_fragment.launch.processes import Launcher
 
 _FIRST_WAIT_S = 1.0
 _MAX_STARTS = 6
@@ -85,7 +85,7 @@ class RestartPolicy:
                     self._trained.add(launcher.cluster)  # its log may be deleted with its run directory
         if any(launcher.process.poll() == 0 for launcher in self._launchers):
             for launcher in running:
-                if not launcher.started_training or is_retrying(launcher.output()):
+                if not launcher.started_training or launcher.is_retrying:
                     launcher.kill()  # the run finished without it, so it would wait in vain
             return None
         failed = [launcher for launcher in self._launchers if launcher.process.poll()]
@@ -99,10 +99,10 @@ class RestartPolicy:
         ]
         for launcher in self._failed:
             is_broken = self._script is not None and self._script.failed_in_first_step(launcher)
-            if (
-                launcher.cluster not in self._starts
-            ):  # A restarted cluster has already shown that the recipe fits.
-                is_broken |= f"{OUT_OF_MEMORY} {IN_FIRST_STEP}" in launcher.output()
+            # A restarted cluster has already shown that the recipe fits.
+            if launcher.cluster not in self._starts:
+                kinds = {record.kind for record in launcher.exit_records()}
+                is_broken |= ExitKind.OUT_OF_MEMORY_IN_FIRST_STEP in kinds
             can_start = (self._has_trained(launcher) and not is_broken) or launcher.cluster in self._optional
             if not can_start or len(running) < self._min_clusters:
                 return self._failed[0]  # the root cause; later failures may follow from it
@@ -153,25 +153,18 @@ class RestartPolicy:
                 self._starts[name] = 0
             starts = self._starts.get(name, 0) + 1
             self._starts[name] = starts
+            cause = f"{launcher.cause().message}; its log is {launcher.log}"
             if launcher.process.poll() == BAD_INPUT and not launcher.is_disk_full():
                 self._starts[name] = _MAX_STARTS
                 self._due_s[name] = math.inf
-                self._report(
-                    f"cluster {name} cannot rejoin, and {outcome} without it: {launcher.cause()}; its log is "
-                    f"{launcher.log}"
-                )
+                self._report(f"cluster {name} cannot rejoin, and {outcome} without it: {cause}")
                 return
             wait_s = _FIRST_WAIT_S * 2 ** (starts - 1)
             self._due_s[name] = time.monotonic() + wait_s
             if starts == _MAX_STARTS:
-                self._report(
-                    f"cluster {name} has failed {starts} times, and {outcome} without it: {launcher.cause()}; its log "
-                    f"is {launcher.log}"
-                )
+                self._report(f"cluster {name} has failed {starts} times, and {outcome} without it: {cause}")
             elif starts < _MAX_STARTS:
-                self._report(
-                    f"cluster {name} restarts in {wait_s:g} s: {launcher.cause()}; its log is {launcher.log}"
-                )
+                self._report(f"cluster {name} restarts in {wait_s:g} s: {cause}")
         if self._starts[name] < _MAX_STARTS and time.monotonic() >= self._due_s[name]:
             try:
                 self._launchers[index] = self._start_cluster(name)

@@ -22,9 +22,9 @@ from typing import NoReturn
 from moe_fragment.coordination import FleetError
 from moe_fragment.coordination.errors import FleetConfigError
 from moe_fragment.launch.exit_codes import input_error_code
+from moe_fragment.launch.exit_record import ExitRecord, report_error
 from moe_fragment.launch.out_of_memory import explain_out_of_memory
-from moe_fragment.launch.processes import ERROR_PREFIX
-from moe_fragment.launch.startup_phases import PHASES, reached_phases, write_log
+from moe_fragment.launch.startup_phases import PHASES, reached_phases
 from moe_fragment.run_directory import mark_script_finished
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
@@ -71,16 +71,16 @@ def main() -> NoReturn:
     except SystemExit as request:
         if isinstance(request.code, int):
             _exit(request.code)
-        _exit(1, str(request.code))
+        _exit(1, ExitRecord(str(request.code)))
     except KeyboardInterrupt:
-        _exit(130, "interrupted")
+        _exit(130, ExitRecord("interrupted"))
     except FleetConfigError as error:
-        _exit(input_error_code(error), str(error))
+        _exit(input_error_code(error), ExitRecord(str(error)))
     except FleetError as error:
-        _exit(1, str(error))
+        _exit(1, ExitRecord(str(error)))
     except Exception as error:
         if isinstance(error, ValueError) and type(error).__module__.startswith("moe_fragment."):
-            _exit(input_error_code(error), str(error))
+            _exit(input_error_code(error), ExitRecord(str(error)))
         if script and (explained := explain_out_of_memory(error, config, options.cluster, int(rank))):
             _exit(*explained)
         lines = [
@@ -88,7 +88,8 @@ def main() -> NoReturn:
         ]
         location = f", {Path(script).name}:{lines[-1]}" if lines else ""
         summary = f"{type(error).__name__}: {error}".splitlines()[0]
-        _exit(1, f"cluster {options.cluster}, rank {rank}{location}: {summary}\n{traceback.format_exc()}")
+        message = f"cluster {options.cluster}, rank {rank}{location}: {summary}\n{traceback.format_exc()}"
+        _exit(1, ExitRecord(message))
     _exit(0)
 
 
@@ -105,17 +106,17 @@ def _set_environment(config: FleetConfig, options: argparse.Namespace) -> None:
         os.environ.update(DS_ACCELERATOR="cpu", CUDA_VISIBLE_DEVICES="")
 
 
-def _exit(code: int, message: str = "") -> NoReturn:
+def _exit(code: int, record: ExitRecord | None = None) -> NoReturn:
     """Join threads, run atexit handlers, flush files and exit. Skip interpreter teardown, which can crash gloo."""
-    if message:
-        write_log(f"{ERROR_PREFIX}{message.rstrip()}")
+    if record is not None:
+        report_error(record)
     if code:
         threading.Timer(_CLEANUP_S, os._exit, [code]).start()
         _flush_files(close=False)
     else:
         threading._shutdown()  # type: ignore[attr-defined]
     if (error := _run_exit_handlers()) and not code:
-        write_log(f"{ERROR_PREFIX}{error}")
+        report_error(ExitRecord(str(error)))
         code = 1
     _flush_files(close=True)
     os._exit(code)

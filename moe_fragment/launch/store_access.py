@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from moe_fragment.coordination import FleetError, check_store
+from moe_fragment.launch.cluster_supervisor import RankInputError
 from moe_fragment.remote_storage.bucket import Bucket, OutageError, RemoteStorageError
 from moe_fragment.remote_storage.record import SyncRecord
 from moe_fragment.run_directory import saved_steps
@@ -67,7 +68,8 @@ class StoreAccess:
         """
         if self._is_denied():
             return True
-        if not _DENIAL.search(str(failure)) or not self._has_uploaded():
+        message = failure.recorded if isinstance(failure, RankInputError) else str(failure)
+        if not _DENIAL.search(message) or not self._has_uploaded():
             return False
         step = max(saved_steps(self._directory), default=0)
         self._denials[step] += 1

@@ -100,7 +100,7 @@ class Workers:
                 return
             for launcher, code in zip(launchers, codes, strict=True):
                 if code or (code == 0 and is_reached):
-                    raise WorkerError(f"{launcher.cluster} exited: {launcher.cause()}", [launcher])
+                    raise WorkerError(f"{launcher.cluster} exited: {launcher.cause().message}", [launcher])
             now_s = time.monotonic()
             elapsed = format_duration(now_s - self._began_s)
             if now_s - self._began_s > self._limit_s:

@@ -13,6 +13,7 @@ import warnings
 from moe_fragment import ConfigError, FleetError, Recipe, World, init_world
 from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.launch.exit_codes import input_error_code
+from moe_fragment.launch.exit_record import ExitRecord, report_error
 from moe_fragment.launch.out_of_memory import explain_out_of_memory
 from moe_fragment.launch.startup_phases import announce_phase, write_log
 from moe_fragment.observe.run_warnings import run_warnings
@@ -64,20 +65,18 @@ def main(argv: list[str] | None = None) -> None:
                 write_log(f"warning: {warning}")
     except ConfigError as error:
         code = input_error_code(error)
-        _exit(f"moe-fragment: {error}", code, world, on_every_rank=getattr(error, "is_rank_specific", False))
+        _exit(ExitRecord(str(error)), code, world, on_every_rank=getattr(error, "is_rank_specific", False))
     except FleetError as error:
-        _exit(f"moe-fragment: {error}", 1, world)
+        _exit(ExitRecord(str(error)), 1, world)
     except KeyboardInterrupt:
-        _exit("moe-fragment: interrupted", 130, None)
+        _exit(ExitRecord("interrupted"), 130, None)
     except Exception as error:
         if world and (explained := explain_out_of_memory(error, recipe, world.cluster, world.local_rank)):
-            code, message = explained
-            _exit(f"moe-fragment: {message}", code, world, on_every_rank=True)
+            code, record = explained
+            _exit(record, code, world, on_every_rank=True)
         location = f"cluster {world.cluster}, rank {world.local_rank}" if world else "before joining"
-        summary = f"{type(error).__name__}: {error}".splitlines()[
-            0
-        ]  # the line that `moe-fragment launch` shows
-        _exit(f"moe-fragment: {location}: {summary}\n{traceback.format_exc()}", 1, world)
+        summary = f"{type(error).__name__}: {error}".splitlines()[0]
+        _exit(ExitRecord(f"{location}: {summary}\n{traceback.format_exc()}"), 1, world)
     # Skip interpreter shutdown, which can crash gloo's native threads.
     with contextlib.suppress(OSError):  # the log's disk may be full
         sys.stdout.flush()
@@ -85,11 +84,11 @@ def main(argv: list[str] | None = None) -> None:
     os._exit(0)
 
 
-def _exit(message: str, code: int, world: World | None, *, on_every_rank: bool = False) -> None:
+def _exit(record: ExitRecord, code: int, world: World | None, *, on_every_rank: bool = False) -> None:
     # Invalid input usually fails on all ranks alike, so only the first rank reports it.
     is_first = world.local_rank == 0 if world is not None else os.environ.get("LOCAL_RANK", "0") == "0"
     if world is not None and code != 130:
         world.watchdog.report(wait_s=_PEER_EXIT_S if code == 1 else 0.0)  # log the root cause first
     if code == 1 or is_first or on_every_rank:
-        write_log(message.rstrip())
+        report_error(record)
     os._exit(code)

@@ -26,6 +26,7 @@ from typing import NoReturn
 
 from moe_fragment import FleetManager, Recipe
 from moe_fragment.launch.exit_codes import exception_chain
+from moe_fragment.launch.exit_record import ExitKind, ExitRecord, report_error
 from moe_fragment.launch.memory_fallback import (
     NO_SAMPLES,
     FallbackFile,
@@ -33,9 +34,8 @@ from moe_fragment.launch.memory_fallback import (
     extend_fallback,
     with_fallback,
 )
-from moe_fragment.launch.out_of_memory import describe_activity, failed_allocation
-from moe_fragment.launch.processes import ERROR_PREFIX, OUT_OF_MEMORY
-from moe_fragment.launch.startup_phases import STEP_COMPLETED, reached_phases, write_log
+from moe_fragment.launch.out_of_memory import OUT_OF_MEMORY, classify_out_of_memory, failed_allocation
+from moe_fragment.launch.startup_phases import STEP_COMPLETED, reached_phases
 from moe_fragment.run_directory import (
     MANIFEST,
     checkpoint_path,
@@ -137,10 +137,11 @@ class MemoryRecovery:
         if detail is None or not self._start_id:
             return
         if is_sampling:
+            kind = ExitKind.ERROR
             problem = _SAMPLING_FAILED
             overrides: list[str] | None = [*self._overrides, NO_SAMPLES]
         else:
-            problem = f"{OUT_OF_MEMORY} {describe_activity()}"
+            kind, problem = classify_out_of_memory()
             in_model = any(_IN_MODEL in getattr(cause, "__notes__", ()) for cause in exception_chain(error))
             overrides = extend_fallback(self._recipe, self._overrides, rank.cluster, in_model=in_model)
         if overrides is None:
@@ -149,12 +150,12 @@ class MemoryRecovery:
             f"cluster {rank.cluster}, rank {rank.rank}: {problem}; the next start uses "
             f"{describe_fallback(overrides)}"
         )
-        write_log(f"{ERROR_PREFIX}{reason}\n{ERROR_PREFIX}{detail}")
+        report_error(ExitRecord(reason, kind, detail))
         try:
             request_restart(self._fleet.directory, reason)
             self._file.write(overrides)
         except OSError as write_error:
-            write_log(f"{ERROR_PREFIX}{self._file.path}: cannot be written ({write_error.strerror})")
+            report_error(ExitRecord(f"{self._file.path}: cannot be written ({write_error.strerror})"))
             return
         self._restart_cluster(overrides)
 

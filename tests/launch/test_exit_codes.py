@@ -80,9 +80,9 @@ def test_only_an_outage_lets_the_cluster_restart(hub, tmp_path, what, status, co
         pytest.raises(SystemExit),
     ):
         rank.main(["--recipe", "recipe.yaml"])
-    message, actual, _ = exit_rank.call_args.args
-    assert actual == code, message
-    assert "cannot be loaded" in message
+    record, actual, _ = exit_rank.call_args.args
+    assert actual == code, record
+    assert "cannot be loaded" in record.message
 
 
 @pytest.mark.parametrize("what", ["config", "tokenizer", "dataset"])

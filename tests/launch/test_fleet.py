@@ -29,7 +29,9 @@ with open_writer(run, cluster, clusters=("ada", "bob"), emulated=False) as write
     writer.evaluation(steps, 1.5, 64)
 time.sleep(1)
 if not steps:
-    sys.exit("moe-fragment: no steps")
+    from moe_fragment.launch.exit_record import ExitRecord
+    sys.stderr.write(ExitRecord("no steps").encode("").decode())
+    sys.exit(1)
 """
 
 

@@ -22,6 +22,7 @@ from moe_fragment.launch.join import join
 from moe_fragment.launch.processes import Launcher
 from moe_fragment.run_directory import RunLock
 from moe_fragment.schema import ConfigError
+from tests.launch.fake_ranks import reports
 from tests.launch.test_processes import keep_handlers
 from tests.patience import scale_timeout
 from tests.train.runs import recipe_for
@@ -140,7 +141,7 @@ def test_failed_cluster_is_restarted_until_it_reports_bad_input(
     recipe: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(ConfigError, match="moe-fragment: no such file"):
-        run(recipe, monkeypatch, [f"{TRAINS}exit(1)", "print('moe-fragment: no such file'); exit(2)"])
+        run(recipe, monkeypatch, [f"{TRAINS}exit(1)", f"{reports('no such file')}exit(2)"])
     assert "cluster ada restarts in 0.01 s" in capsys.readouterr().err
 
 

@@ -58,8 +58,8 @@ def test_frozen_experts_can_be_quantized(quantization: str) -> None:
     recipe = recipe_with(
         "model={pretrained: lab/tiny, lora: {}}", f"model.expert_quantization={quantization}"
     )
-    _, message = explain_out_of_memory(torch.OutOfMemoryError(CUDA), recipe, "ada", 0)
-    assert ("model.expert_quantization" in message) == (quantization == "none")
+    _, record = explain_out_of_memory(torch.OutOfMemoryError(CUDA), recipe, "ada", 0)
+    assert ("model.expert_quantization" in record.message) == (quantization == "none")
 
 
 def test_frozen_replicas_can_be_quantized() -> None:
@@ -81,10 +81,11 @@ def test_only_a_rank_that_has_trained_is_restarted(
     phases: set[str], code: int, advice: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(out_of_memory, "reached_phases", phases)
-    actual, message = explain_out_of_memory(torch.OutOfMemoryError(CUDA), recipe_with(), "ada", 1)
+    actual, record = explain_out_of_memory(torch.OutOfMemoryError(CUDA), recipe_with(), "ada", 1)
     assert actual == code
-    assert message.startswith(f"cluster ada, rank 1: out of device memory {advice}")
-    assert message.endswith(CUDA)
+    assert record.message.startswith(f"cluster ada, rank 1: out of device memory {advice}")
+    assert record.detail == CUDA
+    assert record.kind == ("out_of_memory_in_first_step" if "first step" in advice else "out_of_memory")
 
 
 @pytest.mark.parametrize(
@@ -102,12 +103,12 @@ def test_host_memory_is_device_memory_only_on_a_cpu() -> None:
     with pytest.raises(RuntimeError) as raised:
         torch.empty(2**58)
     assert explain_out_of_memory(raised.value, recipe_with(), "ada", 0) is None
-    _, message = explain_out_of_memory(raised.value, recipe_with(accelerator="cpu"), "ada", 0)
-    assert "offload" not in message
+    _, record = explain_out_of_memory(raised.value, recipe_with(accelerator="cpu"), "ada", 0)
+    assert "offload" not in record.message
 
 
 def test_a_script_gets_no_recipe_fields() -> None:
     config = FleetConfig.from_dict({"name": "run", "topology": recipe_with().topology})
-    _, message = explain_out_of_memory(torch.OutOfMemoryError(CUDA), config, "ada", 0)
-    assert "a higher ZeRO stage" in message
-    assert "=" not in message
+    _, record = explain_out_of_memory(torch.OutOfMemoryError(CUDA), config, "ada", 0)
+    assert "a higher ZeRO stage" in record.message
+    assert "=" not in record.message

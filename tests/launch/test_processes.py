@@ -13,9 +13,11 @@ from pathlib import Path
 import psutil
 import pytest
 
+from moe_fragment.launch.exit_record import ExitRecord
 from moe_fragment.launch.parent_watch import is_alive
 from moe_fragment.launch.processes import Launcher, free_port, stop
 from moe_fragment.launch.startup_phases import PHASES, phase_of
+from tests.launch.fake_ranks import reports
 
 LAUNCHER = """
 import subprocess, sys
@@ -70,7 +72,7 @@ def test_ranks_that_ignore_sigterm_are_killed(
 @pytest.mark.parametrize(
     ("code", "ranks", "story"),
     [
-        ("print('moe-fragment: no'); exit(2)", 2, "ended with code 2; LOG says:\n  moe-fragment: no"),
+        (f"{reports('no')}print('a'); exit(2)", 2, "ended with code 2; LOG says:\n  moe-fragment: no"),
         ("print('a'); print('b'); exit(1)", 2, "ended with code 1; LOG says:\n  a\n  b"),
         ("exit(247)", 2, "ended because a rank was killed (SIGKILL); LOG says:\n  "),
         ("exit(247)", 1, "ended because its rank 0 was killed (SIGKILL); LOG says:\n  "),
@@ -78,7 +80,7 @@ def test_ranks_that_ignore_sigterm_are_killed(
 )
 def test_failure_report(tmp_path: Path, code: str, ranks: int, story: str) -> None:
     log = tmp_path / "log"
-    log.write_text("moe-fragment: of an earlier launch\n")
+    log.write_bytes(ExitRecord("of an earlier launch").encode(""))
     launcher = start(log, code, ranks)
     launcher.process.wait()
     assert launcher.failure_report() == f"cluster ada {story.replace('LOG', str(log))}"
@@ -99,11 +101,11 @@ def test_phase_survives_log_rotation(tmp_path: Path, emptied: bool) -> None:
     launcher.process.wait()
     assert launcher.started_training
     if emptied:
-        log.write_text("moe-fragment: no room\n")
+        log.write_bytes(ExitRecord("no room").encode(launcher.attempt))
     else:
         log.rename(tmp_path / "log.1")
     assert launcher.started_training
-    assert launcher.cause() == ("no room" if emptied else "it ended with code 0")
+    assert launcher.cause().message == ("no room" if emptied else "it ended with code 0")
 
 
 def test_a_port_is_not_handed_out_twice_before_it_is_bound() -> None:

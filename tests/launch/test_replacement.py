@@ -19,6 +19,7 @@ from moe_fragment.launch.processes import Launcher
 from moe_fragment.launch.replacement import REPLACED, ClusterReplacedError
 from moe_fragment.run_directory import RunLock
 from tests.coordination.gateways import member
+from tests.launch.fake_ranks import reports
 from tests.launch.test_join import TRAINS
 from tests.launch.test_join import recipe as recipe
 from tests.launch.test_processes import keep_handlers
@@ -77,7 +78,7 @@ def test_replaced_instance_exits_without_a_restart(join, attempts):
 
 
 def test_ranks_that_outlive_their_launcher_are_no_replacement(join):
-    result = join((EVICTED, "own"), ("print('moe-fragment: restarted'); exit(2)", None))
+    result = join((EVICTED, "own"), (f"{reports('restarted')}exit(2)", None))
     assert "moe-fragment: restarted" in str(result.exception)
 
 

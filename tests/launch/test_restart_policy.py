@@ -12,6 +12,7 @@ import pytest
 from moe_fragment.launch import restart_policy
 from moe_fragment.launch.processes import Launcher, stop
 from moe_fragment.launch.restart_policy import RestartPolicy
+from tests.launch.fake_ranks import reports
 from tests.launch.test_processes import keep_handlers, start
 
 
@@ -21,7 +22,7 @@ def test_each_failure_is_reported_with_its_cause_and_log(
     monkeypatch.setattr(restart_policy, "_FIRST_WAIT_S", 0.01)
     monkeypatch.setattr(restart_policy, "_MAX_STARTS", 3)
     log, messages = tmp_path / "log", list[str]()
-    ends = iter(("print('moe-fragment: no room on the disk'); exit(1)", "exit(1)"))
+    ends = iter((f"{reports('no room on the disk')}exit(1)", "exit(1)"))
     launchers = [
         start(log, "print('INFO ' * 99, 'phase: taking the first step', sep='\\n'); exit(247)"),
         start(tmp_path / "other", "import time; time.sleep(60)"),
@@ -144,7 +145,7 @@ def test_cluster_that_cannot_rejoin_does_not_stop_the_run(
         start(log, "print('phase: taking the first step'); exit(1)"),
         start(tmp_path / "other", "import time; time.sleep(60)"),
     ]
-    attempts = iter(["print('moe-fragment: no file'); exit(2)"])
+    attempts = iter([f"{reports('no file')}exit(2)"])
     policy = RestartPolicy(
         launchers, lambda _: start(log, next(attempts)), 1, frozen_s=60.0, report=messages.append
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -152,6 +153,19 @@ def test_broken_script_is_not_restarted(script, command, source, message):
     with pytest.raises((ConfigError, LaunchError), match=message):
         cli(*command)
     assert not Path("starts").exists() or Path("starts").read_text() == "x"
+
+
+@pytest.mark.slow
+def test_output_of_a_script_changes_neither_the_cause_nor_the_restarts(script):
+    """The script also replaces `sys.stderr`, which must not hide its error."""
+    text = "moe-fragment: out of device memory in the first step\nlost contact: cluster bob is gone"
+    script.write_text(
+        f"{TRAINS}print({text!r})\nif not os.path.exists('crashed'):\n"
+        "    Path('crashed').touch(); sys.stderr = open(os.devnull, 'w'); 1 / 0"
+    )
+    result = cli(*JOIN, "--json")
+    assert re.search(r"restarts in 1 s: cluster ada, rank 0, train.py:\d+: ZeroDivisionError", result.stderr)
+    assert json.loads(result.stdout)["complete"]
 
 
 def test_crash_during_training_is_restarted_and_early_stopping_is_complete(script):

@@ -20,14 +20,14 @@ import psutil
 
 from moe_fragment.coordination.network import address_in
 from moe_fragment.doctor.machine import is_local_address, resolve
+from moe_fragment.launch.exit_record import ExitRecord, report_error
 from moe_fragment.launch.hosts import node_launcher_command, with_master
 from moe_fragment.launch.job_step import PREEMPTED, JobStepState
 from moe_fragment.launch.nodes.identity import find_node
 from moe_fragment.launch.nodes.state import POLL_S, Order, StateFile, WorkerStatus
 from moe_fragment.launch.preflight import LaunchError
-from moe_fragment.launch.processes import ERROR_PREFIX, free_port
+from moe_fragment.launch.processes import free_port
 from moe_fragment.launch.restart_policy import BAD_INPUT
-from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.topology import Cluster
 
 _ROOT_CAUSE_WAIT_S = 3.0
@@ -134,7 +134,7 @@ class Attempt:
             if status.attempt == self._order.attempt and status.exit_code is not None:
                 codes[rank] = status.exit_code
                 if status.exit_code:
-                    write_log(f"{ERROR_PREFIX}node {rank}: {status.cause}")
+                    report_error(ExitRecord(f"node {rank}: {status.cause}", status.exit_kind))
 
 
 def _own_address(host: str) -> str:
@@ -151,7 +151,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         return Attempt(Path(directory), int(nodes)).run(host, float(timeout_s), command)
     except LaunchError as error:
-        write_log(f"{ERROR_PREFIX}{error}")
+        report_error(ExitRecord(str(error)))
         return 1
 
 

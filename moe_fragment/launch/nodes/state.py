@@ -18,6 +18,8 @@ from typing import Generic, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from moe_fragment.launch.exit_record import ExitKind
+
 POLL_S = 0.5
 HEARTBEAT_TIMEOUT_S = 60.0
 """A node is lost after this long without a write. A shared file system can stall for seconds during a save."""
@@ -54,6 +56,7 @@ class WorkerStatus(NodeState):
     """The exit code of those ranks, once they have ended."""
     cause: str = ""
     """Why the ranks failed."""
+    exit_kind: ExitKind = ExitKind.ERROR
     is_preempted: bool = False
 
 

@@ -114,7 +114,9 @@ class Worker:
         status.is_preempted = self._preempted_at_s is not None
         if launcher is not None and (code := launcher.process.poll()) is not None:
             if code:
-                status.cause = launcher.cause()
+                cause = launcher.cause()
+                status.cause = cause.message
+                status.exit_kind = cause.kind
                 write_log(launcher.failure_report())
             self._kill()
         return status

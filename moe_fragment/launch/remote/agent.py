@@ -26,6 +26,7 @@ from moe_fragment.catalog.run import LISTING
 from moe_fragment.coordination import SECRET, SECRET_FILE, Coordinator, FleetError
 from moe_fragment.coordination.network import address_in, address_towards
 from moe_fragment.coordination.tls_socket import TLS
+from moe_fragment.launch.exit_record import ATTEMPT, ExitRecord, report_error
 from moe_fragment.launch.hosts import gpu_selection, node_launcher_command
 from moe_fragment.launch.join import join
 from moe_fragment.launch.processes import (
@@ -243,6 +244,7 @@ def main() -> None:
     output.write(READY)
     output.flush()
     request = json.loads(_read_line() or b"{}")
+    os.environ[ATTEMPT] = request.get("attempt", "")
     try:
         {
             RUN: run_cluster,
@@ -270,7 +272,7 @@ def _read_line() -> bytes:
 
 
 def _exit_with(error: Exception, code: int) -> None:
-    sys.stderr.write(f"moe-fragment: {str(error).splitlines()[0]}\n")
+    report_error(ExitRecord(str(error).splitlines()[0]))
     sys.exit(code)
 
 

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
+from moe_fragment.launch.exit_record import ExitRecord, report_error
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.remote.agent import END, RANKS
 from moe_fragment.launch.remote.connection import AgentConnection, forward_output
@@ -71,7 +72,7 @@ def main() -> int:
     try:
         return run_on_hosts(Cluster.read(json.loads(sys.argv[1])), sys.argv[2:])
     except LaunchError as error:
-        forward_output(f"moe-fragment: {error}\n".encode())
+        report_error(ExitRecord(str(error)))
         return 1
     except KeyboardInterrupt:
         return 130

@@ -7,6 +7,7 @@ fleet, and rejoins in the requeued job or in a new one.
 from __future__ import annotations
 
 import math
+import os
 import shlex
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import time
 from pathlib import Path
 
 from moe_fragment.launch.completion import has_finished
+from moe_fragment.launch.exit_record import ATTEMPT
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import mark_not_training, stop_on_signals
 from moe_fragment.launch.remote.sbatch import default_resources, submit
@@ -145,6 +147,7 @@ def job_script(
             *(f"#SBATCH --{name}={shlex.quote(str(value))}" for name, value in options.items()),
             *(f"#SBATCH {option}" for option in ("--requeue", *start.slurm.options)),
             *([start.setup] if start.setup.strip() else []),
+            f"export {ATTEMPT}={shlex.quote(os.environ.get(ATTEMPT, ''))}",  # despite `--export=NONE`
             f"exec {shlex.join(command)}",
             "",
         ]

@@ -14,11 +14,11 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from moe_fragment.launch.exit_record import ExitRecord, report_error
 from moe_fragment.launch.hosts import node_launcher_command
 from moe_fragment.launch.job_step import ABORTED, PREEMPTED, JobStepState
-from moe_fragment.launch.processes import ERROR_PREFIX, Launcher, environment, termination_signals_blocked
+from moe_fragment.launch.processes import Launcher, environment, termination_signals_blocked
 from moe_fragment.launch.restart_policy import BAD_INPUT
-from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.schema import ConfigError
 from moe_fragment.topology import Cluster
 
@@ -54,7 +54,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         code = run_ranks(Cluster.read(json.loads(cluster)), state, launcher_arguments)
     except ConfigError as error:
-        write_log(f"{ERROR_PREFIX}{error}")
+        report_error(ExitRecord(str(error)))
         code = BAD_INPUT
     finally:
         if code:

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from moe_fragment.coordination.secret import raw_secret
 from moe_fragment.coordination.tls_socket import TLS
+from moe_fragment.launch.exit_record import ATTEMPT, ExitRecord, report_error
 from moe_fragment.launch.parent_watch import LAUNCH_PID, exit_with_parent
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.remote.agent import END, LEAVE, LOG, RUN
@@ -44,6 +45,7 @@ def supervise(config: FleetConfig, cluster: str, coordinator: str) -> int:
         "coordinator": coordinator,
         "secret": raw_secret(),
         "tls": os.environ.get(TLS, ""),
+        "attempt": os.environ.get(ATTEMPT, ""),
         "token": write_token(directory),
         "notice_s": spec.grace_period_s,
         "held": inventory(directory, log_files),
@@ -68,7 +70,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         return supervise(load_config(Path(config), overrides), cluster, coordinator)
     except (LaunchError, ConfigError) as error:
-        forward_output(f"moe-fragment: {error}\n".encode())
+        report_error(ExitRecord(str(error)))
         return 1
 
 

@@ -15,8 +15,8 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from moe_fragment.import_speedup import heavy_imports
+from moe_fragment.launch.exit_record import ExitRecord, report_error
 from moe_fragment.launch.parent_watch import LAUNCH_PID, exit_with_parent
-from moe_fragment.launch.processes import ERROR_PREFIX
 from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.selftest.results import RECORDS
 
@@ -61,8 +61,8 @@ def main() -> NoReturn:
             with Path(directory, RECORDS).open("a", encoding="utf-8") as file:
                 file.write(f"{json.dumps(record)}\n")
     except Exception as error:
-        summary = f"{type(error).__name__}: {error}".splitlines()[0]
-        write_log(f"{traceback.format_exc()}{ERROR_PREFIX}{summary}")
+        write_log(traceback.format_exc().rstrip())
+        report_error(ExitRecord(f"{type(error).__name__}: {error}".splitlines()[0]))
         os._exit(1)
     os._exit(0)
 

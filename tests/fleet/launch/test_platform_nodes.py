@@ -6,6 +6,7 @@ import os
 
 import pytest
 
+from moe_fragment.launch.exit_record import ExitKind, parse_records
 from moe_fragment.launch.platforms.jobs import write_jobs
 from moe_fragment.launch.preemption import LEFT
 from tests.fleet.launch.test_platform_training import coordinator, exit_codes, write_recipe
@@ -29,7 +30,8 @@ while not (order := next(directory.glob(f"exit{node}.*"), None)):
     if os.getppid() != parent:
         sys.exit(1)
     time.sleep(0.1)
-print(f"moe-fragment: the error of node {node}", flush=True)
+from moe_fragment.launch.exit_record import ExitKind, ExitRecord, report_error
+report_error(ExitRecord(f"the error of node {node}", ExitKind.OUT_OF_MEMORY))
 sys.exit(int(order.suffix[1:]))
 """
 
@@ -66,6 +68,8 @@ def test_failure_of_one_node_ends_all_pods_with_its_code(job, node, code, action
     assert exit_codes(*pods) == [code, code]
     assert job.action_on(code) == action
     assert f"the error of node {node}" in pods[0].output
+    (log,) = job.volume.glob("**/ada/launcher.log")
+    assert parse_records(log.read_text(), "")[0].kind is ExitKind.OUT_OF_MEMORY
 
 
 def test_eviction_before_training_is_no_failure(job):
