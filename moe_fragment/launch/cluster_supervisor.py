@@ -12,6 +12,7 @@ from collections.abc import Callable
 from moe_fragment.coordination import FleetError, is_fleet_training, is_fleet_training_in_store
 from moe_fragment.coordination.object_store import is_store
 from moe_fragment.launch.completion import ScriptAttempt, has_finished
+from moe_fragment.launch.exit_record import ExitKind
 from moe_fragment.launch.finished_run import FinishedRun
 from moe_fragment.launch.interruption import RETRY_NOTE, find_interruption
 from moe_fragment.launch.job_step import ABORTED, PREEMPTED, JobStepState
@@ -42,6 +43,14 @@ _MAX_INTERRUPTIONS = 10
 """How often a cluster starts again after losing its peers, without saving a newer checkpoint in between."""
 
 
+class RankInputError(ConfigError):
+    """A cluster has exited because of invalid input. `recorded` has its error messages, without any other output."""
+
+    def __init__(self, launcher: Launcher) -> None:
+        super().__init__(launcher.failure_report())
+        self.recorded = "\n".join(record.message for record in launcher.exit_records() if record.is_error)
+
+
 class ClusterSupervisor:
     """Starts one cluster, restarts it after a failure, and stops it gracefully on a termination signal.
 
@@ -58,10 +67,15 @@ class ClusterSupervisor:
         *,
         multinode: bool,
     ) -> None:
-        self._config, self._cluster, self._address = config, cluster, address
-        self._progress, self._notice_s, self._multinode = progress, notice_s, multinode
+        self._config = config
+        self._cluster = cluster
+        self._address = address
+        self._progress = progress
+        self._notice_s = notice_s
+        self._multinode = multinode
         self._directory = config.run_directory / cluster
-        self._notice, self._request = PreemptionNotice(self._directory), STAY
+        self._notice = PreemptionNotice(self._directory)
+        self._request = STAY
         self._job_step = JobStepState(self._directory)
         self._job_step.write(ABORTED)  # a killed job may have left `PREEMPTED`
         topology = config.fleet()
@@ -94,7 +108,8 @@ class ClusterSupervisor:
         Return True if the training processes asked for all clusters to be restarted. For example, a cluster needs such
         a restart to join a pipeline that is already running. Also return True if the cluster `was_interrupted`.
         """
-        config, name = self._config, self._cluster
+        config = self._config
+        name = self._cluster
         self.was_interrupted = False
         shutdown.install()
         if self.finished_run.check():
@@ -129,7 +144,8 @@ class ClusterSupervisor:
                     self.is_preempted = True
                     if not launcher.is_training:
                         return False
-                    preempted_at_s, shutdown.graceful_stop = time.monotonic(), self._on_first_signal
+                    preempted_at_s = time.monotonic()
+                    shutdown.graceful_stop = self._on_first_signal
                 if preempted_at_s is not None:
                     self._preempt(launcher, time.monotonic() - preempted_at_s)
                     continue
@@ -180,7 +196,7 @@ class ClusterSupervisor:
         If it exited instead, the replacement of a preempted peer would wait for it, and a platform would count the
         exit against its few retries.
         """
-        reason = find_interruption(launcher.output())
+        reason = find_interruption(launcher.exit_records())
         if not reason or launcher.process.returncode == BAD_INPUT:
             return False
         # `RestartPolicy` restarts a member of a running fleet. Only a platform brings back a fleet that has collapsed.
@@ -190,7 +206,7 @@ class ClusterSupervisor:
         self._interruptions[step] += 1
         if self._interruptions[step] > _MAX_INTERRUPTIONS:
             return False
-        launcher.note(RETRY_NOTE)
+        launcher.note(RETRY_NOTE, ExitKind.RETRYING)
         self._report(f"cluster {self._cluster} starts again: {reason}")
         return True
 
@@ -275,4 +291,6 @@ class ClusterSupervisor:
 
 def _failure(launcher: Launcher, kind: type[LaunchError] = LaunchError) -> Exception:
     """Return the exception that describes why a cluster failed: a `kind`, unless its input was invalid."""
-    return (ConfigError if launcher.process.returncode == BAD_INPUT else kind)(launcher.failure_report())
+    if launcher.process.returncode == BAD_INPUT:
+        return RankInputError(launcher)
+    return kind(launcher.failure_report())

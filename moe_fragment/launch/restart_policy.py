@@ -7,8 +7,8 @@ import time
 from collections.abc import Callable, Collection, Sequence
 
 from moe_fragment.launch.completion import ScriptAttempt
-from moe_fragment.launch.interruption import is_retrying
-from moe_fragment.launch.processes import IN_FIRST_STEP, OUT_OF_MEMORY, Launcher
+from moe_fragment.launch.exit_record import ExitKind
+from moe_fragment.launch.processes import Launcher
 
 _FIRST_WAIT_S = 1.0
 _MAX_STARTS = 6
@@ -51,14 +51,15 @@ class RestartPolicy:
         report: Callable[[str], None],
         script: ScriptAttempt | None = None,
     ) -> None:
-        self._launchers, self._start_cluster, self._min_clusters, self._report = (
-            launchers,
-            start_cluster,
-            min_clusters,
-            report,
-        )
-        self._optional, self._frozen_s = optional, frozen_s
-        self._needs_all, self._is_waiting, self._script = needs_all, is_waiting, script
+        self._launchers = launchers
+        self._start_cluster = start_cluster
+        self._min_clusters = min_clusters
+        self._report = report
+        self._optional = optional
+        self._frozen_s = frozen_s
+        self._needs_all = needs_all
+        self._is_waiting = is_waiting
+        self._script = script
         self._failed: list[Launcher] = []
         """Failed launchers that have not been restarted yet, in order of failure."""
         self._trained: set[str] = set()
@@ -84,7 +85,7 @@ class RestartPolicy:
                     self._trained.add(launcher.cluster)  # its log may be deleted with its run directory
         if any(launcher.process.poll() == 0 for launcher in self._launchers):
             for launcher in running:
-                if not launcher.started_training or is_retrying(launcher.output()):
+                if not launcher.started_training or launcher.is_retrying:
                     launcher.kill()  # the run finished without it, so it would wait in vain
             return None
         failed = [launcher for launcher in self._launchers if launcher.process.poll()]
@@ -98,10 +99,10 @@ class RestartPolicy:
         ]
         for launcher in self._failed:
             is_broken = self._script is not None and self._script.failed_in_first_step(launcher)
-            if (
-                launcher.cluster not in self._starts
-            ):  # A restarted cluster has already shown that the recipe fits.
-                is_broken |= f"{OUT_OF_MEMORY} {IN_FIRST_STEP}" in launcher.output()
+            # A restarted cluster has already shown that the recipe fits.
+            if launcher.cluster not in self._starts:
+                kinds = {record.kind for record in launcher.exit_records()}
+                is_broken |= ExitKind.OUT_OF_MEMORY_IN_FIRST_STEP in kinds
             can_start = (self._has_trained(launcher) and not is_broken) or launcher.cluster in self._optional
             if not can_start or len(running) < self._min_clusters:
                 return self._failed[0]  # the root cause; later failures may follow from it
@@ -128,12 +129,15 @@ class RestartPolicy:
         return launcher.cluster in self._trained
 
     def _kill_frozen(self, running: Sequence[Launcher]) -> None:
-        now_s = self._polled_at_s = time.monotonic()
-        before, self._frozen_since = self._frozen_since, {}
+        now_s = time.monotonic()
+        self._polled_at_s = now_s
+        before = self._frozen_since
+        self._frozen_since = {}
         for launcher in running:
             if not launcher.is_frozen():
                 continue
-            since_s = self._frozen_since[launcher.process.pid] = before.get(launcher.process.pid, now_s)
+            since_s = before.get(launcher.process.pid, now_s)
+            self._frozen_since[launcher.process.pid] = since_s
             if now_s - since_s > self._frozen_s and len(running) > self._min_clusters:
                 self._report(
                     f"killing cluster {launcher.cluster}: one of its processes is suspended (SIGSTOP)"
@@ -147,25 +151,20 @@ class RestartPolicy:
             now_s = time.monotonic()
             if now_s - self._trains_since_s.get(launcher.process.pid, now_s) > _STEADY_S:
                 self._starts[name] = 0
-            starts = self._starts[name] = self._starts.get(name, 0) + 1
+            starts = self._starts.get(name, 0) + 1
+            self._starts[name] = starts
+            cause = f"{launcher.cause().message}; its log is {launcher.log}"
             if launcher.process.poll() == BAD_INPUT and not launcher.is_disk_full():
-                self._starts[name], self._due_s[name] = _MAX_STARTS, math.inf
-                self._report(
-                    f"cluster {name} cannot rejoin, and {outcome} without it: {launcher.cause()}; its log is "
-                    f"{launcher.log}"
-                )
+                self._starts[name] = _MAX_STARTS
+                self._due_s[name] = math.inf
+                self._report(f"cluster {name} cannot rejoin, and {outcome} without it: {cause}")
                 return
             wait_s = _FIRST_WAIT_S * 2 ** (starts - 1)
             self._due_s[name] = time.monotonic() + wait_s
             if starts == _MAX_STARTS:
-                self._report(
-                    f"cluster {name} has failed {starts} times, and {outcome} without it: {launcher.cause()}; its log "
-                    f"is {launcher.log}"
-                )
+                self._report(f"cluster {name} has failed {starts} times, and {outcome} without it: {cause}")
             elif starts < _MAX_STARTS:
-                self._report(
-                    f"cluster {name} restarts in {wait_s:g} s: {launcher.cause()}; its log is {launcher.log}"
-                )
+                self._report(f"cluster {name} restarts in {wait_s:g} s: {cause}")
         if self._starts[name] < _MAX_STARTS and time.monotonic() >= self._due_s[name]:
             try:
                 self._launchers[index] = self._start_cluster(name)

@@ -20,14 +20,14 @@ import psutil
 
 from moe_fragment.coordination.network import address_in
 from moe_fragment.doctor.machine import is_local_address, resolve
+from moe_fragment.launch.exit_record import ExitRecord, report_error
 from moe_fragment.launch.hosts import node_launcher_command, with_master
 from moe_fragment.launch.job_step import PREEMPTED, JobStepState
 from moe_fragment.launch.nodes.identity import find_node
 from moe_fragment.launch.nodes.state import POLL_S, Order, StateFile, WorkerStatus
 from moe_fragment.launch.preflight import LaunchError
-from moe_fragment.launch.processes import ERROR_PREFIX, free_port
+from moe_fragment.launch.processes import free_port
 from moe_fragment.launch.restart_policy import BAD_INPUT
-from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.topology import Cluster
 
 _ROOT_CAUSE_WAIT_S = 3.0
@@ -48,8 +48,10 @@ class Attempt:
     """One start of the ranks on all `nodes` of the cluster whose run directory is `directory`."""
 
     def __init__(self, directory: Path, nodes: int) -> None:
-        self._directory, self._parent = directory, os.getppid()
-        self._order, self._file = Order(attempt=secrets.token_hex(8)), StateFile(directory, 0, Order)
+        self._directory = directory
+        self._parent = os.getppid()
+        self._order = Order(attempt=secrets.token_hex(8))
+        self._file = StateFile(directory, 0, Order)
         self._workers = {rank: StateFile(directory, rank, WorkerStatus) for rank in range(1, nodes)}
 
     def run(self, host: str, timeout_s: float, command: Sequence[str]) -> int:
@@ -85,7 +87,8 @@ class Attempt:
         """Wait until all workers are alive and `host` resolves to this node, then complete the order."""
         deadline_s = time.monotonic() + timeout_s
         while True:
-            address, alive = _own_address(host), self._poll()
+            address = _own_address(host)
+            alive = self._poll()
             missing = [str(rank) for rank in self._workers if rank not in alive]
             if address and not missing:
                 break
@@ -101,7 +104,8 @@ class Attempt:
                 f"have started, and that they share the file system of {self._directory}"
             )
         self._order.sessions = [alive[rank].session for rank in self._workers]
-        self._order.master_address, self._order.master_port = address, free_port()
+        self._order.master_address = address
+        self._order.master_port = free_port()
 
     def _wait(self, process: subprocess.Popen[bytes]) -> int:
         """Wait until the ranks of all nodes have ended or those of one have failed, and return the exit code."""
@@ -130,7 +134,7 @@ class Attempt:
             if status.attempt == self._order.attempt and status.exit_code is not None:
                 codes[rank] = status.exit_code
                 if status.exit_code:
-                    write_log(f"{ERROR_PREFIX}node {rank}: {status.cause}")
+                    report_error(ExitRecord(f"node {rank}: {status.cause}", status.exit_kind))
 
 
 def _own_address(host: str) -> str:
@@ -147,7 +151,7 @@ def main(arguments: Sequence[str]) -> int:
     try:
         return Attempt(Path(directory), int(nodes)).run(host, float(timeout_s), command)
     except LaunchError as error:
-        write_log(f"{ERROR_PREFIX}{error}")
+        report_error(ExitRecord(str(error)))
         return 1
 
 

@@ -18,6 +18,8 @@ from typing import Generic, TypeVar
 
 from pydantic import BaseModel, ValidationError
 
+from moe_fragment.launch.exit_record import ExitKind
+
 POLL_S = 0.5
 HEARTBEAT_TIMEOUT_S = 60.0
 """A node is lost after this long without a write. A shared file system can stall for seconds during a save."""
@@ -54,6 +56,7 @@ class WorkerStatus(NodeState):
     """The exit code of those ranks, once they have ended."""
     cause: str = ""
     """Why the ranks failed."""
+    exit_kind: ExitKind = ExitKind.ERROR
     is_preempted: bool = False
 
 
@@ -69,7 +72,8 @@ class StateFile(Generic[State]):
     """The state file of node `rank`, in the cluster's run `directory`."""
 
     def __init__(self, directory: Path, rank: int, kind: type[State]) -> None:
-        self._path, self._kind = node_directory(directory, rank) / "state.json", kind
+        self._path = node_directory(directory, rank) / "state.json"
+        self._kind = kind
         self._state: State | None = None
         self._changed_at_s: float | None = None
 

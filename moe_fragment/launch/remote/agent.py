@@ -26,6 +26,7 @@ from moe_fragment.catalog.run import LISTING
 from moe_fragment.coordination import SECRET, SECRET_FILE, Coordinator, FleetError
 from moe_fragment.coordination.network import address_in, address_towards
 from moe_fragment.coordination.tls_socket import TLS
+from moe_fragment.launch.exit_record import ATTEMPT, ExitRecord, report_error
 from moe_fragment.launch.hosts import gpu_selection, node_launcher_command
 from moe_fragment.launch.join import join
 from moe_fragment.launch.processes import (
@@ -44,9 +45,13 @@ from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster
 
-RUN, COPY, RANKS, COORDINATE = "run", "copy", "ranks", "lead"
+RUN = "run"
+COPY = "copy"
+RANKS = "ranks"
+COORDINATE = "lead"
 """Values of a request's `do` field: run a cluster, copy its results, run one host's ranks, or run the coordinator."""
-LEAVE, END = b"leave\n", b"end\n"
+LEAVE = b"leave\n"
+END = b"end\n"
 """Commands on stdin: checkpoint and leave the fleet, or exit immediately."""
 LOG = "launcher.log"
 _HEARTBEAT_TIMEOUT_S = 60.0
@@ -216,7 +221,8 @@ def _watch_stdin() -> None:
     The `LEAVE` command on stdin triggers a SIGTERM, so the cluster saves a checkpoint and exits. A closed stdin or a
     heartbeat timeout has the same effect. The `END` command forces a stop with a second SIGTERM.
     """
-    received, signalled = b"", False
+    received = b""
+    signalled = False
     while END not in received:
         ready, _, _ = select.select([0], [], [], _HEARTBEAT_TIMEOUT_S)
         data = os.read(0, 1024) if ready else b""
@@ -238,6 +244,7 @@ def main() -> None:
     output.write(READY)
     output.flush()
     request = json.loads(_read_line() or b"{}")
+    os.environ[ATTEMPT] = request.get("attempt", "")
     try:
         {
             RUN: run_cluster,
@@ -265,7 +272,7 @@ def _read_line() -> bytes:
 
 
 def _exit_with(error: Exception, code: int) -> None:
-    sys.stderr.write(f"moe-fragment: {str(error).splitlines()[0]}\n")
+    report_error(ExitRecord(str(error).splitlines()[0]))
     sys.exit(code)
 
 

@@ -7,6 +7,7 @@ fleet, and rejoins in the requeued job or in a new one.
 from __future__ import annotations
 
 import math
+import os
 import shlex
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import time
 from pathlib import Path
 
 from moe_fragment.launch.completion import has_finished
+from moe_fragment.launch.exit_record import ATTEMPT
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.processes import mark_not_training, stop_on_signals
 from moe_fragment.launch.remote.sbatch import default_resources, submit
@@ -72,13 +74,15 @@ def run_jobs(
     with secret_in_file(directory), stop_on_signals() as shutdown:
         while not is_complete():
             mark_not_training(directory)
-            job, was_pending = submit(script, default_resources(spec)), True
+            job = submit(script, default_resources(spec))
+            was_pending = True
             sys.stderr.write(f"submitted Slurm job {job} for cluster {cluster}\n")
             sys.stderr.flush()
             try:
                 shutdown.graceful_stop = lambda job=job: _preempt_job(job)
                 while (state := _state(job)).partition(" ")[0] in _ACTIVE_STATES:
-                    requested_s, is_pending = shutdown.requested_at_s, state.startswith("PENDING")
+                    requested_s = shutdown.requested_at_s
+                    is_pending = state.startswith("PENDING")
                     if is_pending and requested_s is not None:
                         return
                     if is_pending and not was_pending:  # Slurm has requeued the job
@@ -143,6 +147,7 @@ def job_script(
             *(f"#SBATCH --{name}={shlex.quote(str(value))}" for name, value in options.items()),
             *(f"#SBATCH {option}" for option in ("--requeue", *start.slurm.options)),
             *([start.setup] if start.setup.strip() else []),
+            f"export {ATTEMPT}={shlex.quote(os.environ.get(ATTEMPT, ''))}",  # despite `--export=NONE`
             f"exec {shlex.join(command)}",
             "",
         ]
