@@ -34,9 +34,11 @@ ONE_RANK: Any = SimpleNamespace(local_ranks=1, cluster_gather=lambda value: [val
 
 def _time(start: Callable[[], Any], finish: Callable[[Any], object], repeats: int) -> dict[str, float]:
     """Return the blocked time of the first call, and the median blocked and total times of the later ones."""
-    blocked, total = [], []
+    blocked = []
+    total = []
     for _ in range(1 + repeats):
-        thread_s, process_s = time.thread_time(), time.process_time()
+        thread_s = time.thread_time()
+        process_s = time.process_time()
         result = start()
         blocked.append(time.thread_time() - thread_s)
         finish(result)
@@ -57,7 +59,8 @@ def measure(parameters: int, home: Path, repeats: int) -> list[dict[str, Any]]:
     }
     placement = Placement(clusters=("a",), num_experts=1, layers={0: ((0,),)})
     write = partial(save, home, Manifest(1, "a", 0, "", placement, {}, {}, {}, {}, {}), rank=0, keep=1)
-    writer, copies = BackgroundWriter(ONE_RANK), {key: torch.empty_like(part) for key, part in state.items()}
+    writer = BackgroundWriter(ONE_RANK)
+    copies = {key: torch.empty_like(part) for key, part in state.items()}
 
     def finish(problem: str) -> None:
         writer.wait()
@@ -94,7 +97,8 @@ def main() -> None:
     parser = fleet.command_line("checkpoints", __doc__)
     parser.add_argument("--parameters", type=int, default=20_000_000, help="size of the smaller model")
     parser.add_argument("--repeats", type=int, default=3, help="saves after the first one")
-    options, rows = parser.parse_args(), []
+    options = parser.parse_args()
+    rows = []
     torch.set_num_threads(1)
     warnings.filterwarnings("ignore", module="torch.distributed")  # about the single process, and overwriting
     for factor in (1, 10):

@@ -48,7 +48,8 @@ class Workers:
     def __init__(self, directory: Path, limit_s: float, progress: Callable[[str], None]) -> None:
         directory.mkdir()
         self.directory = directory
-        self._limit_s, self._progress = limit_s, progress
+        self._limit_s = limit_s
+        self._progress = progress
         self._began_s = self._reported_s = time.monotonic()
         self._started: list[Launcher] = []
         self._watched: dict[str, Launcher] = {}

@@ -31,7 +31,8 @@ def test_chunked_equals_whole(spec: Any, size: int, monkeypatch: pytest.MonkeyPa
 
     def results(step: int) -> torch.Tensor:
         monkeypatch.setattr(chunks, "CHUNK_ELEMENTS", step)
-        codec, feedback = parse_codec(spec), ErrorFeedback(size, 0.9)
+        codec = parse_codec(spec)
+        feedback = ErrorFeedback(size, 0.9)
         feedback.load(0.3 * vector)
         payload = feedback.encode(codec, vector, seed=3, gradient=gaussian(size, 1))
         feedback.commit()
@@ -65,7 +66,8 @@ def test_chunks_are_bounded_for_any_block(block: int, device: str) -> None:
 
 def test_corruption_in_the_last_chunk_leaves_the_total_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunks, "CHUNK_ELEMENTS", STEP)
-    codec, total = parse_codec("int4"), torch.zeros(3 * STEP)
+    codec = parse_codec("int4")
+    total = torch.zeros(3 * STEP)
     payload = codec.encode(gaussian(3 * STEP))
     payload[-1] = 0xFF
     with pytest.raises(ValueError, match="corrupt payload"):
@@ -75,7 +77,8 @@ def test_corruption_in_the_last_chunk_leaves_the_total_unchanged(monkeypatch: py
 
 def test_fp4_rounds_up_exactly_at_each_midpoint() -> None:
     levels = torch.tensor([0.0, *(2.0**-power for power in range(6, -1, -1))])
-    midpoints, codec = (levels[1:] + levels[:-1]) / 2, parse_codec("fp4")
+    midpoints = (levels[1:] + levels[:-1]) / 2
+    codec = parse_codec("fp4")
     vector = torch.cat([levels, midpoints, midpoints.nextafter(levels[0])])
     for sign in (1, -1):
         decoded = codec.decode(codec.encode(sign * vector), len(vector))

@@ -56,7 +56,9 @@ def vectors(draw: st.DrawFn) -> torch.Tensor:
 @given(vector=vectors(), spec=st.sampled_from(SPECS), weight=st.sampled_from([1.0, -0.5, 3.0]))
 def test_every_codec_on_every_tensor(vector: torch.Tensor, spec: Any, weight: float) -> None:
     """Checks shapes (torchft#203), payload size, determinism, `add` against `decode`, and that the input is kept."""
-    codec, size, before = parse_codec(spec), vector.numel(), vector.clone()
+    codec = parse_codec(spec)
+    size = vector.numel()
+    before = vector.clone()
     flat = vector.reshape(-1).float()
     payload = codec.encode(vector, seed=5)
     assert torch.equal(vector, before)
@@ -72,7 +74,8 @@ def test_every_codec_on_every_tensor(vector: torch.Tensor, spec: Any, weight: fl
         assert torch.equal(decoded.view(torch.int32), flat.view(torch.int32))
     if "sigma" not in str(spec) and "pursuit" not in str(spec):  # these two can flip a sign
         assert (decoded.sign() * flat.sign() >= 0).all()
-    total, counts = torch.linspace(-1, 1, size), torch.full((size,), 2.0)
+    total = torch.linspace(-1, 1, size)
+    counts = torch.full((size,), 2.0)
     expected = total + weight * decoded
     codec.add(payload, total, weight=weight, counts=counts)
     assert torch.allclose(total, expected, rtol=1e-6, atol=1e-7)
@@ -107,7 +110,8 @@ def test_integers_on_the_grid_are_exact(width: int) -> None:
 
 @given(vector=vectors(), form=st.sampled_from(FORMATS))
 def test_topk_of_a_full_block_equals_the_dense_codec(vector: torch.Tensor, form: Any) -> None:
-    alone, behind = parse_codec(form), parse_codec([{"topk": {"k": 4, "block": 4}}, form])
+    alone = parse_codec(form)
+    behind = parse_codec([{"topk": {"k": 4, "block": 4}}, form])
     size = vector.numel()
     assert torch.equal(behind.decode(behind.encode(vector), size), alone.decode(alone.encode(vector), size))
 
@@ -136,7 +140,8 @@ def test_threshold_is_inclusive_and_drops_zeros() -> None:
 @pytest.mark.parametrize("spec", SPECS[::5], ids=str)
 def test_the_largest_numbers_stay_finite(spec: Any) -> None:
     """Neither a sum, a square nor a rounded product overflows."""
-    largest, codec = torch.finfo(torch.float32).max, parse_codec(spec)
+    largest = torch.finfo(torch.float32).max
+    codec = parse_codec(spec)
     for vector in (torch.full((999,), largest), largest * torch.linspace(-1, 1, 500)):
         decoded = codec.decode(codec.encode(vector), len(vector))
         assert decoded.isfinite().all()
@@ -150,7 +155,8 @@ def test_an_empty_tensor_with_a_stride() -> None:
 
 def test_stochastic_rounding_stays_on_the_grid() -> None:
     """Adding noise just below 1 to the top level must not round up to a level that does not exist."""
-    codec, vector = parse_codec({"int8": {"rounding": "stochastic"}}), torch.full((2**20,), 127.0)
+    codec = parse_codec({"int8": {"rounding": "stochastic"}})
+    vector = torch.full((2**20,), 127.0)
     assert torch.equal(codec.decode(codec.encode(vector), len(vector)), vector)
 
 
@@ -182,7 +188,8 @@ def test_the_seed_matters_only_to_stochastic_rounding() -> None:
 @pytest.mark.parametrize("poison", [float("nan"), float("inf"), -float("inf")])
 def test_non_finite_input_is_rejected(spec: Any, poison: float) -> None:
     """Includes 1e300, which overflows fp32. A rejected input must not affect later calls."""
-    codec, good = parse_codec(spec), torch.randn(50)
+    codec = parse_codec(spec)
+    good = torch.randn(50)
     before = codec.encode(good)
     bad = good.clone()
     bad[33] = poison
@@ -200,7 +207,9 @@ def test_integer_input_is_rejected() -> None:
 @pytest.mark.parametrize("spec", SPECS[::3], ids=str)
 def test_scratch_does_not_grow(spec: Any) -> None:
     """Scratch memory is allocated once for the largest input, and payloads never alias it."""
-    codec, vector, total = parse_codec(spec), torch.randn(999), torch.zeros(999)
+    codec = parse_codec(spec)
+    vector = torch.randn(999)
+    total = torch.zeros(999)
     codec.add(codec.encode(vector), total)
     held = scratch_bytes(codec)
     kept = codec.encode(vector)
@@ -237,7 +246,8 @@ def test_gloo_sends_payloads_but_not_the_dtypes_inside() -> None:
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 @pytest.mark.parametrize("spec", SPECS[::3], ids=str)
 def test_gpu_payloads_are_deterministic_and_decode_on_cpu(spec: Any) -> None:
-    codec, vector = parse_codec(spec), torch.randn(5003)
+    codec = parse_codec(spec)
+    vector = torch.randn(5003)
     payload = codec.encode(vector.cuda())
     assert payload.is_cuda
     assert torch.equal(payload, codec.encode(vector.cuda()))

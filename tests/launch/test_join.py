@@ -52,7 +52,9 @@ def run(
     **options: Any,
 ) -> dict[str, Any]:
     """Join with a cluster that runs one code snippet per attempt. Send `signals` once the last attempt trains."""
-    start, codes, last = Launcher.run, iter(attempts), threading.Event()
+    start = Launcher.run
+    codes = iter(attempts)
+    last = threading.Event()
 
     def begin(_command: object, directory: Path, cluster: str, ranks: int, variables: Any) -> Launcher:
         code = next(codes)

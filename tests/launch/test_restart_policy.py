@@ -21,7 +21,8 @@ def test_each_failure_is_reported_with_its_cause_and_log(
 ) -> None:
     monkeypatch.setattr(restart_policy, "_FIRST_WAIT_S", 0.01)
     monkeypatch.setattr(restart_policy, "_MAX_STARTS", 3)
-    log, messages = tmp_path / "log", list[str]()
+    log = tmp_path / "log"
+    messages = list[str]()
     ends = iter((f"{reports('no room on the disk')}exit(1)", "exit(1)"))
     launchers = [
         start(log, "print('INFO ' * 99, 'phase: taking the first step', sep='\\n'); exit(247)"),
@@ -51,7 +52,8 @@ def test_cluster_with_a_full_disk_is_restarted(tmp_path: Path, monkeypatch: pyte
     monkeypatch.setattr(restart_policy, "_FIRST_WAIT_S", 0.01)
     room = os.statvfs_result((4096, 4096, 9, 0, 0, 9, 9, 9, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda _: room)
-    log, messages = tmp_path / "log", list[str]()
+    log = tmp_path / "log"
+    messages = list[str]()
     launchers = [
         start(
             log, "import time; print('phase: taking the first step', flush=True); time.sleep(0.5); exit(2)"
@@ -122,7 +124,8 @@ def test_failed_restart_is_retried_while_other_clusters_continue(
             raise OSError(28, "No space left on device", "log")
         return start(tmp_path / "log", "import time; time.sleep(60)")
 
-    policy, first = RestartPolicy(launchers, begin, 1, frozen_s=60.0, report=messages.append), launchers[0]
+    policy = RestartPolicy(launchers, begin, 1, frozen_s=60.0, report=messages.append)
+    first = launchers[0]
     deadline = time.monotonic() + 60
     while launchers[0] is first and time.monotonic() < deadline:
         assert policy.poll() is None
@@ -140,7 +143,8 @@ def test_cluster_that_cannot_rejoin_does_not_stop_the_run(
 ) -> None:
     """A cluster that reports bad input, such as a corrupt run directory, is restarted only once."""
     monkeypatch.setattr(restart_policy, "_FIRST_WAIT_S", 0.01)
-    log, messages = tmp_path / "log", list[str]()
+    log = tmp_path / "log"
+    messages = list[str]()
     launchers = [
         start(log, "print('phase: taking the first step'); exit(1)"),
         start(tmp_path / "other", "import time; time.sleep(60)"),

@@ -190,7 +190,8 @@ def test_arguments_after_dashes_remain_overrides_for_a_recipe():
 
 
 def test_remote_slurm_cluster_finds_its_script_and_ignores_an_earlier_completion(script, monkeypatch):
-    directory, jobs = Path("runs/own/ada"), []
+    directory = Path("runs/own/ada")
+    jobs = []
     mark_script_finished(directory)
     topology = "topology={clusters: [{name: ada, processes: 1, start: {slurm: {}}}]}"
     request = {
