@@ -10,7 +10,7 @@ A transfer that fails before the vote does not raise, but sets `StepFailure.erro
 2. A gateway with an error sends no vote, and the cluster's other gateways vote `FAILED`. Applying a step takes an `OK`
    from every cluster, so none applies it.
 3. Each cluster requests a rendezvous. The retry's `Fabric.begin_step` runs it: the clusters that are still alive agree
-   on the members, clear the error, and open new links.
+   on the members through the coordinator, a small server, and then clear the error and open new links.
 
 If a link fails during the vote, the clusters still reach the same result:
 

@@ -13,8 +13,9 @@ Every rank of every cluster runs the stages in the same order, which is why thei
    `train.keep_global_batch_size` is set, and the other clusters train on its samples later.
 6. Outer step. With local steps, the clusters combine their weights if that is due.
 
-A failed transfer never raises in stages 2 and 3. It gives meaningless values and makes the vote fail, so the back end
-always ends at a gradient accumulation boundary. `fabric/commit_vote.py` explains how all clusters learn of it.
+A dead peer blocks no stage, because its transfers fail. A failed transfer never raises in stages 2 and 3. It gives
+meaningless values and makes the vote fail, so the back end always ends at a gradient accumulation boundary.
+`fabric/commit_vote.py` explains how all clusters learn of it.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ class StepRunner:
             step.report, step.syncs = self._outer.after_step(self._policy.cluster_report(step.report))
 
     def attempts(self) -> Iterator[Step]:
-        """Yield the next training step to the script. If it fails, retry it up to `fabric.max_retries` times."""
+        """Yield the next step to the script. If it fails, retry it up to `fabric.max_retries` times, by default 3."""
         if self._rank.cluster_index in self._fabric.catching_up and not self._executor.sync.lockstep:
             self._pass_step()
             return
@@ -105,6 +106,7 @@ class StepRunner:
         rng = random_state()
         attempts = self._config.fabric.max_retries + 1
         for _ in range(attempts):
+            # A lost cluster's pinned experts come from frozen replicas, or else training waits for its return.
             self._policy.wait_for_experts()
             self._attempt = self.train_step()
             with closing(self._attempt):

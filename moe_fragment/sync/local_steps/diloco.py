@@ -3,23 +3,25 @@
 Clusters take H local steps, and then an outer step combines their weights. The three methods differ only in their
 outer-step settings and in the number of fragments that the model is split into.
 
-Each rank stores the global weights of its own shard. The outer step of one fragment (arXiv 2501.18512, algorithm 2) has
-two votes, so that either all clusters apply it or none does:
+Each rank keeps the global weights and the outer optimizer's state of its own shard in host memory, and updates them in
+chunks on its device. The outer step of one fragment (arXiv 2501.18512, algorithm 2) has two votes, so that either all
+clusters apply it or none does:
 
 1. `_start` computes the pseudo-gradient, which is the global minus the local fp32 weights. The clusters vote with their
    token counts, health and norms.
-2. `_plan` weights the clusters by their tokens since the last outer step. It excludes a cluster whose pseudo-gradient
-   is implausible. That cluster returns to the global weights, and resets its inner optimizer's moments.
+2. `_plan` weights the clusters by their tokens since the last outer step, or equally (`sync.weight_by`). It excludes a
+   cluster whose norm is far above those of its peers and of recent outer steps. `DiLoCoStrategy.outer_steps` then
+   resets that cluster's weights and inner optimizer.
 3. `_send` gives every cluster the weighted mean: by an all-reduce, or by sending a codec's payload to all peers.
    A failed transfer gives NaN. This stage can overlap with training, in a background thread and on a separate rail.
 4. `_vote_on_mean` votes on whether a valid mean has arrived everywhere. The ballots have statistics, and sometimes a
    checksum of the new global weights. The agreed result is held; `run_jointly` first waits for the other groups'.
-5. `_apply` runs the outer optimizer, on every rank for its own shard. The local weights become `mix` x local +
-   (1 - `mix`) x global, so by default they are replaced. The inner optimizer keeps its state.
+5. `_apply` runs the outer optimizer, unless the divergence guard refuses the mean. The local weights become `mix` x
+   local + (1 - `mix`) x global, so by default they are replaced. The inner optimizer keeps its state.
 
-After a failed vote, `_abandon` changes no weights or optimizer state, and keeps the old error-feedback residual unless
-it is corrupt. The outer step is retried after the next training step, with a new pseudo-gradient. The runtime ends the
-run if it fails more than `fabric.max_retries` times in a row.
+If either vote fails, no weights or optimizer state change, and the old error-feedback residual stays unless it is
+corrupt. The outer step is retried after the next training step, with a new pseudo-gradient. The runtime ends the run
+if it fails more than `fabric.max_retries` times in a row with the same clusters.
 
 All clusters compute the same schedule. One fragment is transferred at a time, and others that are due wait in a queue.
 One work buffer holds the pseudo-gradient and then the mean.
