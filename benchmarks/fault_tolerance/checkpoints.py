@@ -23,10 +23,9 @@ from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
 
 from benchmarks import fleet
 from moe_fragment.checkpoint.background import BackgroundWriter
-from moe_fragment.checkpoint.canonical_state import WEIGHT
+from moe_fragment.checkpoint.canonical_state import KINDS
 from moe_fragment.checkpoint.format import Checkpoint, Manifest, checkpoint_path, save
 from moe_fragment.placement import Placement
-from moe_fragment.sync.sharded_state import MOMENTS
 
 MATRIX = 2048 * 768
 ONE_RANK: Any = SimpleNamespace(local_ranks=1, cluster_gather=lambda value: [value], cluster_min=int)
@@ -54,7 +53,7 @@ def measure(parameters: int, home: Path, repeats: int) -> list[dict[str, Any]]:
     """Time each way of saving the same state, and loading it."""
     state = {
         f"{kind}|{index}|0": part
-        for kind in (WEIGHT, *MOMENTS)
+        for kind in KINDS
         for index, part in enumerate(torch.ones(parameters).split(MATRIX))
     }
     placement = Placement(clusters=("a",), num_experts=1, layers={0: ((0,),)})

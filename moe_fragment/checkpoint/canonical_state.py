@@ -13,10 +13,11 @@ from collections.abc import Iterator
 
 import torch
 
-from moe_fragment.sync.sharded_state import Shard, ShardedState
+from moe_fragment.sync.sharded_state import MOMENTS, Shard, ShardedState
 from moe_fragment.sync.state import Reader
 
 WEIGHT = "weight"
+KINDS = (WEIGHT, *MOMENTS)
 _READ_ELEMENTS = 2**20
 
 
