@@ -96,9 +96,9 @@ def train_with_skewed_clocks(rank: Rank, recipe: dict[str, Any]) -> None:
 
     with run_on(rank, recipe) as run:
         step_s = (20.0, 8.0)[rank.place.cluster]
-        run.fleet._loop.saver.schedule = CheckpointSchedule(
-            run.recipe.train, rank.fabric, lambda: run.fleet.progress.step * step_s
-        )
+        skewed = partial(CheckpointSchedule, clock=lambda: run.fleet.progress.step * step_s)
+        with mock.patch("moe_fragment.runtime.saver.CheckpointSchedule", skewed):
+            run.fleet._loop.saver.start()
         record = run.fleet._loop.saver.schedule.record_save
         run.fleet._loop.saver.schedule.record_save = lambda _: (
             record(0.0),
