@@ -3,6 +3,7 @@
 import runpy
 import shutil
 import signal
+from statistics import fmean
 
 import pytest
 import torch
@@ -125,6 +126,8 @@ def test_state_reaches_a_killed_cluster_and_one_that_has_lost_its_disk(home):
     signal_cluster(home, "cyd", signal.SIGKILL)
     shutil.rmtree(run / "cyd" / "checkpoints")
     wait_for_rejoin("cyd")
+    # The bound on the loss needs these steps, however soon the clusters have rejoined.
+    wait_for(command, lambda: max(saved_steps(run / "ada"), default=0) >= 64 * EVERY)
     command.process.send_signal(signal.SIGINT)
     assert command.wait() == 130, command.output
 
@@ -140,4 +143,4 @@ def test_state_reaches_a_killed_cluster_and_one_that_has_lost_its_disk(home):
         torch.testing.assert_close(tensors(checkpoint, OUTER_KINDS), expected, rtol=0, atol=0)
         assert checkpoint.manifest.sync["rounds"][0]["own"][0]["optimizer"] == group["own"][0]["optimizer"]
     trained = losses(home, "script")["ada"]
-    assert max(trained[-10:]) < trained[0] - 2
+    assert fmean(trained[-30:]) < trained[0] - 2  # single batches vary by more than 0.5
