@@ -15,9 +15,8 @@ import torch
 
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.codecs.blocks import NonFiniteError, check_encodable
-from moe_fragment.codecs.chunks import chunks
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.codecs.stage import Sparsifier, ValueFormat
+from moe_fragment.codecs.stage import Decoder, Sparsifier, ValueFormat
 from moe_fragment.codecs.staging import HostCopy, to_device
 from moe_fragment.wire_formats.codecs import CodecConfig
 
@@ -115,17 +114,25 @@ class Codec(CodecConfig):
         Raises:
             ValueError: the payload is corrupt. Earlier chunks may have been yielded already.
         """
-        assert not self.sparse
         step = self.values.chunk_size(size, payload.device)
-        if type(self.values).decode is not ValueFormat.decode:  # this format decodes only whole vectors
-            yield from chunks(self._decode_values(payload, size), step)
-            return
-        decode = self.values.decoder(self._checked(payload, size), size, self.scratch)
+        decode = self.decoder(payload, size)
         for start in range(0, size, step):
             span = slice(start, min(start + step, size))
             chunk = self.scratch.get("decoded", span.stop - start, torch.float32, payload.device)
             decode(span, chunk)
             yield span, chunk
+
+    def decoder(self, payload: torch.Tensor, size: int) -> Decoder:
+        """Return a function that decodes a dense codec's payload of `size` elements; see `ValueFormat.decoder`."""
+        assert not self.sparse
+        if type(self.values).decode is ValueFormat.decode:
+            return self.values.decoder(self._checked(payload, size), size, self.scratch)
+        whole = self._decode_values(payload, size)  # this format decodes only whole vectors
+
+        def copy(span: slice, out: torch.Tensor) -> None:
+            out.copy_(whole[span])
+
+        return copy
 
     def decode_sparse(self, payload: torch.Tensor, size: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Decompress a sparse codec's payload for a vector of `size` elements into (ascending indices, fp32 values).

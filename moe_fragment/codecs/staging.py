@@ -7,7 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import numpy as np
 import torch
+
+_HUGE_PAGE_BYTES = 1 << 22
+"""From this size, NumPy asks the kernel for huge pages."""
 
 
 def is_accelerator(device: torch.device) -> bool:
@@ -59,6 +63,13 @@ def to_device(data: torch.Tensor, device: torch.device) -> torch.Tensor:
     if not data.is_pinned():
         data = host_empty(data.shape, data.dtype, device).copy_(data)
     return data.to(device, non_blocking=True)
+
+
+def allocate_bytes(size: int) -> torch.Tensor:
+    """Allocate an uninitialized uint8 host tensor. A large one uses huge pages, which saves most page faults."""
+    if size >= _HUGE_PAGE_BYTES:
+        return torch.from_numpy(np.empty(size, np.uint8))
+    return torch.empty(size, dtype=torch.uint8)
 
 
 def host_empty(shape: Sequence[int], dtype: torch.dtype, device: torch.device) -> torch.Tensor:

@@ -19,16 +19,19 @@ Cost per cluster, for n participants and a vector of S bytes:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 
 import torch
 
 from moe_fragment.codecs.chunks import chunks
+from moe_fragment.codecs.staging import allocate_bytes
 from moe_fragment.fabric.rails import Rail
 
 Among = Sequence[int]
 """The indices of the clusters that participate in a collective, in ascending order."""
+Allocator = Callable[[int], torch.Tensor]
+"""Returns an uninitialized uint8 CPU tensor of the given size. It may return the same memory in every call."""
 
 
 def all_reduce(
@@ -38,71 +41,74 @@ def all_reduce(
     vector: torch.Tensor,
     channel: str,
     among: Among,
-    wire: torch.dtype | None = None,
+    allocate: Allocator = allocate_bytes,
 ) -> None:
-    """Sum a 1-D CPU vector in place across the clusters in `among`.
+    """Sum a contiguous 1-D CPU vector in place across the clusters in `among`.
 
-    This runs a reduce-scatter and then an all-gather. Values are sent in the `wire` dtype, if given. They are always
-    added in the vector's own dtype, in order of cluster index.
+    This runs a reduce-scatter and then an all-gather. Values are added in order of cluster index. `allocate` provides
+    the memory for the messages of the reduce-scatter. Those of the all-gather are received into `vector`.
     """
     if cluster not in among:
         _skip_exchanges(rail, clusters, channel, 2)
         return
     bounds = [vector.numel() * index // len(among) for index in range(len(among) + 1)]
-    wire = wire or vector.dtype
-    rounded = vector.to(wire)
-    pieces = dict(zip(among, (rounded[low:high] for low, high in pairwise(bounds)), strict=True))
-    shard, size = pieces[cluster], wire.itemsize
-    empty = as_bytes(vector[:0])
+    pieces = dict(zip(among, (vector[low:high] for low, high in pairwise(bounds)), strict=True))
+    shard = pieces[cluster]
+    pieces_C = [as_bytes(pieces.get(peer, vector[:0])) for peer in range(clusters)]
     received = rail.exchange(
         "trunk",
-        [as_bytes(pieces[peer]) if peer in pieces else empty for peer in range(clusters)],
+        pieces_C,
         channel,
-        [shard.numel() * size] * clusters,
+        [shard.nbytes] * clusters,
         to=among,
         source=among,
+        buffers=split_buffer(allocate, {peer: shard.nbytes for peer in among if peer != cluster}),
     )
-    _sum_into(
-        shard,
-        [shard if peer == cluster else from_bytes(received[peer], wire) for peer in among],
-        vector.dtype,
-    )
-    received.clear()  # frees the memory before the next messages arrive
-    received = rail.exchange(
+    _add_in_order(shard, [shard if peer == cluster else received[peer].view(shard.dtype) for peer in among])
+    del received  # frees the memory, unless it is reused
+    rail.exchange(
         "trunk",
-        [as_bytes(shard)] * clusters,
+        [pieces_C[cluster]] * clusters,
         channel,
-        [pieces[peer].numel() * size if peer in pieces else 0 for peer in range(clusters)],
+        [len(piece) for piece in pieces_C],
         to=among,
         source=among,
+        buffers=dict(enumerate(pieces_C)),
     )
-    for peer, piece in pieces.items():
-        if peer != cluster:
-            piece.copy_(from_bytes(received[peer], wire))
-    if rounded is not vector:
-        vector.copy_(rounded)
 
 
-def _sum_into(out: torch.Tensor, terms: Sequence[torch.Tensor], dtype: torch.dtype) -> None:
-    """Add up the vectors `terms` in order and in `dtype`. Write the sum to `out`, which may be one of them."""
+def _add_in_order(out: torch.Tensor, terms: Sequence[torch.Tensor]) -> None:
+    """Write the sum of the vectors `terms` to `out`, which is one of them. The first term may be overwritten."""
     for span, chunk in chunks(out):
-        total = torch.zeros_like(chunk, dtype=dtype)
-        for term in terms:
-            total += term[span]
-        chunk.copy_(total)
+        total = terms[0][span]
+        for term in terms[1:]:
+            total = torch.add(total, term[span], out=chunk if term is out else total)
+
+
+def split_buffer(allocate: Allocator, sizes: Mapping[int, int]) -> dict[int, torch.Tensor]:
+    """Divide one allocation into a buffer for each cluster in `sizes`, with that many bytes."""
+    return dict(zip(sizes, allocate(sum(sizes.values())).split([*sizes.values()]), strict=True))
 
 
 def all_gather(
-    rail: Rail, cluster: int, clusters: int, payload: torch.Tensor, channel: str, among: Among
+    rail: Rail,
+    cluster: int,
+    clusters: int,
+    payload: torch.Tensor,
+    channel: str,
+    among: Among,
+    allocate: Allocator | None = None,
 ) -> list[torch.Tensor]:
     """Gather a 1-D uint8 tensor from each cluster in `among`.
 
     The tensors may differ in size. The returned list is indexed by cluster, with empty tensors for the clusters that
-    are not in `among`.
+    are not in `among`. `allocate` provides the memory for those that are no larger than `payload`.
     """
     if cluster not in among:
         return _skip_exchanges(rail, clusters, channel, 1)
-    received = rail.exchange("trunk", [payload] * clusters, channel, to=among, source=among)
+    sizes = {peer: len(payload) for peer in among if peer != cluster}
+    buffers = None if allocate is None else split_buffer(allocate, sizes)
+    received = rail.exchange("trunk", [payload] * clusters, channel, to=among, source=among, buffers=buffers)
     received[cluster] = payload
     return received
 

@@ -13,12 +13,13 @@ import select
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import pairwise
 
-import numpy as np
 import torch
 
+from moe_fragment.codecs.staging import allocate_bytes
 from moe_fragment.coordination.activity import Activity
 from moe_fragment.coordination.protocol import hang_up, is_unreachable
 from moe_fragment.coordination.tls_socket import Connection, TlsSocket
@@ -32,8 +33,6 @@ _STRIPE_BYTES = 1 << 18
 """The bytes per parallel TCP connection: a message is split over up to `1 + size // _STRIPE_BYTES` connections."""
 _CHECK_INTERVAL_S = 1.0
 """The interval at which a blocked transfer checks that its peers are reachable."""
-_HUGE_PAGE_BYTES = 1 << 22
-"""From this size, NumPy asks the kernel for huge pages, which saves most page faults while a message arrives."""
 _NO_BODY = torch.empty(0, dtype=torch.uint8)
 Validator = Callable[[Frame], None]
 """A callback that raises if a received frame header is not the expected one."""
@@ -266,8 +265,11 @@ class Link:
                 self.read(accept_any_frame)  # raises with the peer's close reason, if it sent one
             raise self._broken(error) from None
 
-    def read(self, validate: Validator) -> tuple[Frame, torch.Tensor] | None:
-        """Receive without blocking, and return the message once it is complete. Raise LinkError on a broken link."""
+    def read(self, validate: Validator, buffer: torch.Tensor = _NO_BODY) -> tuple[Frame, torch.Tensor] | None:
+        """Receive without blocking, and return the message once it is complete. Raise LinkError on a broken link.
+
+        The body is received into the start of `buffer` if it fits, and otherwise into new memory.
+        """
         try:
             if self._frame is None:
                 if not self._first.read():
@@ -277,7 +279,7 @@ class Link:
                     raise self._close_error(frame)
                 validate(frame)
                 self._frame, self.head_at_s = frame, time.monotonic()
-                self._body = self._allocate(frame.size)
+                self._body = buffer[: frame.size] if frame.size <= len(buffer) else self._allocate(frame.size)
                 for stream, part in zip(self._streams, self._stripe(self._body), strict=False):
                     stream.unfilled = part
             if not all([stream.read() for stream in self._streams]):  # noqa: C419 - must not short-circuit
@@ -294,9 +296,7 @@ class Link:
 
     def _allocate(self, size: int) -> torch.Tensor:
         try:
-            if size >= _HUGE_PAGE_BYTES:
-                return torch.from_numpy(np.empty(size, np.uint8))
-            return torch.empty(size, dtype=torch.uint8)
+            return allocate_bytes(size)
         except MemoryError:
             raise ValueError(
                 f"cluster {self.name} announces a message of {size:,} bytes, which does not fit in this host's memory"
@@ -356,6 +356,7 @@ def move(
     *,
     may_read: bool = True,
     activity: Activity | None = None,
+    buffers: Mapping[Link, torch.Tensor] | None = None,
 ) -> dict[Link, tuple[Frame, torch.Tensor]]:
     """Flush the `sending` links while receiving one message from each `receiving` link. A link may be in both.
 
@@ -365,12 +366,14 @@ def move(
         may_read: False if another thread is receiving on the `sending` links.
         activity: a progress tracker shared with the heartbeat thread. The timeout also restarts when a peer's
             heartbeat reports progress.
+        buffers: memory for the incoming messages; see `Link.read`.
 
     Raises:
         LinkError: a link broke or timed out.
         ValueError: the received bytes are not a valid frame.
     """
     activity = activity or Activity()
+    buffers = buffers or {}
     received: dict[Link, tuple[Frame, torch.Tensor]] = {}
     unsent = {link for link in sending if not link.write(may_read=may_read)}
     awaited = {*receiving}
@@ -407,7 +410,7 @@ def move(
             if link in unsent and link.write(may_read=may_read):
                 unsent.discard(link)
             if link in awaited:
-                message = link.read(lambda frame, link=link: validate(link, frame))  # type: ignore[misc]
+                message = link.read(partial(validate, link), buffers.get(link, _NO_BODY))
                 if message is not None:
                     received[link], link.complete_at_s = message, time.monotonic()
                     awaited.discard(link)

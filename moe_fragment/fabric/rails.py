@@ -176,6 +176,7 @@ class Rail:
         *,
         to: Collection[int] | None = None,
         source: Collection[int] | None = None,
+        buffers: Mapping[int, torch.Tensor] | None = None,
     ) -> list[torch.Tensor]:
         """Run an all-to-all of byte buffers. Every gateway of the rail must call this, even if it has no data.
 
@@ -184,6 +185,8 @@ class Rail:
             send_C: a contiguous 1-D uint8 CPU tensor per cluster. This cluster's entry is ignored.
             expect_C: the number of bytes expected from each cluster, if known.
             to, source: the clusters to send to and receive from; None means all. Senders and receivers must match.
+            buffers: contiguous 1-D uint8 CPU tensors, by cluster, into which the messages are received if they fit.
+                They must not overlap what is sent. After a failure, their contents are undefined.
 
         Returns:
             A 1-D uint8 tensor per cluster, empty for this cluster and for clusters that sent nothing.
@@ -192,7 +195,7 @@ class Rail:
             ExchangeError: a peer was lost, timed out, is in a different exchange, or sent an unexpected size.
         """
         posted = self.post(kind, send_C, channel, to=to)
-        return self.collect(posted, expect_C, source=source, sending=posted.sending)
+        return self.collect(posted, expect_C, source=source, sending=posted.sending, buffers=buffers)
 
     def post(
         self, kind: str, send_C: list[torch.Tensor], channel: str, *, to: Collection[int] | None = None
@@ -261,11 +264,13 @@ class Rail:
         *,
         source: Collection[int] | None = None,
         sending: Collection[Link] = (),
+        buffers: Mapping[int, torch.Tensor] | None = None,
     ) -> list[torch.Tensor]:
         """Wait for the incoming messages of an all-to-all that `post` started.
 
         Returns one byte buffer per cluster. `source` limits which clusters to wait for, and `expect_C` gives the
         expected bytes from each cluster. The links in `sending` transmit their queued data during the wait.
+        `buffers` is described in `exchange`.
         """
         header = posted.frame
         receiving = {
@@ -285,7 +290,10 @@ class Rail:
                     f"expected {expect_C[receiving[link]]}"
                 )
 
-        messages = self._move(posted, sending, receiving, validate)
+        by_link = {
+            link: buffers[cluster] for link, cluster in receiving.items() if buffers and cluster in buffers
+        }
+        messages = self._move(posted, sending, receiving, validate, buffers=by_link)
         received = [torch.empty(0, dtype=torch.uint8) for _ in self._names]
         deliver_at_s = 0.0
         for link, (frame, data) in messages.items():
@@ -306,10 +314,17 @@ class Rail:
         validate: Callable[[Link, Frame], None],
         *,
         may_read: bool = True,
+        buffers: Mapping[Link, torch.Tensor] | None = None,
     ) -> dict[Link, tuple[Frame, torch.Tensor]]:
         try:
             return move(
-                sending, receiving, posted.timeout_s, validate, may_read=may_read, activity=self._activity
+                sending,
+                receiving,
+                posted.timeout_s,
+                validate,
+                may_read=may_read,
+                activity=self._activity,
+                buffers=buffers,
             )
         except LinkError as error:
             # A failure that a peer reported already names the exchange.

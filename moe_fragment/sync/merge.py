@@ -1,4 +1,4 @@
-"""Computes the weighted mean of several clusters' compressed updates.
+"""Computes the sum or the weighted mean of several clusters' compressed updates.
 
 Sums run in ascending cluster order, with operators that round alike on all devices. All clusters therefore compute
 bitwise identical results.
@@ -14,11 +14,30 @@ import torch
 
 from moe_fragment.codecs import Codec
 from moe_fragment.codecs.chunks import chunks
+from moe_fragment.codecs.stage import Decoder
 from moe_fragment.sync.error_feedback import EncodedUpdate
 
 DivideBy = Literal["clusters", "contributors"]
 _Terms = Sequence[tuple[torch.Tensor | EncodedUpdate, float]]
 """The compressed updates to add up, each with its weight."""
+
+
+def decoded_sum(codec: Codec, decoders: Sequence[Decoder], out: torch.Tensor) -> None:
+    """Add up, in order, the vectors that `decoders` of the dense `codec` provide, and write the sum to `out`.
+
+    A chunk of `out` is written only after all decoders have been called for it, so they may still read it.
+    """
+    step = codec.values.chunk_size(len(out), out.device)
+    buffers = codec.scratch.get("terms", 2 * step, torch.float32, out.device).view(2, step)
+    first, *others = decoders
+    for span, chunk in chunks(out, step):
+        total, term = buffers[:, : len(chunk)]
+        first(span, total)
+        for decode in others:
+            decode(span, term)
+            torch.add(total, term, out=chunk if decode is others[-1] else total)
+        if not others:
+            chunk.copy_(total)
 
 
 def decoded_mean(

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import math
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
 
 from moe_fragment.codecs import parse_codec
+from moe_fragment.codecs.staging import allocate_bytes
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync import CanonicalVector, FlatRun, GradientSync, RailVector
 from tests.fabric.pair import fabrics, together
@@ -116,6 +118,26 @@ def test_bf16_costs_no_more_than_a_ring(clusters: int) -> None:
     torch.testing.assert_close(first, rounded, rtol=2**-8, atol=1e-6)
     assert sum(sent for *_, sent, _, _ in results) == 2 * (clusters - 1) * 2 * TOTAL
     assert all(0 < loss[0] < 1e-5 * loss[1] and loss[2:] == (0, 0) for *_, loss, _ in results)
+
+
+@pytest.mark.parametrize(("codec", "requantize"), [("fp32", False), ("int8", False), ("int8", True)])
+def test_later_steps_allocate_no_buffers_for_messages(codec: str, requantize: bool) -> None:
+    def count_allocations(steps: int) -> int:
+        def reduce(fabric: Fabric) -> None:
+            sync = GradientSync(vector_of(fabric), codec=parse_codec(codec), requantize=requantize)
+            for step in range(steps):
+                fabric.begin_step(step)
+                sync.reduce(shard(fabric, torch.randn(TOTAL)))
+
+        allocate = mock.Mock(side_effect=allocate_bytes)
+        with (
+            mock.patch("moe_fragment.sync.sharded.device.allocate_bytes", allocate),
+            mock.patch("moe_fragment.fabric.link.allocate_bytes", allocate),
+        ):
+            together(fabrics(3), reduce)
+        return len(allocate.call_args_list)
+
+    assert count_allocations(steps=4) == count_allocations(steps=1) > 0
 
 
 def test_error_feedback_residual_norms() -> None:

@@ -45,6 +45,49 @@ def test_all_clusters_get_the_encoded_mean(tokens, size, spec):
             assert torch.equal(mean, expected)
 
 
+@settings(max_examples=15, deadline=None)
+@given(
+    clusters=st.integers(2, 5),
+    size=st.integers(1, 700),
+    spec=st.sampled_from(["int4", "int8", "fp8", "bf16"]),
+    decay=st.sampled_from([None, 0.5]),
+)
+def test_gradient_sums_match_one_process(clusters, size, spec, decay):
+    """The steps share their buffers, so each has other gradients."""
+    steps = range(3)
+
+    def run(fabric):
+        copy = Copy({"w": size})
+        vector = copy.vector(fabric, copy.sizes)
+        sync = GradientSync(vector, codec=parse_codec(spec), error_feedback=decay, requantize=True)
+        results = []
+        for step in steps:
+            gradient = update_of(10 * step + fabric.cluster, size)
+            fabric.begin_step(step)
+            sync.reduce([gradient])
+            sync.finish_step(True)
+            results.append((gradient, sync.codec_loss[:2]))
+        return results
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(requantized_mean, "CHUNK_ELEMENTS", 50)
+        results = together(fabrics(clusters), run)
+    codec = parse_codec(spec)
+    errors = [torch.zeros(size)] * clusters
+    for step in steps:
+        inputs = [update_of(10 * step + at, size) + (decay or 0) * error for at, error in enumerate(errors)]
+        sent = [codec.decode(codec.encode(values), size) for values in inputs]
+        errors = [values - decoded for values, decoded in zip(inputs, sent, strict=True)]
+        expected = sum(sent)
+        if clusters > 2:
+            expected = codec.decode(codec.encode(expected), size)
+        for cluster, own in enumerate(results):
+            total, squares = own[step]
+            assert torch.equal(total, expected)
+            measured = (errors[cluster], inputs[cluster])
+            assert squares == pytest.approx([float(each.square().sum()) for each in measured], rel=1e-4)
+
+
 def test_eight_clusters_each_send_less_than_twice_as_much_as_two():
     size = 8 * 1024
 

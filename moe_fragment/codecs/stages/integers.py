@@ -27,6 +27,9 @@ from moe_fragment.wire_formats.codec_stages import (
     IntegerOptions,
 )
 
+_ROUNDING_OFFSET = 1.5 * 2**23
+"""In fp32, adding this to a small number rounds it like `round`, and leaves that integer in the lowest bits."""
+
 
 class _Integer(BlockFormat, IntegerOptions):
     rejects_non_finite: ClassVar[bool] = True
@@ -47,16 +50,19 @@ class _Integer(BlockFormat, IntegerOptions):
         rng: torch.Generator,
     ) -> None:
         """Quantize each block to integers in [-levels, levels], and add `self.levels` to store them unsigned."""
-        size, device, levels = len(values), values.device, self.levels
+        size = len(values)
+        device = values.device
+        levels = self.levels
         scaled = scratch.get("scaled", size, torch.float32, device)
         scale_blocks(values, self.block, inverse(table), scaled)
         if self.rounding == "nearest":
-            scaled.round_().add_(scalar(levels))
-        else:
-            noise = scratch.get("noise", size, torch.float32, device)
-            noise.uniform_(generator=rng)
-            # Clamp because floating-point error in the scaling or the noise can push a level out of range.
-            scaled.add_(noise).floor_().add_(scalar(levels)).clamp_(0, 2 * levels)
+            integers = scaled.add_(scalar(_ROUNDING_OFFSET)).view(torch.int32)
+            codes.copy_(integers).add_(scalar(levels, torch.uint8))  # both wrap around
+            return
+        noise = scratch.get("noise", size, torch.float32, device)
+        noise.uniform_(generator=rng)
+        # Clamp because floating-point error in the scaling or the noise can push a level out of range.
+        scaled.add_(noise).floor_().add_(scalar(levels)).clamp_(0, 2 * levels)
         # On a CPU, converting through int32 takes half the time of converting directly.
         codes.copy_(scratch.get("integers", size, torch.int32, device).copy_(scaled))
 
@@ -68,7 +74,8 @@ class _Integer(BlockFormat, IntegerOptions):
             raise ValueError(
                 f"corrupt payload: found an int{self.width} code above {2 * self.levels}, the largest valid code"
             )
-        scale_blocks(out.copy_(codes).sub_(scalar(self.levels)), self.block, table, out)
+        signed = codes.sub_(scalar(self.levels, torch.uint8)).view(torch.int8)
+        scale_blocks(out.copy_(signed), self.block, table, out)
 
 
 @stage("int8")

@@ -6,37 +6,38 @@ stay bitwise identical.
 Without a codec, the gateways sum exactly. Each of C clusters sends 2 (C - 1) / C times the gradient's size.
 A butterfly all-reduce sends log2(C) times the gradient's size instead.
 
-With a codec, each rank encodes its own shard, and the gateways all-gather the payloads. Each rank then decodes its
-part of every cluster's payload, and adds these parts in the same order.
-The exception is the bf16 codec without error feedback: with three or more clusters, it uses an all-reduce to save
-traffic. So does any codec with `requantize`.
+With a codec, each rank encodes its own shard on its device, and the gateways all-gather the payloads. Each rank then
+decodes its part of every cluster's payload, and adds these parts in the same order. With `requantize`, three or more
+clusters save traffic by a reduce-scatter and an all-gather. So does the bf16 codec without error feedback.
 """
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
 import torch
 
-from moe_fragment.codecs import Codec, HostCopy, NonFiniteError
-from moe_fragment.codecs.chunks import chunks
+from moe_fragment.codecs import Codec, NonFiniteError
 from moe_fragment.fabric import Transfer
-from moe_fragment.fabric.collectives import all_reduce, butterfly
+from moe_fragment.fabric.collectives import Among, all_reduce, butterfly
+from moe_fragment.fabric.intra_cluster import ClusterGroup
+from moe_fragment.sync.allreduce.compressed_sum import CompressedSum
 from moe_fragment.sync.buffer_ranges import BufferRanges, squared_norms
 from moe_fragment.sync.canonical import clip
 from moe_fragment.sync.error_feedback import discard_corrupt_residual, settle_residual
 from moe_fragment.sync.merge import DivideBy
 from moe_fragment.sync.norms import SquareNorms, square_norm
 from moe_fragment.sync.sharded.codec import ChunkReader
-from moe_fragment.sync.sharded.compressed_mean import CompressedMean
+from moe_fragment.sync.sharded.device import HostBuffers
 from moe_fragment.sync.sharded.rail_vector import RailVector
-from moe_fragment.sync.sharded.vector import Chunk
+from moe_fragment.sync.sharded.redistribution import view_of
 from moe_fragment.sync.state import FEEDBACK, Reader, StoredPiece, read_interval, split_interval
 
-_StartCollective = Callable[..., Transfer[Any]]
+_StartCollective = Callable[..., Transfer[tuple[bool, Any]]]
 _Receive = Callable[[Sequence[torch.Tensor]], float]
 
 
@@ -68,17 +69,18 @@ class GradientSync:
         self.vector = vector
         self._receive: _Receive | None = None
         """Completes the reduction in flight."""
+        self._transfer: Transfer[tuple[bool, Any]] | None = None
+        """This gateway's transfer in flight, which uses the reused buffers."""
         self._fabric = vector.fabric
         self.among = among if among is not None else self._fabric.all_clusters
         self._butterfly = butterfly
         self._codec = None if codec is None or codec.lossless else codec
-        self._wire_dtype: torch.dtype | None = None
-        if self._codec is not None and error_feedback is None and len(self.among) > 2:
-            self._wire_dtype = self._codec.cast
+        self._buffers = HostBuffers(torch.device("cpu"), reuse=True)
         self._divide_by: DivideBy = divide_by
-        self._compressed: CompressedMean | None = None
-        if self._codec is not None and self._wire_dtype is None:
-            self._compressed = CompressedMean(
+        self._compressed: CompressedSum | None = None
+        if self._codec is not None:
+            requantize |= self._codec.cast is not None and error_feedback is None
+            self._compressed = CompressedSum(
                 vector, self._codec.accelerator, self._codec, error_feedback, requantize=requantize
             )
         self._feedback = None if self._compressed is None else self._compressed.feedback
@@ -111,96 +113,106 @@ class GradientSync:
         if self._rail_ranges:  # A single cluster needs no copy of its gradients on the host.
             meanwhile()
             return self._sum_for_gateway(squared_norms(flats, *self._rail_ranges))
-        if self._compressed is None:
-            self.send(self.vector.collect(flats), seed=seed)
-        else:
-            owned = self._compressed.vector
-            self._start_all_gather(partial(owned.read, owned.open(flats)), seed, self._fabric.collective)
+        self.start(flats, seed=seed)
         meanwhile()
         return self.receive(flats)
 
-    def send(self, interval: torch.Tensor, *, seed: int = 0, early: bool = False) -> None:
-        """Start summing gradients across clusters, without waiting for the result.
+    def start(
+        self,
+        flats: Sequence[torch.Tensor],
+        *,
+        seed: int = 0,
+        overlapped: bool = False,
+        group: ClusterGroup | None = None,
+    ) -> None:
+        """Start summing the gradients in `flats`, which are in use until `receive` returns.
 
-        `interval` is this gateway's slice of the flattened gradient. It may be overwritten, and is in use until
-        `receive` returns.
-
-        Pass `early=True` while the backward pass is still running. The transfer then runs alongside other cross-cluster
-        transfers instead of queuing with them.
+        Args:
+            overlapped: whether the backward pass is still running. The transfer then runs beside those of the tokens.
+            group: the collectives within the cluster, if this is called from a background thread.
         """
-        start: _StartCollective = self._fabric.overlapped_collective if early else self._fabric.collective
+        self._wait_for_transfer()  # of a step that was aborted
+        fabric = self._fabric
+        group = group or fabric.group
+        among = fabric.filter_present(self.among)
+        start: _StartCollective = fabric.overlapped_collective if overlapped else fabric.collective
         if self._compressed is None:
-            transfer = self._start_all_reduce(interval, start) if self._fabric.is_gateway else None
-            self._receive = partial(self._finish_all_reduce, transfer, interval)
-            return
-        owned = self._compressed.vector
-        gradient = torch.empty(owned.size, dtype=owned.dtype)
-        owned.scattering(self.vector.on_gateways(self.vector.intervals)).copy(
-            self._fabric.group, [interval], [gradient]
-        )
-        self._start_all_gather(lambda chunk: gradient[chunk.span], seed, start)
+            self._start_all_reduce(flats, among, start, group)
+        else:
+            self._start_compressed(flats, among, start, group, seed * fabric.clusters + fabric.cluster)
+
+    def send(self, interval: torch.Tensor, *, seed: int = 0, early: bool = False) -> None:
+        """Like `start`, for gateways that hold their slices of the flattened gradient in `interval`."""
+        flats = self._empty_flats(interval.device)
+        self.vector.distribute(interval, flats)
+        self.start(flats, seed=seed, overlapped=early)
 
     def send_bucket(self, gradient: torch.Tensor, *, seed: int = 0) -> None:
-        """Like `send` with `early=True`, for a flattened `gradient` that every rank holds in full, on any device."""
+        """Like `start` with `overlapped=True`, for a flattened `gradient` that every rank holds in full."""
+        flats = self._empty_flats(gradient.device)
+        for run in self.vector.shards[self._fabric.local_rank]:
+            view_of(run, flats).copy_(gradient[run.start : run.start + run.size])
+        self.start(flats, seed=seed, overlapped=True)
 
-        def read(chunk: Chunk) -> torch.Tensor:
-            return torch.cat([gradient[run.start : run.start + run.size] for run in chunk.runs])
-
-        if self._compressed is None:
-            self.send(HostCopy.of(gradient[self.vector.low : self.vector.high]).wait(), early=True)
-        else:
-            self._start_all_gather(read, seed, self._fabric.overlapped_collective)
+    def _empty_flats(self, device: torch.device) -> list[torch.Tensor]:
+        rank = self._fabric.local_rank
+        ends: Counter[int] = Counter()
+        for run in (*self.vector.shards[rank], *self.vector.mirrors[rank]):
+            ends[run.flat] = max(ends[run.flat], run.position + run.size)
+        sizes = [ends[flat] for flat in range(max(ends, default=-1) + 1)]
+        return [torch.empty(size, dtype=self.vector.dtype, device=device) for size in sizes]
 
     def receive(self, flats: Sequence[torch.Tensor]) -> float:
-        """Wait for the gradient all-reduce that `send` started.
-
-        The summed gradients are written to `flats`, this rank's flat gradient buffers. A gateway returns the squared L2
-        norm of its slice of the sum. Other ranks return 0.
-        """
+        """Wait for the sum that was started last, and write it to `flats`. Returns what `reduce` does."""
         assert self._receive is not None, "nothing has been sent"
         receive = self._receive
         self._receive = None
         return receive(flats)
 
-    def _start_all_reduce(self, interval: torch.Tensor, start: _StartCollective) -> Transfer[Any]:
-        among = self._fabric.filter_present(self.among)
-        if self._butterfly:
-            return start(butterfly, interval, "trunk", among)
-        if self._wire_dtype is not None:
-            error = SquareNorms(1, interval.device)
-            for _, chunk in chunks(interval):
-                error.add(0, chunk - chunk.to(self._wire_dtype))
-            self.codec_loss = error.totals()[0], square_norm(interval), 0.0, 0.0
-        return start(all_reduce, interval, "trunk", among, self._wire_dtype)
+    def _start_all_reduce(
+        self, flats: Sequence[torch.Tensor], among: Among, start: _StartCollective, group: ClusterGroup
+    ) -> None:
+        vector = self.vector
+        interval = self._buffers.get("interval", vector.size * vector.dtype.itemsize).view(vector.dtype)
+        vector.collect(flats, out=interval, group=group)
+        if self._fabric.is_gateway and self._butterfly:
+            self._transfer = start(butterfly, interval, "trunk", among)
+        elif self._fabric.is_gateway:
+            self._transfer = start(all_reduce, interval, "trunk", among, self._buffers.allocator("inbox"))
+        self._receive = partial(self._finish_all_reduce, interval)
 
-    def _finish_all_reduce(
-        self, transfer: Transfer[Any] | None, interval: torch.Tensor, flats: Sequence[torch.Tensor]
-    ) -> float:
-        if transfer is not None:
-            transfer.wait()  # the fabric records a failure, and makes the step's vote fail
+    def _wait_for_transfer(self) -> tuple[bool, Any]:
+        """Return whether the transfer has succeeded, and its result. The fabric makes the vote fail if it has not."""
+        transfer = self._transfer
+        self._transfer = None
+        return (True, None) if transfer is None else transfer.wait()
+
+    def _finish_all_reduce(self, interval: torch.Tensor, flats: Sequence[torch.Tensor]) -> float:
+        self._wait_for_transfer()
         squared = square_norm(interval) if self._fabric.is_gateway else 0.0
         self.vector.distribute(interval, flats)
         return squared
 
-    def _start_all_gather(self, gradient: ChunkReader, seed: int, start: _StartCollective) -> None:
-        assert self._compressed is not None
-        fabric = self._fabric
-        among = fabric.filter_present(self.among)
-        sent = torch.empty(0, dtype=torch.uint8)
-        seed = seed * fabric.clusters + fabric.cluster
-        if fabric.cluster in among:
-            sent = self._compressed.encode(fabric.group, gradient, seed)
-        collective = self._compressed.collective(dict.fromkeys(among, 1.0), seed)
-        transfer = start(collective, sent) if fabric.is_gateway else None
-        self._receive = partial(self._finish_all_gather, transfer, gradient, among)
-
-    def _finish_all_gather(
+    def _start_compressed(
         self,
-        transfer: Transfer[Any] | None,
-        gradient: ChunkReader,
-        among: Sequence[int],
         flats: Sequence[torch.Tensor],
-    ) -> float:
+        among: Among,
+        start: _StartCollective,
+        group: ClusterGroup,
+        seed: int,
+    ) -> None:
+        assert self._compressed is not None
+        owned = self._compressed.vector
+        gradient = partial(owned.read, owned.open(flats, group=group))
+        sent = torch.empty(0, dtype=torch.uint8)
+        if self._fabric.cluster in among:
+            sent = self._compressed.encode(group, gradient, seed)
+        collective = self._compressed.collective(dict.fromkeys(among, 1.0), seed)
+        if self._fabric.is_gateway:
+            self._transfer = start(collective, sent)
+        self._receive = partial(self._finish_compressed, gradient, among)
+
+    def _finish_compressed(self, gradient: ChunkReader, among: Among, flats: Sequence[torch.Tensor]) -> float:
         compressed = self._compressed
         fabric = self._fabric
         assert compressed is not None
@@ -210,12 +222,9 @@ class GradientSync:
         if self._feedback is not None:  # overlaps with the transfer
             decay = self._feedback.decay
             raw_square = math.fsum(square_norm(gradient(chunk)) for chunk in owned.chunks)
-        arrived, payloads = (True, None) if transfer is None else transfer.wait()
+        arrived, payloads = self._wait_for_transfer()
         if fabric.cluster_min(int(arrived)) and fabric.cluster in among:
-            means = compressed.decode(
-                fabric.group, payloads, dict.fromkeys(among, 1.0), gradient, self._divide_by
-            )
-            sums = ((chunk, mean.mul_(len(among))) for chunk, mean in means)
+            sums = compressed.decode_sum(fabric.group, payloads, among, gradient, self._divide_by)
         else:  # a cluster that takes no part in the sum keeps its gradient
             sums = ((chunk, gradient(chunk).to(owned.device)) for chunk in owned.chunks)
         buffers = owned.open(flats, read=False)

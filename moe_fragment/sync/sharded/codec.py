@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from typing import ClassVar
 
 import torch
 
@@ -14,7 +15,7 @@ from moe_fragment.codecs.chunks import chunks
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.sync.error_feedback import EncodedUpdate, flushes_residual, settle_residual
 from moe_fragment.sync.sharded import payloads
-from moe_fragment.sync.sharded.device import pin, staged
+from moe_fragment.sync.sharded.device import HostBuffers, pin, staged
 from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded.vector import Chunk, ShardedVector
 
@@ -37,6 +38,9 @@ class ShardedCodec:
         decay: the decay factor of the error-feedback residual; None disables error feedback.
     """
 
+    reuses_buffers: ClassVar[bool] = False
+    """Whether the host buffers for payloads are kept between syncs."""
+
     def __init__(
         self,
         rails: RailVector,
@@ -56,8 +60,10 @@ class ShardedCodec:
             on_gateways=on_gateways,
             loads=loads,
         )
-        self._codec, self._device = codec, device
-        self._router = payloads.PayloadRouter(self.vector, codec)
+        self._codec = codec
+        self._device = device
+        self._buffers = HostBuffers(device, reuse=self.reuses_buffers)
+        self._router = payloads.PayloadRouter(self.vector, codec, self._buffers)
         self._sent: list[torch.Tensor] = []
         self.feedback = None if decay is None else ErrorFeedback(self.vector.size, decay)
         if self.feedback is not None:

@@ -22,6 +22,10 @@ from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded.requantized_mean import RequantizedMean
 from moe_fragment.sync.sharded.vector import Chunk
 
+_EMPTY = torch.empty(0, dtype=torch.uint8)
+_ALL = -1
+"""Stands for the sender of a requantized result, which is the last and only entry of what `collective` returns."""
+
 
 class CompressedMean(ShardedCodec):
     """Compresses this cluster's update of a vector, and averages it with the updates of other clusters.
@@ -48,11 +52,19 @@ class CompressedMean(ShardedCodec):
     def collective(self, weights: Mapping[int, float], seed: int) -> Callable[..., Any]:
         """Return the function of (rail, cluster, clusters, payload) that exchanges the clusters' payloads."""
         if not self._is_requantized(weights):
-            return partial(all_gather, channel="trunk", among=tuple(weights))
-        mean = RequantizedMean(self._codec, self.vector.rails.size, self._device)
+            allocate = self._buffers.allocator("inbox") if self.reuses_buffers else None
+            return partial(all_gather, channel="trunk", among=tuple(weights), allocate=allocate)
+        combine = partial(self._combine, weights)
+        mean = RequantizedMean(self._codec, self.vector.rails.size, self._device, self._buffers, combine)
         return lambda rail, cluster, clusters, payload: [
             mean.reduce(rail, cluster, clusters, payload, weights, seed)
         ]
+
+    def _combine(
+        self, weights: Mapping[int, float], payloads: Mapping[int, torch.Tensor], out: torch.Tensor
+    ) -> None:
+        """Compute the values that a gateway requantizes."""
+        decoded_mean(self._codec, payloads, weights, len(out), out=out)
 
     def _is_requantized(self, weights: Mapping[int, float]) -> bool:
         return self._requantize and sum(map(bool, weights.values())) > 2
@@ -68,7 +80,7 @@ class CompressedMean(ShardedCodec):
         try:
             self.encode_chunks(group, update, seed, gradient)
         except NonFiniteError:
-            return torch.empty(0, dtype=torch.uint8)
+            return _EMPTY
         return self.join(group)
 
     def decode(
@@ -91,46 +103,43 @@ class CompressedMean(ShardedCodec):
             NonFiniteError: some cluster's update was not finite. All ranks raise this together.
             ValueError: a payload is corrupt.
         """
-        if self._is_requantized(weights):
-            yield from self._decode_mean(
-                group, received, update, has_sent=bool(weights[self.vector.fabric.cluster])
-            )
-            return
-        this, empty = self.vector.fabric.cluster, torch.empty(0, dtype=torch.uint8)
-        received = received or [empty] * self.vector.fabric.clusters
-        senders = [cluster for cluster, weight in weights.items() if weight]
-        sent, self._sent, self.squares = self._sent, [], [0.0, 0.0, 0.0]
-        complete = not self.vector.rails.size or all(len(received[cluster]) for cluster in senders)
-        if not group.cluster_min(int(complete)):
-            raise NonFiniteError("a cluster's update contains NaN or infinity")
-        received[this], others = empty, {}
-        for cluster in senders:
-            if cluster != this:
-                others[cluster], received[cluster] = self._router.split(group, received[cluster]), empty
+        own, parts = self._split(group, received, weights)
+        self.squares = [0.0, 0.0, 0.0]
         for chunk in self.vector.chunks:
             mean = self._load(update, chunk)
-            terms: dict[int, torch.Tensor | EncodedUpdate] = {
-                cluster: parts[chunk.index].to(self._device) for cluster, parts in others.items()
-            }
-            if this in senders:
-                terms[this] = self._decode_own(sent[chunk.index].to(self._device), chunk, mean)
-            yield chunk, decoded_mean(self._codec, terms, weights, len(mean), divide_by, out=mean)
+            terms: dict[int, torch.Tensor | EncodedUpdate] = {}
+            if own:
+                terms[self.vector.fabric.cluster] = self._decode_own(
+                    own[chunk.index].to(self._device), chunk, mean
+                )
+            encoded = {cluster: part[chunk.index].to(self._device) for cluster, part in parts.items()}
+            if self._is_requantized(weights):
+                yield chunk, self._codec.decode(encoded[_ALL], len(mean), out=mean)
+            else:
+                terms |= encoded
+                yield chunk, decoded_mean(self._codec, terms, weights, len(mean), divide_by, out=mean)
         self._release_scratch()
 
-    def _decode_mean(
-        self, group: ClusterGroup, received: list[torch.Tensor] | None, update: ChunkReader, *, has_sent: bool
-    ) -> Iterator[tuple[Chunk, torch.Tensor]]:
-        payload = received.pop() if received else torch.empty(0, dtype=torch.uint8)
-        sent = self._sent
+    def _split(
+        self, group: ClusterGroup, received: list[torch.Tensor] | None, weights: Mapping[int, float]
+    ) -> tuple[list[torch.Tensor], dict[int, list[torch.Tensor]]]:
+        """Return the payloads of this rank's chunks: its own, if it has sent any, and those that have arrived.
+
+        The latter are indexed by sender. A requantized result has the only key `_ALL`. `received` is emptied.
+        """
+        this = self.vector.fabric.cluster
+        own = self._sent if weights[this] else []
         self._sent = []
-        self.squares = [0.0, 0.0, 0.0]
-        if not group.cluster_min(int(not self.vector.rails.size or len(payload) > 0)):
+        senders = [_ALL] if self._is_requantized(weights) else [peer for peer in weights if weights[peer]]
+        joined = {sender: received[sender] if received else _EMPTY for sender in senders}
+        if received:
+            received.clear()
+        is_complete = not self.vector.rails.size or all(map(len, joined.values()))
+        if not group.cluster_min(int(is_complete)):
             raise NonFiniteError("a cluster's update contains NaN or infinity, or is corrupt")
-        parts = self._router.split(group, payload)
-        del payload
-        for chunk in self.vector.chunks:
-            mean = self._load(update, chunk)
-            if has_sent:
-                self._decode_own(sent[chunk.index].to(self._device), chunk, mean)
-            yield chunk, self._codec.decode(parts[chunk.index].to(self._device), len(mean), out=mean)
-        self._release_scratch()
+        joined.pop(this, None)
+        parts = {
+            sender: self._router.split(group, joined.pop(sender), slot)
+            for slot, sender in enumerate([*joined])
+        }
+        return own, parts

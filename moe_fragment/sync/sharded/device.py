@@ -6,15 +6,15 @@ The copy back blocks, so the host may then reuse the buffer. If the device is th
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from typing import Any
 
 import torch
 
 from moe_fragment.codecs import Codec
-from moe_fragment.codecs.staging import to_device
+from moe_fragment.codecs.staging import allocate_bytes, to_device
 
 _MIN_PINNED_BYTES = 1 << 25
 """Smaller allocations may share a memory page, and a page can be pinned only once."""
@@ -37,6 +37,31 @@ def pin(buffer: torch.Tensor, device: torch.device) -> torch.Tensor:
         cuda.check_error(runtime.cudaHostRegister(address, buffer.nbytes, 0))
         weakref.finalize(buffer.untyped_storage(), runtime.cudaHostUnregister, address).atexit = False
     return buffer
+
+
+class HostBuffers:
+    """Named host buffers for the data that a sync moves.
+
+    With `reuse`, each is allocated once, and pinned for copies to `device`. That suits a sync in every step, because
+    filling new memory takes several times as long as a copy. Otherwise every request allocates.
+    """
+
+    def __init__(self, device: torch.device, *, reuse: bool) -> None:
+        self._device = device
+        self._reuse = reuse
+        self._buffers: dict[str, torch.Tensor] = {}
+
+    def get(self, name: str, size: int) -> torch.Tensor:
+        """Return `size` uninitialized bytes, which are valid until the next request for `name`."""
+        if not self._reuse:
+            return allocate_bytes(size)
+        if name not in self._buffers or len(self._buffers[name]) < size:
+            self._buffers[name] = pin(allocate_bytes(size), self._device)
+        return self._buffers[name][:size]
+
+    def allocator(self, name: str) -> Callable[[int], torch.Tensor]:
+        """Return `get` for one name."""
+        return partial(self.get, name)
 
 
 @contextmanager

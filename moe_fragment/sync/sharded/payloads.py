@@ -22,6 +22,7 @@ from moe_fragment.codecs.stages.floats import Bf16, Fp16, Fp32
 from moe_fragment.codecs.stages.topk import TopK
 from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.sync.canonical import FlatRun
+from moe_fragment.sync.sharded.device import HostBuffers
 from moe_fragment.sync.sharded.redistribution import Layouts, Redistribution
 from moe_fragment.sync.sharded.vector import ShardedVector
 from moe_fragment.wire_formats.codec_stages import block_count, packed_bytes
@@ -121,8 +122,11 @@ class PayloadRouter:
     Both methods are collective over `group`, which holds all ranks of the cluster. Payloads are uint8 CPU tensors.
     """
 
-    def __init__(self, vector: ShardedVector, codec: Codec) -> None:
-        self._vector, fabric, intervals = vector, vector.fabric, vector.rails.intervals
+    def __init__(self, vector: ShardedVector, codec: Codec, buffers: HostBuffers) -> None:
+        self._vector = vector
+        self._buffers = buffers
+        fabric = vector.fabric
+        intervals = vector.rails.intervals
         firsts = [0, *accumulate(block_count(high - low, SEGMENT_ELEMENTS) for low, high in intervals)]
         self._rails = [slice(*firsts[rail : rail + 2]) for rail in range(len(intervals))]
         """The numbers of each rail's segments."""
@@ -150,20 +154,23 @@ class PayloadRouter:
 
     def join(self, group: ClusterGroup, payloads: Sequence[torch.Tensor]) -> torch.Tensor:
         """Take the payload of each of this rank's chunks, and return that of its rail. Only gateways get any bytes."""
-        plan, header = self._plan, torch.empty(0, dtype=torch.uint8)
+        plan = self._plan
+        header = torch.empty(0, dtype=torch.uint8)
         if plan is None:
             sizes = torch.zeros(self._rails[-1].stop, dtype=torch.int64)
             for segment, payload in zip(self._segments[group.local_rank], payloads, strict=True):
                 sizes[segment] = len(payload)
             plan = self._segment_plan(group.cluster_sum(sizes).tolist())
             header = sizes[self._own][:-1].view(torch.uint8)
-        joined = torch.empty(len(header) + plan.rail_bytes, dtype=torch.uint8)
+        joined = self._buffers.get("joined", len(header) + plan.rail_bytes)
         joined[: len(header)] = header
         plan.join.copy(group, payloads, [joined[len(header) :]])
         return joined
 
-    def split(self, group: ClusterGroup, joined: torch.Tensor) -> list[torch.Tensor]:
+    def split(self, group: ClusterGroup, joined: torch.Tensor, slot: int = 0) -> list[torch.Tensor]:
         """Undo another cluster's `join`: take the payload of this gateway's rail, and return one payload per chunk.
+
+        Results that are in use at the same time need different values of `slot`.
 
         Raises:
             ValueError: the payload of some rail has the wrong size. All ranks raise this together.
@@ -184,7 +191,7 @@ class PayloadRouter:
             raise ValueError(
                 "corrupt payload: its size does not match the codec and the number of parameters"
             )
-        payloads = [*torch.empty(sum(plan.chunk_bytes), dtype=torch.uint8).split(plan.chunk_bytes)]
+        payloads = [*self._buffers.get(f"split {slot}", sum(plan.chunk_bytes)).split(plan.chunk_bytes)]
         plan.split.copy(group, [joined], payloads)
         return payloads
 

@@ -13,6 +13,7 @@ from functools import cached_property
 import torch
 
 from moe_fragment.fabric import Fabric
+from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.sync.canonical import CanonicalVector, FlatRun, interval, merge
 from moe_fragment.sync.sharded.redistribution import Layouts, Redistribution
 
@@ -88,16 +89,23 @@ class RailVector:
             if first < last:
                 yield name, first - start, last - first, first - self.low
 
-    def collect(self, flats: Sequence[torch.Tensor], *, out: torch.Tensor | None = None) -> torch.Tensor:
+    def collect(
+        self,
+        flats: Sequence[torch.Tensor],
+        *,
+        out: torch.Tensor | None = None,
+        group: ClusterGroup | None = None,
+    ) -> torch.Tensor:
         """Gather the sharded parameters or gradients onto the cluster's gateways.
 
         The tensors are treated as one concatenated vector, which is divided among the gateways. Each gateway returns
         its slice as a CPU tensor, which is new unless `out` is given. Other ranks return an empty tensor.
 
-        `flats` are 1-D buffers with this rank's part of the parameters or gradients. They may be on any device.
+        `flats` are 1-D buffers with this rank's part of the parameters or gradients. They may be on any device. A
+        background thread passes its own `group`.
         """
         buffer = torch.empty(self.size, dtype=self.dtype) if out is None else out
-        self._gather.copy(self.fabric.group, flats, [buffer])
+        self._gather.copy(group or self.fabric.group, flats, [buffer])
         return buffer
 
     def distribute(self, interval: torch.Tensor, flats: Sequence[torch.Tensor]) -> None:

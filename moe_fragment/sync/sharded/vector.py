@@ -16,6 +16,7 @@ from itertools import chain
 
 import torch
 
+from moe_fragment.fabric.intra_cluster import ClusterGroup
 from moe_fragment.sync.batched_copies import concatenate, scatter
 from moe_fragment.sync.canonical import FlatRun, merge
 from moe_fragment.sync.sharded.device import pin
@@ -117,15 +118,18 @@ class ShardedVector:
         for parameter, owned in overlaps(whole, self.layouts[self._rank]):
             yield names[parameter.flat], parameter.position, owned.size, owned.position
 
-    def open(self, flats: Sequence[torch.Tensor], *, read: bool = True) -> list[torch.Tensor]:
+    def open(
+        self, flats: Sequence[torch.Tensor], *, read: bool = True, group: ClusterGroup | None = None
+    ) -> list[torch.Tensor]:
         """Return the buffers through which `parts`, `read` and `write` access sharded weights or gradients.
 
         They are this rank's 1-D buffers, `flats`, and one more for the elements that it needs from other ranks. With
-        `read=False`, those elements are not fetched. Collective over the cluster.
+        `read=False`, those elements are not fetched. Collective over the cluster; a background thread passes its own
+        `group`.
         """
         buffers = [*flats, torch.empty(self._borrowed_size, dtype=self.dtype)]
         if read:
-            self._fetch.copy(self.fabric.group, buffers, buffers)
+            self._fetch.copy(group or self.fabric.group, buffers, buffers)
         return buffers
 
     def flush(self, buffers: Sequence[torch.Tensor]) -> None:
