@@ -4,6 +4,8 @@ Each cluster is one process that syncs over loopback. Its weights are a flat fp3
 noise stands in for training. A round syncs every fragment once, and the tenth round also compares checksums. Every row
 starts new processes, and reports the cluster with the highest cost.
 
+Beside the gradient all-reduce stands gloo's all-reduce of the same vector.
+
 The default sizes need about 8 GB of memory.
 """
 
@@ -21,6 +23,7 @@ from importlib.util import find_spec
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from benchmarks import fleet
 from moe_fragment.fabric import OK
@@ -40,6 +43,7 @@ from moe_fragment.sync import (
 SETTINGS: dict[str, dict[str, Any]] = {
     "allreduce": {},
     "allreduce_bf16": {"codec": "bf16"},
+    "allreduce_int8": {"codec": "int8", "requantize": True},
     "diloco": {"strategy": "diloco"},
     "streaming_fp4": {"preset": "streaming_fp4", "fragments": 8},
     "local_sgd_int8": {"strategy": "local_sgd", "codec": "int8"},
@@ -95,7 +99,7 @@ def build(
     ]
     outer = OuterSGD(config.outer.learning_rate, config.outer.momentum)
     if config.strategy == "allreduce":
-        return GradientSync(vectors[0], codec=config.build_codec())
+        return GradientSync(vectors[0], codec=config.build_codec(), requantize=config.requantizes)
     if config.strategy in ("decoupled", "parameter_server"):
         # Steps take no time here. Bounded staleness makes each cluster wait for its replies instead of skipping pushes.
         quorum = rank.fabric.clusters if config.strategy == "decoupled" else 1
@@ -157,16 +161,47 @@ def measure(rank: fleet.Rank, setting: str, size: int, rounds: int) -> dict[str,
     if isinstance(sync, ParameterSync):
         assert all(fragment.merges == rounds for fragment in sync.fragments), "an outer step failed"
         checksum = f"{sync.digest() % 2**64:016x}"
+    return costs_per_parameter(weights, cpu_s, peak_bytes) | {
+        "payload_bytes": codec.bits / 8,
+        "checksum": checksum,
+    }
+
+
+def measure_gloo(rank: fleet.Rank, size: int, rounds: int) -> dict[str, Any]:
+    """Like `measure`, for gloo's all-reduce among all processes."""
+    weights = add_noise(torch.zeros(size), 0.02, seed=rank.place)
+    fleet.forget_peak()
+    before_bytes = fleet.held_bytes()
+    began_s = time.process_time()
+    for _ in range(rounds):
+        dist.all_reduce(weights)
+    cpu_s = (time.process_time() - began_s) / rounds
+    peak_bytes = fleet.peak_bytes() - before_bytes
+    return costs_per_parameter(weights, cpu_s, peak_bytes) | {"payload_bytes": 4.0, "checksum": ""}
+
+
+def costs_per_parameter(weights: torch.Tensor, cpu_s: float, peak_bytes: float) -> dict[str, Any]:
+    """Relate the cost of one round to the number of `weights`, and to the time of copying them. Overwrites them."""
+    size = len(weights)
     began_s = time.thread_time()
     weights[: size // 2].copy_(weights[size - size // 2 :])
     copy_s = 2 * (time.thread_time() - began_s)
-    return {
-        "payload_bytes": codec.bits / 8,
-        "cpu_ns": 1e9 * cpu_s / size,
-        "copies": cpu_s / copy_s,
-        "peak_bytes": peak_bytes / size,
-        "checksum": checksum,
-    }
+    return {"cpu_ns": 1e9 * cpu_s / size, "copies": cpu_s / copy_s, "peak_bytes": peak_bytes / size}
+
+
+def measure_row(setting: str, millions: float, rounds: int, clusters: int) -> dict[str, Any]:
+    """Start the clusters, and return the highest costs among them for one of `SETTINGS`, or for `gloo`."""
+    fleet.say(f"host_cost: {setting}, {millions:g}M parameters")
+    size = int(millions * 1e6)
+    if setting == "gloo":
+        with fleet.start(fleet.Wiring(sizes=(1,) * clusters, fabric=False)) as (group,):
+            costs = group.run(measure_gloo, size, rounds)
+    else:
+        with fleet.start(fleet.Wiring(sizes=(1,) * clusters, side=True)) as (group,):
+            costs = group.run(measure, setting, size, rounds)
+    highest = {name: max(cost[name] for cost in costs) for name in costs[0]}
+    fleet.say(f"host_cost: {highest['cpu_ns']:.1f} ns, {highest['peak_bytes']:.1f} bytes")
+    return {"setting": setting, "millions": millions, **highest}
 
 
 def measure_commit(commit: str, arguments: list[str]) -> list[dict[str, Any]]:
@@ -177,7 +212,8 @@ def measure_commit(commit: str, arguments: list[str]) -> list[dict[str, Any]]:
         shutil.copytree(fleet.ROOT / "benchmarks", f"{directory}/benchmarks")
         command = [sys.executable, "-m", "benchmarks.sync.host_cost", "--json", *arguments]
         output = subprocess.check_output(command, cwd=directory, env=os.environ | {"PYTHONPATH": directory})
-    return [row | {"setting": f"{row['setting']} at {commit}"} for row in json.loads(output)["rows"]]
+    rows = [row for row in json.loads(output)["rows"] if row["setting"] in SETTINGS]
+    return [row | {"setting": f"{row['setting']} at {commit}"} for row in rows]
 
 
 def measure_hivemind(millions: float, rounds: int, clusters: int) -> list[dict[str, Any]]:
@@ -210,15 +246,14 @@ def main() -> None:
     options = parser.parse_args()
     if options.hivemind and find_spec("hivemind") is None:
         parser.error("--hivemind needs the hivemind package; run `pip install hivemind`")
-    rows = []
-    for setting in SETTINGS if "all" in options.settings else options.settings:
-        for millions in options.millions:
-            fleet.say(f"host_cost: {setting}, {millions:g}M parameters")
-            with fleet.start(fleet.Wiring(sizes=(1,) * options.clusters, side=True)) as (group,):
-                costs = group.run(measure, setting, int(millions * 1e6), options.rounds)
-            highest = {name: max(cost[name] for cost in costs) for name in costs[0]}
-            rows.append({"setting": setting, "millions": millions, **highest})
-            fleet.say(f"host_cost: {highest['cpu_ns']:.1f} ns, {highest['peak_bytes']:.1f} bytes")
+    settings = [*SETTINGS] if "all" in options.settings else [*options.settings]
+    if "allreduce" in settings:
+        settings.insert(0, "gloo")
+    rows = [
+        measure_row(setting, millions, options.rounds, options.clusters)
+        for setting in settings
+        for millions in options.millions
+    ]
     if options.commit:
         arguments = ["--settings", *options.settings, "--millions", *map(str, options.millions)]
         arguments += [f"--rounds={options.rounds}", f"--clusters={options.clusters}"]
