@@ -66,7 +66,7 @@ def all_reduce(
     )
     _add_in_order(shard, [shard if peer == cluster else received[peer].view(shard.dtype) for peer in among])
     del received  # frees the memory, unless it is reused
-    rail.exchange(
+    received = rail.exchange(
         "trunk",
         [pieces_C[cluster]] * clusters,
         channel,
@@ -75,6 +75,9 @@ def all_reduce(
         source=among,
         buffers=dict(enumerate(pieces_C)),
     )
+    for peer in among:
+        if peer != cluster and received[peer].data_ptr() != pieces_C[peer].data_ptr():
+            pieces_C[peer].copy_(received[peer])
 
 
 def _add_in_order(out: torch.Tensor, terms: Sequence[torch.Tensor]) -> None:

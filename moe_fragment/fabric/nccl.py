@@ -179,7 +179,10 @@ class NcclLink(Link):
         if self._uses_nccl:
             yield self._wake_reader.fileno(), select.POLLIN * in_nccl
 
-    def read(self, validate: Validator) -> tuple[Frame, torch.Tensor] | None:
+    def read(
+        self, validate: Validator, buffer: torch.Tensor | None = None
+    ) -> tuple[Frame, torch.Tensor] | None:
+        """Like `Link.read`, but never uses `buffer`, to which NCCL's thread could still write after a failure."""
         if self._incoming is None:
             message = super().read(validate)
             if message is None or not self._goes_over_nccl(message[1]):

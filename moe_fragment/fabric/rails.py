@@ -185,7 +185,7 @@ class Rail:
             send_C: a contiguous 1-D uint8 CPU tensor per cluster. This cluster's entry is ignored.
             expect_C: the number of bytes expected from each cluster, if known.
             to, source: the clusters to send to and receive from; None means all. Senders and receivers must match.
-            buffers: contiguous 1-D uint8 CPU tensors, by cluster, into which the messages are received if they fit.
+            buffers: contiguous 1-D uint8 CPU tensors, by cluster, into which links may receive messages that fit.
                 They must not overlap what is sent. After a failure, their contents are undefined.
 
         Returns:

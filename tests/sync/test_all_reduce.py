@@ -12,6 +12,7 @@ import torch
 from moe_fragment.codecs import parse_codec
 from moe_fragment.codecs.staging import allocate_bytes
 from moe_fragment.fabric import Fabric
+from moe_fragment.fabric.link import Link
 from moe_fragment.sync import CanonicalVector, FlatRun, GradientSync, RailVector
 from tests.fabric.pair import fabrics, together
 
@@ -138,6 +139,24 @@ def test_later_steps_allocate_no_buffers_for_messages(codec: str, requantize: bo
         return len(allocate.call_args_list)
 
     assert count_allocations(steps=4) == count_allocations(steps=1) > 0
+
+
+@pytest.mark.parametrize(("codec", "requantize"), [("fp32", False), ("int8", False), ("int8", True)])
+def test_links_that_allocate_their_own_buffers_give_the_same_sum(codec: str, requantize: bool) -> None:
+    """Links over NCCL do so."""
+    vectors = [torch.randn(TOTAL) for _ in range(3)]
+
+    def reduce(fabric: Fabric) -> torch.Tensor:
+        sync = GradientSync(vector_of(fabric), codec=parse_codec(codec), requantize=requantize)
+        flats = shard(fabric, vectors[fabric.cluster])
+        fabric.begin_step(0)
+        sync.reduce(flats)
+        return unshard(flats)
+
+    expected = together(fabrics(3), reduce)
+    read = Link.read
+    with mock.patch.object(Link, "read", lambda link, validate, *_: read(link, validate)):
+        torch.testing.assert_close(together(fabrics(3), reduce), expected, rtol=0, atol=0)
 
 
 def test_error_feedback_residual_norms() -> None:
