@@ -15,7 +15,6 @@ Hidden vectors may be quantized on the wire. Gradients pass straight through the
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -40,7 +39,6 @@ class Exchange:
         where: The name of the layer and micro-batch, for error messages.
         repeats: During activation recomputation, the `Exchange` of the original forward pass. Its token counts and
             expert ids are reused, so shapes match even if a transfer fails. If None, new counts are exchanged.
-        after_last_rows: Called once the backward pass has started its last transfer.
     """
 
     def __init__(
@@ -54,9 +52,7 @@ class Exchange:
         formats: RowFormats,
         where: str = "",
         repeats: Exchange | None = None,
-        after_last_rows: Callable[[], None] = lambda: None,
     ) -> None:
-        self.after_last_rows = after_last_rows
         self.fabric = fabric
         self.where = where
         ids, weights = (top_k, ID_DTYPE), (top_k, weights_dtype)
@@ -214,7 +210,6 @@ class _DispatchWait(torch.autograd.Function):
         assert exchange.route is not None
         packed = exchange.dispatched_gradients.start(grad_rows_MD, grad_weights_MK)
         exchange.pending = exchange.fabric.reverse(exchange.route, packed, "dispatch")
-        exchange.after_last_rows()
         return grad_rows_MD.new_empty(0), None
 
 

@@ -211,8 +211,6 @@ class ExpertPath:
         """Queue for the experts' weight gradients. None if backward computes them immediately."""
         self.local_last = False
         """Whether to compute local tokens after received ones, which keeps the link busier when interleaving."""
-        self.after_last_rows: Callable[[], None] = lambda: None
-        """Callback that runs once this layer's backward has started its last transfer."""
         self.supervisor: Callable[[Callable[[], torch.Tensor], torch.Tensor], torch.Tensor] | None = None
         """During inference, runs the layer's computation, given with its input, and repeats it if an exchange fails."""
         self._exchanges: list[weakref.ref[Exchange]] = []
@@ -414,7 +412,6 @@ class ExpertPath:
             weights_dtype=weights_TK.dtype,
             formats=formats,
             where=f"layer {self.index}, micro-batch {self.statistics.micro_batch}",
-            after_last_rows=self.after_last_rows,
         )
         if has_routing_cache():
             original = replay(new)

@@ -181,7 +181,9 @@ class StepExecutor:
         if self.sync.buckets:
             from moe_fragment.backends.deepspeed.overlapped_reduce import OverlappedReducer
 
-            self._overlapped_reduce = OverlappedReducer(engine, self.sync.buckets, self.sync.send_bucket)
+            self._overlapped_reduce = OverlappedReducer(
+                self.shards, fabric.clock, self.sync.buckets, self.sync.send_bucket
+            )
         held = [*self.shards.shards, *self.shards.mirrors]
         self._trunk_flats = {shard.flat for shard in held if not is_expert(shard.name)}
         """Indices of this rank's flat buffers that contain trunk parameters."""
@@ -246,6 +248,8 @@ class StepExecutor:
                 self._delayed_wgrad.add_to(flats)
 
         norms = self.sync.reduce(flats, step=index, overlap=complete_experts)
+        if self._overlapped_reduce is not None:
+            self._overlapped_reduce.write_back(flats)
         return ReducedGradients(flats, norms, self.balance.fleet_load())
 
     def _summed_gradient(self, flat: int) -> torch.Tensor:

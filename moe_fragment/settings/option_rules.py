@@ -182,8 +182,8 @@ RULES = (
     ),
     Rule(
         refuses=(options.OVERLAPPED_REDUCE,),
-        given=(options.TENSOR_PARALLEL, options.ZERO_3, options.PIPELINE),
-        reason="no rank has the whole trunk gradient under tensor parallelism, ZeRO-3 or a pipeline",
+        given=(options.TENSOR_PARALLEL, options.ZERO_3),
+        reason="no rank has a layer's whole gradient under tensor parallelism or ZeRO-3",
         advice=_USE_AUTOMATIC_OVERLAP,
     ),
     Rule(

@@ -15,6 +15,7 @@ from moe_fragment.settings.options import (
     FORWARD_BACKWARD_OVERLAP,
     INTERLEAVING,
     OVERLAPPED_REDUCE,
+    PIPELINE,
     REPLICATED_EXPERTS,
     Values,
 )
@@ -35,7 +36,10 @@ def choose_overlap(
         micro_batches: micro-batches per step.
         micro_batch_size: the fewest sequences in a micro-batch of any rank.
     """
-    useful: dict[str, Any] = {OVERLAPPED_REDUCE.key: True}
+    useful: dict[str, Any] = {}
+    # A model that needs a pipeline may lack the memory for the buckets.
+    if not any(map(PIPELINE.is_on, clusters)):
+        useful[OVERLAPPED_REDUCE.key] = True
     if not any(map(REPLICATED_EXPERTS.is_on, clusters)):
         useful[DELAYED_WGRAD.key] = _DELAYED_LAYERS
         if micro_batches > 1:

@@ -107,7 +107,7 @@ class SyncConfig(RecipeSection):
     average; `one` runs a single round (gossip averaging)."""
     early: bool = False
     """Overlap the cross-cluster gradient all-reduce with the last backward pass. Costs each rank 4 bytes per trunk
-    parameter, and requires ZeRO 1 or 2 without a pipeline."""
+    parameter of its pipeline stage, and requires ZeRO 1 or 2."""
     weights: Literal["tokens", "equal"] = "tokens"
     """How an outer step weights the clusters: by the `tokens` trained on since the last outer step, or all `equal`."""
     codec: Any = None

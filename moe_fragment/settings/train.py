@@ -106,8 +106,8 @@ class TrainConfig(RecipeSection):
     """Micro-batches per optimizer step, the same on every rank."""
     overlap: Literal["manual", "auto"] = "manual"
     """`auto` turns on `experts.interleave`, `experts.overlap_forward_backward`, `experts.delay_wgrad` and
-    `sync.overlap_grad_reduce` where the configuration allows them; explicit values win. This hides slow links, but
-    needs more memory and can cost time on fast links."""
+    `sync.overlap_grad_reduce` (except in a pipeline) where the configuration allows them; explicit values win. This
+    hides slow links, but needs more memory and can cost time on fast links."""
     optimizer: OptimizerName = "adamw"
     """`adamw`, or `muon` for the weight matrices of layers and experts with AdamW for all other parameters. The same
     learning rate and weight decay suit both."""

@@ -14,13 +14,13 @@ from typing import Any, ClassVar, Protocol
 
 import torch
 
+from moe_fragment.sync.buckets import GradientBucket
 from moe_fragment.sync.catch_up import CatchUp
 from moe_fragment.sync.cluster_health import HealthReport
 from moe_fragment.sync.data_assignment import DataAssignment, DataPlan
 from moe_fragment.sync.gradient_check import GradientCheck
 from moe_fragment.sync.replicas import ReplicaLayout
 from moe_fragment.sync.report import SyncReport
-from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.state import Contains, Reader, StoredPiece
 
 INCOMPATIBLE_CHECKPOINT = (
@@ -121,14 +121,14 @@ class SyncStrategy(Protocol):
     gradient_check: GradientCheck
     catch_up: CatchUp
     """Sends the current weights to a cluster that returns."""
-    buckets: Sequence[RailVector] = ()
+    buckets: Sequence[GradientBucket] = ()
     """The gradient buckets that the back end must pass to `send_bucket` during the last backward, in order."""
 
-    def send_bucket(self, index: int, gradient: torch.Tensor, step: int) -> None:
+    def send_bucket(self, index: int, part: torch.Tensor, step: int) -> None:
         """Start summing gradient bucket `index` across clusters, without waiting for them.
 
-        `gradient` is the whole bucket, summed over this cluster's ranks. It is in use until a later call to `reduce`,
-        which waits for the result. Collective over the cluster.
+        `part` is this rank's part of the bucket, summed over the cluster's ranks. The next call to `reduce` overwrites
+        it with the result. All ranks of the cluster call this for every bucket. Stages do not wait for each other.
         """
         return
 

@@ -63,6 +63,7 @@ class ModelHost(Protocol):
     module: Any
     fragmented: Fragmented
     device: torch.device
+    width: int
     shared: Shared | None
 
     def sharded_state(self, gather: Gather, *, equal_copies: bool = False) -> ShardedState:

@@ -105,6 +105,21 @@ class ClusterEngine(Backend):
         if not last:
             self.deepspeed.step()
 
+    def accumulated_gradients(self) -> dict[str, torch.Tensor]:
+        """Return the unsharded 1-D fp32 buffers in which DeepSpeed adds up a step's gradients, by parameter name.
+
+        Only its bf16 optimizer has such buffers; otherwise the result is empty.
+        """
+        zero = self.deepspeed.optimizer
+        if not hasattr(zero, "fp32_groups_gradients"):
+            return {}
+        names = {id(parameter): name for name, parameter in self.module.named_parameters()}
+        return {
+            names[id(parameter)]: gradient.view(-1)
+            for parameters, gradients in zip(zero.bf16_groups, zero.fp32_groups_gradients, strict=True)
+            for parameter, gradient in zip(parameters, gradients, strict=True)
+        }
+
     def step(self) -> None:
         """Run DeepSpeed's optimizer step with the current gradients."""
         self.deepspeed.step()

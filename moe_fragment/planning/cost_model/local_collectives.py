@@ -123,7 +123,8 @@ def local_collectives(
         if sum(times) > reduce_s + gather_s:
             reduce_s, gather_s = times
     if candidate.overlap_grad_reduce:
-        reduce_s += _all_reduce(site, width, GRADIENT_BYTES * count_overlappable(shape))
+        in_buckets = GRADIENT_BYTES * count_overlappable(shape) / candidate.stages
+        reduce_s += 1.5 * _all_reduce(site, width, in_buckets)  # and an all-gather of the fleet's sum
     multi_node = site.ranks > site.ranks_per_node
     hop = (
         tokens * shape.hidden_size * item / (site.local_bytes_per_s if multi_node else site.node_bytes_per_s)

@@ -135,14 +135,13 @@ def count_synced(shape: ModelShape, replicated: int) -> float:
 def count_overlappable(shape: ModelShape) -> int:
     """Count the parameters whose gradient all-reduce can overlap with the backward pass.
 
-    These are the trainable trunk parameters after the first MoE layer. Gradients of earlier parameters are ready too
-    late to overlap.
+    These are the trainable trunk parameters of the head and of all layers but the first, whose gradients come too late.
     """
-    layers = range(min(shape.moe_layers, default=shape.num_layers) + 1, shape.num_layers)
+    layers = range(1, shape.num_layers)
     trained = count_trainable(shape, layers)
-    sparse = len(shape.moe_layers[1:])
+    sparse = len(shape.moe_layers) - shape.moe_layers_before(1)
     in_layers = sparse * trained.one_sparse_layer + (len(layers) - sparse) * trained.one_dense_layer
-    return round(in_layers) + trained.last_norm + trained.head
+    return round(in_layers) + trained.head
 
 
 @functools.lru_cache(maxsize=64)

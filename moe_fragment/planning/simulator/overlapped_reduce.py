@@ -1,13 +1,13 @@
 """Estimates the time of a gradient all-reduce that overlaps with a step's last backward pass.
 
 The setting `sync.overlap_grad_reduce` enables this overlap. The all-reduce starts once the first gradient bucket is
-ready and the step has sent all of its cross-cluster token traffic. The last gradients can be reduced only after
-backward ends. The extra latency of sending several buckets instead of one is ignored.
+ready, and gets the time on the links that the tokens leave. The last gradients can be reduced only after backward ends.
+The extra latency of sending several buckets instead of one is ignored.
 """
 
 from __future__ import annotations
 
-import math
+from collections.abc import Sequence
 
 import numpy as np
 
@@ -20,19 +20,29 @@ from moe_fragment.planning.simulator.sync import payloads
 from moe_fragment.settings.sync import MAX_BUCKETS, MIN_BUCKET_ELEMENTS
 
 
-def lead_s(job: Job, backward: Pass) -> np.ndarray:
-    """Return the seconds of the backward pass that the gradient all-reduce can overlap, per cluster.
+def lead_s(job: Job, backward: Sequence[Pass]) -> np.ndarray:
+    """Return the seconds for which the last backward pass leaves the links to the gradient all-reduce, per cluster.
 
-    The overlap begins when the first gradient bucket can be sent.
+    `backward` has the pass of each pipeline stage. They run one after another.
     """
-    if backward.exchanges:
-        last = backward.exchanges[-1]
-        arrival_s = (last.messages.serial_s + last.messages.latency_s).max(axis=0)
-        return np.asarray(backward.end_s + np.maximum(last.overlapped.seconds, arrival_s))
     counts = count_trainable(job.model)
     bucket = max(MIN_BUCKET_ELEMENTS, counts.trunk / MAX_BUCKETS)
-    filling = math.ceil(max(0.0, bucket - counts.head) / max(1, counts.one_sparse_layer))
-    return np.asarray(max(1, backward.layers - filling) * backward.tail.seconds + backward.after.seconds)
+    in_layers = max(1, counts.trunk - counts.head - counts.embedding)
+    after_first_bucket = max(1 / job.model.num_layers, 1 - max(0.0, bucket - counts.head) / in_layers)
+    idle_s = sum(each.compute_s - each.before.seconds - _token_transfers_s(each) for each in backward)
+    first_stage = backward[0]
+    if not first_stage.exchanges:
+        return np.asarray(after_first_bucket * np.maximum(0.0, idle_s))
+    # However busy the links are, they are free after the last transfer of tokens.
+    last = first_stage.exchanges[-1]
+    sending_s = last.messages.serial_s.max(axis=0)
+    arrival_s = (last.messages.serial_s + last.messages.latency_s).max(axis=0)
+    end_s = first_stage.end_s + np.maximum(0.0, np.maximum(last.overlapped.seconds, arrival_s) - sending_s)
+    return np.asarray(np.maximum(end_s, after_first_bucket * idle_s))
+
+
+def _token_transfers_s(backward: Pass) -> np.ndarray | float:
+    return backward.layers * sum(each.messages.serial_s.max(axis=0) for each in backward.exchanges)
 
 
 def remainder_s(job: Job, candidate: Candidate, links: Links) -> np.ndarray:

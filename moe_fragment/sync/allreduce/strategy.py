@@ -9,16 +9,17 @@ committed. Otherwise the old residual stays, or is zeroed if it is corrupt.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 import torch
 
 from moe_fragment.settings.strategies import SyncKind
-from moe_fragment.settings.sync import MAX_BUCKETS, MIN_BUCKET_ELEMENTS, SyncConfig
+from moe_fragment.settings.sync import SyncConfig
+from moe_fragment.sync.allreduce.bucket_sums import BucketSums
 from moe_fragment.sync.allreduce.catch_up import AllReduceCatchUp
 from moe_fragment.sync.allreduce.data import AllReduceData
 from moe_fragment.sync.allreduce.gradient_sync import GradientSync
+from moe_fragment.sync.buckets import gradient_buckets
 from moe_fragment.sync.buffer_ranges import BufferRanges, squared_norms
 from moe_fragment.sync.catch_up import CatchUp
 from moe_fragment.sync.data_assignment import DataAssignment, DataPlan
@@ -32,7 +33,6 @@ from moe_fragment.sync.protocol import (
 )
 from moe_fragment.sync.replicas import ReplicaLayout, expert_holders, trunk_checksum
 from moe_fragment.sync.report import SyncReport
-from moe_fragment.sync.sharded_state import ModelHost
 from moe_fragment.sync.state import Contains, Reader, StoredPiece
 
 
@@ -48,30 +48,38 @@ class AllReduceStrategy(SyncStrategy):
         self._is_pipeline = layout.shards.engine.shared is not None
         self.catch_up = CatchUp(layout) if self._is_pipeline else AllReduceCatchUp(layout)
         trunk, *experts = layout.groups
-        buckets = _gradient_buckets(layout.shards.engine, trunk.sizes) if config.overlap_grad_reduce else []
-        rest = {name: size for name, size in trunk.sizes.items() if not any(name in part for part in buckets)}
-        groups = [replace(trunk, sizes=rest), *experts, *(replace(trunk, sizes=part) for part in buckets)]
+        if config.overlap_grad_reduce:
+            self.buckets = gradient_buckets(layout.fabric, layout.shards.engine, trunk.sizes)
+        in_buckets = {name for bucket in self.buckets for name in bucket.vector.sizes}
+        rest = {name: size for name, size in trunk.sizes.items() if name not in in_buckets}
+        vectors = [
+            (layout.vector(rest), trunk.among),
+            *((layout.vector(group.sizes), group.among) for group in experts),
+            *((bucket.rails, trunk.among) for bucket in self.buckets),
+        ]
         self._syncs = [
             GradientSync(
-                layout.vector(group.sizes),
+                vector,
                 butterfly=config.traits.pairwise,
                 codec=layout.build_codec(config),
                 error_feedback=config.error_feedback,
                 divide_by=config.divide_by,
-                among=group.among,
+                among=among,
                 requantize=config.requantizes,
             )
-            for group in groups
+            for vector, among in vectors
         ]
         self._first_bucket = len(layout.groups)
-        self.buckets = [sync.vector for sync in self._syncs[self._first_bucket :]]
+        has_stages = layout.fabric.local_ranks > layout.shards.engine.width
+        self._bucket_sums = BucketSums(
+            layout.fabric, self._syncs[self._first_bucket :], has_stages=has_stages
+        )
         self._counted: dict[tuple[int, ...], BufferRanges] = {}
         """The result of `_counted_shards`, by the clusters that were present."""
         self._trunk_square = 0.0
 
-    def send_bucket(self, index: int, gradient: torch.Tensor, step: int) -> None:
-        index += self._first_bucket
-        self._syncs[index].send_bucket(gradient, seed=step * len(self._syncs) + index)
+    def send_bucket(self, index: int, part: torch.Tensor, step: int) -> None:
+        self._bucket_sums.start(index, part, seed=step * len(self._syncs) + self._first_bucket + index)
 
     def reduce(
         self, flats: Sequence[torch.Tensor], *, step: int, overlap: Callable[[], None]
@@ -92,8 +100,7 @@ class AllReduceStrategy(SyncStrategy):
         square = self._syncs[0].reduce(flats, seed=seed, meanwhile=during_transfer)
         for index in range(1, self._first_bucket):
             self._syncs[index].reduce(flats, seed=seed + index)
-        for sync in self._syncs[self._first_bucket :]:
-            square += sync.receive(flats)
+        square += self._bucket_sums.finish()
         by_rail = torch.zeros(len(fabric.gateways), dtype=torch.float64)
         if fabric.is_gateway:
             by_rail[fabric.lane.layout.rail] = square
@@ -161,24 +168,3 @@ class AllReduceStrategy(SyncStrategy):
         for sync in self._syncs:
             sync.restore(read)
         return ""
-
-
-def _gradient_buckets(engine: ModelHost, trunk: Mapping[str, int]) -> list[dict[str, int]]:
-    """Return buckets of trunk parameters whose gradient all-reduce can overlap with the backward pass.
-
-    The buckets cover the parameters after the first MoE layer, because backward produces those gradients first. They
-    are listed from the last layer backwards. `trunk` and each bucket map parameter names to element counts.
-    """
-    first = engine.fragmented.layers[0]
-    number = f".{first.index}."
-    layer = first.name[: first.name.rindex(number)] + number
-    buckets: list[dict[str, int]] = []
-    bucket_size = max(MIN_BUCKET_ELEMENTS, sum(trunk.values()) / MAX_BUCKETS)
-    for name, _ in reversed([*engine.module.named_parameters()]):
-        if name.startswith(layer):
-            break
-        if name in trunk:
-            if not buckets or sum(buckets[-1].values()) >= bucket_size:
-                buckets.append({})
-            buckets[-1][name] = trunk[name]
-    return buckets

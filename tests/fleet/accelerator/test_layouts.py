@@ -34,6 +34,11 @@ LAYOUTS: dict[str, dict[str, Any]] = {
             "sync": {"overlap_grad_reduce": True},
         }
     },
+    "overlapped-pipeline": {
+        "zero": "pipeline2-zero1-fp32",
+        "sizes": (2, 2),
+        "sections": {"sync": {"overlap_grad_reduce": True, "codec": "bf16"}},
+    },
     "muon": {"optimizer": "muon"},
     "pipeline": {"zero": "pipeline2-zero1-fp32", "sizes": (2, 2)},
 }

@@ -12,6 +12,7 @@ import pytest
 from moe_fragment.fabric import OK
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.sync.allreduce.bucket_sums import BucketSums
 from tests.fleet.faults import Drop, LostVote, Poison
 from tests.fleet.harness import Fleets, Rank
 from tests.fleet.parity.test_parity import assert_matches_single_process
@@ -45,6 +46,19 @@ CASES = {
         steps=4,
     ),
     "three clusters": Scenario(sizes=(1, 1, 1), layout="thirds", sync=EARLY, steps=3),
+    "pipeline of two widths, expert parallel, interleaved, tied": Scenario(
+        sizes=(4, 2),
+        model="fragment",
+        options={"tie_word_embeddings": True},
+        layout="even",
+        accumulation=3,
+        interleave=2,
+        parallel=((1.0, 1.0), ()),
+        partition=(3, 2),
+        sync=EARLY,
+        steps=3,
+    ),
+    "pipeline with a stage for the head": Scenario(sizes=(2, 2), partition=(4, 1), sync=EARLY, steps=3),
 }
 
 
@@ -55,20 +69,27 @@ def test_matches_single_process(fleets: Fleets, name: str) -> None:
 
 def order_of(rank: Rank, scenario: Scenario) -> tuple[list[str], list[list[str]], Pieces]:
     """Run a step with small buckets. Return the event order, each bucket's parameters and Adam's first moments."""
-    with mock.patch("moe_fragment.sync.allreduce.strategy.MIN_BUCKET_ELEMENTS", 1):
+    with mock.patch("moe_fragment.sync.buckets.MIN_BUCKET_ELEMENTS", 1):
         stepper = start(rank, scenario)
     order: list[str] = []
 
-    def noted(method: str, as_what: str) -> mock._patch:
-        original = getattr(rank.fabric, method)
+    def noted(method: str, as_what: str, owner: object = rank.fabric) -> mock._patch:
+        original = getattr(owner, method)
         return mock.patch.object(
-            rank.fabric, method, lambda *given: order.append(as_what) or original(*given)
+            owner, method, lambda *given, **named: order.append(as_what) or original(*given, **named)
         )
 
-    first_attention = stepper.engine.module.model.layers[0].self_attn
-    first_attention.q_proj.weight.register_hook(lambda _: order.append("first layer"))
-    with noted("reverse", "rows"), noted("overlapped_collective", "part"), noted("collective", "rest"):
-        report = stepper.step(rank.next_step(), scenario.batches(0, rank.place), learning_rate=1e-3)
+    for name, parameter in stepper.engine.module.named_parameters():
+        if name.endswith("layers.0.self_attn.q_proj.weight"):
+            parameter.register_hook(lambda _: order.append("first layer"))
+    with (
+        noted("reverse", "rows"),
+        noted("start", "bucket", BucketSums),
+        noted("overlapped_collective", "part"),
+        noted("collective", "rest"),
+    ):
+        batches = scenario.batches(0, scenario.reader(rank.place))
+        report = stepper.step(rank.next_step(), batches, learning_rate=1e-3)
     assert report.outcome == OK
     shards = stepper.shards
     moments = canonical(rank, stepper, shards.mean_gradients())
@@ -85,20 +106,50 @@ def order_of(rank: Rank, scenario: Scenario) -> tuple[list[str], list[list[str]]
     ],
     ids=lambda scenario: scenario.exchange,
 )
-def test_buckets_are_sent_between_the_last_dispatch_and_the_end_of_backward(
-    fleets: Fleets, scenario: Scenario
-) -> None:
+def test_buckets_are_sent_during_the_last_backward(fleets: Fleets, scenario: Scenario) -> None:
     (order, parts, moments), *_ = fleets(1, 1).run(order_of, replace(scenario, sync=EARLY))[0]
     assert len(parts) > 1
     assert "lm_head.weight" in parts[0]
     assert not [name for part in parts for name in part if ".layers.0." in name or "embed" in name]
     assert order.count("part") == len(parts)
-    assert order[-len(parts) - 2 :] == ["part"] * len(parts) + ["first layer", "rest"]
-    assert ("rows" in order) == (scenario.exchange != "local")
+    assert order[-2:] == ["first layer", "rest"]
+    assert ("rows" in order[order.index("part") :]) == (scenario.exchange != "local")
     (_, none, plain), *_ = fleets(1, 1).run(order_of, scenario)[0]
     assert not none
     for name, moment in plain.items():
         assert (moments[name] - moment).norm() <= 1e-6 * moment.norm(), name
+
+
+class ReducedInFp32(Scenario):
+    """By default, DeepSpeed rounds the gradients of a bf16 model to reduce them. The buckets do not."""
+
+    def deepspeed_config(self, cluster: int) -> dict:
+        return super().deepspeed_config(cluster) | {"communication_data_type": "fp32"}
+
+
+@pytest.mark.parametrize("zero", ["zero1-fp32", "zero1-bf16"])
+def test_small_buckets_of_a_pipeline_give_the_same_gradients(fleets: Fleets, zero: str) -> None:
+    """The clusters differ in width, and the bf16 optimizer accumulates the earlier micro-batches itself."""
+    scenario = ReducedInFp32(sizes=(4, 2), layout="even", zero=zero, accumulation=3, partition=(3, 2))
+    fleet = fleets(4, 2, stages=2)
+    plain = fleet.run(order_of, scenario)
+    overlapped = fleet.run(order_of, replace(scenario, sync=EARLY))
+    first_stage, buckets, _ = overlapped[0][0]
+    assert len(buckets) > 2
+    in_training_thread = [event for event in first_stage if event in ("bucket", "first layer")]
+    assert in_training_thread.count("bucket") == len(buckets)
+    assert in_training_thread[-1] == "first layer", "all buckets start before the last backward ends"
+    for with_buckets, without in zip(overlapped, plain, strict=True):
+        assert all(parts == buckets for _, parts, _ in with_buckets)
+        moments = with_buckets[0][2]
+        for name, moment in without[0][2].items():
+            assert (moments[name] - moment).norm() <= 1e-5 * moment.norm(), name
+
+
+def test_failure_of_either_rail_discards_the_step_of_a_pipeline(fleets: Fleets) -> None:
+    scenario = Scenario(sizes=(2, 2), accumulation=2, partition=(3, 2), sync=EARLY)
+    faults = [Drop(0, side=True), Drop(1, cluster=1, side=True), Drop(0), Drop(3, cluster=1)]
+    assert_faults_have_no_effect(fleets, scenario, faults)
 
 
 @pytest.mark.parametrize("exchange", ["tokens", "local"])
@@ -125,12 +176,17 @@ def test_partial_commit_vote_and_nan_gradient(fleets: Fleets) -> None:
     assert len(broken.outcomes) == 5
 
 
-def test_resume_with_error_feedback_is_bit_identical(fleets: Fleets, tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("zero", "sizes", "stages"), [("zero1-bf16", (2, 1), 1), ("pipeline2-zero1-bf16", (2, 2), 2)]
+)
+def test_resume_with_error_feedback_is_bit_identical(
+    fleets: Fleets, tmp_path: Path, zero: str, sizes: tuple[int, ...], stages: int
+) -> None:
     sections = {"sync": {**EARLY, "codec": "int4", "error_feedback": 0.9}}
-    recipe = recipe_for(tmp_path, zero="zero1-bf16", sections=sections, steps=3, checkpoint_every=2)
-    fleets(2, 1).run(train, recipe)
+    recipe = recipe_for(tmp_path, zero=zero, sizes=sizes, sections=sections, steps=3, checkpoint_every=2)
+    fleets(*sizes, stages=stages).run(train, recipe)
     again = copy_run_until(tmp_path, recipe, 2, "again")
-    fleets(2, 1).run(train, again)
+    fleets(*sizes, stages=stages).run(train, again)
     whole = state_of(tmp_path, recipe, 3)
     assert whole["ada error_feedback lm_head.weight"].any()
     assert_same_bits(whole, state_of(tmp_path, again, 3))
@@ -139,8 +195,7 @@ def test_resume_with_error_feedback_is_bit_identical(fleets: Fleets, tmp_path: P
 @pytest.mark.parametrize(
     ("zero", "sync", "output"),
     [
-        ("zero3-fp32", {}, "ZeRO-3 or a pipeline"),
-        ("pipeline2-zero1-fp32", {}, "ZeRO-3 or a pipeline"),
+        ("zero3-fp32", {}, "tensor parallelism or ZeRO-3"),
         ("zero1-fp32", {"strategy": "diloco"}, "no effect with strategy diloco"),
         ("zero1-fp32", {"strategy": "butterfly", "every": 4}, "local steps do not all-reduce gradients"),
     ],

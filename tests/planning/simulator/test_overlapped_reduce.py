@@ -55,9 +55,9 @@ def test_overlapped_gradients_are_not_sharded() -> None:
     assert early.total - late.total == pytest.approx(4 * count_overlappable(JOB.model))
 
 
-@pytest.mark.parametrize("other", [{"zero": 3}, {"stages": 2}, {"strategy": "diloco", "every": 4}])
+@pytest.mark.parametrize("other", [{"zero": 3}, {"strategy": "diloco", "every": 4}])
 def test_unsupported_layouts_are_rejected(other: dict[str, Any]) -> None:
     with pytest.raises(
-        FieldError, match=r"overlap_grad_reduce: .*(no rank has the whole trunk|do not all-reduce) gradient"
+        FieldError, match=r"overlap_grad_reduce: .*(no rank has a layer's whole|do not all-reduce) gradient"
     ):
         step(replace(LATE, overlap_grad_reduce=True, **other), 1e9)

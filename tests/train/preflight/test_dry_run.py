@@ -141,7 +141,7 @@ def test_overlapped_reduce_needs_bucket_memory(tied: bool) -> None:
         - estimate_requirements(recipe(False), ["alpha"])["alpha"]["states"]
     )
     model = job_from_recipe(recipe(True)).model
-    attention, router, norms = 2 * 64 * (64 + 32), 64 * 64, 3 * 64 + 2 * 16
+    attention, router, norms = 2 * 64 * (64 + 32), 64 * 64, 2 * 64 + 2 * 16
     assert more == 4 * (attention + router + norms + (not tied) * model.vocab_size * 64)
 
 

@@ -109,6 +109,7 @@ class PipelineClusterEngine(ClusterEngine):
         self._started = Timestamp()
         self._busy: list[tuple[Timestamp, Timestamp]] = []
         """Start and end time of each forward and backward pass in the current step."""
+        self._backward_passes = 0
         if EMBEDDING in pipelined.tied_modules and not self._stage_forward.stage.is_first:
             weight = trained_weight(model.get_input_embeddings())
             self.mirrored = frozenset(name for name, tensor in model.named_parameters() if tensor is weight)
@@ -116,7 +117,7 @@ class PipelineClusterEngine(ClusterEngine):
         engine._INSTRUCTION_MAP = {
             **methods,
             ForwardPass: self._timed(methods[ForwardPass]),
-            BackwardPass: self._timed(methods[BackwardPass]),
+            BackwardPass: self._timed(self._counted(methods[BackwardPass])),
             OptimizerStep: lambda _: None,  # `step` runs it after the commit vote
         }
 
@@ -128,11 +129,22 @@ class PipelineClusterEngine(ClusterEngine):
 
         return timed
 
+    def _counted(self, backward: Callable[..., None]) -> Callable[..., None]:
+        def counted(engine: Any, **options: Any) -> None:
+            self._backward_passes += 1
+            self.is_in_last_backward = self._backward_passes == self.accumulation
+            backward(engine, **options)
+            self.is_in_last_backward = False
+
+        return counted
+
     def run(
         self, batches: Sequence[Batch], expected_tokens: float, criteria: Sequence[Criterion] = ()
     ) -> tuple[float, float]:
         self.module.train()
-        self._started, self._busy = Timestamp(self.device), []
+        self._started = Timestamp(self.device)
+        self._busy = []
+        self._backward_passes = 0
         sums = self._execute(self._schedule(), batches, expected_tokens, criteria)
         busy_s = sum(began.seconds_to(ended) for began, ended in self._busy)
         self.times = StageTimes(busy_s, self._started.seconds_to(self._busy[-1][1]))
