@@ -14,6 +14,7 @@ _PLANNER_MODULES = (
     "sites",
     "search.loss_penalty",
     "simulator.sync",
+    "simulator.sync_work",
     "simulator.delayed_wgrad",
     "simulator.forward_backward_overlap",
     "simulator.overlapped_reduce",

@@ -43,7 +43,7 @@ EVAL_SEQUENCES = 2048
 RATE_FACTOR = 1.5
 """Chosen by judgement, for all variants: shorter runs of a smaller model did better above the rate from `init`."""
 SYNC = {"strategy": "diloco", "every": 30}
-"""What `init` chooses for 60B parameters on four sites of eight H100s, at 10 Gbit/s and 30 ms."""
+"""The sync of the recorded runs on several clusters. `init` no longer chooses it where tokens are dispatched."""
 _PINNED = {"placement.policy": "even", "experts.exchange": "tokens", "experts.dispatch_quantization": "int8"}
 _REPLICATED = {"placement.policy": "replicated", "experts.exchange": "local"}
 

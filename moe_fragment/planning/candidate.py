@@ -9,6 +9,9 @@ from moe_fragment._attribute_alias import renamed_fields
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.mode import PlanMode, PlannedStrategy, resolve_plan_mode
 from moe_fragment.settings.sections import ExchangeMode
+from moe_fragment.settings.sync import SyncConfig
+from moe_fragment.wire_formats.codec_stages import Bf16Options
+from moe_fragment.wire_formats.codecs import read_codec
 
 
 class Engine(NamedTuple):
@@ -112,6 +115,23 @@ class Candidate:
             expert_parallel=self.expert_parallel and engine.shards_experts,
         )
 
+    def with_sync(self, sync: SyncConfig, moe_layers: int) -> Candidate:
+        """Return this training configuration with a recipe's `sync` section, for a model with so many MoE layers."""
+        codec = read_codec(sync.codec)
+        is_bf16 = isinstance(codec.values, Bf16Options) and not codec.sparse
+        return replace(
+            self,
+            strategy=sync.strategy,
+            every=sync.every,
+            fragments=sync.fragment_count(moe_layers),
+            overlap=sync.overlap,
+            codec=f"{codec.bits:g}-bit",
+            error_feedback=sync.error_feedback is not None,
+            requantize=sync.requantizes or (is_bf16 and sync.is_gradient and sync.error_feedback is None),
+            outer_momentum=sync.outer.momentum > 0,
+            overlap_grad_reduce=sync.overlap_grad_reduce,
+        )
+
     @property
     def mode(self) -> PlanMode:
         """The consequences of `strategy` and `exchange`."""
@@ -135,7 +155,8 @@ class Candidate:
     @property
     def is_requantized(self) -> bool:
         """Whether compressed updates are averaged by a reduce-scatter and an all-gather."""
-        return self.requantize and len(self.batches) > 2
+        is_plain_bf16 = self.codec == "bf16" and not self.has_local_steps and not self.error_feedback
+        return (self.requantize or is_plain_bf16) and len(self.batches) > 2
 
     @property
     def has_outer_momentum(self) -> bool:
@@ -158,6 +179,11 @@ class Candidate:
     def sends_tokens(self) -> bool:
         """Whether tokens are sent to experts on other clusters."""
         return self.mode.dispatches_tokens and len(self.batches) > 1 and any(self.pinned)
+
+    @property
+    def always_sends_tokens(self) -> bool:
+        """Whether tokens are sent to experts on other clusters in every step."""
+        return self.sends_tokens and self.exchange_every == 1
 
     @property
     def uses_remote_experts(self) -> bool:

@@ -67,6 +67,8 @@ class PlanQuery:
     emulated: bool = False
     object_store: bool = False
     """Whether the recipe's clusters communicate through a bucket."""
+    survives_cluster_loss: bool = False
+    """Whether to prefer plans that keep training while a cluster is lost, as `init` does for a model it designs."""
     failover: bool = False
     """Whether the recipe sets `fabric.failover_after`."""
 
@@ -155,6 +157,7 @@ class PlanQuery:
                 offload=offload,
                 object_store=self.object_store,
                 failover=self.failover,
+                survives_cluster_loss=self.survives_cluster_loss,
                 progress=progress,
             )
 

@@ -20,6 +20,7 @@ from moe_fragment.planning.search.recommend import (
     describe_missing_hardware,
 )
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.starter.budget import Budget
 from moe_fragment.units import format_count
 
@@ -38,6 +39,7 @@ class ModelDesigner:
     """Returns the job of training a design."""
     fleet: Fleet
     object_store: bool
+    sync: SyncConfig | None = None
     tokens_per_epoch: float | None
     vocab_size: int | None
     """None if the tokenizer is yet to be trained."""
@@ -52,8 +54,11 @@ class ModelDesigner:
         plain = self._plain(parameters)
         planner = self._planner(plain)
         failure = describe_failure(planner.job, self.fleet, planner.scope)
-        needed = describe_missing_hardware(planner.job, self.fleet, object_store=self.object_store)
-        raise ConfigError(f"--size: with {format_count(parameters)} parameters, {failure}. {needed}")
+        if self.sync is None:
+            failure += (
+                f". {describe_missing_hardware(planner.job, self.fleet, object_store=self.object_store)}"
+            )
+        raise ConfigError(f"--size: with {format_count(parameters)} parameters, {failure}")
 
     def for_budget(self) -> PlannedDesign:
         """Return the largest design that fits in memory, and for which the budget and the text give enough tokens."""
@@ -164,5 +169,6 @@ class ModelDesigner:
             object_store=self.object_store,
             survives_cluster_loss=not self.allows_pipeline,
             placements="common",
+            sync=self.sync,
         )
         return DesignPlanner(self.workload(plain), self.fleet, scope)

@@ -30,7 +30,7 @@ from moe_fragment.starter.proposal import Proposal, complete, count_steps, fleet
 from moe_fragment.starter.request import Request
 from moe_fragment.train.model_builder import configuration_of
 from moe_fragment.train.preflight.data_lengths import read_sample, with_workload
-from moe_fragment.train.preflight.planned_recipe import PLANNED_SECTIONS, written_fields
+from moe_fragment.train.preflight.planned_recipe import written_fields
 from moe_fragment.units import format_count
 
 _BYTES_PER_TOKEN = 4.0
@@ -172,6 +172,7 @@ def _designer(recipe: Recipe, request: Request, sample: LengthSample) -> ModelDe
         workload=workload,
         fleet=fleet,
         object_store=recipe.object_store_path is not None,
+        sync=request.given_sync(recipe),
         tokens_per_epoch=pretraining.epoch_tokens(recipe, sample),
         vocab_size=len(run_tokenizer(recipe.data)) if has_tokenizer else given.get("vocab_size"),
         given=given,
@@ -186,11 +187,7 @@ def _add_design(fields: dict[str, Any], chosen: PlannedDesign, request: Request,
         config["max_position_embeddings"] = recipe.data.sequence_length
     fields["model"]["config"] = config
     row = chosen.row
-    if (
-        row.candidate.sends_tokens
-        and row.job.dispatch_quantization != "none"
-        and not request.sets(*PLANNED_SECTIONS)
-    ):
+    if row.candidate.sends_tokens and row.job.dispatch_quantization != "none" and not request.sets_layout:
         fields["experts"] = {"dispatch_quantization": row.job.dispatch_quantization}
 
 

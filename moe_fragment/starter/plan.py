@@ -37,7 +37,6 @@ from moe_fragment.starter.workload import choose_batch, choose_epochs, sequence_
 from moe_fragment.train.model_builder import configuration_of
 from moe_fragment.train.preflight.data_lengths import read_sample
 from moe_fragment.train.preflight.planned_recipe import (
-    PLANNED_SECTIONS,
     apply_recommendation,
     scope_of,
     written_fields,
@@ -124,11 +123,13 @@ def plan(
         resized = request.update(resized, "train", epochs=choose_epochs(resized, sample))
         return request.update(resized, "train", global_batch_size=choose_batch(resized, sample))
 
-    if request.sets(*PLANNED_SECTIONS):
+    if request.sets_layout:
         recipe = with_length(lengths[0])
         recipe = _with_replicated_adapters(recipe, request, sample, fleet)
         return replace(complete(recipe, request, sample), is_planned=False)
-    scope = replace(scope_of(recipe), survives_cluster_loss=survives_cluster_loss)
+    scope = replace(
+        scope_of(recipe), survives_cluster_loss=survives_cluster_loss, sync=request.given_sync(recipe)
+    )
     for length in lengths:
         planner = VariantPlanner(request, with_length(length), sample, fleet, scope)
         if (chosen := planner.choose()) is not None:
@@ -175,6 +176,8 @@ def _describe_misfit(planner: VariantPlanner, fleet: Fleet) -> str:
     failure = describe_failure(planner.job(smallest), fleet, planner.scope)
     if smallest.rank != planner.default.rank:
         failure = f"with LoRA of rank {smallest.rank}, {failure}"
+    if planner.scope.sync is not None:
+        return failure
     if not planner.request.hardware.topology.has_accelerators:
         return f"{failure}. Name GPUs with --cluster or --topology"
     job = planner.job(replace(smallest, quantization=planner.default.quantization))

@@ -68,6 +68,7 @@ _REASONS = {
     "sync.overlap": "training steps that hide the transfer of a part",
     "sync.codec=sign": "one bit per value",
     "sync.error_feedback": "what the codec loses is added to the next update",
+    "sync.codec=bf16": "16 bits per value",
     "sync.codec=int8": "eight bits per value",
     "sync.codec=int4": "four bits per value",
     "sync.codec": "compresses the updates",

@@ -11,10 +11,14 @@ from typing import Any
 from moe_fragment.settings.files import apply_overrides
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.spelling import standard_path
+from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.shipped import RECIPE_FILE
 from moe_fragment.starter.budget import Budget
 from moe_fragment.starter.hardware import Hardware
-from moe_fragment.train.preflight.planned_recipe import written_fields
+from moe_fragment.train.preflight.planned_recipe import PLANNED_SECTIONS, written_fields
+
+LAYOUT_SECTIONS = tuple(section for section in PLANNED_SECTIONS if section != "sync")
+"""An override of one of these sections leaves all of them to the user."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,6 +56,15 @@ class Request:
     def replaces(self, *sections: str) -> bool:
         """Return whether an override replaces one of these sections as a whole."""
         return any(name in sections for name in self._fields)
+
+    @property
+    def sets_layout(self) -> bool:
+        """Whether an override sets one of the sections that are planned together, other than `sync`."""
+        return self.sets(*LAYOUT_SECTIONS)
+
+    def given_sync(self, recipe: Recipe) -> SyncConfig | None:
+        """Return the `sync` section of a recipe with several clusters, if an override sets any part of it."""
+        return recipe.sync if self.sets("sync") and len(recipe.fleet().names) > 1 else None
 
     def build(self, fields: dict[str, Any]) -> Recipe:
         """Return the recipe with these fields and the overrides, which win."""

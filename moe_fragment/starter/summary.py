@@ -26,9 +26,9 @@ from moe_fragment.prose import join_names
 from moe_fragment.starter.alternatives import Alternative
 from moe_fragment.starter.evaluation_cost import dispatch_s, generated_token_s
 from moe_fragment.starter.proposal import Proposal, count_steps
+from moe_fragment.starter.request import LAYOUT_SECTIONS
 from moe_fragment.starter.validation import evaluated_sequences, predicted_fraction
 from moe_fragment.starter.workload import truncated_fraction
-from moe_fragment.train.preflight.planned_recipe import PLANNED_SECTIONS
 from moe_fragment.train.preflight.review import describe_single_cluster
 from moe_fragment.train.sampling import can_generate
 from moe_fragment.units import format_count, format_duration, format_size
@@ -245,7 +245,7 @@ def summary_notes(proposal: Proposal) -> Iterator[str]:
         yield "LoRA learns less from plain text than all weights do; for continued pre-training, add model.lora=null"
     if not proposal.is_planned:
         yield (
-            f"the mode and the layout were not planned, because you override one of {', '.join(PLANNED_SECTIONS)}; "
+            f"the mode and the layout were not planned, because you override one of {', '.join(LAYOUT_SECTIONS)}; "
             "check them above"
         )
     clusters = proposal.recipe.fleet().clusters

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.architecture.study import SYNC
 from moe_fragment.data.tokenizer import load_tokenizer
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.planned_recipe import written_fields
@@ -52,11 +51,32 @@ def test_model_that_no_site_holds_gets_few_latent_layers_and_its_alternatives(ru
     assert recipe.model.config["moe_latent_size"] < recipe.model.config["hidden_size"]
     assert (recipe.experts.exchange, recipe.experts.dispatch_quantization) == ("tokens", "int8")
     assert "not exact" in out
-    assert written_fields(recipe)["sync"] == SYNC, "the study confirms another sync"
+    assert written_fields(recipe)["sync"] == {"strategy": "allreduce", "codec": "int8", "requantize": True}
+    ranking = " ".join(run("plan", "new/recipe.yaml").out.split())
+    assert "Recommended: synchronous int8" in ranking
+    assert "Send tokens to their experts" in ranking
+    assert "times as fast, but stops while any cluster is lost" in ranking
     override = re.search(r"note: a pipeline .* add to init (\S+)", out)[1]
     run("init", "piped", "--data=text.jsonl", "--size=60B", "--topology=sites.yaml", LONG, override)
     assert Recipe.load("piped").mode.partition_unit == "layers"
     run("launch", "new", "--dry-run")
+
+
+@slow
+@pytest.mark.parametrize(
+    ("override", "expected"),
+    [
+        ("sync.strategy=allreduce", {"strategy": "allreduce", "codec": "int8", "requantize": True}),
+        ("sync.codec=fp8", {"codec": "fp8"}),
+        ("sync.strategy=diloco", {"strategy": "diloco"}),
+    ],
+)
+def test_layout_is_planned_around_an_override_of_the_sync(run, override, expected):
+    result = run(*NEW, "--size=60B", four_sites("10 Gbit/s"), LONG, override)
+    recipe = Recipe.load("new")
+    assert expected.items() <= written_fields(recipe)["sync"].items()
+    assert (recipe.experts.exchange, recipe.experts.dispatch_quantization) == ("tokens", "int8")
+    assert "not fit" not in result.out + result.err
 
 
 @slow
@@ -91,7 +111,7 @@ def test_small_model_is_warned_of_local_steps(run):
     clouds = ("--cluster=aws:us-west-2:H100", "--cluster=gcp:us-central1:H100", BUCKET)
     result = run(*NEW, "--size=20M", *clouds, LONG)
     assert Recipe.load("new").sync.every > 1
-    assert "expect it to be at least" in result.out
+    assert re.search(r"expect it to be (at least )?[\d.]+% higher", result.out)
     assert "local steps can cost more loss than the experts gain" in result.err
 
 

@@ -158,7 +158,7 @@ def test_chosen_sync_strategy_gets_replicated_adapters_and_its_own_interval(run)
     clouds = [f"--cluster=aws:{region}:8xH100" for region in ("us-west-2", "us-east-1")]
     out = run(*INIT, TINY, *clouds, BUCKET, "sync.strategy=overlapped_local_sgd", "sync.codec=int4").out
     assert "overlapped local SGD with 4-bit updates after every step, all replicated" in out
-    assert "note: the mode and the layout were not planned" in out
+    assert "were not planned" not in out
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from moe_fragment.planning.job import Job
     from moe_fragment.planning.query import PlanQuery
     from moe_fragment.planning.shape import ModelShape
     from moe_fragment.settings.recipe import Recipe
@@ -37,8 +38,16 @@ def apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[Pl
         streams=query.streams or recipe.fabric.streams,
         object_store=recipe.object_store_path is not None,
         failover=recipe.fabric.failover_after_s is not None,
+        survives_cluster_loss=_designed_for_dispatch(recipe, job),
     )
     return query, recipe
+
+
+def _designed_for_dispatch(recipe: Recipe, job: Job) -> bool:
+    """Return whether a recipe trains a model that has given up MoE layers or width to dispatch fewer bytes."""
+    shape = job.model
+    is_narrowed = shape.expert_width < shape.hidden_size or len(shape.moe_layers) <= shape.num_layers / 2
+    return is_narrowed and not recipe.mode.splits_layers
 
 
 def describe_model(config: Mapping[str, Any]) -> ModelShape | None:

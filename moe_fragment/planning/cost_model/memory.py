@@ -228,7 +228,7 @@ class _Rank:
         frozen, frozen_shard = self.frozen_bytes(stage, trained)
         on_host = 8.0 if zero == 3 else 4.0  # ZeRO-3 has separate accumulation and step buffers.
         if self.candidate.overlap_grad_reduce:
-            extra_gradients += 4.0 * count_overlappable(self.job.model)
+            extra_gradients += 4.0 * self.in_buckets(stage, trained)
         if self.candidate.delay_wgrad and not self.candidate.expert_parallel:
             extra_gradients += 4.0 * stage.sparse * self.experts * trained.one_expert
         saved = state.masters + state.moments + experts.masters + experts.moments
@@ -266,15 +266,18 @@ class _Rank:
             error_feedback=self.outer.error_feedback,
             sync_buffers=self.outer.buffers + self.snapshots,
             staging=self.staged if stage.sparse else 0.0,
-            sync_messages=0.0
-            if self.outer.copies or self.candidate.overlap_grad_reduce
-            else self.outer.buffers,
             snapshot=saved if self.job.saves_periodically else 0.0,
             retained=self.retained(stage, trained, layers.saved_bytes) if self.on_cpu else 0.0,
             start=self.start(stage, state.weights + experts.weights, frozen + frozen_shard),
             updated_parameters=state.updated + experts.updated,
             unified=self.on_cpu,
         )
+
+    def in_buckets(self, stage: StageLayers, trained: TrainableParameters) -> float:
+        """Count the parameters of `stage` whose gradients `sync.overlap_grad_reduce` keeps unsharded, or a few more."""
+        if self.candidate.stages == 1:
+            return count_overlappable(self.job.model)
+        return stage.layer_parameters(trained, experts=0) + stage.is_last * trained.head
 
     def frozen_bytes(self, stage: StageLayers, trained: TrainableParameters) -> tuple[float, float]:
         """Return the bytes of frozen weights on this rank, as a pair.

@@ -54,8 +54,6 @@ class Memory:
     """Host memory for the buffers of one in-flight sync, and for the initial transfer of frozen replicas."""
     staging: float
     """Host memory for one layer's encoded cross-cluster dispatch and combine messages."""
-    sync_messages: float = 0.0
-    """The part of `sync_buffers` that exists only while training waits for a gradient all-reduce."""
     snapshot: float = 0.0
     """Host memory for the copy of the training state that a background checkpoint writes."""
     retained: float = 0.0
@@ -98,8 +96,8 @@ class Memory:
         """
         training = self._host_buffers + self.snapshot
         if self.unified:
-            after_backward = self.retained + max(self.step_workspace, self.sync_messages)
-            training += self.states - self.sync_messages + max(self._working, after_backward)
+            after_backward = self.retained + self.step_workspace
+            training += self.states + max(self._working, after_backward)
         return PROCESS_BYTES + max(training, self.start)
 
     def fits(self, site: Site) -> bool:

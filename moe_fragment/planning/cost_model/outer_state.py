@@ -63,8 +63,7 @@ def is_sharded(candidate: Candidate) -> bool:
         return False
     if candidate.has_local_steps:
         return True
-    is_bf16_all_reduce = candidate.codec == "bf16" and len(candidate.batches) > 2
-    return bits_per_parameter(candidate.codec) < 32 and not is_bf16_all_reduce
+    return bits_per_parameter(candidate.codec) < 32
 
 
 def outer_state(
@@ -116,14 +115,19 @@ def outer_state(
         buffers += peers * window * min(2, windows) * (ranks > 1 or windows > 1)  # Uncompressed messages.
         buffers += (payload + peers * rail_payload) * (bits < 32)
     elif not is_sharded(candidate):
-        # The local contribution and every cluster's encoded one. An exact sum is reduced in place.
-        buffers = fragment + (clusters * payload if bits < 32 else payload)
+        buffers = (
+            fragment + payload
+        )  # The gateway's slice, which is summed in place, and the peers' messages.
     else:
         buffers = fragment * candidate.has_local_steps  # The pseudo-gradient. Gradients are read in place.
         if bits < 32:  # The rank's encoded shard, and every cluster's payload for the rail.
             buffers += (
                 payload + (_REQUANTIZED_PAYLOADS if candidate.is_requantized else clusters) * rail_payload
             )
+            if (
+                not candidate.has_local_steps
+            ):  # The ranks' parts of the received payloads are kept for the next step.
+                buffers += payload * (1 if candidate.is_requantized else clusters - 1)
         else:  # One part of the all-reduce as gathered from the ranks, and the peers' messages for it.
             buffers += window * ((ranks > 1) + 1 - 1 / clusters)
     return OuterState(

@@ -108,6 +108,7 @@ def advice(job: Job, fleet: Fleet, rows: Sequence[PlanRow], objective: str) -> t
     return (
         *_limits(job, best),
         *_dispatch(best, rows),
+        *_pipeline(best, rows),
         *_masking(best, rows),
         *_replicas(best),
         *_learning_rate(best),
@@ -174,7 +175,7 @@ def _rates(best: PlanRow) -> Iterator[str]:
 
 def dispatches_tokens(row: PlanRow) -> bool:
     """Return whether the plan dispatches tokens across clusters in every step."""
-    return row.candidate.sends_tokens and row.candidate.exchange_every == 1
+    return row.candidate.always_sends_tokens
 
 
 def _dispatch(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
@@ -206,6 +207,26 @@ def _dispatch(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
         f"{dispatching.placement}) takes {_format_ratio(times)} times as long to reach the same loss. It waits for "
         f"remote experts for {share:.0%} of its {format_duration(dispatching.prediction.step_s)} step; {link}"
     )
+
+
+def _pipeline(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:
+    """Say what a pipeline across clusters gives up, if it is the best plan or faster than that."""
+    usable = [row for row in rows if not row.too_full and not row.masks_pretrained]
+    pipeline = next((row for row in usable if row.candidate.mode.splits_layers), None)
+    other = next((row for row in usable if not row.candidate.mode.splits_layers), None)
+    if pipeline is None or other is None or len(other.clusters) == 1:
+        return
+    times = pipeline.useful_tokens_per_s / other.useful_tokens_per_s
+    if pipeline is best:
+        yield (
+            f"The pipeline stops while any cluster is lost; the best other plan ({other.name}, {other.placement}) "
+            f"takes {_format_ratio(times)} times as long"
+        )
+    elif times > 1 and pipeline.feasibility <= best.feasibility:
+        yield (
+            f"A pipeline across the clusters would be {_format_ratio(times)} times as fast, but stops while any "
+            "cluster is lost; to plan one, add --strategy pipeline"
+        )
 
 
 def _masking(best: PlanRow, rows: Sequence[PlanRow]) -> Iterator[str]:

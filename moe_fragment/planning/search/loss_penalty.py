@@ -3,7 +3,7 @@
 The techniques are syncing less often, hiding remote experts from the router, running frozen copies of remote experts,
 and dropping tokens. A penalty of 0.01 means a 1 % higher loss than synchronous training on as many tokens.
 
-Local steps are estimated from scaling laws for pre-training, and by `fine_tuning` otherwise.
+Local steps are estimated from scaling laws and the number of outer steps, or for a fine-tune by `fine_tuning`.
 
 The estimates ignore differences between the clusters' data. They also ignore that a cluster's router sees only part of
 the global batch.
@@ -25,7 +25,6 @@ from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search import fine_tuning
 from moe_fragment.planning.search.strategies import PUBLISHED_PENALTIES
-from moe_fragment.settings.sync import FEW_OUTER_STEPS
 from moe_fragment.units import format_count
 
 DATA_PARALLEL = (18.129, -0.0953)
@@ -35,8 +34,12 @@ SCALING = "Scaling laws for DiLoCo, arXiv:2503.09799"
 REPLICAS_EXPONENT = 0.0116
 """Exponent of the replica count in the joint fit of arXiv:2503.09799, used to extrapolate beyond 8 replicas."""
 SMALLEST = 35e6
-"""Parameter count of the smallest model in arXiv:2503.09799. Below it, the law is taken as a lower bound: it predicts a
-fraction of the loss increase that `benchmarks.architecture.study` finds for DiLoCo."""
+"""Parameter count of the smallest model in arXiv:2503.09799."""
+OUTER_STEPS_SCALE = {1e6: 14.5, SMALLEST: 3.5}
+"""Maps active parameters to c in penalty = c / outer steps. The first covers `benchmarks.architecture.study`: 21 %
+after 67 outer steps. The second fits arXiv:2606.22768 at 1.5B parameters: 16.6, 9.0 and 2.2 % after 19, 38 and 190."""
+MAX_OUTER_STEPS_PENALTY = 0.28
+"""The largest published gap, after five outer steps (arXiv:2606.19025)."""
 LARGEST = 1e10
 """Parameter count of the largest model in arXiv:2503.09799. The loss penalty is not extrapolated beyond this size."""
 FITTED_EVERY = 30
@@ -217,28 +220,35 @@ def _pretraining_penalty(job: Job, candidate: Candidate) -> Penalty:
     the same number of active parameters.
     """
     if not _drifts(candidate):
-        return _NO_PENALTY
+        return replace(_NO_PENALTY, not_measured="with quantized gradients" * quantizes_gradients(candidate))
     clusters = sum(1 for batch in candidate.batches if batch)
     unknown = []
     if candidate.strategy not in PUBLISHED_PENALTIES:
         unknown.append(f"{candidate.strategy} is assumed to match DiLoCo")
     size = count(job.model).active_without_embedding
     ratio = replicas_penalty(size, clusters) * max(1.0, (candidate.every / FITTED_EVERY) ** EVERY_EXPONENT)
+    relative = max(0.0, ratio - 1)
     source = f"{SCALING}; H: arXiv:2501.18512"
     if size > LARGEST:
         source += "; extrapolated from 10B"
-    if size < SMALLEST:
+    outer_steps = job.steps / candidate.every
+    if (of_short_run := outer_steps_penalty(size, outer_steps)) > relative:
+        relative = of_short_run
+        source = f"{math.ceil(outer_steps):,} outer steps: arXiv:2606.22768"
+        if size < SMALLEST:
+            source += " and our study of a small model"
+    if size < SMALLEST and math.isinf(outer_steps):
         unknown.append(f"local steps below {format_count(SMALLEST)} active parameters")
     not_measured = "for continued pre-training" if job.is_pretrained else ""
     if bits_per_parameter(candidate.codec) < 4:
         not_measured = "with this codec"
-    if (outer_steps := job.steps / candidate.every) < FEW_OUTER_STEPS:
-        not_measured = f"for only {math.ceil(outer_steps)} outer steps"
-        if candidate.has_outer_momentum:
-            unknown.append("outer momentum overshoots in short runs")
-    return Penalty(
-        relative=max(0.0, ratio - 1), unknown=tuple(unknown), source=source, not_measured=not_measured
-    )
+    return Penalty(relative=relative, unknown=tuple(unknown), source=source, not_measured=not_measured)
+
+
+def outer_steps_penalty(parameters: float, outer_steps: float) -> float:
+    """Estimate the relative loss increase from local steps in a run with so many outer steps."""
+    scale = np.interp(math.log(parameters), np.log([*OUTER_STEPS_SCALE]), [*OUTER_STEPS_SCALE.values()])
+    return min(MAX_OUTER_STEPS_PENALTY, float(scale) / outer_steps)
 
 
 def replicas_penalty(parameters: float, replicas: int) -> float:

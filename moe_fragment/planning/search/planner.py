@@ -20,7 +20,7 @@ from moe_fragment.planning.search.layouts import Layouts, fullness
 from moe_fragment.planning.search.quantization import describe_quantization, jobs_to_try, quantization_hint
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.search import Search
-from moe_fragment.planning.search.variants import unsupported_dtypes
+from moe_fragment.planning.search.variants import drifts_despite_dispatch, unsupported_dtypes
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
 from moe_fragment.units import format_rate
@@ -93,6 +93,7 @@ def plan(
     offload: bool | None = None,
     object_store: bool = False,
     failover: bool = False,
+    survives_cluster_loss: bool = False,
     progress: Callable[[str, float], None] = lambda part, done: None,
 ) -> Plan:
     """Search for configurations that train `job` on `fleet` or a subset of it, and rank them.
@@ -108,7 +109,7 @@ def plan(
         notes: messages that say where the hardware figures came from. They are copied to the result.
         left_out: clusters already excluded from `fleet`, each with a reason to show to the user.
         objective: `fastest`, or `cheapest`, which needs a price for every cluster.
-        strategies: sync strategies to consider. Default: all.
+        strategies: sync strategies to consider. Default: all, but no local steps where tokens are dispatched.
         exchange: the modes to consider for using another cluster's experts, such as sending tokens to them. Default:
             all.
         launchable: plan only for accelerators that the `launch` command supports. An unsupported dtype is then an
@@ -119,6 +120,7 @@ def plan(
             or if no other plan fits in memory.
         object_store: consider only plans that can communicate through a bucket. `fleet` must include its delays.
         failover: consider only plans that support `fabric.failover_after`.
+        survives_cluster_loss: rank a pipeline across clusters, which stops if any is lost, after other usable plans.
         progress: called with the name of the current phase and its completed fraction.
 
     Raises:
@@ -137,6 +139,7 @@ def plan(
         crosses = len(candidate.batches) > 1
         return not (
             (crosses and strategies and candidate.strategy not in strategies)
+            or (not strategies and drifts_despite_dispatch(candidate))
             or (crosses and exchange and candidate.exchange not in exchange)
             or (
                 crosses
@@ -163,6 +166,8 @@ def plan(
             "exchange", f"`{modes[0]}` cannot be used with model.expert_quantization; allow another mode"
         )
     chosen, rows = _choose_quantization(variants, run_search)
+    if survives_cluster_loss:
+        rows.sort(key=lambda row: (row.feasibility, row.candidate.mode.splits_layers))
     return Plan(
         job=chosen,
         fleet=fleet,

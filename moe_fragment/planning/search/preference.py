@@ -12,6 +12,10 @@ from moe_fragment.planning.search.result import PlanRow
 
 NEARLY_AS_FAST = 1.25
 """A plan that takes at most this many times as long as another is nearly as fast."""
+NEGLIGIBLE_S = 600.0
+"""Saving this much of a whole run is worth no loss of quality."""
+CODEC_CONCESSION = 1.05
+"""Where tokens are dispatched, gradients get the most exact codec that slows a step by at most this factor."""
 _QUANTIZATION_CONCESSIONS = {"native": 1.05, "int8": 1.5, "int4": 2.25}
 """`native` rounds nothing. Its factor only keeps it out of recipes that it does not speed up."""
 _REPLICAS_CONCESSION = 1.5

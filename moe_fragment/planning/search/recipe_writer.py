@@ -105,8 +105,7 @@ def _updated_recipe(row: PlanRow, topology: Topology, recipe: Recipe) -> dict[st
         data["train"].pop(field, None)
     data |= decided | {"train": data["train"] | decided["train"]}
     data.setdefault("model", {}).update(model_fields(row))
-    if recipe.experts.locality_bias and data["experts"].get("exchange") == "tokens":
-        data["experts"]["locality_bias"] = recipe.experts.locality_bias
+    data["experts"] |= unplanned_expert_fields(recipe, row)
     for field in ("min_clusters", "min_clusters_to_start"):
         if required := getattr(recipe.fabric, field):
             requires_all = required == len(recipe.fleet().names)
@@ -129,6 +128,16 @@ def _updated_recipe(row: PlanRow, topology: Topology, recipe: Recipe) -> dict[st
         data["data"]["mixture"] = {} if lost and len(left) == len(names) else left
     _keep_data_at_its_sites(data, recipe, names)
     return data
+
+
+def unplanned_expert_fields(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
+    """Return the fields of a recipe's `experts` section that no plan decides, and that apply to the plan `row`."""
+    fields: dict[str, Any] = {}
+    if recipe.experts.is_set("kernel"):
+        fields["kernel"] = recipe.experts.kernel
+    if recipe.experts.locality_bias and (len(row.clusters) == 1 or row.candidate.mode.dispatches_tokens):
+        fields["locality_bias"] = recipe.experts.locality_bias
+    return fields
 
 
 def _keep_data_at_its_sites(data: dict[str, Any], recipe: Recipe, clusters: tuple[str, ...]) -> None:
@@ -194,8 +203,12 @@ def model_fields(row: PlanRow) -> dict[str, Any]:
     return fields
 
 
-def recipe_sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, Any]) -> dict[str, Any]:
+def recipe_sections(
+    row: PlanRow, topology: Topology, deepspeed: Mapping[str, Any], sync: Mapping[str, Any] | None = None
+) -> dict[str, Any]:
     """Build the recipe sections that a plan determines, with `deepspeed` as the base DeepSpeed configuration.
+
+    `sync` is the user's section, if the plan was made around it.
 
     Raises:
         ConfigError: `launch` cannot run the plan.
@@ -220,7 +233,11 @@ def recipe_sections(row: PlanRow, topology: Topology, deepspeed: Mapping[str, An
         }
         across = {"cross_cluster_pipeline": pipeline, "experts": {"expert_parallel": c.expert_parallel}}
     else:
-        across = {"placement": _placement(row), "experts": _experts(row), "sync": _sync(row)}
+        across = {
+            "placement": _placement(row),
+            "experts": _experts(row),
+            "sync": dict(_sync(row) if sync is None else sync),
+        }
     saves: dict[str, int | str] = {}
     if row.job.checkpoint_every:
         saves["checkpoint_every"] = row.job.checkpoint_every
@@ -305,7 +322,9 @@ def _sync(row: PlanRow) -> dict[str, Any]:
     }
     if has_error_feedback(c):
         values["error_feedback"] = 1.0
-    if c.is_requantized and not c.overlaps_interval:  # Overlapped local SGD has it by default.
+    if (
+        c.requantize and c.is_requantized and not c.overlaps_interval
+    ):  # Overlapped local SGD has it by default.
         values["requantize"] = True
     if c.overlap_grad_reduce:
         values["overlap_grad_reduce"] = True

@@ -18,17 +18,18 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.fine_tuning import MEASURED_EVERY, is_fine_tuning
 from moe_fragment.planning.search.layouts import Layouts, padded_batches
 from moe_fragment.planning.search.planner import no_plan_message
-from moe_fragment.planning.search.preference import NEARLY_AS_FAST, burden
+from moe_fragment.planning.search.preference import NEARLY_AS_FAST, NEGLIGIBLE_S, burden
 from moe_fragment.planning.search.quantization import jobs_to_try, smaller_variants
 from moe_fragment.planning.search.result import PlanRow, make_row
 from moe_fragment.planning.search.search import Search
 from moe_fragment.planning.search.strategies import EVERY
-from moe_fragment.planning.search.variants import LEAST_ROUNDS, prefers_averaging
+from moe_fragment.planning.search.variants import LEAST_ROUNDS, drifts_despite_dispatch, prefers_averaging
 from moe_fragment.planning.simulator import predict
 from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.spelling import standard_value
+from moe_fragment.settings.sync import SyncConfig
 
-NEGLIGIBLE_S = 600.0
 _NEGLIGIBLE_USD = 1.0
 """A plan is also nearly as good as another if it adds at most `NEGLIGIBLE_S` and this much for traffic."""
 _MIN_OUTER_STEPS = 20
@@ -66,6 +67,8 @@ class Scope:
     placements: Literal["all", "common", "replicated", "dispatch", "pipeline"] = "all"
     """`common` omits weight fetching and partly replicated experts, and `replicated` keeps the whole model on every
     cluster. `dispatch` pins all experts, and sends the tokens to them. `pipeline` divides the layers instead."""
+    sync: SyncConfig | None = None
+    """The user's sync settings, around which everything else is planned. They rule out a pipeline across clusters."""
 
 
 def recommend(
@@ -96,26 +99,32 @@ def recommend(
 def rank_plans(job: Job, fleet: Fleet, scope: Scope) -> tuple[PlanRow, ...]:
     """Return the plans that use every rank and fit in memory, in order of preference. They keep the job's experts."""
     search = _search(job, fleet, scope, offload=None)
-    rows = [_adjust(row, job, fixed_steps=scope.fixed_steps) for row in search.rows()]
+    rows = [_adjust(row, job, scope) for row in search.rows()]
     rows = sorted((row for row in rows if not row.too_full and not row.obstacles), key=burden)
     if not rows:
         return ()
     preferred, *others = sorted(rows, key=lambda row: _tier(row, rows[0]))
-    return _prefer_measured_interval(preferred), *others
+    return _prefer_measured_interval(preferred) if scope.sync is None else preferred, *others
 
 
 def best_single_cluster(job: Job, fleet: Fleet, scope: Scope) -> PlanRow | None:
     """Return the fastest plan for one of several clusters, if any fits."""
     if len(fleet.sites) == 1:
         return None
-    scope = replace(scope, object_store=False)
+    scope = replace(scope, object_store=False, sync=None)
     rows = [row for index in range(len(fleet.sites)) for row in rank_plans(job, fleet.only((index,)), scope)]
     return min(rows, key=burden, default=None)
 
 
 def describe_failure(job: Job, fleet: Fleet, scope: Scope) -> str:
     """Say by how much a job without any plan misses the fleet's memory."""
-    return no_plan_message(job, fleet, _search(job, fleet, scope, offload=None))
+    search = _search(job, fleet, scope, offload=None)
+    if scope.sync is None or not rank_plans(job, fleet, replace(scope, sync=None)):
+        return no_plan_message(job, fleet, search)
+    return (
+        f"no placement of the experts that the overrides of `sync` allow fits in memory (sync.strategy: "
+        f"{standard_value('sync.strategy', scope.sync.strategy)}). Without these overrides, the model fits"
+    )
 
 
 def describe_missing_hardware(
@@ -174,8 +183,14 @@ def _search(job: Job, fleet: Fleet, scope: Scope, *, offload: bool | None) -> Se
             return False
         if scope.object_store and not allows(candidate, object_store=True):
             return False
+        if scope.sync is not None and candidate.mode.splits_layers:
+            return False
         if candidate.mode.all_reduces_gradients:
-            return candidate.codec in ("fp32", job.dtype) or quantizes_gradients(candidate)
+            return candidate.codec != "bf16" or job.dtype == "bf16"
+        if scope.sync is not None:
+            return True
+        if drifts_despite_dispatch(candidate):
+            return False
         longest_interval = max(min(EVERY), steps / _MIN_OUTER_STEPS)
         is_suitable = candidate.mode.has_outer_steps and candidate.has_outer_momentum == wants_momentum
         return is_suitable and candidate.every <= longest_interval
@@ -186,7 +201,7 @@ def _search(job: Job, fleet: Fleet, scope: Scope, *, offload: bool | None) -> Se
     layouts = Layouts(
         job, offload=offload, recompute_zero3=True, assume_host_memory=True, pipelines=scope.pipelines
     )
-    return Search(job, fleet, "fastest", is_allowed, layouts=layouts)
+    return Search(job, fleet, "fastest", is_allowed, layouts=layouts, sync=scope.sync)
 
 
 def _has_placement(candidate: Candidate, scope: Scope) -> bool:
@@ -201,7 +216,7 @@ def _has_placement(candidate: Candidate, scope: Scope) -> bool:
     return True
 
 
-def _adjust(row: PlanRow, job: Job, *, fixed_steps: bool) -> PlanRow:
+def _adjust(row: PlanRow, job: Job, scope: Scope) -> PlanRow:
     """Give every rank data in every micro-batch, and adapt the sync interval to the resulting number of steps."""
     candidate = row.candidate
     if candidate.mode.splits_layers:
@@ -212,10 +227,10 @@ def _adjust(row: PlanRow, job: Job, *, fixed_steps: bool) -> PlanRow:
         candidate = replace(candidate, batches=tuple(max(1, batch) for batch in candidate.batches))
         candidate = replace(candidate, batches=padded_batches(row.fleet, candidate))
     tokens = job.tokens
-    if fixed_steps and tokens is not None:
+    if scope.fixed_steps and tokens is not None:
         tokens = tokens * candidate.sequences / job.batch
     job = job.model_copy(update={"batch": candidate.sequences, "tokens": tokens})
-    if job.tokens is not None:
+    if job.tokens is not None and scope.sync is None:
         longest_interval = max(1, int(job.steps / LEAST_ROUNDS))
         if candidate.every > longest_interval:
             candidate = replace(

@@ -287,11 +287,15 @@ class PlanRow:
         """
         sent = sum(self.prediction.wan_bytes.values())
         speed = self.useful_tokens_per_s
-        feasibility = float(bool(self.too_full)), float(self.masks_pretrained), self.excess
         if objective == "cheapest":
             price = self.usd_per_hour
-            return *feasibility, float("inf") if price is None else price / speed, -speed, sent
-        return *feasibility, -speed, sent
+            return *self.feasibility, float("inf") if price is None else price / speed, -speed, sent
+        return *self.feasibility, -speed, sent
+
+    @property
+    def feasibility(self) -> tuple[float, float, float]:
+        """The first three criteria of `better`."""
+        return float(bool(self.too_full)), float(self.masks_pretrained), self.excess
 
 
 def make_row(job: Job, fleet: Fleet, candidate: Candidate, prediction: Prediction) -> PlanRow:

@@ -18,7 +18,8 @@ from moe_fragment.planning.cost_model.frozen_replicas import refresh_bytes
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.simulator.links import Links
-from moe_fragment.planning.simulator.sync import blocking_work_s, payloads, work_s
+from moe_fragment.planning.simulator.sync import payloads
+from moe_fragment.planning.simulator.sync_work import blocking_work_s, work_s
 from moe_fragment.planning.simulator.traffic import traffic_of
 
 
@@ -143,17 +144,17 @@ class Screen:
         if not candidate.has_local_steps:
             return base + transfer_s + work
         if candidate.overlaps_interval:
-            blocking_s = float(blocking_work_s(sum(self._traffic.domains), self._fleet).max())
+            blocking_s = float(blocking_work_s(candidate, sum(self._traffic.domains), self._fleet).max())
             hidden_s = max(candidate.every * base, transfer_s + work - blocking_s)
             return (hidden_s + blocking_s + self._vote_s) / candidate.every
         per_round = candidate.fragments * (max(0.0, transfer_s - candidate.overlap * base) + 2 * self._vote_s)
         return base + (per_round + work) / candidate.every
 
     def _sync_s(self, candidate: Candidate) -> tuple[float, float]:
-        """Return the transfer time and the CPU time of a parameter sync, in seconds.
+        """Return the transfer time and the compute time of a parameter sync, in seconds.
 
-        The parameters are synced in `candidate.fragments` pieces. The transfer time is for one piece. The CPU time is
-        what the gateways spend on all pieces together.
+        The parameters are synced in `candidate.fragments` pieces. The transfer time is for one piece. The compute
+        time is for all pieces together.
         """
         key = candidate.strategy, candidate.codec, candidate.fragments
         domains = self._traffic.domains

@@ -18,17 +18,20 @@ from moe_fragment.planning.cost_model.compute import token_s
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behind
 from moe_fragment.planning.cost_model.layout import stage_ranks
 from moe_fragment.planning.cost_model.outer_state import quantizes_gradients
+from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.layouts import Layouts, family
 from moe_fragment.planning.search.loss_penalty import penalty
 from moe_fragment.planning.search.pipelines import best_pipeline
+from moe_fragment.planning.search.preference import CODEC_CONCESSION, NEGLIGIBLE_S
 from moe_fragment.planning.search.result import PlanRow, make_row
 from moe_fragment.planning.search.screen import Screen
 from moe_fragment.planning.search.shares import split, split_experts
 from moe_fragment.planning.search.variants import REPLICATED, exchanges, search_grids, strategies
 from moe_fragment.planning.simulator import predict
 from moe_fragment.settings.strategies import ALL_REDUCE
+from moe_fragment.settings.sync import SyncConfig
 
 MAX_EXHAUSTIVE = 4
 """Largest fleet for which every subset of clusters is searched. In larger fleets, this many of the fastest clusters are
@@ -54,6 +57,7 @@ class Screened:
     excess: float = 1.0
     """Factor by which the budget or deadline is overshot; 1 if both are met."""
     masks_pretrained: bool = False
+    step_s: float = math.inf
 
     @property
     def merit(self) -> tuple[float, ...]:
@@ -97,6 +101,7 @@ class Search:
         progress: called with the name of the current phase and its completed fraction.
         layouts: chooses the parallelism and memory settings inside clusters. The default, `Layouts(job)`, is free to
             turn activation checkpointing and optimizer offloading on or off.
+        sync: the user's sync settings. The search then varies only the codec of a gradient all-reduce that has none.
     """
 
     def __init__(
@@ -107,12 +112,14 @@ class Search:
         allowed: Callable[[Candidate], bool],
         progress: Callable[[str, float], None] = lambda part, done: None,
         layouts: Layouts | None = None,
+        sync: SyncConfig | None = None,
     ) -> None:
         self._job = job
         self._fleet = fleet
         self._objective = objective
         self._allowed = allowed
         self._progress = progress
+        self._sync = sync
         self.layouts = layouts or Layouts(job)
         self._screened: dict[tuple[int, ...], list[Screened]] = {}
         self._twins: dict[object, tuple[int, ...]] = {}
@@ -249,17 +256,35 @@ class Search:
         starts = list(self.placements(fleet))
         for index, start in enumerate(starts):
             self._progress(f"{len(fleet.sites)} of {len(self._fleet.sites)} clusters", index / len(starts))
-            for layout in self.with_layouts(fleet, start):
-                with_rails = with_stage_rails(fleet, layout)
-                screen = Screen.within_budget(self._job, with_rails, layout)
-                for candidate in self._strategies(layout):
-                    if not self._allowed(candidate):
-                        continue
-                    if self._job.overlap_grad_reduce and len(fleet.sites) > 1 and self._job.model.num_experts:
-                        candidate = self._if_possible(with_rails, candidate, overlap_grad_reduce=True)
-                    yield self._score(with_rails, candidate, screen)
+            entries = list(self._score_placement(fleet, start))
+            yield from self._with_one_gradient_codec(entries) if start.always_sends_tokens else entries
         if len(fleet.sites) > 1:
             yield from self.pipelines(fleet)
+
+    def _score_placement(self, fleet: Fleet, start: Candidate) -> Iterator[Screened]:
+        for layout in self.with_layouts(fleet, start):
+            with_rails = with_stage_rails(fleet, layout)
+            screen = Screen.within_budget(self._job, with_rails, layout)
+            for candidate in filter(self._allowed, self._strategies(layout)):
+                if self._job.overlap_grad_reduce and len(fleet.sites) > 1 and self._job.model.num_experts:
+                    candidate = self._if_possible(with_rails, candidate, overlap_grad_reduce=True)
+                yield self._score(with_rails, candidate, screen)
+
+    def _with_one_gradient_codec(self, entries: list[Screened]) -> list[Screened]:
+        """Of the all-reduces among `entries`, keep those with the most exact codec that the links carry."""
+        sums = [entry for entry in entries if entry.candidate.strategy == ALL_REDUCE]
+        if not sums:
+            return entries
+        fastest_s = min(entry.step_s for entry in sums)
+        limit_s = max(CODEC_CONCESSION * fastest_s, fastest_s + NEGLIGIBLE_S / self._job.steps)
+        codec = max(
+            (entry.candidate.codec for entry in sums if entry.step_s <= limit_s), key=bits_per_parameter
+        )
+        return [
+            entry
+            for entry in entries
+            if entry.candidate.strategy != ALL_REDUCE or entry.candidate.codec == codec
+        ]
 
     def placements(self, fleet: Fleet) -> Iterator[Candidate]:
         """Yield training configurations that differ in how the experts are spread over the clusters.
@@ -281,6 +306,7 @@ class Search:
                     pinned=pinned,
                     replicated=replicas,
                     row_codec="fp32" if self._job.dtype == "fp32" else "bf16",
+                    overlap_grad_reduce=self._sync is not None and self._sync.overlap_grad_reduce,
                 )
                 for exchange, every in exchanges(start, experts=experts, top_k=self._job.model.top_k):
                     candidate = replace(start, exchange=exchange, exchange_every=every)
@@ -328,7 +354,13 @@ class Search:
 
     def _strategies(self, candidate: Candidate) -> Iterator[Candidate]:
         job = self._job
-        return strategies(candidate, job.model.num_layers, job.steps, search_grids(job, candidate))
+        sync = self._sync
+        grids = search_grids(job, candidate)
+        if sync is None:
+            return strategies(candidate, job.model.num_layers, job.steps, grids)
+        if sync.strategy == ALL_REDUCE and not sync.is_set("codec"):
+            return strategies(candidate, job.model.num_layers, job.steps, {ALL_REDUCE: grids[ALL_REDUCE]})
+        return filter(allows, [candidate.with_sync(sync, len(job.model.moe_layers))])
 
     def _possible(self, candidate: Candidate) -> bool:
         """Return whether a partial training configuration works with any allowed sync strategy.
@@ -392,7 +424,7 @@ class Search:
         rent = sum(site.ranks * (site.usd_per_hour or 0.0) for site in fleet.sites)
         score = speed if self._objective == "fastest" else speed / ((rent or 1.0) + traffic)
         excess = self._job.excess(speed, rent + traffic)
-        return Screened(fleet, candidate, score, excess, candidate.masks_pretrained(self._job))
+        return Screened(fleet, candidate, score, excess, candidate.masks_pretrained(self._job), step_s)
 
     def _kind(self, entry: Screened) -> object:
         c = entry.candidate

@@ -34,7 +34,7 @@ class SearchGrid:
     error_feedback: tuple[str, ...] = ()
     """The codecs that get error feedback although they do not require it."""
     requantize: bool = False
-    """Whether those codecs are used with `sync.requantize`."""
+    """Whether codecs of fewer than 16 bits are used with `sync.requantize`."""
 
 
 SEARCH_GRIDS: Mapping[StrategyName, SearchGrid] = {
@@ -48,6 +48,8 @@ SEARCH_GRIDS: Mapping[StrategyName, SearchGrid] = {
 }
 """The search skips a strategy without a grid: guarded local SGD adapts its sync interval at run time, and the loss of
 overlapped local SGD has been measured only on adapters."""
+DISPATCH_GRID = SearchGrid(codecs=(None, "bf16", "int8"), requantize=True)
+"""Replaces the grid of `allreduce` where tokens are dispatched in every step."""
 AVERAGING_GRID = SearchGrid(every=(4, 10, 30, 100), codecs=("int8", "int4"))
 """Replaces the grid of `local_sgd` for fine-tunes and short runs."""
 ADAPTER_GRIDS: Mapping[StrategyName, SearchGrid] = {

@@ -11,12 +11,13 @@ from dataclasses import replace
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows
-from moe_fragment.planning.cost_model.wire_bytes import describe_codec
+from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter, describe_codec
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.fine_tuning import is_fine_tuning, replicates_adapters
 from moe_fragment.planning.search.strategies import (
     ADAPTER_GRIDS,
     AVERAGING_GRID,
+    DISPATCH_GRID,
     EVERY,
     SEARCH_GRIDS,
     SearchGrid,
@@ -66,11 +67,21 @@ def prefers_averaging(job: Job) -> bool:
 
 def search_grids(job: Job, candidate: Candidate) -> Mapping[StrategyName, SearchGrid]:
     """Return the sync settings to try for a job with the expert placement of `candidate`."""
+    grids = {**SEARCH_GRIDS, "allreduce": DISPATCH_GRID} if candidate.always_sends_tokens else SEARCH_GRIDS
     if not prefers_averaging(job):
-        return SEARCH_GRIDS
+        return grids
     if replicates_adapters(job, candidate):
-        return {**SEARCH_GRIDS, **ADAPTER_GRIDS}
-    return {**SEARCH_GRIDS, "local_sgd": AVERAGING_GRID}
+        return {**grids, **ADAPTER_GRIDS}
+    return {**grids, "local_sgd": AVERAGING_GRID}
+
+
+def drifts_despite_dispatch(candidate: Candidate) -> bool:
+    """Return whether clusters take local steps although tokens are dispatched in every step.
+
+    Plans do so only on request. The clusters already wait for each other, and the tokens are most of the traffic, so
+    local steps save little time for their cost in loss.
+    """
+    return candidate.always_sends_tokens and candidate.has_local_steps
 
 
 def strategies(
@@ -97,7 +108,7 @@ def strategies(
         ):
             rare = strategy.has_local_steps and LEAST_ROUNDS * every > steps
             late = overlap and not strategy.asynchronous and overlap * parts >= every
-            has_feedback = codec in grid.error_feedback
+            description = describe_codec(codec)
             if not rare and not late:
                 yield replace(
                     candidate,
@@ -105,9 +116,9 @@ def strategies(
                     every=every,
                     fragments=parts,
                     overlap=overlap,
-                    codec=describe_codec(codec),
-                    error_feedback=has_feedback or None,
-                    requantize=has_feedback and grid.requantize,
+                    codec=description,
+                    error_feedback=codec in grid.error_feedback or None,
+                    requantize=grid.requantize and bits_per_parameter(description) < 16,
                 )
 
 

@@ -21,7 +21,8 @@ from moe_fragment.planning.simulator.passes import passes
 from moe_fragment.planning.simulator.pipeline import PipelineEngine
 from moe_fragment.planning.simulator.reference import ReferenceEngine
 from moe_fragment.planning.simulator.reference_pass import reference_pass
-from moe_fragment.planning.simulator.sync import blocking_work_s, payloads, push_bytes, send_schedule, work_s
+from moe_fragment.planning.simulator.sync import payloads, push_bytes, send_schedule
+from moe_fragment.planning.simulator.sync_work import blocking_work_s, work_s
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.simulator.traffic import LayerTraffic, traffic_of
 
@@ -77,7 +78,10 @@ class Simulator:
             for exchanges in (self._engines if candidate.delay_wgrad else ())
         }
         self._lead_s = {
-            exchanges: lead_s(job, passes(self.traffic, candidate, self.links, exchanges=exchanges)[0]["B"])
+            exchanges: lead_s(
+                job,
+                [stage["B"] for stage in passes(self.traffic, candidate, self.links, exchanges=exchanges)],
+            )
             for exchanges in (self._engines if candidate.overlap_grad_reduce else ())
         }
         self._remainder_s = remainder_s(job, candidate, self.links) if candidate.overlap_grad_reduce else 0.0
@@ -94,7 +98,7 @@ class Simulator:
         ]
         """For each separately synced group (trunk, replicated experts), the exchanges that reduce one fragment."""
         self._work_s = [work_s(candidate, part, fleet) for part in fragments]
-        """Gateway compute time to sync one fragment of each parameter group (trunk, replicated experts). The simulator
+        """Compute time to sync one fragment of each parameter group (trunk, replicated experts). The simulator
         places all of it before the transfer, although in training some of it follows the transfer."""
         updates = refresh_bytes(job, candidate)
         self.refresh_delay = 0
@@ -309,11 +313,12 @@ class Simulator:
     def _reduce_overlapped(self, exchanges: list[Messages], ago_s: np.ndarray) -> None:
         """Simulate a gradient all-reduce that overlaps with the backward pass.
 
-        `exchanges` holds the messages of each communication round. `ago_s` says how many seconds ago each cluster
-        started the all-reduce. The simulated clocks advance to the end of the all-reduce.
+        `exchanges` holds the messages of each communication round. `ago_s` says for how many seconds the links
+        have been free for it. The simulated clocks advance to the end of the all-reduce.
         """
         soonest = self.now + self._remainder_s
         self.now = self.now - ago_s
+        self.links.free[0] = np.minimum(self.links.free[0], self.now[:, None])
         self.now = np.maximum(self._reduce(exchanges), soonest)
 
     def _wait_for_due(self, done: int) -> None:
@@ -349,7 +354,7 @@ class Simulator:
             return
         for arrival in self.due.pop(done, ()):
             self.now = np.maximum(self.now, arrival)
-        blocking_s = blocking_work_s(sum(self.traffic.domains), self.fleet)
+        blocking_s = blocking_work_s(self.candidate, sum(self.traffic.domains), self.fleet)
         self.now = self.now + blocking_s
         self._commit_vote()
         arrival = self.now + self._work_s[0] - blocking_s

@@ -9,7 +9,7 @@ from typing import Any
 from moe_fragment.building.checks import can_split_into_stages
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.search.recipe_writer import model_fields, recipe_sections
+from moe_fragment.planning.search.recipe_writer import model_fields, recipe_sections, unplanned_expert_fields
 from moe_fragment.planning.search.recommend import NoPlanError, Recommendation, Scope, recommend
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.timeouts import raised_timeouts
@@ -79,7 +79,9 @@ def fields_with_plan(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
     topology = recipe.fleet()
     candidate = row.candidate
     written = written_config(recipe.deepspeed, topology.names[0])
-    sections = to_standard(recipe_sections(row, topology, written))
+    keeps_sync = candidate == candidate.with_sync(recipe.sync, len(row.job.model.moe_layers))
+    sync = written_fields(recipe).get("sync", {}) if keeps_sync else None
+    sections = to_standard(recipe_sections(row, topology, written, sync))
     if "bf16" in written:
         sections["deepspeed"]["config"]["bf16"] = written["bf16"]  # keeps `auto`
     if len(topology.names) == 1:
@@ -88,8 +90,7 @@ def fields_with_plan(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
         sections["placement"] = {"policy": "even"}
     if not candidate.expert_parallel or max(topology.sizes) == candidate.stages:
         del sections["experts"]["expert_parallel"]
-    if "kernel" in recipe.experts.model_fields_set:
-        sections["experts"]["kernel"] = recipe.experts.kernel
+    sections["experts"] |= unplanned_expert_fields(recipe, row)
 
     fields = {name: value for name, value in written_fields(recipe).items() if name not in PLANNED_SECTIONS}
     fields |= {name: sections[name] for name in PLANNED_SECTIONS if sections.get(name)}

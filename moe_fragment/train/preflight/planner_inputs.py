@@ -27,7 +27,6 @@ from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster, Topology
 from moe_fragment.topology.measurements import MeasuredCompute
 from moe_fragment.wire_formats.blocks import ScaledFormat
-from moe_fragment.wire_formats.codecs import read_codec
 from moe_fragment.wire_formats.quantization_config import published_format
 
 _PLACEHOLDER_CPU_TFLOPS = 0.05
@@ -161,14 +160,6 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
         batches=recipe.batches(topology),
         pinned=tuple(len(experts - everywhere) for experts in held),
         replicated=len(everywhere),
-        every=sync.every,
-        fragments=sync.fragment_count(len(layers)),
-        overlap=sync.overlap,
-        codec=f"{read_codec(sync.codec).bits:g}-bit",
-        error_feedback=sync.error_feedback is not None,
-        requantize=sync.requantizes,
-        outer_momentum=sync.outer.momentum > 0,
-        overlap_grad_reduce=sync.overlap_grad_reduce,
         exchange=recipe.experts.exchange,
         exchange_every=recipe.experts.exchange_every,
         interleave=recipe.experts.interleave,
@@ -182,7 +173,7 @@ def candidate_of(recipe: Recipe, job: Job) -> Candidate:
         engines=engines if len(set(engines)) > 1 else (),
         micro_batches=recipe.train.gradient_accumulation_steps,
         expert_parallel=bool(recipe.experts.expert_parallel),
-    )
+    ).with_sync(sync, len(layers))
 
 
 def _engines(recipe: Recipe) -> tuple[Engine, ...]:

@@ -28,6 +28,7 @@ from moe_fragment.planning.search.recommend import (
     is_exact,
 )
 from moe_fragment.planning.search.result import PlanRow, make_row
+from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError, dump_yaml
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.data_lengths import find_sample, sampled_job
@@ -153,15 +154,20 @@ def describe_single_cluster(together: PlanRow, alone: PlanRow | None) -> str:
 
 
 def _memory_problems(row: PlanRow) -> Iterator[str]:
+    """Describe each shortage of memory once, with all clusters that have it."""
+    names_by_problem: dict[tuple[str, str], list[str]] = {}
     for site, used in zip(row.fleet.sites, row.prediction.memory, strict=True):
         if used.host > (site.host_memory_bytes or math.inf):
-            yield f"a rank of cluster {site.name} needs {format_size(used.host)}, more than its `host_memory`"
+            problem = "a rank of", f" needs {format_size(used.host)}, more than its `host_memory`"
         elif not used.fits(site):
             verdict = "does not fit" if used.states > site.memory_bytes else "may not fit"
-            yield (
-                f"the run {verdict} cluster {site.name}: a rank needs {format_size(used.total)} and has "
-                f"{format_size(site.memory_bytes)} (`memory` in the topology)"
-            )
+            sizes = f"{format_size(used.total)} and has {format_size(site.memory_bytes)}"
+            problem = f"the run {verdict}", f": a rank needs {sizes} (`memory` in the topology)"
+        else:
+            continue
+        names_by_problem.setdefault(problem, []).append(site.name)
+    for (before, after), names in names_by_problem.items():
+        yield f"{before} {'clusters' if len(names) > 1 else 'cluster'} {join_names(names)}{after}"
 
 
 def _batch_problems(recipe: Recipe, row: PlanRow) -> Iterator[str]:

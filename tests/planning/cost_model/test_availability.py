@@ -112,10 +112,9 @@ def test_catch_up_and_stall_times() -> None:
 @pytest.mark.parametrize(("least", "tokens"), [(1, 2 / 3), (2, 2 / 3), (3, 0.0)])
 def test_outage_trace_is_replayed(least: int, tokens: float) -> None:
     """One of three equal clusters is down half of the time, in two overlapping outages."""
-    clusters, config = (
-        fleet(*(site(name) for name in "abc"), **INSTANT_LINK),
-        make_candidate(batches=(80,) * 3),
-    )
+    # With slower hosts, two clusters would sync faster than three.
+    clusters = fleet(*(site(name, host_speed=1e3) for name in "abc"), **INSTANT_LINK)
+    config = make_candidate(batches=(80,) * 3)
     step_s = predict(job(batch=240), clusters, config).step_s
     absences = [
         Absence(site=1, from_s=0.0, until_s=3000 * step_s),

@@ -135,7 +135,7 @@ def test_results_on_adapters_are_not_applied_to_full_weights(make_job, reason):
 def test_scaling_laws_are_quoted_only_for_long_runs_from_scratch():
     diloco = replace(SLOW_LINK, strategy="diloco", codec="fp32", every=100)
     assert penalty(lasting(new_model(), 50_000), diloco).describe().endswith("% higher")
-    assert penalty(lasting(new_model(), 900), diloco).not_measured == "for only 9 outer steps"
+    assert penalty(lasting(new_model(), 900), diloco).source.startswith("9 outer steps")
     continued = lasting(new_model(), 50_000, is_pretrained=True)
     assert penalty(continued, diloco).not_measured == "for continued pre-training"
 

@@ -78,6 +78,25 @@ def test_unpublished_penalty_doubles_the_tokens() -> None:
     assert unknown.tokens_factor == pytest.approx(UNKNOWN_FACTOR * known.tokens_factor)
 
 
+@pytest.mark.parametrize(
+    ("size", "clusters", "steps", "measured"),
+    [
+        (4.28e6, 4, 2000, 0.21),  # benchmarks.architecture.study
+        (2e6, 4, 600, 0.145),  # the model of the pre-training tutorial
+        (20e9, 8, 19 * 30, 0.166),  # arXiv:2606.22768, for a dense model of 1.5B
+        (20e9, 8, 38 * 30, 0.09),
+        (20e9, 8, 190 * 30, 0.022),
+    ],
+)
+def test_few_outer_steps_cost_what_was_measured(
+    size: float, clusters: int, steps: int, measured: float
+) -> None:
+    run = job(model=Design.of_size(size).shape, tokens=steps * 256 * 2048)
+    predicted = penalty(run, candidate(batches=(8,) * clusters, pinned=(0,) * clusters)).relative
+    assert 0.8 * measured <= predicted <= 2 * measured
+    assert predicted >= measured or size > 1e9, "our own measurements are covered"
+
+
 def test_law_is_only_a_lower_bound_below_its_smallest_model() -> None:
     small = penalty(job(model=Design.of_size(50e6).shape), candidate())
     large = penalty(job(model=Design.of_size(1e9).shape), candidate())

@@ -57,6 +57,17 @@ def test_dispatch_options_are_kept_with_token_dispatch(tmp_path: Path, exchange:
     assert getattr(written.experts, field) == getattr(like.experts, field)
 
 
+@pytest.mark.parametrize("exchange", ["tokens", "local"])
+def test_expert_kernel_is_kept(tmp_path: Path, exchange: Any) -> None:
+    recipe = Recipe.load("many-experts", ["experts.kernel=triton"])
+    sites = fleet(*(site(name, ranks=1) for name in recipe.fleet().names))
+    row = plan(
+        job_from_recipe(recipe), sites, strategies=["allreduce"], exchange=[exchange], together=True
+    ).best
+    written = Recipe.load(write_recipe(row, recipe.fleet(), tmp_path / "planned.yaml", recipe))
+    assert written.experts.kernel == "triton"
+
+
 @pytest.mark.parametrize(("strategy", "kept"), [("allreduce", True), ("butterfly", True), ("diloco", False)])
 def test_overlapped_reduce_is_kept_if_supported(tmp_path: Path, strategy: str, kept: bool) -> None:
     recipe = Recipe.load("many-experts", ["sync.overlap_grad_reduce=true"])

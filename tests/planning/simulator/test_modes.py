@@ -13,7 +13,14 @@ from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.simulator import predict
 from moe_fragment.planning.simulator.links import FRAME_BYTES
-from moe_fragment.planning.simulator.sync import ANSWER_BYTES, DECODE_S, ENCODE_S, PUSH_BYTES, PUSH_S, SUM_S
+from moe_fragment.planning.simulator.sync import ANSWER_BYTES, PUSH_BYTES
+from moe_fragment.planning.simulator.sync_work import (
+    AVERAGE_S,
+    DECODE_S,
+    ENCODE_S,
+    PUSH_S,
+    SUM_S,
+)
 from tests.planning.simulator.test_simulator import JOB, candidate, fleet_of
 
 TRUNK_BYTES = 4 * count(JOB.model).trunk
@@ -178,7 +185,7 @@ def test_decoupled_clusters_run_at_their_own_speed() -> None:
     config = candidate(**ASYNCHRONOUS, strategy="decoupled", fragments=2, overlap=1, codec="int8")
     result = predict(JOB, fleet, config)
     alone = compute_s(TOKENS // 2)
-    gateway = SYNCED_BYTES / 4 * (PUSH_S + ENCODE_S + DECODE_S) / 4
+    gateway = SYNCED_BYTES / 4 * (PUSH_S + AVERAGE_S + ENCODE_S + DECODE_S) / 4
     fast = alone + gateway
     slow = 2 * alone + gateway
     step = 2 / (1 / fast + 1 / slow)
@@ -196,7 +203,7 @@ def test_decoupled_waits_for_a_slow_link() -> None:
     config = candidate(**ASYNCHRONOUS, strategy="decoupled", overlap=1)
     result = predict(JOB, fleet_of(), config)
     step = compute_s(TOKENS // 2)
-    gateway = SYNCED_BYTES / 4 * PUSH_S
+    gateway = SYNCED_BYTES / 4 * (PUSH_S + AVERAGE_S)
     other = (3 * step + gateway + pushed_s(SYNCED_BYTES)) / 4
     assert result.step_s == pytest.approx(2 / (1 / (step + gateway / 4) + 1 / other))
 
@@ -211,7 +218,7 @@ def test_parameter_server_waits_for_the_reply(rate: float) -> None:
         assert answered > computed
     else:
         answered = 0.0
-    gateway = SYNCED_BYTES / 4 * (PUSH_S + ENCODE_S + DECODE_S)
+    gateway = SYNCED_BYTES / 4 * (PUSH_S + AVERAGE_S + ENCODE_S + DECODE_S)
     assert result.step_s == pytest.approx((gateway + max(computed, answered)) / 4)
     assert result.wan_bytes[1, 0] == pytest.approx((SYNCED_BYTES / 2 + PUSH_BYTES + FRAME_BYTES) / 4)
     assert result.wan_bytes[0, 1] == pytest.approx((SYNCED_BYTES + ANSWER_BYTES + FRAME_BYTES) / 4)

@@ -19,7 +19,17 @@ from moe_fragment.planning.simulator import Prediction, failures, predict, simul
 from moe_fragment.planning.simulator.links import FRAME_BYTES, Links
 from moe_fragment.planning.simulator.passes import schedule_1f1b
 from moe_fragment.planning.simulator.step import Simulator
-from moe_fragment.planning.simulator.sync import DECODE_S, ENCODE_S, PUSH_S, ROUND_S, SUM_S, work_s
+from moe_fragment.planning.simulator.sync_work import (
+    AVERAGE_S,
+    DECODE_S,
+    ENCODE_S,
+    OUTER_STEP_S,
+    PUSH_S,
+    SENT_BYTE_S,
+    STAGED_BYTE_S,
+    SUM_S,
+    work_s,
+)
 from moe_fragment.schema import FieldError
 
 SHAPE = {
@@ -86,7 +96,7 @@ def test_delays_of_a_token_step_add_up() -> None:
     """Only latency remains: four exchanges per layer, two for the all-reduce and one for the commit vote."""
     fleet = fleet_of(one_way_s=0.01, rate=1e15)
     fleet = replace(fleet, sites=tuple(replace(site, flops=1e30) for site in fleet.sites))
-    gateway = count(JOB.model).trunk * SUM_S
+    gateway = count(JOB.model).trunk * (SUM_S + 4 * SENT_BYTE_S)
     assert predict(JOB, fleet, candidate()).step_s == pytest.approx(0.01 * (4 * 4 + 2 + 1) + gateway)
     recomputed = JOB.model_copy(update={"activation_checkpointing": True})
     assert predict(recomputed, fleet, candidate()).step_s == pytest.approx(0.01 * (4 * 4 + 2 + 1) + gateway)
@@ -107,7 +117,7 @@ def test_sync_cost_is_amortized_over_the_interval() -> None:
     every = predict(JOB, fleet_of(), candidate(strategy="diloco", every=10, exchange="local"))
     never = predict(JOB, fleet_of(), candidate(strategy="diloco", every=1000, exchange="local"))
     trunk = 4 * count(JOB.model).trunk
-    sync = trunk / 1e7 + 0.01 * (1 + 2 + 1) + trunk / 4 * ROUND_S
+    sync = trunk / 1e7 + 0.01 * (1 + 2 + 1) + trunk / 4 * (OUTER_STEP_S + AVERAGE_S)
     assert every.step_s - never.step_s == pytest.approx(sync * (1 / 10 - 1 / 1000), rel=0.01)
     assert every.wan_bytes[0, 1] == pytest.approx(100 * never.wan_bytes[0, 1])
 
@@ -121,18 +131,40 @@ def test_gateways_share_the_sync_compute() -> None:
     assert work_s(candidate(), size, quick) == pytest.approx([exact[0], exact[1] / 4])
     for clusters in (2, 4):
         encoded = work_s(candidate(strategy="diloco", codec="int8"), size, fleet_of(clusters))
-        assert encoded == pytest.approx([1e9 * (ROUND_S + ENCODE_S + clusters * DECODE_S)] * clusters)
+        assert encoded == pytest.approx(
+            [1e9 * (OUTER_STEP_S + AVERAGE_S + ENCODE_S + clusters * DECODE_S)] * clusters
+        )
 
 
 def test_all_ranks_share_codecs_and_outer_steps() -> None:
     one, eight = fleet_of(), replace(fleet_of(ranks=8), rails=1)
-    for strategy in ("allreduce", "diloco"):
-        plan = candidate(strategy=strategy, codec="int8")
-        assert work_s(plan, 4e9, eight) == pytest.approx(work_s(plan, 4e9, one) / 8)
+    plan = candidate(strategy="diloco", codec="int8")
+    assert work_s(plan, 4e9, eight) == pytest.approx(work_s(plan, 4e9, one) / 8)
+    gradients = candidate(codec="int8")
+    moving_s = 1e9 * 2 * STAGED_BYTE_S  # by the only gateway
+    assert work_s(gradients, 4e9, eight) - moving_s == pytest.approx(
+        (work_s(gradients, 4e9, one) - moving_s) / 8
+    )
     exact = work_s(candidate(strategy="diloco"), 4e9, eight)
-    assert exact == pytest.approx([1e9 * (SUM_S + (ROUND_S - SUM_S) / 8)] * 2)
+    assert exact == pytest.approx([1e9 * (AVERAGE_S + OUTER_STEP_S / 8)] * 2)
     pushed = work_s(candidate(strategy="decoupled", codec="int8"), 4e9, eight)  # the replies are uncompressed
-    assert pushed == pytest.approx([1e9 * (SUM_S + (PUSH_S + ENCODE_S + DECODE_S - SUM_S) / 8)] * 2)
+    assert pushed == pytest.approx([1e9 * (AVERAGE_S + (PUSH_S + ENCODE_S + DECODE_S) / 8)] * 2)
+
+
+def test_sockets_limit_a_gradient_sum_only_on_fast_links() -> None:
+    slow = work_s(candidate(), 4e9, fleet_of(rate=1e9))
+    fast = work_s(candidate(), 4e9, fleet_of(rate=1e15))
+    assert fast - slow == pytest.approx([4e9 * SENT_BYTE_S] * 2, rel=1e-3)
+
+
+@pytest.mark.parametrize("strategy", ["allreduce", "diloco"])
+def test_accelerators_do_the_work_of_a_codec(strategy: str) -> None:
+    cpus = fleet_of(4)
+    gpus = fleet_of(4, memory_bytes_per_s=3e12)
+    plain = candidate(4, strategy=strategy)
+    compressed = replace(plain, codec="int8", requantize=True)
+    assert (work_s(compressed, 4e9, cpus) > work_s(plain, 4e9, cpus)).all()
+    assert (work_s(compressed, 4e9, gpus) < work_s(plain, 4e9, gpus) / 3).all()
 
 
 def test_unequal_stages_lower_utilisation() -> None:
