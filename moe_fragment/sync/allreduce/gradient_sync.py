@@ -33,6 +33,7 @@ from moe_fragment.sync.merge import DivideBy
 from moe_fragment.sync.norms import SquareNorms, square_norm
 from moe_fragment.sync.sharded.codec import ChunkReader
 from moe_fragment.sync.sharded.device import HostBuffers
+from moe_fragment.sync.sharded.payloads import splice_block
 from moe_fragment.sync.sharded.rail_vector import RailVector
 from moe_fragment.sync.sharded.redistribution import view_of
 from moe_fragment.sync.state import FEEDBACK, Reader, StoredPiece, read_interval, split_interval
@@ -79,7 +80,8 @@ class GradientSync:
         self._divide_by: DivideBy = divide_by
         self._compressed: CompressedSum | None = None
         if self._codec is not None:
-            requantize |= self._codec.cast is not None and error_feedback is None
+            is_bf16 = self._codec.cast is not None and splice_block(self._codec) is not None
+            requantize |= is_bf16 and error_feedback is None
             self._compressed = CompressedSum(
                 vector, self._codec.accelerator, self._codec, error_feedback, requantize=requantize
             )

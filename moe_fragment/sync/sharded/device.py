@@ -33,10 +33,17 @@ def pin(buffer: torch.Tensor, device: torch.device) -> torch.Tensor:
     # PyTorch's pinned allocator would round the size up to a power of two.
     if device.type == "cuda" and buffer.nbytes >= _MIN_PINNED_BYTES:
         cuda: Any = torch.cuda
-        runtime, address = cuda.cudart(), buffer.data_ptr()
-        cuda.check_error(runtime.cudaHostRegister(address, buffer.nbytes, 0))
-        weakref.finalize(buffer.untyped_storage(), runtime.cudaHostUnregister, address).atexit = False
+        address = buffer.data_ptr()
+        with cuda.device(device):  # A thread that has selected no device would open a context on GPU 0.
+            cuda.check_error(cuda.cudart().cudaHostRegister(address, buffer.nbytes, 0))
+        weakref.finalize(buffer.untyped_storage(), _unpin, address, device).atexit = False
     return buffer
+
+
+def _unpin(address: int, device: torch.device) -> None:
+    cuda: Any = torch.cuda
+    with cuda.device(device):
+        cuda.cudart().cudaHostUnregister(address)
 
 
 class HostBuffers:
