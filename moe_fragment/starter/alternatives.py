@@ -295,10 +295,11 @@ def _with_smaller_adapter(
     planner: VariantPlanner, chosen: Variant, variant: Variant, remark: str, override: str
 ) -> Alternative:
     """Predict a smaller adapter, with which `init` may no longer need to round the experts, or may gain by packing."""
+    if variant.packing and planner.may_pack:
+        variant = replace(variant, packing=False)  # The run may have become too short to gain by it.
     formats = planner.quantizations[: planner.quantizations.index(chosen.quantization) + 1]
     variants = [replace(variant, quantization=name) for name in formats]
-    if planner.would_pack(variant):
-        variants.append(replace(variant, packing=True))
+    variants += [replace(option, packing=True) for option in variants if planner.would_pack(option)]
     options = (_replanned(planner, chosen, option, remark, override) for option in variants)
     return max(options, key=lambda option: option.gain)
 
