@@ -11,6 +11,7 @@ from typing import Any
 from moe_fragment.settings.files import apply_overrides
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.spelling import standard_path
+from moe_fragment.settings.strategies import STRATEGIES
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.shipped import RECIPE_FILE
 from moe_fragment.starter.budget import Budget
@@ -64,7 +65,22 @@ class Request:
 
     def given_sync(self, recipe: Recipe) -> SyncConfig | None:
         """Return the `sync` section of a recipe with several clusters, if an override sets any part of it."""
-        return recipe.sync if self.sets("sync") and len(recipe.fleet().names) > 1 else None
+        if not self.sets("sync") or len(recipe.fleet().names) == 1:
+            return None
+        # In `recipe.sync`, what `train.overlap: auto` has chosen for the unplanned layout would count as given.
+        return SyncConfig.model_validate(written_fields(recipe).get("sync", {}))
+
+    @property
+    def is_asynchronous(self) -> bool:
+        """Whether an override selects an asynchronous sync strategy."""
+        named = zip(self.overrides, self._fields, strict=True)
+        fields: dict[str, Any] = {}
+        apply_overrides(
+            fields, Path(RECIPE_FILE), [each for each, name in named if name.split(".")[0] == "sync"]
+        )
+        sync = fields.get("sync")
+        name = SyncConfig.normalize(sync).get("strategy") if isinstance(sync, Mapping) else None
+        return any(name == known and strategy.asynchronous for known, strategy in STRATEGIES.items())
 
     def build(self, fields: dict[str, Any]) -> Recipe:
         """Return the recipe with these fields and the overrides, which win."""

@@ -80,6 +80,19 @@ def test_layout_is_planned_around_an_override_of_the_sync(run, override, expecte
 
 
 @slow
+def test_given_codec_works_with_automatic_overlap(run):
+    run(*NEW, "--size=60B", four_sites("10 Gbit/s"), LONG, "train.overlap=auto", "sync.codec=int8")
+    assert written_fields(Recipe.load("new"))["sync"] == {"codec": "int8"}
+
+
+@slow
+def test_asynchronous_strategy_gets_a_plan_without_dispatch(run):
+    run(*NEW, "--size=7B", four_sites("10 Gbit/s"), LONG, "sync.strategy=decoupled")
+    recipe = Recipe.load("new")
+    assert (recipe.sync.strategy, recipe.placement.policy) == ("decoupled", "replicated")
+
+
+@slow
 def test_short_run_is_not_told_of_a_pipeline_that_the_override_would_not_give(run):
     assert "note: a pipeline" not in run(*NEW, "--size=60B", four_sites("25 Gbit/s"), "train.steps=17").out
 

@@ -359,7 +359,9 @@ class Search:
         if sync is None:
             return strategies(candidate, job.model.num_layers, job.steps, grids)
         if sync.strategy == ALL_REDUCE and not sync.is_set("codec"):
-            return strategies(candidate, job.model.num_layers, job.steps, {ALL_REDUCE: grids[ALL_REDUCE]})
+            grid = grids[ALL_REDUCE]
+            grid = replace(grid, requantize=grid.requantize and sync.requantize is None)
+            return strategies(candidate, job.model.num_layers, job.steps, {ALL_REDUCE: grid})
         return filter(allows, [candidate.with_sync(sync, len(job.model.moe_layers))])
 
     def _possible(self, candidate: Candidate) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from moe_fragment.building.checks import can_split_into_stages
@@ -79,7 +79,9 @@ def fields_with_plan(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
     topology = recipe.fleet()
     candidate = row.candidate
     written = written_config(recipe.deepspeed, topology.names[0])
-    keeps_sync = candidate == candidate.with_sync(recipe.sync, len(row.job.model.moe_layers))
+    as_written = candidate.with_sync(recipe.sync, len(row.job.model.moe_layers))
+    # `train.overlap: auto` may resolve differently for the plan's layout.
+    keeps_sync = candidate == replace(as_written, overlap_grad_reduce=candidate.overlap_grad_reduce)
     sync = written_fields(recipe).get("sync", {}) if keeps_sync else None
     sections = to_standard(recipe_sections(row, topology, written, sync))
     if "bf16" in written:

@@ -54,6 +54,8 @@ def test_plan_takes_local_steps_only_on_request(chosen):
 def test_given_sync_is_kept_or_named_as_the_obstacle():
     given = replace(DISPATCH, sync=SyncConfig(strategy="diloco", every=77, codec="int4"))
     assert {row.candidate.every for row in rank_plans(JOB, four_sites(10), given)} == {77}
+    once = replace(DISPATCH, sync=SyncConfig(requantize=False))
+    assert not any(row.candidate.requantize for row in rank_plans(JOB, four_sites(10), once))
     impossible = replace(DISPATCH, sync=SyncConfig(strategy="decoupled"))
     assert not rank_plans(JOB, four_sites(10), impossible)
     assert "Without these overrides, the model fits" in describe_failure(JOB, four_sites(10), impossible)
