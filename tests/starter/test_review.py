@@ -70,7 +70,7 @@ def test_slow_link(given):
 @pytest.mark.slow
 def test_misfit_names_expert_parallelism():
     given = ("topology=rtx.yaml", "train.steps=5", "data.sequence_length=512")
-    with pytest.raises(ConfigError, match="does not fit cluster east") as refused:
+    with pytest.raises(ConfigError, match="does not fit clusters east and west: ") as refused:
         check(*given)
     overrides = printed_overrides(str(refused.value))
     assert "experts.expert_parallel=true" in overrides
