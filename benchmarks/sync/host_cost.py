@@ -4,7 +4,8 @@ Each cluster is one process that syncs over loopback. Its weights are a flat fp3
 noise stands in for training. A round syncs every fragment once, and the tenth round also compares checksums. Every row
 starts new processes, and reports the cluster with the highest cost.
 
-Beside the gradient all-reduce stands gloo's all-reduce of the same vector.
+Beside the gradient all-reduce stands gloo's all-reduce of the same vector. It does not encrypt, so set
+`MOE_FRAGMENT_TLS=off` to compare like with like.
 
 The default sizes need about 8 GB of memory.
 """

@@ -20,15 +20,15 @@ from moe_fragment.planning.fleet import Fleet
 
 COPY_BYTES_PER_S = 8e9
 """The memory bandwidth of the measured thread, which copies a parameter in a nanosecond."""
-SENT_BYTE_S = 0.9e-9
-"""For a gateway to send one byte of a gradient, and to receive one. A slower link hides this."""
+SENT_BYTE_S = 2.6e-9
+"""For a gateway to send one byte of a gradient, and to receive one, with TLS. A slower link hides this."""
 STAGED_BYTE_S = 0.25e-9
 """To copy one byte of a payload between a rank's buffer and its gateway's."""
-SUM_S = 4e-9
+SUM_S = 6e-9
 """For a gateway to gather, add, measure and scatter uncompressed gradients."""
 GRADIENT_CODEC_S = 7.5e-9
 """To encode a gradient, and to measure the compression error and the sum."""
-GRADIENT_DECODE_S = 2e-9
+GRADIENT_DECODE_S = 2.5e-9
 """To decode and add one cluster's gradient."""
 
 OUTER_STEP_S = 10e-9

@@ -18,8 +18,8 @@ JOB = job(model=DESIGN.shape, batch=1536, tokens=50_000 * 1536 * 2048, dispatch_
 DISPATCH = Scope(placements="dispatch")
 
 
-def four_sites(gbit_per_s):
-    return fleet(*(site(name, flops=1.7e14) for name in "abcd"), bytes_per_s=gbit_per_s * 1e9 / 8)
+def four_sites(gbit_per_s, **changes):
+    return fleet(*(site(name, flops=1.7e14, **changes) for name in "abcd"), bytes_per_s=gbit_per_s * 1e9 / 8)
 
 
 @pytest.fixture(scope="module")
@@ -31,13 +31,14 @@ def test_int8_gradients_cost_about_their_transfer(chosen):
     assert (chosen.candidate.strategy, chosen.candidate.requantize) == ("allreduce", True)
     assert bits_per_parameter(chosen.candidate.codec) == 8.25
     transfer_s = 2 * count(JOB.model).trunk * 8.25 / 8 / 4 / 1.25e9
-    assert transfer_s < chosen.prediction.terms["sync"] < 1.5 * transfer_s
+    # The rest is the hosts' copies and TLS, at the speed of one slow core per GPU.
+    assert transfer_s < chosen.prediction.terms["sync"] < 1.75 * transfer_s
     uncompressed = predict(JOB, chosen.fleet, replace(chosen.candidate, codec="fp32", requantize=False))
     assert uncompressed.step_s > chosen.prediction.step_s + 2 * transfer_s
 
 
-def test_faster_links_and_short_runs_get_a_more_exact_codec():
-    assert rank_plans(JOB, four_sites(100), DISPATCH)[0].candidate.codec == "bf16"
+def test_fast_links_with_fast_hosts_and_short_runs_get_a_more_exact_codec():
+    assert rank_plans(JOB, four_sites(100, host_speed=3.0), DISPATCH)[0].candidate.codec == "bf16"
     short = JOB.model_copy(update={"tokens": 20.0 * JOB.tokens_per_step})
     assert rank_plans(short, four_sites(10), DISPATCH)[0].candidate.codec == "fp32"
 

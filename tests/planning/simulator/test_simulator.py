@@ -152,7 +152,7 @@ def test_all_ranks_share_codecs_and_outer_steps() -> None:
 
 
 def test_sockets_limit_a_gradient_sum_only_on_fast_links() -> None:
-    slow = work_s(candidate(), 4e9, fleet_of(rate=1e9))
+    slow = work_s(candidate(), 4e9, fleet_of(rate=1e8))
     fast = work_s(candidate(), 4e9, fleet_of(rate=1e15))
     assert fast - slow == pytest.approx([4e9 * SENT_BYTE_S] * 2, rel=1e-3)
 
