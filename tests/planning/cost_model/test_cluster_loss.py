@@ -69,10 +69,10 @@ def test_a_full_partner_waits_unless_another_format_or_source_fits() -> None:
 def test_waiting_and_masked_steps_are_not_goodput(policy: str, goodput: float) -> None:
     """One of three clusters is down half of the time."""
     unreliable = site("b", ranks=2, interruptions_per_hour=1.0, recovery_s=3600.0)
-    sites, run = (
-        replace(THREE, sites=(THREE.sites[0], unreliable, THREE.sites[2])),
-        job(on_cluster_loss=policy),
-    )
+    # With slower hosts, two clusters would sync faster than three.
+    fast = [replace(each, host_speed=1e3) for each in (THREE.sites[0], unreliable, THREE.sites[2])]
+    sites = replace(THREE, sites=tuple(fast))
+    run = job(on_cluster_loss=policy)
     candidate = replace(PINNED, batches=(800,) * 3, pinned=(5, 6, 5), micro_batches=20)
     assert elastic_goodput(sites, candidate, 1.0, run) == pytest.approx(goodput, abs=0.01)
     outages = [Absence(site=1, from_s=1000, until_s=2800), Absence(site=1, from_s=5400, until_s=1e9)]
