@@ -8,20 +8,17 @@ several processes may add to one record. Seed 10 is for tuning, and seeds 0 to 2
 from __future__ import annotations
 
 import itertools
-import json
 import os
-import shutil
-import subprocess
-import sys
 from dataclasses import asdict, dataclass, fields
 from pathlib import Path
 from typing import Any
 
 import pandas as pd
-from filelock import FileLock
 
+from benchmarks.architecture.recipes import run_command, write_recipe
 from benchmarks.architecture.variants import ONE_SITE, SITES, VARIANTS, model_config, planned_bytes
 from benchmarks.fleet import ROOT, answer, command_line, say, table
+from benchmarks.records import Record
 from moe_fragment.observe import RunLog
 from moe_fragment.observe.architecture_results import (
     DENSE,
@@ -36,16 +33,18 @@ from moe_fragment.observe.task_results import Estimate
 from moe_fragment.settings.recipe import Recipe
 
 RECORDED = ROOT / "notebooks" / "recorded" / "architecture" / "study.csv"
-STEPS = 2000
-BATCH = 24
-LENGTH = 128
-EVAL_SEQUENCES = 2048
-RATE_FACTOR = 1.5
-"""Chosen by judgement, for all variants: shorter runs of a smaller model did better above the rate from `init`."""
-SYNC = {"strategy": "diloco", "every": 30}
-"""The sync of the recorded runs on several clusters. `init` no longer chooses it where tokens are dispatched."""
-_PINNED = {"placement.policy": "even", "experts.exchange": "tokens", "experts.dispatch_quantization": "int8"}
-_REPLICATED = {"placement.policy": "replicated", "experts.exchange": "local"}
+_PINNED = {
+    "placement.policy": "even",
+    "experts.exchange": "tokens",
+    "experts.dispatch_quantization": "int8",
+    "sync": {"strategy": "allreduce", "codec": "int8", "requantize": True},
+}
+"""What `init` writes for a model of 60B parameters on four sites with 10 Gbit/s."""
+_REPLICATED = {
+    "placement.policy": "replicated",
+    "experts.exchange": "local",
+    "sync": {"strategy": "diloco", "every": 30},
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,44 +64,24 @@ class Run:
         return f"{self.variant}-{self.fleet}-x{self.rate_factor:g}-s{self.seed}"
 
 
-KEYS = [field.name for field in fields(Run)]
-
-
-def run_command(*words: object) -> Any:
-    """Run a command of the package, and return what it prints with `--json`."""
-    command = [sys.executable, "-m", "moe_fragment.cli", *map(str, words), "--json"]
-    return json.loads(subprocess.check_output(command))
-
-
-def write_recipe(run: Run, data: Path, out: Path) -> tuple[Path, dict[str, Any]]:
-    """Let `init` write a run's recipe. Return its path and the summary of `init`."""
-    directory = out / "recipes" / run.name
-    shutil.rmtree(directory, ignore_errors=True)
-    hardware = ["--cluster=cpu"] * (1 if run.fleet == ONE_PROCESS else SITES)
-    settings = {
-        "out": out,
-        "model.architecture": "moe_fragment",
-        "model.config": json.dumps(model_config(run.variant)),
-        "model.seed": run.seed,
-        "data.seed": run.seed,
-        "data.sequence_length": LENGTH,
-        "data.eval_sequences": EVAL_SEQUENCES,
-        "train.steps": STEPS,
-        "train.global_batch_size": BATCH,
-        "train.eval_every": 0,
-        "train.sample_tokens": 0,
-    }
+def settings_of(run: Run) -> dict[str, Any]:
+    """Return a run's recipe fields. On four sites, a model is pinned unless one site could hold it."""
+    settings: dict[str, Any] = {"model.config": model_config(run.variant)}
     if run.fleet != ONE_PROCESS:
-        settings["sync"] = json.dumps(SYNC)
         settings |= _PINNED if planned_bytes(run.variant) else _REPLICATED
-    overrides = [f"{name}={value}" for name, value in settings.items()]
-    summary = run_command("init", directory, "--data", data, *hardware, *overrides)
-    return Path(summary["recipe"]), summary
+    return settings
 
 
 def measure(run: Run, data: Path, out: Path) -> dict[str, Any]:
     """Train one run, and return its row."""
-    path, summary = write_recipe(run, data, out)
+    summary = write_recipe(
+        out / "recipes" / run.name,
+        data,
+        clusters=1 if run.fleet == ONE_PROCESS else SITES,
+        seed=run.seed,
+        settings={"out": str(out), **settings_of(run)},
+    )
+    path = summary["recipe"]
     recipe = Recipe.load(path)
     learning_rate = float(f"{run.rate_factor * recipe.train.learning_rate:.3g}")
     before = os.times()
@@ -112,6 +91,7 @@ def measure(run: Run, data: Path, out: Path) -> dict[str, Any]:
     sent = result["wan_bytes"]
     return asdict(run) | {
         "learning_rate": learning_rate,
+        "optimizer": recipe.train.optimizer,
         "sync": recipe.sync.strategy,
         "sync_every": recipe.sync.every,
         "parameters": summary["parameters"],
@@ -122,23 +102,6 @@ def measure(run: Run, data: Path, out: Path) -> dict[str, Any]:
         "bytes_per_token": (sent["dispatch"] + sent["combine"]) / result["tokens"],
         "cpu_s": round(sum(after[2:4]) - sum(before[2:4])),
     }
-
-
-def is_recorded(path: Path, run: Run) -> bool:
-    """Return whether the file `path` has a row for `run`."""
-    return path.exists() and asdict(run) in pd.read_csv(path)[KEYS].to_dict("records")
-
-
-def record(path: Path, row: dict[str, Any], lock: Path) -> None:
-    """Add a row to the file `path`."""
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with FileLock(lock):
-        rows = pd.concat([*([pd.read_csv(path)] if path.exists() else []), pd.DataFrame([row])])
-        unfinished = path.with_suffix(".tmp")
-        rows.drop_duplicates(KEYS, keep="last").sort_values(KEYS).to_csv(
-            unfinished, index=False, float_format="%.6g"
-        )
-        unfinished.replace(path)
 
 
 def differences(rows: pd.DataFrame) -> str:
@@ -171,7 +134,7 @@ def main(argv: list[str] | None = None) -> None:
     parser.add_argument("--data", type=Path, help="the folder of text")
     parser.add_argument("--variants", nargs="+", choices=VARIANTS, default=[], metavar="VARIANT")
     parser.add_argument("--fleet", default=ONE_PROCESS, choices=[ONE_PROCESS, "four-sites"])
-    parser.add_argument("--rate-factors", nargs="+", type=float, default=[RATE_FACTOR])
+    parser.add_argument("--rate-factors", nargs="+", type=float, default=[1.0])
     parser.add_argument("--seeds", nargs="+", type=int, default=[0, 1, 2])
     parser.add_argument("--out", type=Path, default=Path("runs/architecture"), help="where the runs are kept")
     parser.add_argument("--record", type=Path, default=RECORDED, help="the CSV file of the results")
@@ -180,13 +143,15 @@ def main(argv: list[str] | None = None) -> None:
         parser.error("--data: required to train; write it with `python -m benchmarks.architecture.data`")
     if not options.variants and not options.record.exists():
         parser.error(f"{options.record} does not exist; name the runs to train with --variants")
+    keys = [field.name for field in fields(Run)]
+    record = Record(path=options.record, keys=keys, lock=options.out / "record.lock")
     for seed, variant, factor in itertools.product(options.seeds, options.variants, options.rate_factors):
         run = Run(variant=variant, fleet=options.fleet, rate_factor=factor, seed=seed)
-        if not is_recorded(options.record, run):
+        if not record.contains(asdict(run)):
             row = measure(run, options.data, options.out.resolve())
-            record(options.record, row, options.out / "record.lock")
+            record.add([row])
             say(f"{run.name}: loss {row['loss']:.4f}")
-    rows = pd.read_csv(options.record)
+    rows = record.read()
     answer("study", {"rows": rows.to_dict("records")}, render(rows), as_json=options.json)
 
 

@@ -1,0 +1,45 @@
+"""Lets `init` write the recipes of the pre-training benchmarks."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+STEPS = 2000
+BATCH = 24
+LENGTH = 128
+EVAL_SEQUENCES = 2048
+
+
+def run_command(*words: object) -> Any:
+    """Run a command of the package, and return what it prints with `--json`."""
+    command = [sys.executable, "-m", "moe_fragment.cli", *map(str, words), "--json"]
+    return json.loads(subprocess.check_output(command))
+
+
+def write_recipe(
+    directory: Path, data: Path, *, clusters: int, seed: int, settings: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Replace `directory` with a new project, and return the summary of `init`. `settings` are recipe fields."""
+    shutil.rmtree(directory, ignore_errors=True)
+    common = {
+        "model.architecture": "moe_fragment",
+        "model.seed": seed,
+        "data.seed": seed,
+        "data.sequence_length": LENGTH,
+        "data.eval_sequences": EVAL_SEQUENCES,
+        "train.steps": STEPS,
+        "train.global_batch_size": BATCH,
+        "train.eval_every": 0,
+        "train.sample_tokens": 0,
+    }
+    overrides = [f"{name}={json.dumps(value)}" for name, value in {**common, **settings}.items()]
+    summary: dict[str, Any] = run_command(
+        "init", directory, "--data", data, *["--cluster=cpu"] * clusters, *overrides
+    )
+    return summary
