@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from tests.fleet.harness import Fleets, Rank
 from tests.train.runs import recipe_for, train
@@ -56,7 +57,9 @@ def peak_of(act: Callable[..., Any], *arguments: Any) -> int:
     libc.malloc_trim(0)
     Path("/proc/self/clear_refs").write_text("5")  # reset the recorded peak
     before = resident("VmRSS")
-    act(*arguments)
+    # On processors with bf16 instructions, oneDNN keeps about 2 MB of kernels for each expert's number of tokens.
+    with torch.backends.mkldnn.flags(enabled=False, allow_tf32=None):
+        act(*arguments)
     return resident("VmHWM") - before
 
 
