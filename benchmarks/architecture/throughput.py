@@ -1,133 +1,185 @@
-"""Compare the throughput of latent experts in few layers with that of plain dispatch, DeepSpeed and replication.
+"""Time whole steps with their sync over really delayed links (needs root), and compare them with the planner's.
 
-Two clusters of one rank train models of equal size over a really delayed link (needs root). The link is scaled from two
-sites of 64 H100s at 100 Gbit/s that train Qwen3-30B-A3B: there, as here, plain dispatch in int8 transfers for ten times
-as long as it computes. The round trip stays at 30 ms.
+The links are scaled from the 60B recipe of the tutorial, on four sites of 8 H100s with 10 Gbit/s and 30 ms. There, as
+here, the tokens of latent dispatch occupy a link for 45 % of the compute time, an int8 trunk gradient has about a tenth
+of their bytes, and the round trips of all exchanges add up to a fifth of the compute time.
 
-The methods alternate step by step, with uniform routing. No trunk sync falls into these steps, which favours
-replication, whose syncs are the largest. DeepSpeed has neither local steps nor quantized dispatch.
+Each cluster has one rank, and routing is uniform. The methods take turns, and each is timed over whole sync intervals.
+The planner gets the model, the links, the cost of a message, and the compute time on unlimited links.
 """
 
 from __future__ import annotations
 
 import itertools
 import statistics
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
 from typing import Any
 
 from benchmarks import fleet
-from benchmarks.experts.slow_links import build_expert_parallel
 from benchmarks.fleet import Wiring, say
+from benchmarks.planning import predicted_runs
 from benchmarks.planning.dispatch_bytes import dispatch_bytes
-from benchmarks.planning.predicted_runs import NEVER, balance
-from benchmarks.relay import Hop, network
-from benchmarks.train.throughput import VOCABULARY, Case, build_fragmented, turn_fragmented, turn_plain
-from moe_fragment.planning.design.architecture import Design
+from benchmarks.planning.predicted import Inputs, links_of
+from benchmarks.planning.predicted_models import MODELS
+from benchmarks.planning.predicted_settings import Setting, Workload, fleet_of
+from moe_fragment import planning
+from moe_fragment.settings.sync import SyncConfig
 
-TRANSFER_PER_COMPUTE = 10.0
-RTT_S = 0.03
-STEP_TIMEOUT_S = 3600.0
-PLAIN = Design(hidden_size=256, num_layers=12, vocab_size=VOCABULARY, expansion=3)
-LATENT = replace(PLAIN, sparse_step=6, latent_size=64)
-CASE = Case(sizes=(1, 1), stage=1, hidden=256, experts=0, top_k=0, sequences=8)
-DEEPSPEED = "DeepSpeed expert parallelism"
-REPLICATED = "replicated"
-FEW = "few latent layers"
-_DISPATCH = {"rows": "half", "interleave": 2}
-METHODS: dict[str, tuple[Design, dict[str, Any]]] = {
-    REPLICATED: (PLAIN, {"replicated": True}),
-    FEW: (LATENT, _DISPATCH),
-    "plain dispatch": (PLAIN, _DISPATCH),
-    DEEPSPEED: (PLAIN, {}),
+TRANSFER_PER_COMPUTE = 0.45
+ROUND_TRIPS_PER_COMPUTE = 0.2
+SEQUENCES = 256
+"""Per cluster and step. This sets the ratio of the tokens' bytes to the gradient's."""
+MICRO_BATCHES = 8
+EVERY = 30
+TURNS = 5
+_EXCHANGES_PER_LAYER = 4
+_WARM_UP = 2
+_INT8 = {"codec": "int8", "requantize": True}
+_DILOCO = {"strategy": "diloco", "every": EVERY, "codec": "int8"}
+
+
+@dataclass(frozen=True)
+class Method:
+    """A model of `MODELS`, its `sync` section, and how it reaches its experts."""
+
+    model: str
+    sync: Mapping[str, Any]
+    exchange: str = "tokens"
+
+
+BASELINE = "latent dispatch, DiLoCo"
+METHODS = {
+    "replicated, DiLoCo": Method("plain", _DILOCO, exchange="local"),
+    BASELINE: Method("latent", _DILOCO),
+    "latent dispatch, int8 gradients": Method("latent", _INT8),
+    "latent dispatch, int8 gradients in buckets": Method("latent", _INT8 | {"overlap_grad_reduce": True}),
+    "latent dispatch, fp32 gradients": Method("latent", {}),
+    "plain dispatch, int8 gradients": Method("plain", _INT8),
 }
 COLUMNS = {
+    "clusters": "{clusters}",
+    "link": "{bandwidth}, {rtt}",
     "method": "{method}",
-    "tokens/s": "{tokens_per_s:,.0f}",
-    "waiting": "{waiting}",
-    "kB per token": "{kilobytes}",
-    "speed of few latent layers": "{speedup:.2f}",
+    "tokens, MB": "{token_mb:.2f}",
+    "sync, MB": "{sync_mb:.2f}",
+    "step, s": "{step_s:.2f}",
+    "relative throughput": "{relative:.2f}",
+    "planner's error": "{error:+.0%}",
 }
 
 
-def build(rank: fleet.Rank, method: str) -> None:
-    """Set up one method on this rank."""
-    import torch
-    from transformers import AutoConfig, AutoModelForCausalLM
-
-    design, options = METHODS[method]
-    torch.manual_seed(0)
-    fields = design.config | {"vocab_size": VOCABULARY, "max_position_embeddings": CASE.sequence}
-    if (
-        method == DEEPSPEED
-    ):  # It supports only stock families. Qwen3-MoE has no shared expert, and so computes less.
-        config = AutoConfig.for_model("qwen3_moe", **fields, norm_topk_prob=True)
-        model = AutoModelForCausalLM.from_config(config, experts_implementation="grouped_mm")
-        torch.nn.init.normal_(model.model.embed_tokens.weight, std=10.0)  # balances the routers
-        build_expert_parallel(rank, CASE, model)
-        return
-    model = AutoModelForCausalLM.from_config(AutoConfig.for_model("moe_fragment", **fields))
-    balance(model)
-    build_fragmented(rank, CASE, model=model, **NEVER, **options)
-
-
-def step(rank: fleet.Rank, method: str, number: int) -> dict[str, Any]:
-    """Run and time one step."""
-    if method == DEEPSPEED:
-        return turn_plain(rank, CASE, number, 1, auxiliary=False)
-    return turn_fragmented(rank, CASE, number, 1)
+def setting_of(name: str, clusters: int) -> Setting:
+    """Return a method's setting on unlimited links."""
+    method = METHODS[name]
+    is_pinned = method.exchange == "tokens"
+    workload = Workload(
+        model=method.model,
+        sizes=(1,) * clusters,
+        batches=(SEQUENCES,) * clusters,
+        pinned=(MODELS[method.model].experts // clusters if is_pinned else 0,) * clusters,
+        micro_batches=MICRO_BATCHES,
+        dispatch_quantization="int8" if is_pinned else "none",
+        interleave=4 if is_pinned else 1,
+    )
+    return Setting(
+        name=name,
+        workload=workload,
+        bandwidth="1 Tbit/s",
+        rtt="0 ms",
+        sync=method.sync,
+        exchange=method.exchange,
+    )
 
 
-def scaled_rate() -> float:
-    """Measure a step without traffic, and return the bytes per second of the scaled link."""
-    with fleet.start(Wiring(sizes=CASE.sizes)) as (group,):
-        group.run(build, REPLICATED)
-        times_s = [max(rank["wall_s"] for rank in group.run(step, REPLICATED, number)) for number in range(4)]
-    each_way = CASE.tokens * dispatch_bytes(PLAIN.shape, clusters=2, quantization="int8") / 2
-    return each_way / (TRANSFER_PER_COMPUTE * statistics.median(times_s[1:]))
-
-
-def measure(methods: list[str], bytes_per_s: float, turns: int) -> list[dict[str, Any]]:
-    """Return a row for each method. Its first step is a warm-up."""
-    hops = dict.fromkeys(itertools.permutations(range(2), 2), Hop(bytes_per_s, RTT_S / 2))
-    steps: dict[str, list[list[dict[str, Any]]]] = {method: [] for method in methods}
-    with network(2, hops, buckets=True) as joined:
-        wirings = [Wiring(sizes=CASE.sizes, fabric=method != DEEPSPEED, network=joined) for method in methods]
-        with fleet.start(*wirings) as groups:
-            for method, group in zip(methods, groups, strict=True):
-                group.run(build, method)
-            for turn, (method, group) in itertools.product(
-                range(turns + 1), zip(methods, groups, strict=True)
-            ):
-                ranks = group.run(step, method, turn, timeout_s=STEP_TIMEOUT_S)
-                say(f"{method}: {ranks[0]['wall_s']:.2f} s")
-                if turn:
-                    steps[method].append(ranks)
-    wall_s = {
-        method: [max(rank["wall_s"] for rank in ranks) for ranks in steps[method]] for method in methods
+def scaled_link(baseline: Setting, compute_s: float) -> dict[str, str]:
+    """Return the `bandwidth` and the `rtt` of the scaled links."""
+    work = baseline.workload
+    shape = work.job().model
+    per_token = dispatch_bytes(shape, clusters=work.clusters, quantization="int8")
+    per_link = work.tokens(0) * per_token / (work.clusters - 1)
+    exchanges = _EXCHANGES_PER_LAYER * len(shape.moe_layers) * work.micro_batches
+    return {
+        "bandwidth": f"{8e-6 * per_link / (TRANSFER_PER_COMPUTE * compute_s):.1f} Mbit/s",
+        "rtt": f"{1e3 * ROUND_TRIPS_PER_COMPUTE * compute_s / exchanges:.0f} ms",
     }
-    rows = []
-    for method in methods:
-        step_s = statistics.median(wall_s[method])
-        row = {"method": method, "tokens_per_s": CASE.tokens / step_s, "waiting": "", "kilobytes": ""}
-        if method != DEEPSPEED:
-            waits_s = (min(rank["wan_wait_s"] for rank in ranks) for ranks in steps[method])
-            sent = sum(sum(rank["sent_bytes"].values()) for rank in steps[method][-1])
-            row["waiting"] = f"{statistics.median(waits_s) / step_s:.0%}"
-            row["kilobytes"] = f"{sent / CASE.tokens / 1e3:.2f}"
-        rows.append(row | {"speedup": fleet.median_ratio(wall_s[method], wall_s[FEW])})
-    return rows
+
+
+def run_turns(settings: list[Setting], links: str = "relay") -> list[list[list[dict[str, Any]]]]:
+    """Return the ranks' results by setting and turn. The settings must have the same links."""
+    results: list[list[list[dict[str, Any]]]] = [[] for _ in settings]
+    with links_of(settings[0], links) as network:
+        wirings = [
+            Wiring(
+                sizes=setting.workload.sizes,
+                network=network,
+                side=SyncConfig.model_validate(setting.sync).needs_side_rail,
+            )
+            for setting in settings
+        ]
+        with fleet.start(*wirings) as groups:
+            for setting, group in zip(settings, groups, strict=True):
+                group.run(predicted_runs.build, setting.workload, setting.sync, setting.exchange)
+                # The warm-up ends with an outer step.
+                group.run(predicted_runs.steps, setting.workload, EVERY - _WARM_UP, _WARM_UP, 0)
+            for turn, (setting, group, turns) in itertools.product(
+                range(TURNS), zip(settings, groups, results, strict=True)
+            ):
+                turns.append(group.run(predicted_runs.steps, setting.workload, EVERY, _steps(setting), turn))
+                say(f"{setting.name}: turn {turn + 1} of {TURNS}")
+    return results
+
+
+def _steps(setting: Setting) -> int:
+    """Return the steps per turn. All turns together are one sync interval of DiLoCo."""
+    return max(1, setting.every // TURNS)
+
+
+def measure(clusters: int) -> Iterator[dict[str, Any]]:
+    """Yield a row for each method."""
+    inputs = Inputs("relay")
+    baseline = setting_of(BASELINE, clusters)
+    link = scaled_link(baseline, max(inputs.of(baseline)[0].step_s))
+    settings = [replace(setting_of(name, clusters), **link) for name in METHODS]
+    predictions = [
+        planning.predict(each.workload.job(), fleet_of(each, *inputs.of(each)[:2]), each.candidate())
+        for each in settings
+    ]
+    results = run_turns(settings)
+    times_s = {
+        setting.name: statistics.mean(map(_duration_s, turns)) / _steps(setting)
+        for setting, turns in zip(settings, results, strict=True)
+    }
+    for setting, turns, prediction in zip(settings, results, predictions, strict=True):
+        step_s = times_s[setting.name]
+        yield link | {
+            "clusters": clusters,
+            "method": setting.name,
+            "token_mb": megabytes(turns, ("dispatch", "combine")) / _steps(setting),
+            "sync_mb": megabytes(turns, ("trunk",)) / _steps(setting),
+            "step_s": step_s,
+            "relative": times_s[BASELINE] / step_s,
+            "error": prediction.step_s / step_s - 1,
+        }
+
+
+def _duration_s(ranks: list[dict[str, Any]]) -> float:
+    return float(max(rank["ends"][-1] - rank["ends"][0] for rank in ranks))
+
+
+def megabytes(turns: list[list[dict[str, Any]]], channels: tuple[str, ...]) -> float:
+    """Return what the first cluster sends to the second per turn."""
+    return 1e-6 * statistics.mean(
+        sum(ranks[0]["sent"].get((1, channel), 0) for channel in channels) for ranks in turns
+    )
 
 
 def main() -> None:
     parser = fleet.command_line("throughput", __doc__)
-    parser.add_argument("--turns", type=int, default=3, help="timed steps per method (3)")
-    parser.add_argument("--without-deepspeed", action="store_true", help="skip its steps, which take minutes")
+    parser.add_argument("--clusters", nargs="+", type=int, choices=[2, 4], default=[2, 4])
     options = parser.parse_args()
-    bytes_per_s = scaled_rate()
-    methods = [method for method in METHODS if method != DEEPSPEED or not options.without_deepspeed]
-    rows = measure(methods, bytes_per_s, options.turns)
-    text = f"{8e-6 * bytes_per_s:.1f} Mbit/s\n\n{fleet.table(COLUMNS, rows)}"
-    fleet.answer("throughput", {"bytes_per_s": bytes_per_s, "rows": rows}, text, as_json=options.json)
+    rows = [row for clusters in options.clusters for row in measure(clusters)]
+    fleet.answer("throughput", {"rows": rows}, fleet.table(COLUMNS, rows), as_json=options.json)
 
 
 if __name__ == "__main__":

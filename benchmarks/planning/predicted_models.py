@@ -8,6 +8,7 @@ from typing import Any
 from transformers import AutoConfig
 
 from moe_fragment.models.shape import shape_of
+from moe_fragment.planning.design.architecture import Design
 
 VOCABULARY = 2048
 EXPERTS = 8
@@ -22,6 +23,7 @@ class Model:
     hidden: int
     layers: int
     sequence: int
+    experts: int = EXPERTS
 
     def configuration(self) -> Any:
         """Return the transformers configuration."""
@@ -43,7 +45,7 @@ class Model:
             "num_kv_heads": self.hidden // 32,
             "head_dim": 32,
             "vocab_size": VOCABULARY,
-            "num_experts": EXPERTS,
+            "num_experts": self.experts,
             "top_k": TOP_K,
             "moe_intermediate_size": self.hidden,
             "qk_norm": "per_head",
@@ -69,11 +71,11 @@ class SparseModel(Model):
             "moe_intermediate_size": 2 * self.hidden,
             "intermediate_size": 2 * self.hidden,
         }
-        pattern = {"num_hidden_layers": self.layers, "decoder_sparse_step": 2, "num_experts": EXPERTS}
+        pattern = {"num_hidden_layers": self.layers, "decoder_sparse_step": 2, "num_experts": self.experts}
         latent = {"moe_latent_size": self.hidden // 4}
         blocks = {
             "layers_block_type": ["full_attention", "mlp", "full_attention", "moe"] * (self.layers // 2),
-            "n_routed_experts": EXPERTS,
+            "n_routed_experts": self.experts,
             "moe_shared_expert_intermediate_size": 2 * self.hidden,
         }
         own = {
@@ -88,7 +90,33 @@ class SparseModel(Model):
         return shape_of(self.configuration(), dtype="fp32")
 
 
+@dataclass(frozen=True, kw_only=True)
+class DesignedModel(Model):
+    """A model of the family that `init` designs."""
+
+    sparse_step: int = 1
+    latent_size: int | None = None
+
+    def configuration(self) -> Any:
+        """Return the transformers configuration."""
+        design = Design(
+            hidden_size=self.hidden,
+            num_layers=self.layers,
+            vocab_size=VOCABULARY,
+            sparse_step=self.sparse_step,
+            latent_size=self.latent_size,
+        )
+        fields = design.config | {"vocab_size": VOCABULARY, "num_experts": self.experts}
+        return AutoConfig.for_model("moe_fragment", **fields)
+
+    def shape(self) -> Any:
+        """Return the shape that `plan` derives from the configuration."""
+        return shape_of(self.configuration(), dtype="fp32")
+
+
 MODELS = {
+    "plain": DesignedModel(hidden=64, layers=6, sequence=128, experts=12),
+    "latent": DesignedModel(hidden=64, layers=6, sequence=128, experts=64, sparse_step=6, latent_size=16),
     **{family: SparseModel(hidden=128, layers=4, sequence=128, family=family) for family in FAMILIES},
     "small": Model(hidden=96, layers=2, sequence=128),
     "short": Model(hidden=96, layers=2, sequence=8),

@@ -14,7 +14,7 @@ import psutil
 
 from benchmarks import fleet
 from benchmarks.fleet import Rank, Wiring
-from benchmarks.planning.predicted_models import EXPERTS, MODELS, VOCABULARY
+from benchmarks.planning.predicted_models import MODELS, VOCABULARY
 from benchmarks.planning.predicted_settings import Compute, Messages, Setting, Workload
 from benchmarks.relay import Network
 from moe_fragment.settings.sync import SyncConfig
@@ -65,7 +65,7 @@ def build(rank: Rank, work: Workload, sync: Mapping[str, Any], exchange: str) ->
         model,
         place_experts(
             rank.topology,
-            num_experts=EXPERTS,
+            num_experts=chosen.experts,
             layers=[layer.index for layer in expert_layers(model)],
             policy="manual",
             table=held_experts(work, rank.topology.names),
@@ -126,7 +126,7 @@ def balance(model: Any) -> None:
 
 def held_experts(work: Workload, names: tuple[str, ...]) -> dict[str, list[int]]:
     """Return each cluster's expert indices: pinned ones first, then replicated ones."""
-    everywhere = list(range(sum(work.pinned), EXPERTS))
+    everywhere = list(range(sum(work.pinned), MODELS[work.model].experts))
     first = 0
     table = {}
     for name, count in zip(names, work.pinned, strict=True):

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from benchmarks.fleet import NAMES
-from benchmarks.planning.predicted_models import EXPERTS, FAMILIES, MODELS
+from benchmarks.planning.predicted_models import FAMILIES, MODELS
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.parameters import training_flops_per_token
 from moe_fragment.planning.cost_model.wire_bytes import describe_codec
@@ -80,7 +80,7 @@ class Workload:
     @property
     def replicated(self) -> int:
         """Experts per layer that every cluster holds."""
-        return EXPERTS - sum(self.pinned)
+        return MODELS[self.model].experts - sum(self.pinned)
 
     def tokens(self, cluster: int) -> int:
         """Return the tokens per step on one rank of `cluster`."""
