@@ -28,6 +28,8 @@ class Site:
     """Origin of `flops`, such as `measured 2026-11-30`."""
     fp8_flops: float | None = None
     """Sustained matmul FLOP/s in FP8. None if unsupported or unknown."""
+    fp64_flops: float = math.inf
+    """Sustained matmul FLOP/s in fp64. Infinite if fp64 is not much slower than the job's dtype, as on a CPU."""
     vector_bytes_per_s: float = math.inf
     """Throughput of memory-bound (non-matmul) operations. Infinite if `flops` already accounts for them."""
     memory_bytes: float = math.inf

@@ -35,6 +35,9 @@ MATMUL_SHARE = 0.49
 SHEET_SHARE = 0.8
 """Default ratio of the best matmul rate to the data sheet's: 794.5 of 989 TFLOP/s on an H100."""
 
+SLOW_FP64_TFLOPS = 1.0
+"""Assumed data sheet rate of a GPU without fast fp64 units. An A10 has 0.5, an RTX 4090 1.3, and an L40S 1.4."""
+
 LIMITED_BELOW = 0.95
 """A link below this fraction of its nominal bandwidth is reported as limited by latency or packet loss."""
 
@@ -180,6 +183,7 @@ def _site(
         flops=flops,
         flops_source=source,
         fp8_flops=gain and gain * flops,
+        fp64_flops=math.inf if name == "cpu" else _fp64_flops(row),
         vector_bytes_per_s=vector,
         memory_bytes=memory,
         memory_bytes_per_s=row.memory_bandwidth if row and row.memory_bandwidth else math.inf,
@@ -202,6 +206,11 @@ def _site(
         step_s_per_token=step_s,
         step_recomputed=measured.step_recomputed if measured else None,
     )
+
+
+def _fp64_flops(row: Accelerator | None) -> float:
+    tflops = row.fp64_tflops if row is not None and row.fp64_tflops else SLOW_FP64_TFLOPS
+    return PRODUCT_SHARE * SHEET_SHARE * tflops * 1e12
 
 
 def _usable_measurement(cluster: Cluster, dtype: MeasuredDtype, notes: list[str]) -> MeasuredCompute | None:

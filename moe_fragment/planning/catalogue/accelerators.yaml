@@ -1,7 +1,8 @@
 # Accelerator catalogue. Compute rates are dense (no 2:4 sparsity) TFLOP/s per device. Prices are the lowest and
 # highest listed USD per device and hour. `lacks` lists dtypes without hardware support. `*_measured_tflops` is the
 # maximum achievable matmul rate (MAMF), which plans prefer to the data sheet's. `as_of` dates the figures.
-# Default source of rates: stas00/ml-engineering@744d01e (compute/accelerator, network).
+# Default source of rates: stas00/ml-engineering@744d01e (compute/accelerator, network). `fp64_tflops` is the matrix
+# rate in the vendor's data sheet, and is omitted for devices without fast fp64 units.
 #
 # `memory` of a GPU is the capacity that CUDA or ROCm reports, not the advertised size: an "80 GB" H100 has 85.0e9 bytes,
 # and a "24 GB" L4 has 23.7e9. It varies with the driver by about 1 %. By default, it is the lowest `total_memory` that
@@ -14,6 +15,7 @@ accelerators:
     aliases: [v100, v100-16gb, v100-sxm2]
     fp16_dense_tflops: 125
     fp16_measured_tflops: 88.9
+    fp64_tflops: 7.8
     lacks: [bf16]
     memory: 16130 MiB
     memory_bandwidth: 0.9 TB/s
@@ -32,6 +34,7 @@ accelerators:
     aliases: [v100-32gb]
     fp16_dense_tflops: 125
     fp16_measured_tflops: 88.9
+    fp64_tflops: 7.8
     lacks: [bf16]
     memory: 32276 MiB
     memory_bandwidth: 0.9 TB/s
@@ -93,6 +96,7 @@ accelerators:
     aliases: [a100-40gb, a100-sxm4-40gb]
     bf16_dense_tflops: 312
     bf16_measured_tflops: 246
+    fp64_tflops: 19.5
     memory: 40326 MiB
     memory_bandwidth: 1.555 TB/s
     node_all_to_all: 300 GB/s
@@ -108,6 +112,7 @@ accelerators:
     aliases: [a100, a100-80gb, a100-sxm4, a100-sxm4-80gb]
     bf16_dense_tflops: 312
     bf16_measured_tflops: 271.2
+    fp64_tflops: 19.5
     memory: 81221 MiB
     memory_bandwidth: 2.0 TB/s
     node_all_to_all: 300 GB/s
@@ -123,6 +128,7 @@ accelerators:
     vendor: NVIDIA
     bf16_dense_tflops: 312
     bf16_measured_tflops: 252.9
+    fp64_tflops: 19.5
     memory: 80691 MiB
     memory_bandwidth: 1.94 TB/s
     node_all_to_all: 31 GB/s
@@ -139,6 +145,7 @@ accelerators:
     bf16_dense_tflops: 989
     bf16_measured_tflops: 794.5
     fp8_dense_tflops: 1979
+    fp64_tflops: 67
     memory: 81079 MiB
     memory_bandwidth: 3.35 TB/s
     node_all_to_all: 450 GB/s
@@ -155,6 +162,7 @@ accelerators:
     vendor: NVIDIA
     bf16_dense_tflops: 756
     fp8_dense_tflops: 1513
+    fp64_tflops: 51
     memory: 81079 MiB
     memory_bandwidth: 2.0 TB/s
     node_all_to_all: 63 GB/s
@@ -166,6 +174,7 @@ accelerators:
   H100-NVL:
     vendor: NVIDIA
     bf16_dense_tflops: 835
+    fp64_tflops: 60
     memory: 94392 MiB
     node_link: NVLink bridge
     source: >-
@@ -200,6 +209,7 @@ accelerators:
     bf16_dense_tflops: 989
     bf16_measured_tflops: 794.5
     fp8_dense_tflops: 1979
+    fp64_tflops: 67
     memory: 143156 MiB
     memory_bandwidth: 4.8 TB/s
     node_all_to_all: 450 GB/s
@@ -217,6 +227,7 @@ accelerators:
     bf16_dense_tflops: 989
     bf16_measured_tflops: 828.6
     fp8_dense_tflops: 1979
+    fp64_tflops: 67
     memory: 96829 MiB
     memory_bandwidth: 4.0 TB/s
     source: >-
@@ -228,6 +239,7 @@ accelerators:
     bf16_dense_tflops: 2250
     bf16_measured_tflops: 1745
     fp8_dense_tflops: 4500
+    fp64_tflops: 37
     memory: 182631 MiB
     memory_bandwidth: 8.0 TB/s
     node_all_to_all: 900 GB/s
@@ -257,6 +269,7 @@ accelerators:
     bf16_dense_tflops: 2500
     bf16_measured_tflops: 1822
     fp8_dense_tflops: 5000
+    fp64_tflops: 40
     memory: 186628 MiB
     memory_bandwidth: 8.0 TB/s
     node_all_to_all: 900 GB/s
@@ -469,6 +482,7 @@ accelerators:
   MI210:
     vendor: AMD
     bf16_dense_tflops: 181
+    fp64_tflops: 45.3
     memory: 65520 MiB
     memory_bandwidth: 1.64 TB/s
     node_all_to_all: 31 GB/s
@@ -480,6 +494,7 @@ accelerators:
   MI250X:
     vendor: AMD
     bf16_dense_tflops: 191.5
+    fp64_tflops: 47.9
     memory: 65520 MiB
     memory_bandwidth: 1.64 TB/s
     node_all_to_all: 175 GB/s
@@ -494,6 +509,7 @@ accelerators:
     bf16_dense_tflops: 1300
     bf16_measured_tflops: 668.4
     fp8_dense_tflops: 2610
+    fp64_tflops: 163.4
     memory: 196592 MiB
     memory_bandwidth: 5.3 TB/s
     node_all_to_all: 448 GB/s
@@ -509,6 +525,7 @@ accelerators:
     bf16_dense_tflops: 1300
     bf16_measured_tflops: 784.9
     fp8_dense_tflops: 2610
+    fp64_tflops: 163.4
     memory: 262128 MiB
     memory_bandwidth: 6.0 TB/s
     node_all_to_all: 448 GB/s
@@ -522,6 +539,7 @@ accelerators:
     bf16_dense_tflops: 2500
     bf16_measured_tflops: 1565
     fp8_dense_tflops: 5000
+    fp64_tflops: 78.6
     memory: 294896 MiB
     memory_bandwidth: 8.0 TB/s
     node_all_to_all: 535.5 GB/s

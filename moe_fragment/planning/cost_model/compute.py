@@ -4,8 +4,8 @@ Matmuls are bound by FLOP/s. Norms, gating and token permutation are bound by me
 saved activations. Narrow models and small experts therefore reach a lower MFU and gain less from FP8.
 
 Not modelled: kernel launches, small or skewed expert batches, FP8's savings in memory and traffic, the fused
-kernels of recurrent layers, and Muon's communication and fp64 mode. An offloaded optimizer is assumed not to overlap
-with compute, which is unverified.
+kernels of recurrent layers, and Muon's communication. An offloaded optimizer is assumed not to overlap with compute,
+which is unverified.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.activations import ITEM_BYTES, row_traffic_bytes
 from moe_fragment.planning.cost_model.layer_types import mean_layer
 from moe_fragment.planning.cost_model.model_state import GRADIENT_BYTES
+from moe_fragment.planning.cost_model.muon import fp64_s, orthogonalization_flops
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
 from moe_fragment.planning.cost_model.quantized_experts import dequantization_s
 from moe_fragment.planning.fleet import Site
@@ -167,6 +168,9 @@ def layer_times(
             optimizer_s = crossing / HOST_BYTES_PER_S + HOST_UPDATE_S / site.host_speed
         if job.optimizer == "muon":
             optimizer_s += orthogonalization_flops(shape) * flop_s
+        optimizer_s *= updated_parameters
+        if candidate is not None:
+            optimizer_s += fp64_s(job, site, candidate)
         head, trained_head = counts.head_matrix + counts.last_norm, trained.head_matrix + trained.last_norm
         return LayerTimes(
             trunk=part(counts.one_sparse_layer, trained.one_sparse_layer, tokens, *moe_layer),
@@ -175,7 +179,7 @@ def layer_times(
             expert_row=part(counts.one_expert, trained.one_expert, 1, row_traffic_bytes(shape, item)),
             ends=part(head, trained_head, tokens, item * shape.vocab_size, cast=False),
             recomputes=recomputes,
-            optimizer_s=updated_parameters * optimizer_s,
+            optimizer_s=optimizer_s,
         )
 
     if site.step_s_per_token is None:
@@ -223,22 +227,3 @@ def token_s(job: Job, site: Site) -> float:
 def _token_s(shape: ModelShape, times: LayerTimes) -> float:
     sparse = shape.num_layers - shape.dense_layers
     return times.stage_s(dense=shape.dense_layers, sparse=sparse, rows=shape.top_k, ends=True)
-
-
-def orthogonalization_flops(shape: ModelShape) -> float:
-    """Return the mean FLOPs per parameter of Muon's orthogonalization in one step.
-
-    Each of five Newton-Schulz iterations costs `4 n^2 m + 2 n^3` FLOPs for an n x m matrix with n <= m.
-    """
-    counts = count(shape)
-
-    def flops(parameters: float, inner: int | None, width: int = shape.hidden_size) -> float:
-        small, large = sorted((width, inner or width))
-        return parameters * 5 * (4 * small + 2 * small**2 / large)
-
-    rest = counts.trunk - counts.embedding - counts.head - counts.attention
-    return (
-        flops(counts.attention, shape.num_heads * shape.head_width)
-        + flops(counts.experts, shape.moe_intermediate_size, shape.expert_width)
-        + flops(rest, shape.intermediate_size if shape.dense_layers else shape.shared_intermediate_size)
-    ) / counts.total
