@@ -83,6 +83,18 @@ def _batch_for_steps(shape: ModelShape, length: int, steps: int, ranks: int) -> 
     return batch
 
 
+def with_scaled_outer_momentum(recipe: Recipe, request: Request) -> Recipe:
+    """Adapt the outer momentum of a requested sync strategy to the run, as a planned one does.
+
+    With DiLoCo's own momentum, the loss of `benchmarks.architecture.screening` rises twice as much.
+    """
+    sync = recipe.sync
+    has_momentum = sync.outer.momentum > 0 and not sync.traits.asynchronous
+    if not has_momentum or request.decides("sync.outer", "sync.preset"):
+        return recipe
+    return request.update(recipe, "sync", outer={"auto_scale": True})
+
+
 def optimizer_fields(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
     """Return the learning rate and the warm-up for the plan `row`."""
     job = row.job

@@ -83,12 +83,15 @@ def complete(
     recipe: Recipe, request: Request, sample: LengthSample, shape: ModelShape | None = None
 ) -> Proposal:
     """Predict a recipe whose layout is decided, and add the fields that follow from the prediction."""
+    is_pretraining = pretraining.is_pretraining(recipe, sample)
+    if is_pretraining:
+        recipe = pretraining.with_scaled_outer_momentum(recipe, request)
     job = job_for(recipe, sample, shape)
     fleet, unknown_speeds = fleet_for(recipe, job)
     row = predict_recipe(recipe, job, fleet)
     train = {"learning_rate": planned_learning_rate(recipe, row), **_schedule(recipe, row)}
     reasons = {}
-    if pretraining.is_pretraining(recipe, sample):
+    if is_pretraining:
         train |= pretraining.optimizer_fields(recipe, row)
         reasons = pretraining.reasons(recipe)
     recipe = request.update(recipe, "train", **train)

@@ -66,6 +66,7 @@ _REASONS = {
     "sync.every": "steps between syncs; more wait less, but raise the loss",
     "sync.fragments": "parts of the model, which are synced in turn",
     "sync.overlap": "training steps that hide the transfer of a part",
+    "sync.outer.auto_scale": "lowers the outer momentum if the run or the sync interval is short",
     "sync.codec=sign": "one bit per value",
     "sync.error_feedback": "what the codec loses is added to the next update",
     "sync.codec=bf16": "16 bits per value",

@@ -8,6 +8,7 @@ import pytest
 
 from moe_fragment.data.tokenizer import load_tokenizer
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.starter.optimizer_choice import MUON_SPEEDUP
 from moe_fragment.train.preflight.planned_recipe import written_fields
 from tests.starter.workspace import BUCKET, GRANITE
 from tests.train.runs import story
@@ -22,9 +23,9 @@ def text(run):
     Path("text.jsonl").write_text((json.dumps({"text": story()}) + "\n") * 40)
 
 
-def four_sites(bandwidth):
+def four_sites(bandwidth, accelerator="h100"):
     clusters = [
-        {"name": name, "hosts": [{"host": name, "slots": 8}], "accelerator": "h100"} for name in "abcd"
+        {"name": name, "hosts": [{"host": name, "slots": 8}], "accelerator": accelerator} for name in "abcd"
     ]
     links = [{"between": "all", "bandwidth": bandwidth, "rtt": "30 ms"}]
     Path("sites.yaml").write_text(json.dumps({"clusters": clusters, "links": links}))
@@ -36,6 +37,7 @@ def test_small_model_gets_a_tokenizer_and_a_reason_for_each_value(run):
     recipe = Recipe.load("new")
     assert written["parameters"] == pytest.approx(2e6, rel=0.1)
     assert len(load_tokenizer(recipe.data.tokenizer).encode(" the expert tokens")) == 3
+    assert recipe.train.optimizer == "muon"
     assert 1e-3 < recipe.train.learning_rate < 1e-2
     assert (recipe.train.weight_decay, recipe.train.epochs, recipe.train.schedule) == (0.1, 4, "linear")
     assert recipe.train.warmup_steps == pytest.approx(0.05 * written["steps"], abs=1)
@@ -51,6 +53,7 @@ def test_model_that_no_site_holds_gets_few_latent_layers_and_its_alternatives(ru
     assert recipe.model.config["moe_latent_size"] < recipe.model.config["hidden_size"]
     assert (recipe.experts.exchange, recipe.experts.dispatch_quantization) == ("tokens", "int8")
     assert "not exact" in out
+    assert recipe.train.optimizer == "muon"
     assert written_fields(recipe)["sync"] == {"strategy": "allreduce", "codec": "int8", "requantize": True}
     ranking = " ".join(run("plan", "new/recipe.yaml").out.split())
     assert "Recommended: synchronous int8" in ranking
@@ -77,6 +80,17 @@ def test_layout_is_planned_around_an_override_of_the_sync(run, override, expecte
     assert expected.items() <= written_fields(recipe)["sync"].items()
     assert (recipe.experts.exchange, recipe.experts.dispatch_quantization) == ("tokens", "int8")
     assert "not fit" not in result.out + result.err
+
+
+@slow
+def test_gpus_with_slow_fp64_get_adamw_unless_muon_is_requested(run):
+    options = ("--data=text.jsonl", "--size=30B", four_sites("25 Gbit/s", "l40s"), LONG, "--json")
+    chosen = json.loads(run("init", "new", *options).out)
+    requested = json.loads(run("init", "muon", *options, "train.optimizer=muon").out)
+    assert Recipe.load("new").train.optimizer == "adamw"
+    assert Recipe.load("muon").train.optimizer == "muon"
+    assert "fp64" in Path("new/recipe.yaml").read_text()
+    assert requested["time_s"] > MUON_SPEEDUP * chosen["time_s"]
 
 
 @slow
@@ -117,6 +131,21 @@ def test_model_that_fits_every_site_keeps_all_its_experts(run, fleet):
     recipe = Recipe.load("new")
     assert not {"decoder_sparse_step", "moe_latent_size"} & recipe.model.config.keys()
     assert recipe.placement.policy == "replicated"
+    assert recipe.sync.strategy.endswith("diloco")
+    assert recipe.sync.outer.auto_scale
+
+
+@slow
+@pytest.mark.parametrize(
+    ("overrides", "momentum"),
+    [([], 0.628), (["sync.outer.momentum=0.8"], 0.8), (["sync.preset=sparseloco"], 0)],
+    ids=["default", "given", "preset"],
+)
+def test_outer_momentum_is_adapted_to_the_run_unless_it_is_given(run, overrides, momentum):
+    clusters = ("--cluster=cpu", "--cluster=cpu", "placement.policy=replicated", "experts.exchange=local")
+    run(*NEW, "--size=2M", *clusters, "train.steps=1500", "sync.strategy=diloco", "sync.every=30", *overrides)
+    recipe = Recipe.load("new")
+    assert recipe.sync.fitted(1500, recipe.train.momentum).outer.momentum == momentum
 
 
 @slow

@@ -328,6 +328,8 @@ def _sync(row: PlanRow) -> dict[str, Any]:
         values["requantize"] = True
     if c.overlap_grad_reduce:
         values["overlap_grad_reduce"] = True
+    if c.mode.has_outer_steps and c.has_outer_momentum:
+        values["outer"] = {"auto_scale": True}
     given = {
         name: value for name, value in values.items() if name in c.mode.sync.options and value is not None
     }
