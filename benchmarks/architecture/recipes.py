@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-STEPS = 2000
+STEPS = 1500
 BATCH = 24
 LENGTH = 128
 EVAL_SEQUENCES = 2048

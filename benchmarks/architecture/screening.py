@@ -28,7 +28,6 @@ from moe_fragment.settings.recipe import Recipe
 
 RECORDED = ROOT / "docs" / "data" / "pretraining-screening.csv"
 DESIGN = Design(hidden_size=64, num_layers=6, vocab_size=1024, expansion=2, sparse_step=3)
-STEPS = 1500
 EXACT = "exact"
 _LOCAL_STEPS = re.compile(r"(diloco|iso)-(\d+)-([\d.]+)-([\d.]+)(?:-(\w+))?")
 
@@ -66,7 +65,7 @@ def recipe_of(run: Run, data: Path, out: Path) -> Recipe:
     path = directory / "recipe.yaml"
     with FileLock(out / "init.lock"):
         if not path.exists():
-            settings = {"model.config": DESIGN.config, "train.steps": STEPS}
+            settings = {"model.config": DESIGN.config}
             write_recipe(directory, data, clusters=1, seed=run.seed, settings=settings)
     recipe = Recipe.load(path)
     changes = {"optimizer": run.optimizer, "learning_rate": run.rate_factor * recipe.train.learning_rate}

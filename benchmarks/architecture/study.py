@@ -43,7 +43,7 @@ _PINNED = {
 _REPLICATED = {
     "placement.policy": "replicated",
     "experts.exchange": "local",
-    "sync": {"strategy": "diloco", "every": 30},
+    "sync": {"strategy": "diloco", "every": 30, "outer": {"auto_scale": True}},
 }
 
 
