@@ -66,7 +66,10 @@ class Run:
 
 def settings_of(run: Run) -> dict[str, Any]:
     """Return a run's recipe fields. On four sites, a model is pinned unless one site could hold it."""
-    settings: dict[str, Any] = {"model.config": model_config(run.variant)}
+    settings: dict[str, Any] = {
+        "model.config": model_config(run.variant),
+        "model.activation_checkpointing": False,
+    }
     if run.fleet != ONE_PROCESS:
         settings |= _PINNED if planned_bytes(run.variant) else _REPLICATED
     return settings

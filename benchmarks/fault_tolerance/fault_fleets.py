@@ -32,6 +32,7 @@ DISK = "96m"
 _TAIL_BYTES = 1 << 16
 _LAUNCHER = "deepspeed.launcher.launch"
 DILOCO = {"strategy": "diloco", "every": MERGE_EVERY}
+BUCKETS = {"overlap_grad_reduce": True}
 REPLICATED = {"experts": {"exchange": "local"}, "placement": {"policy": "replicated"}}
 LINK = Hop(bytes_per_s=125e6, one_way_s=0.005)
 PORT = 29400
@@ -43,6 +44,7 @@ class Setting:
 
     sizes: tuple[int, ...]
     deepspeed: str = "zero1-fp32"
+    optimizer: str = "adamw"
     sections: Mapping[str, Any] = field(default_factory=dict)
     joined: bool = False
     """Whether each cluster is in its own network namespace, started by `moe-fragment join`."""
@@ -82,11 +84,25 @@ class Setting:
 SETTINGS = {
     "three clusters, all-reduce": Setting(sizes=(1, 1, 1)),
     "four clusters, DiLoCo": Setting(sizes=(1, 1, 1, 1), sections={"sync": DILOCO}),
+    "four clusters, int8 gradients, Muon": Setting(
+        sizes=(1, 1, 1, 1),
+        sections={
+            "sync": {"codec": "int8", "requantize": True},
+            "experts": {"dispatch_quantization": "int8"},
+        },
+        optimizer="muon",
+    ),
+    "2 + 1 + 1 ranks, bf16 gradients in buckets": Setting(
+        sizes=(2, 1, 1), sections={"sync": BUCKETS | {"codec": "bf16"}}
+    ),
     "three clusters that are joined": Setting(sizes=(1, 1, 1), joined=True),
     "2 + 2 ranks that are joined, two rails": Setting(sizes=(2, 2), joined=True),
     "2 + 1 ranks, ZeRO-3": Setting(sizes=(2, 1), deepspeed="zero3-fp32"),
     "2 + 1 ranks, DiLoCo": Setting(sizes=(2, 1), sections={"sync": DILOCO}),
     "2 + 2 ranks, two stages": Setting(sizes=(2, 2), deepspeed="pipeline2-zero1-fp32"),
+    "2 + 2 ranks, two stages, gradients in buckets": Setting(
+        sizes=(2, 2), deepspeed="pipeline2-zero1-fp32", sections={"sync": BUCKETS}
+    ),
     "two clusters that keep their tokens, DiLoCo": Setting(
         sizes=(1, 1),
         sections={
@@ -360,6 +376,7 @@ def recipe_of(home: Path, setting: Setting, network: Network | None) -> dict[str
             "schedule": "constant",
             "eval_every": max(25, setting.merges_every),
             "checkpoint_every": SAVE_EVERY,
+            "optimizer": setting.optimizer,
         },
         "deepspeed": str(fleet.ROOT / "ds_configs" / f"{setting.deepspeed}.json"),
         **setting.sections,

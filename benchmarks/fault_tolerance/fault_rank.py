@@ -103,6 +103,7 @@ def train() -> None:
         from moe_fragment.data.mixture import ClusterData
         from moe_fragment.fabric.rails import Rail
         from moe_fragment.runtime.data_plan import RunData
+        from moe_fragment.sync import buckets
         from moe_fragment.sync.asynchronous.strategy import AsyncCatchUp
         from moe_fragment.sync.local_steps.catch_up import DiLoCoCatchUp
         from moe_fragment.train.evaluation import HeldOutEvaluator
@@ -167,6 +168,7 @@ def train() -> None:
         (ClusterData, "sequences", reading),
     ):
         setattr(owner, name, watched)
+    vars(buckets)["MIN_BUCKET_ELEMENTS"] = 1  # The small model would otherwise have only one gradient bucket.
     main()
 
 

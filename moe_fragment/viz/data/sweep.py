@@ -30,6 +30,7 @@ _FIELD_LABELS = {
     "placement.policy": "placement",
     "experts.exchange": "exchange",
     "experts.exchange_every": "exchange every",
+    "experts.dispatch_quantization": "dispatch quantization",
     "experts.rows": "dispatch quantization",
 }
 
