@@ -138,16 +138,19 @@ class OuterSteps:
 
 
 def simulate(recipe: Recipe, method: Method, num_sites: int) -> float:
-    """Train the model of a recipe for one cluster, and return its held-out loss."""
+    """Train a recipe's model on the batches of its clusters, which must be equal. Return the held-out loss."""
     train = recipe.train
-    data = ClusterData(recipe.data, recipe.fleet().names, 0)
+    names = recipe.fleet().names
+    data = ClusterData(recipe.data, names, 0)
+    partitions = [data.of(name) for name in names]
+    count = train.global_batch_size // len(names)
     model = build_model(recipe.model, data.tokenizer).train()
     copies = num_sites if method.every else 1
     sites = [Site(copy.deepcopy(model), train) for _ in range(copies)]
     outer_steps = OuterSteps(sites, method)
     in_flight: list[torch.Tensor | None] = [None for _ in model.parameters()]
     for step in range(train.steps):
-        sequences = data.sequences(step * train.global_batch_size, train.global_batch_size)
+        sequences = torch.cat([partition.sequences(step * count, count) for partition in partitions])
         for site, share in zip(sites, sequences.chunk(copies), strict=True):
             site.backward(data.collate(share))
             if method.is_late:

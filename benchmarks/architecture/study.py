@@ -1,8 +1,9 @@
 """Compare architectures at equal active parameters and tokens.
 
-Every run is written by `init` and trained by `launch`, on the text from `benchmarks.architecture.data`. It takes about
-20 CPU minutes, or 50 on four sites, and resumes if it is interrupted. Runs that are already recorded are skipped, and
-several processes may add to one record. Seed 10 is for tuning, and seeds 0 to 2 are for comparing the variants.
+`init` writes every recipe for four sites, on the text from `benchmarks.architecture.data`. On four sites, `launch`
+trains it in about 30 CPU minutes, and resumes if it is interrupted. In one process, a plain PyTorch loop trains the same
+initial weights on the same batches, without compression, in half that time. Runs that are already recorded are skipped,
+and several processes may add to one record. Seed 10 is for tuning, and seeds 0 to 2 are for comparing the variants.
 """
 
 from __future__ import annotations
@@ -14,8 +15,10 @@ from pathlib import Path
 from typing import Any
 
 import pandas as pd
+import torch
 
 from benchmarks.architecture.recipes import run_command, write_recipe
+from benchmarks.architecture.simulation import Method, simulate
 from benchmarks.architecture.variants import ONE_SITE, SITES, VARIANTS, model_config, planned_bytes
 from benchmarks.fleet import ROOT, answer, command_line, say, table
 from benchmarks.records import Record
@@ -65,14 +68,35 @@ class Run:
 
 
 def settings_of(run: Run) -> dict[str, Any]:
-    """Return a run's recipe fields. On four sites, a model is pinned unless one site could hold it."""
-    settings: dict[str, Any] = {
-        "model.config": model_config(run.variant),
-        "model.activation_checkpointing": False,
+    """Return a run's recipe fields. A model is pinned unless one site could hold it."""
+    layout = _PINNED if planned_bytes(run.variant) else _REPLICATED
+    return {"model.config": model_config(run.variant), "model.activation_checkpointing": False, **layout}
+
+
+def train_in_one_process(path: Path, overrides: list[str]) -> dict[str, Any]:
+    """Train a recipe exactly, without this package's runtime, and return the measured columns."""
+    recipe = Recipe.load(path, overrides)
+    torch.set_num_threads(1)
+    return {
+        "sync": "none",
+        "tokens": recipe.train.steps * recipe.train.global_batch_size * recipe.data.sequence_length,
+        "loss": simulate(recipe, Method(), SITES),
+        "bytes_per_token": 0,
     }
-    if run.fleet != ONE_PROCESS:
-        settings |= _PINNED if planned_bytes(run.variant) else _REPLICATED
-    return settings
+
+
+def train_on_fleet(path: Path, overrides: list[str]) -> dict[str, Any]:
+    """Launch a recipe, and return the measured columns."""
+    recipe = Recipe.load(path, overrides)
+    run_command("launch", path, *overrides)
+    result = RunLog(recipe.run_directory).summary()
+    sent = result["wan_bytes"]
+    return {
+        "sync": recipe.sync.strategy,
+        "tokens": result["tokens"],
+        "loss": result["eval_loss"],
+        "bytes_per_token": (sent["dispatch"] + sent["combine"]) / result["tokens"],
+    }
 
 
 def measure(run: Run, data: Path, out: Path) -> dict[str, Any]:
@@ -80,30 +104,25 @@ def measure(run: Run, data: Path, out: Path) -> dict[str, Any]:
     summary = write_recipe(
         out / "recipes" / run.name,
         data,
-        clusters=1 if run.fleet == ONE_PROCESS else SITES,
+        clusters=SITES,
         seed=run.seed,
         settings={"out": str(out), **settings_of(run)},
     )
     path = summary["recipe"]
     recipe = Recipe.load(path)
     learning_rate = float(f"{run.rate_factor * recipe.train.learning_rate:.3g}")
+    train = train_in_one_process if run.fleet == ONE_PROCESS else train_on_fleet
     before = os.times()
-    run_command("launch", path, f"train.learning_rate={learning_rate}")
+    measured = train(path, [f"train.learning_rate={learning_rate}"])
     after = os.times()
-    result = RunLog(recipe.run_directory).summary()
-    sent = result["wan_bytes"]
     return asdict(run) | {
         "learning_rate": learning_rate,
         "optimizer": recipe.train.optimizer,
-        "sync": recipe.sync.strategy,
-        "sync_every": recipe.sync.every,
         "parameters": summary["parameters"],
         "active_parameters": summary["active_parameters"],
-        "tokens": result["tokens"],
-        "loss": result["eval_loss"],
         "planned_bytes_per_token": planned_bytes(run.variant),
-        "bytes_per_token": (sent["dispatch"] + sent["combine"]) / result["tokens"],
-        "cpu_s": round(sum(after[2:4]) - sum(before[2:4])),
+        **measured,
+        "cpu_s": round(sum(after[:4]) - sum(before[:4])),
     }
 
 
