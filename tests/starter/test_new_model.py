@@ -136,6 +136,19 @@ def test_model_that_fits_every_site_keeps_all_its_experts(run, fleet):
 
 
 @slow
+def test_short_run_on_slow_links_gets_the_best_screened_setting(run):
+    clusters = [{"name": name, "accelerator": "cpu", "processes": 1} for name in "abcd"]
+    links = [{"between": "all", "bandwidth": "10 Mbit/s", "rtt": "30 ms"}]
+    Path("sites.yaml").write_text(json.dumps({"clusters": clusters, "links": links}))
+    run(*NEW, "--size=2M", "--topology=sites.yaml", "train.steps=1500", "train.global_batch_size=24")
+    recipe = Recipe.load("new")
+    sync = written_fields(recipe)["sync"]
+    assert sync == {"strategy": "diloco", "every": 3, "codec": "int4", "outer": {"auto_scale": True}}
+    outer = recipe.sync.fitted(1500, recipe.train.momentum).outer
+    assert (outer.learning_rate, outer.momentum) == (0.957, 0.128)
+
+
+@slow
 @pytest.mark.parametrize(
     ("overrides", "momentum"),
     [([], 0.628), (["sync.outer.momentum=0.8"], 0.8), (["sync.preset=sparseloco"], 0)],

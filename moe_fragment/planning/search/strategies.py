@@ -12,6 +12,8 @@ from moe_fragment.settings.strategies import STRATEGIES, StrategyName
 
 EVERY = (10, 30, 100, 300)
 """Sync intervals H to try for DiLoCo and streaming DiLoCo. The loss penalty is fitted at 30 and 100."""
+SHORT_EVERY = 3
+"""A further interval for DiLoCo alone. It came closest to exact training in `benchmarks.architecture.screening`."""
 OVERLAPS = (1, 5)
 """Overlap steps (tau) to try for streaming DiLoCo. arXiv:2501.18512 advises 5; up to 10 costs under 0.2 % loss."""
 FRAGMENTS = (8, 4, 16)
@@ -41,7 +43,7 @@ SEARCH_GRIDS: Mapping[StrategyName, SearchGrid] = {
     "allreduce": SearchGrid(codecs=(None, "bf16")),
     "butterfly": SearchGrid(),
     "local_sgd": SearchGrid(every=(4, 16)),
-    "diloco": SearchGrid(every=EVERY, codecs=(None, "bf16", "int8", "int4")),
+    "diloco": SearchGrid(every=(SHORT_EVERY, *EVERY), codecs=(None, "bf16", "int8", "int4")),
     "streaming_diloco": SearchGrid(every=EVERY, codecs=("fp4",), fragments=FRAGMENTS, overlaps=OVERLAPS),
     "decoupled": SearchGrid(every=(24,), codecs=("int4",), fragments=FRAGMENTS[:1], overlaps=(2,)),
     "parameter_server": SearchGrid(every=(16,), codecs=("int8",)),

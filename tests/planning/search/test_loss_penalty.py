@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import pandas as pd
 import pytest
 
+from benchmarks.architecture import screening
+from benchmarks.architecture.recipes import STEPS
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.design.architecture import Design
 from moe_fragment.planning.search.loss_penalty import (
@@ -81,7 +84,7 @@ def test_unpublished_penalty_doubles_the_tokens() -> None:
 @pytest.mark.parametrize(
     ("size", "clusters", "steps", "measured"),
     [
-        (4.28e6, 4, 2000, 0.21),  # benchmarks.architecture.study
+        (4.28e6, 4, 2000, 0.21),  # benchmarks.architecture.study at commit ab31bba4
         (2e6, 4, 600, 0.145),  # the model of the pre-training tutorial
         (20e9, 8, 19 * 30, 0.166),  # arXiv:2606.22768, for a dense model of 1.5B
         (20e9, 8, 38 * 30, 0.09),
@@ -95,6 +98,18 @@ def test_few_outer_steps_cost_what_was_measured(
     predicted = penalty(run, candidate(batches=(8,) * clusters, pinned=(0,) * clusters)).relative
     assert 0.8 * measured <= predicted <= 2 * measured
     assert predicted >= measured or size > 1e9, "our own measurements are covered"
+
+
+def test_penalty_covers_the_screened_local_steps() -> None:
+    losses = pd.read_csv(screening.RECORDED).query("optimizer == 'muon' and rate_factor == 2")
+    losses = losses.set_index("method")["loss"]
+    run = job(model=screening.DESIGN.shape, tokens=STEPS * 256 * 2048)
+    local_steps = losses.filter(like="diloco")
+    assert len(local_steps) > 5
+    for method, loss in local_steps.items():
+        every = screening.parse_method(method).every
+        predicted = penalty(run, candidate(batches=(8,) * 4, pinned=(0,) * 4, every=every)).relative
+        assert predicted >= loss / losses[screening.EXACT] - 1, method
 
 
 def test_law_is_only_a_lower_bound_below_its_smallest_model() -> None:
