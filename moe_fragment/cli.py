@@ -109,9 +109,10 @@ def sweep(
 
     `trunk` and `hundredth` sync the trunk with 1 % of the traffic of all-reduce.
 
-    Four sweeps use four clusters. `four-clusters` repeats the best variants of `travel` and `trunk`.
+    Five sweeps use four clusters. `four-clusters` repeats the best variants of `travel` and `trunk`.
     `hundredth-four` repeats `hundredth`, and `hundredth-narrow` does so at half the model width.
     `exchange` compares token exchange, frozen replicas, full replication and masking.
+    `pinned` pre-trains pinned experts under each compression of tokens and gradients.
 
     `task` fine-tunes a published model on your `train.jsonl`, and reports its accuracy on your `test.jsonl`.
     It compares exact training, the mode for slow links, and one cluster alone.

@@ -28,7 +28,7 @@ def script() -> Any:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["compression", "exchange"])
+@pytest.mark.parametrize("name", ["compression", "exchange", "pinned"])
 def test_recorded_table_matches_the_bundled_sweep(name: str) -> None:
     sweep = Sweep.load(ROOT / "recipes" / "sweeps" / f"{name}.yaml")
     table = pd.read_csv(RECORDED.with_name(name) / "table.csv")

@@ -13,6 +13,7 @@ import pandas as pd
 
 from moe_fragment.observe.absences import Absence, find_absences
 from moe_fragment.observe.curves import OUTER_STEP_COLUMNS, loss_curve, outer_steps
+from moe_fragment.settings.spelling import standard_value
 from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES
 from moe_fragment.viz.charts import Floats
 from moe_fragment.viz.data.codecs import PLAIN, Encoding, encoding
@@ -30,7 +31,6 @@ _FIELD_LABELS = {
     "placement.policy": "placement",
     "experts.exchange": "exchange",
     "experts.exchange_every": "exchange every",
-    "experts.dispatch_quantization": "dispatch quantization",
     "experts.rows": "dispatch quantization",
 }
 
@@ -268,8 +268,15 @@ def _others(rows: pd.DataFrame) -> dict[str, str]:
         if name.startswith("sync.") and "sync.preset" in rows:
             differs &= rows["sync.preset"].isna()  # a preset implies its own settings
         for run in rows.index[differs]:
-            result[str(run)] += f"{', ' if result[str(run)] else ''}{label} {_abbreviate(rows.at[run, name])}"
+            text = _describe(label, standard_value(name, rows.at[run, name]))
+            result[str(run)] += f", {text}" if result[str(run)] else text
     return result
+
+
+def _describe(label: str, value: Any) -> str:
+    """Format a setting for a legend. A flag that is set needs no value."""
+    is_set_flag = isinstance(value, bool | np.bool_) and value
+    return label if is_set_flag else f"{label} {_abbreviate(value)}"
 
 
 def _abbreviate(value: Any) -> str:

@@ -24,7 +24,7 @@ _SYNC_METRICS = {
         "Error-feedback residual",
         "Compression error that is carried over to the next outer step.",
         "norm relative to the update",
-        "none of these runs has error feedback",
+        "no error feedback or no outer steps",
     ),
     "trunk_distance": (
         "Trunk replica distance before sync",

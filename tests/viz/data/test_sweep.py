@@ -48,6 +48,12 @@ def test_the_shipped_sweep_has_a_label_for_every_run() -> None:
     assert runs["local_sgd-16"].seeds == 3
 
 
+def test_labels_use_the_documented_values() -> None:
+    runs = read_sweep(ROOT / "notebooks" / "recorded" / "pinned")
+    assert runs["int4-tokens"].label == "all-reduce, dispatch quantization int4_int8"
+    assert runs["int8-gradients"].label == "all-reduce, int8, requantize"
+
+
 def test_a_run_from_its_log(tmp_path: Path) -> None:
     sync = {"strategy": "diloco", "every": 8, "codec": "int8", "error_feedback": None}
     recorded = Recorded(tmp_path / "mine", clusters=2, sync=sync)
