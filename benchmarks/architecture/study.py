@@ -1,9 +1,9 @@
 """Compare architectures at equal active parameters and tokens.
 
 `init` writes every recipe for four sites, on the text from `benchmarks.architecture.data`. On four sites, `launch`
-trains it in about 30 CPU minutes, and resumes if it is interrupted. In one process, a plain PyTorch loop trains the same
-initial weights on the same batches, without compression, in half that time. Runs that are already recorded are skipped,
-and several processes may add to one record. Seed 10 is for tuning, and seeds 0 to 2 are for comparing the variants.
+trains it in about 30 CPU minutes, and resumes if it is interrupted. In one process, a plain PyTorch loop trains the
+same initial weights on the same batches, without compression, in half that time. Recorded runs are skipped, and several
+processes may add to one record. Seed 10 is for tuning, and seeds 0 to 2 are for comparing the variants.
 """
 
 from __future__ import annotations
