@@ -36,8 +36,9 @@ REPLICAS_EXPONENT = 0.0116
 SMALLEST = 35e6
 """Parameter count of the smallest model in arXiv:2503.09799."""
 OUTER_STEPS_SCALE = {1e6: 14.5, SMALLEST: 3.5}
-"""Maps active parameters to c in penalty = c / outer steps. The first covers `benchmarks.architecture.study`: 21 %
-after 67 outer steps. The second fits arXiv:2606.22768 at 1.5B parameters: 16.6, 9.0 and 2.2 % after 19, 38 and 190."""
+"""Maps active parameters to c in penalty = c / outer steps. The first covers `benchmarks.architecture.screening`: up
+to 20 % after 50 outer steps. The second fits arXiv:2606.22768 at 1.5B parameters: 16.6, 9.0 and 2.2 % after 19, 38
+and 190."""
 MAX_OUTER_STEPS_PENALTY = 0.28
 """The largest published gap, after five outer steps (arXiv:2606.19025)."""
 LARGEST = 1e10
@@ -68,6 +69,8 @@ PRETRAINED_MASKING = 3.510 / 3.185 - 1
 charged for any fraction, because masking a quarter already made the gradients unrelated to the true ones."""
 REPLICA_QUANTIZATION = {"none": 0.0, "int8": 0.0011, "int4": 3.203 / 3.185 - 1}
 """Relative loss increase of that model with quantized replicas: on one batch for int8, and after 30 steps for int4."""
+_STUDIED_BITS = 8
+"""With so many bits per gradient value, `benchmarks.architecture.study` ended within the noise of exact training."""
 _PRECISION = 0.05
 
 
@@ -220,7 +223,9 @@ def _pretraining_penalty(job: Job, candidate: Candidate) -> Penalty:
     the same number of active parameters.
     """
     if not _drifts(candidate):
-        return replace(_NO_PENALTY, not_measured="with quantized gradients" * quantizes_gradients(candidate))
+        is_studied = bits_per_parameter(candidate.codec) >= _STUDIED_BITS and not job.is_pretrained
+        is_unmeasured = quantizes_gradients(candidate) and not is_studied
+        return replace(_NO_PENALTY, not_measured="with quantized gradients" if is_unmeasured else "")
     clusters = sum(1 for batch in candidate.batches if batch)
     unknown = []
     if candidate.strategy not in PUBLISHED_PENALTIES:

@@ -72,6 +72,13 @@ def test_synchronous_training_has_no_penalty() -> None:
     assert penalty(job(), candidate(batches=(16,), pinned=(16,), replicated=0)).tokens_factor == 1.0
 
 
+@pytest.mark.parametrize(
+    ("codec", "expected"), [("int8", ""), ("8.25-bit", ""), ("int4", "with quantized gradients")]
+)
+def test_gradients_of_eight_bits_count_as_measured(codec: str, expected: str) -> None:
+    assert penalty(job(), candidate(strategy="allreduce", every=1, codec=codec)).not_measured == expected
+
+
 def test_unpublished_penalty_doubles_the_tokens() -> None:
     known = penalty(job(), candidate())
     unknown = penalty(job(), candidate(strategy="local_sgd"))
