@@ -84,7 +84,8 @@ class Site:
         for group in self._optimizer.param_groups:
             group["lr"] = learning_rate(self._train, step)
         self._optimizer.step()
-        update_router_bias(self.model, router_load(self.model))
+        if self.model.config.router_bias:
+            update_router_bias(self.model, router_load(self.model))
         reset_router_load(self.model)
 
     @torch.no_grad()

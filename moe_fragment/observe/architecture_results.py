@@ -57,7 +57,7 @@ def compared_runs(rows: pd.DataFrame) -> dict[str, pd.DataFrame]:
 def architecture_results(rows: pd.DataFrame) -> list[ArchitectureResult]:
     """Return the results of the rows of `study.csv`, from the worst model to the best one.
 
-    Only seeds that both references have are used.
+    A loss counts on the seeds that the dense model has. A share of the gain needs both references.
     """
     tuned = compared_runs(rows)
     if not {DENSE, EVERY} <= tuned.keys():
@@ -66,15 +66,16 @@ def architecture_results(rows: pd.DataFrame) -> list[ArchitectureResult]:
     results = []
     for name, runs in tuned.items():
         shares = (100 * (dense - runs["loss"]) / (dense - tuned[EVERY]["loss"])).dropna()
+        losses = runs["loss"].reindex(dense.index).dropna()
         if len(shares):
             result = ArchitectureResult(
                 name=name,
-                seeds=len(shares),
+                seeds=len(losses),
                 parameters=runs["parameters"].iloc[0],
                 active_parameters=runs["active_parameters"].iloc[0],
                 traffic=runs["planned_bytes_per_token"].iloc[0]
                 / tuned[EVERY]["planned_bytes_per_token"].iloc[0],
-                loss=Estimate.of(runs.loc[shares.index, "loss"]),
+                loss=Estimate.of(losses),
                 gain_share=Estimate.of(shares),
             )
             results.append(result)

@@ -40,6 +40,13 @@ def test_shares_of_the_gain_are_paired_by_seed(tmp_path):
     ]
 
 
+def test_losses_count_on_seeds_that_only_the_dense_reference_has(tmp_path):
+    runs = [run for run in RUNS if run[:4] != ("every-layer", "one-process", 1, 1)]
+    rows = DesignView(write(tmp_path, runs)).panels["quality"].rows
+    _, seeds, _, _, _, loss, share = next(row for row in rows if row[0] == "few")
+    assert (seeds, loss.split()[0], share) == ("2", "3.025", "75")
+
+
 def test_loss_differences_are_paired_by_seed(tmp_path):
     text = study.differences(pd.read_csv(write(tmp_path, RUNS) / "study.csv"))
     assert "| few | -0.225 ± 0.953 | +0.075 ± 0.318 |" in text

@@ -20,7 +20,8 @@ arXiv:2507.17702 finds a factor of 7 for a model that activates 3 % of its exper
 """
 _SHARE_BY_STEP = {1: 1.0, 6: 0.95}
 _SHARE_BY_NARROWING = {1: 1.0, 2: 0.95, 4: 0.9}
-"""Both tables round the means of `benchmarks.architecture.study`, except that a quarter of the width is assumed."""
+"""Both tables round the means of `benchmarks.architecture.study` with AdamW, at commit ab31bba4. With Muon, one seed
+kept a smaller share. The figure for a quarter of the width is assumed."""
 
 
 def gain_share(design: Design) -> float:
