@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
+from functools import lru_cache
+from glob import glob
+from pathlib import Path
 from typing import Any
 
 from transformers import PreTrainedTokenizerBase
@@ -19,6 +23,7 @@ from moe_fragment.building.spec import ModelSpec
 from moe_fragment.data.chat import ExampleEncoder
 from moe_fragment.data.domains import ExampleDomain
 from moe_fragment.data.mixture import ClusterData
+from moe_fragment.data.shared_cache import file_state
 from moe_fragment.data.tokenizer import load_tokenizer, recorded_revisions
 from moe_fragment.models.packing import check_packing
 from moe_fragment.settings.recipe import Recipe
@@ -40,7 +45,16 @@ def configuration_of(recipe: Recipe) -> Any:
     """Return the transformers configuration of a recipe's model. Raises `ConfigError` if it is invalid."""
     if (base := open_base(recipe, recipe.model)) is not None:
         return base.config
-    return model_configuration(recipe.model, _load_tokenizer(recipe))
+    data = recipe.data
+    paths = [Path(data.tokenizer, name) for name in sorted(glob("*", root_dir=data.tokenizer))]
+    files = tuple(file_state(path) for path in paths if path.is_file())
+    return model_configuration(recipe.model, _cached_tokenizer(data.tokenizer, data.trust_remote_code, files))
+
+
+@lru_cache(maxsize=1)
+def _cached_tokenizer(name: str, trust_remote_code: bool, _files: Hashable) -> PreTrainedTokenizerBase:
+    """Load a tokenizer again only if its files have changed. `init` asks for a configuration dozens of times."""
+    return load_tokenizer(name, trust_remote_code=trust_remote_code)
 
 
 def _load_tokenizer(recipe: Recipe) -> PreTrainedTokenizerBase:
