@@ -70,7 +70,8 @@ charged for any fraction, because masking a quarter already made the gradients u
 REPLICA_QUANTIZATION = {"none": 0.0, "int8": 0.0011, "int4": 3.203 / 3.185 - 1}
 """Relative loss increase of that model with quantized replicas: on one batch for int8, and after 30 steps for int4."""
 _STUDIED_BITS = 8
-"""With so many bits per gradient value, `benchmarks.architecture.study` ended within 0.7 % of exact training."""
+"""With int8 gradients, `benchmarks.architecture.study` ended within 0.7 % of exact training. A plan records only its
+bits per value, so fp8 counts as int8."""
 _PRECISION = 0.05
 
 
