@@ -43,6 +43,7 @@ from moe_fragment.fault_tolerance.checkpoint_transport import Inbox, serialize_c
 from moe_fragment.fault_tolerance.donors import Donation, plan_donations
 from moe_fragment.fault_tolerance.rail_transfer import EXPECTED_ERRORS, root_cause, transfer
 from moe_fragment.fault_tolerance.topology_change import TopologyChange
+from moe_fragment.observe.expert_age import describe_age
 from moe_fragment.placement import Placement
 from moe_fragment.prose import join_names
 from moe_fragment.settings.fleet import FleetConfig
@@ -154,7 +155,7 @@ class PeerRestore:
             message = f"had no checkpoint and {message}"
         for piece in stale:
             whose = f"its own {unit}" if piece.cluster == self._name else f"the {unit} of {piece.cluster}"
-            message += f"; {whose} are from step {piece.step}"
+            message += f"; {whose} {describe_age(piece.step)}"
             if piece.host not in ("", piece.cluster):
                 message += f" (backup on cluster {piece.host})"
         return message

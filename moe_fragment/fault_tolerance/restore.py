@@ -31,6 +31,7 @@ from moe_fragment.fault_tolerance.start_agreement import gather_or_raise, try_on
 from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.fault_tolerance.topology_change import TopologyChange
 from moe_fragment.fault_tolerance.transaction import CheckpointTransaction
+from moe_fragment.observe.expert_age import describe_age
 from moe_fragment.observe.layout import PEER_RESTORED
 from moe_fragment.run_directory import (
     DOWNLOADS,
@@ -289,7 +290,7 @@ class Restorer:
         """
         for cluster, restored in self._peer_steps.items():
             name = self._clusters[cluster]
-            message = f"cluster {name} continues after step {step} with experts from step {restored}"
+            message = f"cluster {name} continues after step {step}; its experts {describe_age(restored)}"
             self._listener.log_event(PEER_RESTORED, message, step, cluster=name, experts_step=restored)
 
     def _log_events(self) -> None:

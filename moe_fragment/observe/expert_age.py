@@ -55,7 +55,12 @@ def staleness_warnings(logs: Mapping[str, Iterable[Mapping[str, Any]]], step: in
     return [text for owner in sorted(gaps) if (text := _warning(owner, gaps[owner], step))]
 
 
-def _warning(cluster: str, gaps: Iterable[tuple[int, int]], step: int) -> str | None:
+def describe_age(step: int) -> str:
+    """Complete a sentence about experts or layers that were restored to their state of `step`."""
+    return f"are from step {step}" if step else "were reset to their initial weights"
+
+
+def _warning(cluster: str, gaps: Sequence[tuple[int, int]], step: int) -> str | None:
     missed = last = 0
     for start, end in sorted(gaps):
         missed += max(0, end - max(start, last))
@@ -68,9 +73,16 @@ def _warning(cluster: str, gaps: Iterable[tuple[int, int]], step: int) -> str | 
             f"Cluster {cluster} holds untrained experts: they have their initial weights at step {step:,}, because no "
             f"checkpoint of them survived a failure. {advice}"
         )
+    # A reset discards all earlier training, so it matters more than any later restore.
+    if reset_at := max((end for start, end in gaps if not start), default=0):
+        cause = (
+            f"After step {reset_at:,}, they were reset to their initial weights, because no copy survived."
+        )
+    else:
+        restored = min(start for start, end in gaps if end == last)
+        cause = f"After step {last:,}, they went back to their checkpoint of step {restored:,}."
     return (
-        f"Cluster {cluster} holds stale experts: they missed {missed:,} of {step:,} steps, and were last restored from "
-        f"an older checkpoint at step {last:,}. {advice}"
+        f"Cluster {cluster} holds stale experts: they missed {missed:,} of {step:,} steps. {cause} {advice}"
     )
 
 

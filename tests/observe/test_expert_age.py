@@ -21,8 +21,21 @@ from moe_fragment.observe.expert_age import stale_expert_warnings
         ([(500, 100), (100, None)], 900, None),
         ([(500, 498)], 900, None),
         ([(900, None)], 900, None),
+        ([(300, 100), (700, 650)], 900, "After step 700, they went back to their checkpoint of step 650."),
+        ([(300, 0), (700, 650)], 900, "After step 300, they were reset to their initial weights"),
     ],
-    ids=["untrained", "at the end", "overlap", "resumed", "earlier step", "rollback", "negligible", "frozen"],
+    ids=[
+        "untrained",
+        "at the end",
+        "overlap",
+        "resumed",
+        "earlier step",
+        "rollback",
+        "negligible",
+        "frozen",
+        "restored",
+        "reset",
+    ],
 )
 def test_warnings(
     tmp_path: Path, restarts: list[tuple[int, int | None]], step: int, expected: str | None
