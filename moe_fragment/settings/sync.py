@@ -191,9 +191,15 @@ class SyncConfig(RecipeSection):
         for key in given:
             field = cls.documented_name(key)
             if key in cls.model_fields and field not in traits.options | _COMMON:
+                suitable = [
+                    standard_value("sync.strategy", name)
+                    for name, each in STRATEGIES.items()
+                    if field in each.options
+                ]
                 raise FieldError(
                     field,
-                    f"has no effect with strategy {standard_value('sync.strategy', strategy)}",
+                    f"has no effect with strategy {standard_value('sync.strategy', strategy)}; remove it, or set "
+                    f"sync.strategy to one of: {', '.join(suitable)}",
                 )
         return _merge_defaults(traits.defaults, given)
 
@@ -218,7 +224,7 @@ class SyncConfig(RecipeSection):
             raise FieldError(
                 "requantize",
                 "needs a dense, lossy codec with at least 4 bits per value and blockwise scales, such as int4; "
-                "change sync.codec, or remove sync.requantize",
+                "change sync.codec, or set sync.requantize to false",
             )
         if self.outer.auto_scale and not self.outer.momentum:
             raise FieldError(

@@ -53,7 +53,11 @@ def test_presets() -> None:
 REFUSED: list[tuple[dict[str, Any], str]] = [
     ({"strategy": "gossip"}, "sync.strategy: expected"),
     ({"strategy": "allreduce", "every": 5}, "sync.every: has no effect with strategy allreduce"),
-    ({"strategy": "local_sgd", "fragments": 2}, "sync.fragments: has no effect with strategy local_sgd"),
+    (
+        {"strategy": "local_sgd", "fragments": 2},
+        "sync.fragments: has no effect with strategy local_sgd; remove it, or set sync.strategy to one of: "
+        "streaming_diloco",
+    ),
     ({"strategy": "teleport", "codec": "int8"}, "sync.codec: has no effect with strategy guarded_local_sgd"),
     ({"codec": "sign"}, "sync.error_feedback: required with two bits or less"),
     ({"codec": "int2"}, "sync.error_feedback: required with two bits or less"),
