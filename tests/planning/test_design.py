@@ -2,16 +2,20 @@
 
 from dataclasses import replace
 
+import pandas as pd
 import pytest
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM
 
+from benchmarks.architecture import study
+from benchmarks.architecture.variants import DESIGNS
 from benchmarks.planning.dispatch_bytes import dispatch_bytes
+from moe_fragment.observe.architecture_results import architecture_results
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.design import scaling
 from moe_fragment.planning.design.architecture import Design
 from moe_fragment.planning.design.comparison import narrower_designs
-from moe_fragment.planning.design.quality import MIN_MOE_LAYERS, leverage
+from moe_fragment.planning.design.quality import MIN_MOE_LAYERS, gain_share, leverage
 from moe_fragment.planning.shape import ModelShape
 
 
@@ -27,6 +31,12 @@ def test_variants_keep_the_size_and_the_active_parameters(size):
         )
         assert design.moe_layers >= MIN_MOE_LAYERS
         assert leverage(design) <= leverage(plain)
+
+
+@pytest.mark.parametrize("variant", ["few", "few-half"])
+def test_estimated_share_of_the_gain_is_that_of_the_study(variant):
+    results = {result.name: result for result in architecture_results(pd.read_csv(study.RECORDED))}
+    assert 100 * gain_share(DESIGNS[variant]) == pytest.approx(results[variant].gain_share.mean, abs=5)
 
 
 @pytest.mark.parametrize("size", [2e6, 3e10])

@@ -19,15 +19,18 @@ _LEVERAGE_EXPONENT = 0.5
 arXiv:2507.17702 finds a factor of 7 for a model that activates 3 % of its experts.
 """
 _SHARE_BY_STEP = {1: 1.0, 6: 0.95}
-_SHARE_BY_NARROWING = {1: 1.0, 2: 0.95, 4: 0.9}
-"""Both tables round the means of `benchmarks.architecture.study` with AdamW, at commit ab31bba4. With Muon, one seed
-kept a smaller share. The figure for a quarter of the width is assumed."""
+"""The share of the gain that remains with experts in every n-th layer, from `benchmarks.architecture.study`."""
+_HALVING_COST_BY_WIDTH = {32: 0.35, 512: 0.05}
+"""The share of the gain that each halving of the width costs, by the latent width. The first entry is from the same
+study. The second is assumed, and is small because published models keep their quality at that width."""
 
 
 def gain_share(design: Design) -> float:
     """Estimate the design's gain over a dense model, relative to that of full-width experts in all layers."""
     step = design.num_layers / design.moe_layers
-    return _interpolate(_SHARE_BY_STEP, step) * _interpolate(_SHARE_BY_NARROWING, design.narrowing)
+    halving_cost = _interpolate(_HALVING_COST_BY_WIDTH, design.hidden_size / design.narrowing)
+    share_of_width = max(0.0, 1 - halving_cost * math.log2(design.narrowing))
+    return _interpolate(_SHARE_BY_STEP, step) * share_of_width
 
 
 def leverage(design: Design) -> float:
