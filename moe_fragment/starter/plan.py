@@ -95,6 +95,8 @@ def default_fields(request: Request) -> dict[str, Any]:
         fields["experts"] = {"exchange": "replicas"}
         if request.sets("sync.strategy") and request.build(fields).sync.traits.overlaps_interval:
             del fields["sync"]["every"]
+    if len(topology.names) > 1 and (strategy := request.implied_strategy):
+        fields["sync"] = {**fields.get("sync", {}), "strategy": strategy}
     if request.is_asynchronous and not request.sets_layout:
         fields["experts"] = {"exchange": "replicas"}  # The default, token dispatch, would be refused.
     return fields

@@ -120,6 +120,8 @@ def recipe_files(request: Request, proposal: Proposal, data_path: str | None = N
     if data_path is not None and not request.sets("data.domains"):
         fields["data"]["domains"]["train"]["files"] = data_path
     reasons = {**_REASONS, **_specific_reasons(proposal), **proposal.reasons}
+    if strategy := request.implied_strategy:
+        reasons[f"sync.strategy={strategy}"] = "not exact: your sync settings need local steps"
     if request.origin is not None:
         field = "model.pretrained" if request.adapter is None else "model.adapter"
         reasons[field] = f"the export of {request.origin}; a resume needs it too"

@@ -11,7 +11,7 @@ from typing import Any
 from moe_fragment.settings.files import apply_overrides
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.spelling import standard_path
-from moe_fragment.settings.strategies import STRATEGIES
+from moe_fragment.settings.strategies import ALL_REDUCE, STRATEGIES, StrategyName
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.shipped import RECIPE_FILE
 from moe_fragment.starter.budget import Budget
@@ -20,6 +20,8 @@ from moe_fragment.train.preflight.planned_recipe import PLANNED_SECTIONS, writte
 
 LAYOUT_SECTIONS = tuple(section for section in PLANNED_SECTIONS if section != "sync")
 """An override of one of these sections leaves all of them to the user."""
+_PRETRAINING_STRATEGIES: tuple[StrategyName, ...] = ("diloco", "streaming_diloco")
+_FINE_TUNING_STRATEGIES: tuple[StrategyName, ...] = ("local_sgd", *_PRETRAINING_STRATEGIES)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,14 +75,18 @@ class Request:
     @property
     def is_asynchronous(self) -> bool:
         """Whether an override selects an asynchronous sync strategy."""
-        named = zip(self.overrides, self._fields, strict=True)
-        fields: dict[str, Any] = {}
-        apply_overrides(
-            fields, Path(RECIPE_FILE), [each for each, name in named if name.split(".")[0] == "sync"]
-        )
-        sync = fields.get("sync")
-        name = SyncConfig.normalize(sync).get("strategy") if isinstance(sync, Mapping) else None
+        name = self._sync_fields.get("strategy")
         return any(name == known and strategy.asynchronous for known, strategy in STRATEGIES.items())
+
+    @property
+    def implied_strategy(self) -> StrategyName | None:
+        """The strategy with local steps that overrides such as `sync.every` call for, if they name none."""
+        sync = self._sync_fields
+        given = {SyncConfig.documented_name(name) for name in sync}
+        if given <= STRATEGIES[ALL_REDUCE].options or sync.get("every") == 1:
+            return None
+        names = _PRETRAINING_STRATEGIES if self.model is None else _FINE_TUNING_STRATEGIES
+        return next((name for name in names if given <= STRATEGIES[name].options), None)
 
     def build(self, fields: dict[str, Any]) -> Recipe:
         """Return the recipe with these fields and the overrides, which win."""
@@ -93,6 +99,17 @@ class Request:
         fields = written_fields(recipe)
         fields[section] = fields.get(section, {}) | values
         return self.build(fields)
+
+    @property
+    def _sync_fields(self) -> dict[str, Any]:
+        """The `sync` section that the overrides alone would give."""
+        named = zip(self.overrides, self._fields, strict=True)
+        fields: dict[str, Any] = {}
+        apply_overrides(
+            fields, Path(RECIPE_FILE), [each for each, name in named if name.split(".")[0] == "sync"]
+        )
+        sync = fields.get("sync")
+        return SyncConfig.normalize(sync) if isinstance(sync, Mapping) else {}
 
     @property
     def _fields(self) -> list[str]:

@@ -213,3 +213,13 @@ def test_commands_and_claims_of_fit_in_the_readme_are_cases_of_the_benchmark():
 def test_cheaper_option_states_its_speed(speedup, saving, expected):
     option = Alternative(overrides=(), command="launch", remark="", speedup=speedup, saving=saving)
     assert describe_gain(option) == expected
+
+
+@slow
+@pytest.mark.parametrize(
+    ("override", "strategy"), [("sync.every=5", "local_sgd"), ("sync.fragments=2", "streaming_diloco")]
+)
+def test_sync_field_selects_a_strategy_that_uses_it(run, override, strategy):
+    run(*INIT, GRANITE, "--cluster=H100", "--cluster=H100", "train.steps=400", override)
+    assert Recipe.load("tune").sync.strategy == strategy
+    assert "your sync settings need local steps" in Path("tune/recipe.yaml").read_text()

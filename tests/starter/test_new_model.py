@@ -71,7 +71,7 @@ def test_model_that_no_site_holds_gets_few_latent_layers_and_its_alternatives(ru
     [
         ("sync.strategy=allreduce", {"strategy": "allreduce", "codec": "int8", "requantize": True}),
         ("sync.codec=fp8", {"codec": "fp8"}),
-        ("sync.strategy=diloco", {"strategy": "diloco"}),
+        ("sync.every=50", {"strategy": "diloco", "every": 50, "outer": {"auto_scale": True}}),
     ],
 )
 def test_layout_is_planned_around_an_override_of_the_sync(run, override, expected):
