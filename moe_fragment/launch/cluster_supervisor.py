@@ -132,6 +132,8 @@ class ClusterSupervisor:
         )
         ended = None
         preempted_at_s: float | None = None
+        shutdown.has_work_to_save = lambda: preempted_at_s is not None or launchers[0].is_training
+        shutdown.graceful_stop = self._on_first_signal
         try:
             while launchers[0].process.poll() != 0:
                 time.sleep(_POLL_S)
@@ -145,7 +147,6 @@ class ClusterSupervisor:
                     if not launcher.is_training:
                         return False
                     preempted_at_s = time.monotonic()
-                    shutdown.graceful_stop = self._on_first_signal
                 if preempted_at_s is not None:
                     self._preempt(launcher, time.monotonic() - preempted_at_s)
                     continue
@@ -170,8 +171,6 @@ class ClusterSupervisor:
                     mark_not_training(self._directory)
                 if (failed := policy.poll()) is not None:
                     raise _failure(failed)
-                # Before its first step there is nothing to save.
-                shutdown.graceful_stop = self._on_first_signal if launchers[0].is_training else None
         finally:
             shutdown.graceful_stop = None
             self._terminate(launchers[0])

@@ -357,6 +357,9 @@ def _run_attempt(
         )
         failed, has_begun, stop_announced = None, False, False
         restart_deadline_s = math.inf
+        if coordinator is not None or not topology.is_local:
+            shutdown.has_work_to_save = lambda: has_begun or any(each.started_training for each in launchers)
+            shutdown.graceful_stop = coordinator.stop if coordinator else partial(_preempt_all, launchers)
         while failed is None and any(launcher.process.poll() is None for launcher in launchers):
             if coordinator is not None and (event := coordinator.check()):
                 if shutdown.requested_at_s is not None:
@@ -376,10 +379,6 @@ def _run_attempt(
                         continue  # the other clusters stop too
                 failed = policy.poll()
                 has_begun = has_begun or any(launcher.started_training for launcher in launchers)
-                if has_begun and (coordinator is not None or not topology.is_local):
-                    shutdown.graceful_stop = (
-                        coordinator.stop if coordinator else partial(_preempt_all, launchers)
-                    )
             elif not (saving := _saving_clusters(launchers)):
                 break
             elif time.monotonic() - shutdown.requested_at_s > stop_timeout_s:

@@ -332,6 +332,8 @@ class ShutdownHandler:
         """Called immediately on every signal, before any other handling."""
         self.graceful_stop: Callable[[], None] | None = None
         """If set, the first signal calls this instead of raising KeyboardInterrupt; a second signal still raises."""
+        self.has_work_to_save: Callable[[], bool] = lambda: True
+        """Asked when the signal arrives, because a polled answer could miss the first steps. If False, it raises."""
         self.requested_at_s: float | None = None
         """Monotonic time at which a graceful stop was requested."""
         self.number = 0
@@ -345,7 +347,7 @@ class ShutdownHandler:
             self._detach_terminal()
         if self.requested_at_s is not None and time.monotonic() - self.requested_at_s < _DEBOUNCE_S:
             return
-        if self.graceful_stop is not None and self.requested_at_s is None:
+        if self.graceful_stop is not None and self.requested_at_s is None and self.has_work_to_save():
             self.requested_at_s = time.monotonic()
             self.graceful_stop()
             return
