@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import faulthandler
+import gc
 import socket
 import threading
 import weakref
@@ -231,10 +232,16 @@ def together(fabrics_C: list[Fabric], act: Callable[[Fabric], Any]) -> list[Any]
             errors.append(error)
 
     threads = [threading.Thread(target=run, args=(index,), daemon=True) for index in range(len(fabrics_C))]
-    for thread in threads:
-        thread.start()
-    for thread in threads:
-        thread.join(scale_timeout(60.0))
+    # `torch.get_rng_state` allocates while it holds the generator's lock. A garbage collection there can pass the GIL
+    # to a thread that waits for this lock without releasing the GIL, and then not even a timeout fires.
+    gc.disable()
+    try:
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join(scale_timeout(60.0))
+    finally:
+        gc.enable()
     if errors:
         raise errors[0]
     if any(thread.is_alive() for thread in threads):
