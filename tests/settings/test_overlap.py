@@ -67,6 +67,8 @@ def test_auto_turns_on_exactly_the_valid_options(engine: str) -> None:
             assert manual is auto
             continue
         valid = [f"{field}={value}" for field, value in ON.items() if try_recipe(data, f"{field}={value}")]
+        if "pipeline" in engine:  # Buckets are valid there, but may not fit in memory.
+            valid = [override for override in valid if not override.startswith("sync.overlap_grad_reduce")]
         explicit = try_recipe(data, *valid)
         assert explicit is not None
         assert (chosen(manual), chosen(auto)) == (OFF, chosen(explicit))
