@@ -60,7 +60,7 @@ _REASONS = {
     "experts.dispatch_quantization": "not exact: rounding the tokens halves their traffic",
     "experts.interleave": "parts of a micro-batch; one computes while another is sent",
     "experts.expert_parallel": "each GPU holds only a part of its cluster's experts",
-    "sync.strategy=allreduce": "averages gradients in every step, which costs no quality",
+    "sync.strategy=allreduce": "averages gradients in every step, so the clusters never drift apart",
     "sync.strategy=overlapped_local_sgd": "not exact: updates are averaged while the next steps run",
     "sync.strategy": "not exact: local steps, because a sync in every step would be too slow",
     "sync.every": "steps between syncs; more wait less, but raise the loss",
