@@ -209,6 +209,14 @@ def is_restart_requested(run: Path) -> bool:
     return (run / _RESTART_REQUEST).exists()
 
 
+def restart_request_time(run: Path) -> float | None:
+    """Return when the cluster asked its launcher for a restart, as a `time.time`, or None if it has not."""
+    try:
+        return (run / _RESTART_REQUEST).stat().st_mtime
+    except OSError:
+        return None
+
+
 def pop_restart_request(run: Path) -> str:
     """Remove a cluster's restart request and return its reason, or an empty string if there is none."""
     path = run / _RESTART_REQUEST

@@ -26,6 +26,12 @@ class ClusterRegistry:
         return any(state.member and state.lost_at_s is None for state in self._states.values())
 
     @property
+    def member_gateways(self) -> list[Gateway]:
+        """The connected gateways of the clusters that are training."""
+        members = [state for state in self._states.values() if state.member and state.lost_at_s is None]
+        return [gateway for state in members for gateway in state.gateways.values()]
+
+    @property
     def gateways(self) -> list[Gateway]:
         """The connected gateways."""
         return [gateway for state in self._states.values() for gateway in state.gateways.values()]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import socket
 import time
 from collections.abc import Callable
@@ -131,6 +132,8 @@ class CoordinatorStatus:
     """How far the coordinator's clock is ahead of this host's, or None if it did not report its time."""
     precision_s: float
     """The maximum error of the clock offset `ahead_s`: half the round-trip time."""
+    age_s: float = math.inf
+    """How long ago the oldest member of the training fleet started; infinite if that is unknown."""
 
 
 def query_status(connection: Connection, timeout_s: float, answer_s: float) -> CoordinatorStatus:
@@ -152,11 +155,13 @@ def query_status(connection: Connection, timeout_s: float, answer_s: float) -> C
         raise ConnectionError("the coordinator did not reply to the status query")
     remote_time_s = answer.get("time_s")
     ahead_s = None if remote_time_s is None else remote_time_s - asked_at_s - took_s / 2
-    return CoordinatorStatus(bool(answer["trains"]), ahead_s, took_s / 2)
+    return CoordinatorStatus(bool(answer["trains"]), ahead_s, took_s / 2, answer.get("age_s", math.inf))
 
 
-def is_fleet_training(way: Transport | str, patience_s: float) -> bool:
+def is_fleet_training(way: Transport | str, patience_s: float, started_before: float = math.inf) -> bool:
     """Return whether the coordinator at `way` (a transport or `host:port`) has a running fleet to rejoin.
+
+    A fleet counts only if one of its members has `started_before` that time of this host's `time.time` clock.
 
     Raises:
         FleetError: the coordinator did not respond within `patience_s`, or authentication failed.
@@ -164,6 +169,7 @@ def is_fleet_training(way: Transport | str, patience_s: float) -> bool:
     way = TcpTransport(way) if isinstance(way, str) else way
 
     def trains(connection: Connection, timeout_s: float) -> bool:
-        return query_status(connection, min(way.answer_s, timeout_s), way.answer_s).trains
+        status = query_status(connection, min(way.answer_s, timeout_s), way.answer_s)
+        return status.trains and time.time() - status.age_s < started_before
 
     return connect_with_retry(way, patience_s, trains)

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import errno
 import ipaddress
+import math
 import socket
 import threading
 import time
@@ -229,7 +230,7 @@ class Coordinator:
             client.write(pack(message))
 
         if not hello:  # an empty greeting is a status query
-            send({"trains": self._state.is_training, "time_s": time.time()})
+            send(self._status())
             return None
         connected = self._service.names if self._state.addresses else []
         if "change_to" in hello:
@@ -254,6 +255,8 @@ class Coordinator:
         gateway = Gateway(
             str(hello["cluster"]), int(hello["rail"]), str(hello["life"]), _addresses(hello, origin), send
         )
+        if "age_s" in hello:
+            gateway.started_at_s = time.monotonic() - float(hello["age_s"])
         if self._service.refuse_if_dismissed(gateway):
             return None
         if await self._is_duplicate(gateway):
@@ -263,6 +266,15 @@ class Coordinator:
             send({"refused": reason})
             return None
         return gateway if self._service.register(gateway, hello) else None
+
+    def _status(self) -> Message:
+        status: Message = {"trains": self._state.is_training, "time_s": time.time()}
+        started_at_s = min(
+            (gateway.started_at_s for gateway in self._state.member_gateways), default=-math.inf
+        )
+        if math.isfinite(started_at_s):
+            status["age_s"] = time.monotonic() - started_at_s
+        return status
 
     async def _authenticate(self, client: AsyncSocket) -> Message:
         """Authenticate the client and return its first message. Raise AuthenticationError if its secret differs."""

@@ -264,14 +264,17 @@ def clear_store(address: str) -> None:
         log.warning("could not delete the run's messages (%s); delete %s yourself", error, address)
 
 
-def is_fleet_training_in_store(address: str, heartbeat_timeout_s: float) -> bool:
+def is_fleet_training_in_store(
+    address: str, heartbeat_timeout_s: float, started_before: float = math.inf
+) -> bool:
     """Return whether a running fleet uses the object-store folder at `address`, so that a cluster can rejoin it.
 
+    `started_before` is as for `is_fleet_training`.
     Raises `FleetError` if the store or the fleet's coordinator does not respond.
     """
     election = LeaderElection(address, clusters=0, heartbeat_timeout_s=heartbeat_timeout_s)
     try:
-        return election.has_leader and is_fleet_training(election, _QUERY_TIMEOUT_S)
+        return election.has_leader and is_fleet_training(election, _QUERY_TIMEOUT_S, started_before)
     except ConnectionError as error:
         raise FleetError(f"fabric.object_store: {error}") from None
     finally:

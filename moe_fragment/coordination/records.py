@@ -24,6 +24,8 @@ class Gateway:
     address: str
     """The address at which this gateway accepts connections from other clusters."""
     send: Callable[[Message], None]
+    started_at_s: float = -math.inf
+    """When the gateway started, on the coordinator's `time.monotonic` clock."""
     last_seen_s: float = 0.0
     is_loading: bool = False
     has_peer_progress: bool = False

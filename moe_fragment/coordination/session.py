@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -43,6 +44,7 @@ class Session:
         self.quorum = QuorumRecord()
         self._cluster = cluster
         self._attempt = attempt
+        self._started_at_s = time.monotonic()
         self._names = names
         self._rail = rail
         self._rails = rails
@@ -70,6 +72,7 @@ class Session:
             "rail": self._rail,
             "rails": self._rails,
             "life": self._attempt,
+            "age_s": time.monotonic() - self._started_at_s,
             "clusters": [*self._names],
             "fleet": self.fleet,
             "meetings": self.quorum.number,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import signal
 import subprocess
 import time
@@ -28,7 +29,12 @@ from moe_fragment.launch.processes import (
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.launch.replacement import Instance
 from moe_fragment.launch.restart_policy import BAD_INPUT, RestartPolicy
-from moe_fragment.run_directory import pop_restart_request, read_change_stop, saved_steps
+from moe_fragment.run_directory import (
+    pop_restart_request,
+    read_change_stop,
+    restart_request_time,
+    saved_steps,
+)
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.units import format_duration
@@ -90,6 +96,7 @@ class ClusterSupervisor:
         """Whether the last `run` ended because the cluster lost its peers."""
         self._interruptions: Counter[int] = Counter()
         """The number of such ends, by the step of the newest checkpoint at the time."""
+        self._restart_requested_at = math.inf
 
     @property
     def is_complete(self) -> bool:
@@ -97,9 +104,12 @@ class ClusterSupervisor:
         return has_finished(self._config, self._cluster)
 
     def wait_for_fleet_exit(self) -> None:
-        """Wait until the other clusters have exited too, so that the whole fleet restarts together."""
+        """Wait until the other clusters have exited too, so that the whole fleet restarts together.
+
+        They may start again between two polls. A fleet that has started since the restart request ends the wait too.
+        """
         deadline_s = time.monotonic() + self._config.fabric.quorum_timeout_s
-        while self._is_fleet_running() and time.monotonic() < deadline_s:
+        while self._is_fleet_running(self._restart_requested_at) and time.monotonic() < deadline_s:
             time.sleep(_POLL_S)
 
     def run(self, start_cluster: Callable[[str], Launcher], shutdown: ShutdownHandler) -> bool:
@@ -155,8 +165,7 @@ class ClusterSupervisor:
                 if launcher.process.poll() and launcher is not ended:
                     ended = launcher
                     self.instance.check_not_replaced(launcher)
-                    if reason := pop_restart_request(self._directory):
-                        self._report(f"{reason}; restarting all clusters")
+                    if self._accept_restart_request():
                         return True
                     if script and script.failed_after_training(launcher):
                         raise _failure(launcher)
@@ -175,8 +184,7 @@ class ClusterSupervisor:
             shutdown.graceful_stop = None
             self._terminate(launchers[0])
         if not (preempted_at_s or shutdown.requested_at_s or self.is_complete or config.train.is_diagnostic):
-            if reason := pop_restart_request(self._directory):
-                self._report(f"{reason}; restarting all clusters")
+            if self._accept_restart_request():
                 return True
             if read_change_stop(self._directory) is not None:
                 return False
@@ -188,6 +196,14 @@ class ClusterSupervisor:
                 f"it; {fix}"
             )
         return False
+
+    def _accept_restart_request(self) -> bool:
+        """Return whether the ranks have asked to restart all clusters. If so, report and remove the request."""
+        self._restart_requested_at = restart_request_time(self._directory) or math.inf
+        reason = pop_restart_request(self._directory)
+        if reason:
+            self._report(f"{reason}; restarting all clusters")
+        return bool(reason)
 
     def _retries_interruption(self, launcher: Launcher, is_fleet_running: bool) -> bool:
         """Decide whether a failed cluster starts again because it had lost its peers, and report it if so.
@@ -215,14 +231,15 @@ class ClusterSupervisor:
             for number in (signal.SIGTERM, signal.SIGHUP):
                 signal.signal(number, signal.SIG_IGN)
 
-    def _is_fleet_running(self) -> bool:
+    def _is_fleet_running(self, started_before: float = math.inf) -> bool:
         """Return whether there is a running fleet to rejoin. Assume that there is if the coordinator is unreachable."""
         if self._is_needed:
             return False
         try:
             if is_store(self._address):
-                return is_fleet_training_in_store(self._address, self._config.fabric.heartbeat_timeout_s)
-            return is_fleet_training(self._address, 1.0)
+                heartbeat_timeout_s = self._config.fabric.heartbeat_timeout_s
+                return is_fleet_training_in_store(self._address, heartbeat_timeout_s, started_before)
+            return is_fleet_training(self._address, 1.0, started_before)
         except FleetError:
             return True
 

@@ -263,6 +263,22 @@ def test_status_query_reports_whether_the_fleet_is_training() -> None:
         is_fleet_training(coordinator.address, 0.1)
 
 
+def test_status_query_tells_a_restarted_fleet_from_the_previous_one() -> None:
+    coordinator = Coordinator(2)
+    old = [member(coordinator, name) for name in ("ada", "bob")]
+    at_once(*(lambda each=each: rendezvous(each, 1) for each in old))
+    time.sleep(scale_timeout(0.5))  # longer than a query, by which a fleet's start may seem later
+    restart_requested_at = time.time()
+    assert is_fleet_training(coordinator.address, scale_timeout(10.0), restart_requested_at)
+    for each in old:
+        each.leave()
+    new = [member(coordinator, name) for name in ("ada", "bob")]
+    at_once(*(lambda each=each: rendezvous(each, 1) for each in new))
+    assert is_fleet_training(coordinator.address, scale_timeout(10.0))
+    assert not is_fleet_training(coordinator.address, scale_timeout(10.0), restart_requested_at)
+    shut_down(coordinator, *new)
+
+
 def test_rendezvous_fails_below_min_clusters() -> None:
     coordinator = Coordinator(3)
     ada, bob, cyd = members = [member(coordinator, name, names=NAMES) for name in NAMES]

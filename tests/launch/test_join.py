@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import pty
 import select
@@ -9,7 +10,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ from moe_fragment.coordination import Coordinator
 from moe_fragment.launch import LaunchError, cluster_supervisor, replacement, restart_policy
 from moe_fragment.launch.join import join
 from moe_fragment.launch.processes import Launcher
-from moe_fragment.run_directory import RunLock
+from moe_fragment.run_directory import _RESTART_REQUEST, RunLock
 from moe_fragment.schema import ConfigError
 from tests.launch.fake_ranks import reports
 from tests.launch.test_processes import keep_handlers
@@ -47,7 +48,7 @@ def run(
     monkeypatch: pytest.MonkeyPatch,
     attempts: Sequence[str],
     *,
-    trains: bool = True,
+    trains: bool | Callable[..., bool] = True,
     signals: Sequence[int] = (),
     **options: Any,
 ) -> dict[str, Any]:
@@ -72,7 +73,9 @@ def run(
         last.set()
 
     monkeypatch.setattr(Launcher, "run", begin)
-    monkeypatch.setattr(cluster_supervisor, "is_fleet_training", lambda *_: trains)
+    monkeypatch.setattr(
+        cluster_supervisor, "is_fleet_training", trains if callable(trains) else lambda *_: trains
+    )
     monkeypatch.setattr(replacement, "has_other_instance", lambda *_: False)
     monkeypatch.setattr(restart_policy, "_FIRST_WAIT_S", 0.01)
     with keep_handlers():
@@ -150,6 +153,26 @@ def test_failed_cluster_is_restarted_until_it_reports_bad_input(
 def test_no_restart_without_a_running_fleet(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(LaunchError, match="cluster ada ended with code 1"):
         run(recipe, monkeypatch, [f"{TRAINS}exit(1)"], trains=False)
+
+
+def test_restart_does_not_wait_for_a_fleet_that_has_already_restarted(
+    recipe: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The peers exit and start again between two polls, so every query finds a training fleet."""
+    requests = f"{TRAINS}Path(sys.argv[1], {_RESTART_REQUEST!r}).write_text('out of memory'); exit(1)"
+    began_at = time.time() - 1.0
+    answers = []
+
+    def trains(_address, _patience_s, started_before=math.inf):
+        if started_before < math.inf:
+            answers.append(len(answers) < 2)
+            started_at = began_at if answers[-1] else time.time()
+            return started_at < started_before
+        return True
+
+    with pytest.raises(ConfigError, match="no such file"):
+        run(recipe, monkeypatch, [requests, f"{reports('no such file')}exit(2)"], trains=trains)
+    assert answers == [True, True, False]
 
 
 def test_clean_exit_before_the_final_step_is_an_error(recipe: Path, monkeypatch: pytest.MonkeyPatch) -> None:
