@@ -24,7 +24,7 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -111,15 +111,21 @@ def base_recipe(topology: str, model: str, steps: int | None = None) -> Recipe:
 
 
 def rows_of(
-    topology: str, model: str, *, as_written: bool = False, steps: int | None = None
+    topology: str,
+    model: str,
+    *,
+    as_written: bool = False,
+    steps: int | None = None,
+    strategies: Sequence[str] = (),
 ) -> Iterator[Row]:
     """Yield every plan with its recipe, or with `as_written` only the best multi-cluster plan at full model size.
 
     `steps` replaces the length of the planned run, which decides whether outer momentum is worth using.
+    `strategies` limits the search, as `--strategy` does.
     """
     recipe = base_recipe(topology, model, steps)
     query = PlanQuery().with_recipe(job_from_recipe(recipe), recipe.fleet(), emulated=recipe.fabric.emulate)
-    rows = query.plan(objective="fastest").rows
+    rows = query.plan(objective="fastest", strategies=strategies).rows
     launched = next(row for row in rows if len(row.clusters) > 1)
     for row in [launched] if as_written else rows:
         with tempfile.TemporaryDirectory(prefix="written-") as home:

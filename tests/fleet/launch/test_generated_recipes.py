@@ -25,6 +25,9 @@ def rows() -> list[Row]:
 
 def test_best_plan_of_each_strategy_trains(rows: list[Row], fleets: Fleets, tmp_path: Path) -> None:
     rows = [*rows, *rows_of("two-local", "demo", steps=10_000)]
+    rows += rows_of(
+        "two-local", "demo", strategies=["local_sgd"]
+    )  # unasked, pre-training gets DiLoCo instead
     of_two = [row for row in rows if "sync" in row.recipe and len(row.recipe["train"]["shares"]) == 2]
     best = {row.recipe["sync"]["strategy"]: row for row in reversed(of_two)}
     assert len(best) > 4
