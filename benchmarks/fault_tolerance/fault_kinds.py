@@ -141,14 +141,21 @@ def _refused(run: Run, command: psutil.Popen, why: str) -> None:
 def fill_disk(run: Run, cluster: str, rng: random.Random) -> Injection:
     """Fill the cluster's disk temporarily."""
     ballast = run.directory / cluster / "ballast"
-    with contextlib.suppress(OSError), ballast.open("wb", buffering=0) as file:
-        while True:
-            file.write(bytes(1 << 12))
-    yield None
-    # Deleting the partial checkpoint may have freed some space.
     full = f"the disk of {run.directory / cluster} is full", "No space left on device"
+
+    def fill() -> None:
+        with contextlib.suppress(OSError), ballast.open("ab", buffering=0) as file:
+            while True:
+                file.write(bytes(1 << 12))
+
+    def is_reported() -> bool:
+        fill()  # A save that was almost complete deletes an older checkpoint, which makes room for all later ones.
+        return any(output in run.output() for output in full)
+
+    fill()
+    yield None
     try:
-        run.until(lambda: any(output in run.output() for output in full), "the cluster reports a full disk")
+        run.until(is_reported, "the cluster reports a full disk")
         time.sleep(rng.uniform(0.0, 2.0) * run.setting.heartbeat_s)
     finally:
         ballast.unlink()
