@@ -540,6 +540,11 @@ class Fabric:
         return self._flags.should_stop(alone=alone)
 
     @property
+    def can_spare_cluster(self) -> bool:
+        """Whether training can continue if one member leaves."""
+        return self._roster.can_spare_cluster
+
+    @property
     def is_stopping(self) -> bool:
         """Whether a stop or a preemption is pending, so that optional work should end. Ranks may disagree."""
         return self._flags.is_stopping

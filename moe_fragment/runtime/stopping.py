@@ -93,7 +93,7 @@ class StopControl:
                     "; its steps since the last sync are discarded if another cluster stopped at a later step"
                 )
             self._stop("stopped", message)
-        if self._should_leave():
+        if self._should_leave(can_train=can_train):
             self._watchdog.exit_if_evicted(None)  # saving may take long
             self._saver.has_left = True
             self._fabric.leave()  # first, so that the peers train on while this cluster saves
@@ -140,18 +140,24 @@ class StopControl:
             fabric.cluster_min(int(time.monotonic() + remaining_steps * step_s < self._sync_deadline_s))
         )
 
-    def _should_leave(self) -> bool:
+    def _should_leave(self, *, can_train: bool) -> bool:
         """Return whether this preempted cluster should leave now; collective over the cluster only.
 
         Leaving discards the inner steps since the last outer step, so the cluster first waits for the next outer step
-        if the preemption deadline allows.
+        if the preemption deadline allows. If the fleet cannot continue without it, it waits for an outer step whose
+        vote tells the other clusters to stop too.
         """
         if not self._fabric.should_leave(alone=not self._sync.lockstep):
             return False
         urgency = self._fabric.cluster_min(
             self._preemption.read() if self._rank.is_first else AFTER_OUTER_STEP
         )
-        return urgency == NOW or self._progress.merged_by == self._progress.consumed_by
+        if urgency == NOW:
+            return True
+        is_needed = len(self._fabric.contributing) > 1 and not self._fabric.can_spare_cluster
+        if is_needed and can_train and self._sync.steps_before_stop(self._progress.step):
+            return False
+        return self._progress.merged_by == self._progress.consumed_by
 
     def restart(self, reason: str) -> NoReturn:
         """Save a checkpoint, ask the launcher to start all clusters again, and raise `TrainingStopped`."""
