@@ -23,8 +23,17 @@ from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
 
 OUT_OF_MEMORY = "out of device memory"
-_ACCELERATOR = re.compile(r"\b(CUDA|HIP|XPU)\b.*out of memory|_STATUS_ALLOC_FAILED", re.IGNORECASE)
-"""Matches failed allocations of torch, the driver, NCCL, cuBLAS and cuDNN."""
+_ACCELERATOR = re.compile(
+    r"""
+    \b(CUDA|HIP|XPU)\b.*out\ of\ memory        # torch, Triton and the runtime
+    | \b(CUDA_ERROR_OUT_OF_MEMORY|hipErrorOutOfMemory)\b
+    | Failed\ to\ CUDA\ [cm]alloc\b            # NCCL and RCCL; "host alloc" is pinned host memory
+    | _STATUS_ALLOC_FAILED                     # cuBLAS, cuSOLVER and cuDNN 8
+    | _DEVICE_ALLOCATION_FAILED                # cuDNN 9
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+"""Matches failed allocations of device memory. Of NCCL's warnings, torch reports only the last one."""
 _CPU = re.compile(r"DefaultCPUAllocator: (can't allocate|not enough) memory")
 
 

@@ -18,6 +18,7 @@ ACCUMULATION = "train.gradient_accumulation_steps="
 ZERO = "deepspeed.config.zero_optimization.stage="
 OFFLOAD = "deepspeed.config.zero_optimization.offload_optimizer.device=cpu"
 CUDA = "CUDA out of memory. Tried to allocate 2.00 GiB."
+NCCL = "NCCL error in: NCCLUtils.cpp:94\nncclUnhandledCudaError: Call to CUDA function failed.\nLast error:\n"
 
 
 def recipe_with(*overrides: str, accelerator: str = "h100") -> Recipe:
@@ -90,13 +91,37 @@ def test_only_a_rank_that_has_trained_is_restarted(
 
 @pytest.mark.parametrize(
     "text",
-    ["CUDA error: out of memory", "CUBLAS_STATUS_ALLOC_FAILED", "NCCL error\nCuda failure 2 'out of memory'"],
+    [
+        "CUDA error: out of memory",
+        "cuModuleLoadData failed with CUDA_ERROR_OUT_OF_MEMORY",
+        "HIP error: hipErrorOutOfMemory",
+        "CUBLAS_STATUS_ALLOC_FAILED",
+        "cuDNN error: CUDNN_STATUS_INTERNAL_ERROR_DEVICE_ALLOCATION_FAILED",
+        f"{NCCL}Cuda failure 2 'out of memory'",
+        f"{NCCL}Failed to CUDA calloc 10485760 bytes",
+        f"{NCCL}Failed to CUDA calloc async 608 bytes",
+        f"{NCCL}Failed to CUDA malloc 2097152 bytes",
+    ],
 )
 def test_wrapped_errors_of_libraries_are_recognized(text: str) -> None:
     error = ValueError("cleanup failed")
     assert explain_out_of_memory(error, recipe_with(), "ada", 0) is None
     error.__context__ = RuntimeError(text)
-    assert explain_out_of_memory(error, recipe_with(), "ada", 0)
+    _, record = explain_out_of_memory(error, recipe_with(), "ada", 0)
+    assert record.detail == text.splitlines()[-1]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "cuDNN error: CUDNN_STATUS_INTERNAL_ERROR_HOST_ALLOCATION_FAILED",
+        f"{NCCL}Failed to CUDA host alloc 4096 bytes",
+        f"{NCCL}Failed to malloc 4096 bytes",
+        f"{NCCL}Cuda failure 'an illegal memory access was encountered'",
+    ],
+)
+def test_other_errors_of_libraries_are_not_a_lack_of_device_memory(text: str) -> None:
+    assert explain_out_of_memory(RuntimeError(text), recipe_with(), "ada", 0) is None
 
 
 def test_host_memory_is_device_memory_only_on_a_cpu() -> None:

@@ -1,4 +1,4 @@
-"""The launcher shows the advice of a rank that ran out of memory in the last possible layout."""
+"""After a rank has run out of memory, the launcher restarts in another layout, or shows advice if none is left."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 import yaml
 
+from moe_fragment.run_directory import is_final_checkpoint
 from tests.fleet.commands import Command, no_leaked_processes
 from tests.train.runs import recipe_for
+from tests.warm import warm
 
 FAULT = """
 import os
@@ -47,3 +49,17 @@ def test_advice_replaces_the_traceback(function: str, advice: str, tmp_path: Pat
     assert launch.output.count("restarting all clusters") == ("step" in advice)  # with two micro-batches
     assert "Traceback" not in launch.output
     assert "restarts" not in launch.output
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("library", ["nccl", "cudnn"])
+def test_failed_allocation_of_a_library_leads_to_the_fallback(library: str, tmp_path: Path) -> None:
+    (tmp_path / "recipe.yaml").write_text(yaml.safe_dump(recipe_for(tmp_path, sizes=(1, 1), steps=2)))
+    environment = {**warm("tests.fleet.faulty_allocation"), "ALLOCATION_FAULT": library}
+    with no_leaked_processes(tmp_path):
+        launch = Command(tmp_path, "moe-fragment", "launch", "recipe.yaml", cold=True, **environment)
+        assert launch.wait() == 0, launch.output
+    assert "the next start uses train.gradient_accumulation_steps=2; restarting all clusters" in launch.output
+    assert "Traceback" not in launch.output
+    assert all(is_final_checkpoint(tmp_path / "run" / cluster, 2) for cluster in ("ada", "bob"))
