@@ -22,6 +22,7 @@ from moe_fragment.data.batch import Batch
 from moe_fragment.fabric import FleetError
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.launch.startup_phases import announce_phase
+from moe_fragment.models.attention.sdpa_backends import avoid_cudnn_attention
 from moe_fragment.models.materialize import Weights
 from moe_fragment.models.save_guard import guard_saving
 from moe_fragment.run_directory import (
@@ -130,6 +131,7 @@ class FleetManager:
         self._inference = Inference(self.fabric, self.device)
         self._cleanup.callback(self._inference.stop)
         self._model_saver: ModelSaver | None = None
+        self._cleanup.enter_context(avoid_cudnn_attention())
         announce_phase("building the model")
 
     @classmethod

@@ -21,6 +21,7 @@ from torch.nn.utils.rnn import pad_sequence
 from tqdm import tqdm
 
 from moe_fragment.data.batch import IGNORED, Batch
+from moe_fragment.models.attention.sdpa_backends import avoid_cudnn_attention
 from moe_fragment.models.pretrained.progress_bars import progress_bar_options
 
 _BATCH_TOKENS = 1024
@@ -64,6 +65,7 @@ def load_for_scoring(name: str | Path, *, quiet: bool = False) -> Any:
 
 
 @torch.no_grad()
+@avoid_cudnn_attention()
 def score_examples(model: Any, examples: Sequence[Batch], *, quiet: bool = False) -> Scores:
     """Score `examples`, each of which is a batch of one unpadded sequence, with a model in evaluation mode."""
     start, prefix_cache = _run_shared_prefix(model, examples)

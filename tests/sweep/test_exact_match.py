@@ -7,6 +7,7 @@ from transformers import MixtralConfig, MixtralForCausalLM
 from moe_fragment.data.batch import IGNORED, Batch
 from moe_fragment.sweep import exact_match
 from moe_fragment.sweep.exact_match import score_examples
+from tests.sdpa import WITHOUT_CUDNN, default_backends, record_backends
 
 VOCABULARY = 32
 
@@ -76,3 +77,11 @@ def test_quiet_loading_shows_no_progress_bar(tmp_path, capsys):
     capsys.readouterr()
     exact_match.load_for_scoring(tmp_path, quiet=True)
     assert capsys.readouterr().err == ""
+
+
+def test_scoring_avoids_cudnn_attention():
+    model = tiny_model()
+    example, _ = greedy_example(model, [3, 4], 2)
+    with default_backends(), record_backends() as calls:
+        score_examples(model, [example])
+    assert set(calls) == {WITHOUT_CUDNN}

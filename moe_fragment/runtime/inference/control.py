@@ -13,6 +13,7 @@ from transformers import PreTrainedModel
 
 from moe_fragment.backends.deepspeed.parameters import is_zero3
 from moe_fragment.fabric import Fabric
+from moe_fragment.models.attention.sdpa_backends import avoid_cudnn_attention
 from moe_fragment.models.fragmented import Fragmented
 from moe_fragment.models.fsdp_support import is_fully_sharded
 from moe_fragment.models.peft_support import unwrap_peft
@@ -77,7 +78,7 @@ class Inference:
             self._lockstep.serve(nested=True)
             return
         self._check_supported()
-        with self._saving_on_failure(), torch.no_grad(), ExitStack() as cleanup:
+        with self._saving_on_failure(), torch.no_grad(), avoid_cudnn_attention(), ExitStack() as cleanup:
             peers = self._find_peers()
             self._enter_eval_mode(cleanup, local=peers is None)
             if peers is None and not self._spans_ranks():

@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 import torch
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from moe_fragment import ModelUnavailableError, RunLog
 from moe_fragment.run_directory import saved_steps
@@ -19,6 +20,7 @@ from tests.fleet.train.test_manager import (
     loss_and_tokens,
     prepared,
 )
+from tests.sdpa import ALL, WITHOUT_CUDNN, default_backends, enabled_backends, record_backends
 
 reference = test_manager.reference
 
@@ -91,6 +93,34 @@ def generate_alone(rank, home):
 
 def test_a_rank_with_the_whole_model_generates_alone(fleets, tmp_path):
     fleets(*SIZES).run(generate_alone, tmp_path)
+
+
+def observe_attention_backends(rank, home):
+    def backends_of(function, *arguments):
+        with record_backends() as calls:
+            function(*arguments)
+        return set(calls)
+
+    with default_backends():
+        with prepared(rank, home, {}, steps=2) as (fleet, model):
+            assert backends_of(generated_logits, model.module, 0) == {WITHOUT_CUDNN}
+            for step in fleet.steps():
+                assert backends_of(run_step, step, model) == {ALL if step.index else WITHOUT_CUDNN}
+                if step.index == 0:
+                    _logger, evaluator, _trace = fleet.callbacks
+                    assert backends_of(evaluator.evaluate) == {WITHOUT_CUDNN}
+                    torch.backends.cuda.enable_cudnn_sdp(True)  # for training only
+                    assert backends_of(generated_logits, model.module, 0) == {WITHOUT_CUDNN}
+            selected = frozenset([SDPBackend.CUDNN_ATTENTION, SDPBackend.MATH])
+            with sdpa_kernel([*selected]):
+                assert backends_of(generated_logits, model.module, 0) == {selected}
+        with prepared(rank, home / "again", {}):
+            assert enabled_backends() == WITHOUT_CUDNN
+        assert enabled_backends() == ALL
+
+
+def test_attention_avoids_cudnn_unless_the_script_selects_it(fleets, tmp_path):
+    fleets(*SIZES).run(observe_attention_backends, tmp_path)
 
 
 def generate_through_failures(rank, home):
