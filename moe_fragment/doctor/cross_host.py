@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from itertools import pairwise
 from typing import Any
 
+from moe_fragment.coordination.versions import compared_version
 from moe_fragment.doctor.finding import Finding, error, warning
 from moe_fragment.units import format_duration
 
@@ -24,7 +25,7 @@ def compare(answers: Sequence[Mapping[str, Any]], heard_at_s: Sequence[float]) -
     for first_report, second_report in pairwise(answers):
         for package, version in first_report["facts"]["versions"].items():
             other_version = second_report["facts"]["versions"].get(package)
-            if _release(other_version) != _release(version):
+            if _compared(package, other_version) != _compared(package, version):
                 findings.append(
                     error(
                         f"{first_report['host']} has {package} {version}, {second_report['host']} has "
@@ -44,6 +45,5 @@ def compare(answers: Sequence[Mapping[str, Any]], heard_at_s: Sequence[float]) -
     return findings
 
 
-def _release(version: str | None) -> str | None:
-    """Strip the local version suffix, such as `+cu128`, which clusters also ignore when they compare versions."""
-    return version and version.partition("+")[0]
+def _compared(package: str, version: str | None) -> str | None:
+    return version and compared_version(package, version)

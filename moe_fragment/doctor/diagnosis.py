@@ -20,6 +20,7 @@ from typing import Any
 
 import psutil
 
+from moe_fragment.coordination.versions import COMPARED_PACKAGES
 from moe_fragment.doctor.background import run_in_thread
 from moe_fragment.doctor.checks import all_checks, quick_checks
 from moe_fragment.doctor.context import CheckContext
@@ -35,8 +36,6 @@ from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe, load_config
 from moe_fragment.topology import Host
 
-_COMPARED_PACKAGES = ("moe_fragment", "torch", "transformers", "deepspeed")
-"""Packages whose versions clusters compare when they join."""
 _QUICK_S = 5.0
 _WRAP_UP_S = 0.5
 """Time reserved for the remaining checks after the subprocess that imports torch has timed out."""
@@ -221,7 +220,7 @@ def _no_cluster_finding(recipe: FleetConfig) -> Finding:
 
 def _facts(context: CheckContext) -> dict[str, Any]:
     versions: dict[str, str | None] = {}
-    for name in _COMPARED_PACKAGES:
+    for name in COMPARED_PACKAGES:
         try:
             versions[name] = metadata.version(name)
         except metadata.PackageNotFoundError:

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
+from moe_fragment.coordination.versions import COMPARED_PACKAGES, compared_version
 from moe_fragment.fabric import Fabric, connect
 from moe_fragment.fault_tolerance.expert_backup import ExpertBackup
 from moe_fragment.fault_tolerance.watchdog import Peer
@@ -57,7 +58,6 @@ def shared_settings(config: FleetConfig) -> dict[str, Any]:
     for key, value in config.facts().items():
         path = key.removeprefix("recipe ")
         settings[f"recipe {standard_path(path)}"] = standard_value(path, value)
-    for package in ("moe_fragment", "torch", "transformers", "deepspeed"):
-        # Builds for other devices, such as torch's `+cpu`, count as the same version.
-        settings[f"version of {package}"] = importlib.metadata.version(package).partition("+")[0]
+    for package in COMPARED_PACKAGES:
+        settings[f"version of {package}"] = compared_version(package, importlib.metadata.version(package))
     return settings

@@ -94,6 +94,7 @@ def test_hosts_are_compared() -> None:
         return {"host": host, "time_s": time_s, "facts": {"versions": {"torch": "2.13.0", **versions}}}
 
     alike = [answer("one", 100.0), answer("two", 107.0)]
+    assert compare([alike[0], answer("two", 100.0, torch="2.13.1+cu126")], [100.0, 100.0]) == []
     assert compare(alike, [100.1, 107.3]) == []
     result = compare([*alike, answer("three", 40.0, torch="2.12.1")], [100.1, 107.3, 100.0])
     assert [finding.severity for finding in result] == ["error", "warning"]

@@ -1,5 +1,6 @@
 """`FleetManager` refuses or reports mistakes that would silently change a run."""
 
+from importlib import metadata
 from itertools import chain
 from types import SimpleNamespace
 from unittest import mock
@@ -27,6 +28,26 @@ def script_config(**experts):
 
 def test_joining_compares_settings_in_the_standard_spelling():
     assert shared_settings(script_config(rows="half"))["recipe experts.dispatch_quantization"] == "int8"
+
+
+@pytest.mark.parametrize(
+    ("package", "version", "can_join"),
+    [
+        ("torch", "2.13.1+rocm7.2", True),
+        ("torch", "2.13.0a0+b558c98.nv26.7", True),
+        ("torch", "2.14.0", False),
+        ("transformers", "2.13.1", False),
+        ("deepspeed", "2.13.1", False),
+        ("deepspeed", "2.13.0+abc", True),
+    ],
+)
+def test_only_torch_may_differ_in_its_patch_release(package, version, can_join):
+    def settings_with(versions):
+        with mock.patch.object(metadata, "version", lambda name: versions.get(name, "2.13.0")):
+            return shared_settings(config)
+
+    config = script_config()
+    assert (settings_with({package: version}) == settings_with({})) == can_join
 
 
 @pytest.mark.parametrize(
