@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from moe_fragment.launch.platforms.deployment import Deployment
+from moe_fragment.launch.platforms.fleet_versions import FleetVersions
 from moe_fragment.launch.platforms.inputs import Inputs, find_inputs, is_provided
 from moe_fragment.launch.platforms.interface import Platform
 from moe_fragment.launch.platforms.job_request import JobRequest
@@ -64,6 +65,8 @@ class JobSet:
     jobs: list[Job]
     archive: bytes
     """The package's source; empty if all machines have an image."""
+    versions: Mapping[str, str]
+    """The compared package versions that the machines install; empty if all have an image."""
     warnings: list[str]
 
     @property
@@ -79,7 +82,7 @@ def build_jobs(config: FleetConfig, options: JobOptions, *, for_submission: bool
     are built `for_submission`, which rents nothing on a guess.
 
     Raises:
-        ConfigError: the config or an option is invalid, or a file is missing.
+        ConfigError: the config or an option is invalid, a file is missing, or the clusters' versions would differ.
     """
     deployment = Deployment.of(config, options.platform)
     directory = options.out or Path("jobs", config.name)
@@ -100,7 +103,13 @@ def build_jobs(config: FleetConfig, options: JobOptions, *, for_submission: bool
     estimates, size_warnings = _estimate(deployment.config, platforms, options.estimate, for_submission)
     if options.review is not None and isinstance(deployment.config, Recipe):
         warnings += options.review(deployment.config)
-    archive = b"" if all(images.values()) else pack_source(find_checkout(options.source))
+    archive = b""
+    versions = None
+    if installing := [platform.cluster for platform in platforms if not images[platform.cluster.name]]:
+        checkout = find_checkout(options.source)
+        versions = FleetVersions(deployment.config.fleet(), installing, checkout)
+        warnings += _check_versions(versions, for_submission)
+        archive = pack_source(checkout)
     jobs = []
     for platform in platforms:
         cluster = platform.cluster
@@ -111,13 +120,22 @@ def build_jobs(config: FleetConfig, options: JobOptions, *, for_submission: bool
             size=size_machine(cluster, inputs[cluster.name], estimates.get(cluster.name, {})),
             image=images[cluster.name],
             archive=archive,
+            versions=versions,
             directory=directory,
             for_submission=for_submission,
         )
         path = directory / f"{cluster.name}.{platform.settings.key}.yaml"
         jobs.append(Job(cluster, platform, path, platform.build_documents(request), request.inputs))
     warnings = [*find_problems(deployment, inputs, images), *warnings, *size_warnings]
-    return JobSet(deployment, directory, jobs, archive, warnings)
+    return JobSet(deployment, directory, jobs, archive, versions.compared if versions else {}, warnings)
+
+
+def _check_versions(versions: FleetVersions, for_submission: bool) -> list[str]:
+    """Return warnings about versions that may differ. Conflicts with this machine prevent a submission."""
+    conflicts = [*versions.find_conflicts()]
+    if conflicts and for_submission:
+        raise ConfigError("\n".join(conflicts))
+    return [*conflicts, *versions.find_unchecked_clusters()]
 
 
 def _check_inputs(

@@ -24,6 +24,8 @@ class SubmissionRecord(BaseModel):
     """Where the run is stored."""
     settings: str
     """A hash of the settings that all clusters must share."""
+    versions: dict[str, str] = {}
+    """The compared package versions that the jobs install."""
     clients: list[Annotated[RecordedClient, Field(discriminator="platform")]]
 
     @staticmethod

@@ -15,6 +15,7 @@ from moe_fragment.launch.platforms.clients.local import LocalClient
 from moe_fragment.launch.platforms.clients.tool import PlatformError
 from moe_fragment.launch.platforms.credentials import credential_warnings, find_credentials
 from moe_fragment.launch.platforms.documents import resource_name
+from moe_fragment.launch.platforms.fleet_versions import describe_versions
 from moe_fragment.launch.platforms.job_set import JobSet
 from moe_fragment.launch.platforms.jobs import coordinator_commands, join_command, write_files
 from moe_fragment.launch.platforms.record import SubmissionRecord
@@ -49,6 +50,7 @@ class Submission:
             recipe=recipe.resolve(),
             address=run_address(config),
             settings=config.fingerprint() + config.script_fingerprint(),
+            versions=dict(job_set.versions),
             clients=[*self.clients.values()],
         )
         self.secret_file = secret_path(self._record.address)
@@ -63,6 +65,8 @@ class Submission:
         self._secret, self._bucket = open_storage(config, known)
         self.final_step = final_step(job_set, self._bucket)
         self.pending = [] if self.final_step else [name for name in self.clients if name not in self.running]
+        if active and self.pending:
+            _check_same_versions(config.name, self._record, active[0])
         self.jobs = {job.cluster.name: job for job in job_set.jobs if job.cluster.name in self.pending}
         self.credentials: dict[str, dict[str, str]] = {}
         warnings = [*job_set.warnings]
@@ -179,3 +183,15 @@ def _active_clients(run: str, wanted: SubmissionRecord) -> list[Client]:
             )
         active.append(client)
     return active
+
+
+def _check_same_versions(run: str, wanted: SubmissionRecord, active: Client) -> None:
+    """Raise `ConfigError` if new jobs would install other versions than the `active` one has."""
+    earlier = SubmissionRecord.read(run) or wanted
+    changed = {name: old for name, old in earlier.versions.items() if wanted.versions.get(name, old) != old}
+    if changed:
+        new = {name: wanted.versions[name] for name in changed}
+        raise ConfigError(
+            f"{active} is active with {describe_versions(changed)}, but new jobs would install "
+            f"{describe_versions(new)}; submit from the earlier environment and checkout, or use --cancel first"
+        )

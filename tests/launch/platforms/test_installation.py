@@ -17,10 +17,18 @@ import yaml
 from packaging.requirements import Requirement
 from packaging.version import Version
 
-from moe_fragment.launch.platforms import installation
 from moe_fragment.launch.platforms.jobs import write_jobs
 from tests.fleet.platforms import BASH
-from tests.launch.platforms.test_jobs import ROOT, kubernetes, pod, skypilot, task, write, write_recipe
+from tests.launch.platforms.test_jobs import (
+    ROOT,
+    install_here,
+    kubernetes,
+    pod,
+    skypilot,
+    task,
+    write,
+    write_recipe,
+)
 from tests.launch.platforms.test_jobs import project as project
 
 UV = """\
@@ -39,7 +47,7 @@ INSTALLING_POD = kubernetes(image=None, provided_paths=["text.txt"])
 
 @pytest.fixture(autouse=True)
 def machine(project, monkeypatch):
-    monkeypatch.setattr(installation.metadata, "version", lambda _: "2.13.0+cpu")
+    install_here(monkeypatch, torch="2.13.0+cpu")
     write_program("bin/uv", UV)
     write_program("bin/pip", "")
     write_program("bin/moe-fragment", "touch started")
@@ -113,7 +121,7 @@ def test_amd_jobs_install_the_rocm_build(accelerator):
         ("t4", "7.5, 580.65.06", None, "torch==2.13.0"),
         ("v100", "7.0, 580.65.06", "cu126", "torch==2.13.0"),
         ("v100", "12.0, 580.65.06\n7.0, 580.65.06", "cu126", "torch==2.13.0"),
-        ("5090", "12.0, 580.65.06", None, "torch==2.13.0"),
+        ("5090", "12.0, 580.65.06", None, "torch<2.12"),
         ("5090", "12.0, 570.148.08", "cu128", "torch<2.12"),
         ("h100", "NVIDIA-SMI has failed", None, "torch==2.13.0"),
     ],
@@ -138,7 +146,7 @@ def test_pod_asks_the_mounted_driver_which_build_to_install():
 
 @pytest.mark.parametrize(("accelerator", "backend"), [("v100", "cu126"), ("mi300x", "rocm7.2")])
 def test_release_without_a_suitable_build_is_replaced_by_an_earlier_one(monkeypatch, accelerator, backend):
-    monkeypatch.setattr(installation.metadata, "version", lambda _: "2.16.0")
+    install_here(monkeypatch, torch="2.16.0")
     write_program("bin/nvidia-smi", "echo 7.0, 580.65.06")
     write(ada={**skypilot(), "accelerator": accelerator})
     run_setup()

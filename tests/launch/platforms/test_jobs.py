@@ -9,15 +9,17 @@ import shlex
 import subprocess
 import tarfile
 import tomllib
+from importlib import metadata
 from pathlib import Path
 
 import pytest
 import yaml
 from typer.testing import CliRunner
 
+from moe_fragment import __version__
 from moe_fragment.cli import app
 from moe_fragment.launch.fleet import launch
-from moe_fragment.launch.platforms import installation, job_set
+from moe_fragment.launch.platforms import job_set
 from moe_fragment.launch.platforms.documents import dump_documents, resource_name
 from moe_fragment.launch.platforms.jobs import write_jobs
 from moe_fragment.launch.platforms.source import SHIPPED_FILES, SOURCE_FILES, pack_source
@@ -27,6 +29,7 @@ from tests.fleet.platforms import BASH, SECRET, printed_arguments, printed_secre
 from tests.stand_ins.user import become_new_user
 
 ROOT = Path(__file__).parents[3]
+LOCKED = dict(re.findall(r"(?m)^(transformers|deepspeed)==(\S+)", (ROOT / "constraints.txt").read_text()))
 BUCKET = [
     *("fabric.object_store=s3://bucket/fleets", "topology.coordinator=null", "sync.strategy=diloco"),
     *("experts.exchange=local", "placement.policy=replicated"),
@@ -39,6 +42,13 @@ def project(tmp_path, tmp_path_factory, monkeypatch):
     monkeypatch.setattr(job_set, "pack_source", lambda _: b"source")
     become_new_user(tmp_path_factory.mktemp("user"), monkeypatch)
     monkeypatch.setenv("MOE_FRAGMENT_SECRET", SECRET)
+
+
+def install_here(monkeypatch, **versions):
+    """Make this machine appear to have `versions`, and otherwise the checkout's versions."""
+    versions = {"moe_fragment": __version__, **LOCKED, **versions}
+    real = metadata.version
+    monkeypatch.setattr(metadata, "version", lambda name: versions.get(name) or real(name))
 
 
 def write(*overrides, ada=None, bob=None, **options):
@@ -257,7 +267,7 @@ def test_clusters_that_cannot_meet_are_told_overrides_that_work():
     ],
 )
 def test_machines_install_a_released_torch(monkeypatch, installed, requirement):
-    monkeypatch.setattr(installation.metadata, "version", lambda _: installed)
+    install_here(monkeypatch, torch=installed)
     write(ada=skypilot())
     assert f" {requirement} " in task()["setup"]
 
@@ -283,8 +293,9 @@ def test_text_that_a_yaml_parser_could_convert_is_quoted(text):
     assert re.search(f"['\"]{text}['\"]", dump_documents([{"args": [text]}]))
 
 
-def test_setup_installs_the_uploaded_source(tmp_path):
+def test_setup_installs_the_uploaded_source(tmp_path, monkeypatch):
     """`uv` is replaced by a script that records its calls, because a real installation downloads torch."""
+    install_here(monkeypatch)
     write(*BUCKET, ada=skypilot(task={"setup": "echo $VIRTUAL_ENV > last"}))
     (uv := tmp_path / ".local/bin/uv").parent.mkdir(parents=True)
     uv.write_text(

@@ -21,7 +21,7 @@ from moe_fragment.launch.platforms.record import lock_run
 from moe_fragment.remote_storage.bucket import Bucket
 from moe_fragment.remote_storage.mirror import open_run
 from moe_fragment.schema import ConfigError
-from tests.launch.platforms.test_jobs import BUCKET, kubernetes, skypilot, write_recipe
+from tests.launch.platforms.test_jobs import BUCKET, install_here, kubernetes, skypilot, write_recipe
 from tests.launch.platforms.test_jobs import project as project
 from tests.s3 import ACCESS_KEY, SECRET_KEY, s3
 from tests.s3 import BUCKET as BUCKET_NAME
@@ -151,6 +151,32 @@ def test_active_run_is_not_mixed_with_another(cloud, monkeypatch):
     with pytest.raises(ConfigError, match="still being cancelled"):
         submit()
     assert cloud.machines == first
+
+
+def test_nothing_is_rented_if_the_cluster_on_this_machine_could_not_join(cloud, monkeypatch):
+    install_here(monkeypatch, torch="2.16.0")
+    write_recipe(ada={**skypilot(), "accelerator": "h100"})
+    with pytest.raises(ConfigError, match=r"with torch 2\.16, but the jobs install 2\.14.*'torch<2\.15'"):
+        submit()
+    assert not cloud.machines
+
+
+def test_no_job_is_added_with_other_versions_than_the_active_ones(cloud, monkeypatch):
+    write_recipe(ada=skypilot(), bob=skypilot())
+    install_here(monkeypatch, torch="2.13.0")
+    submit()
+    install_here(monkeypatch, torch="2.14.0")
+    submit()  # both are active
+    with open_state() as state:
+        state["jobs"][0]["status"] = "FAILED"
+    with pytest.raises(
+        ConfigError, match=r"active with torch 2\.13, but new jobs would install torch 2\.14;"
+    ):
+        submit()
+    assert len(cloud.state["jobs"]) == 2
+    install_here(monkeypatch, torch="2.13.1")
+    submit()
+    assert len(cloud.state["jobs"]) == 3
 
 
 def test_stored_run_needs_its_own_secret(cloud, monkeypatch):

@@ -21,7 +21,6 @@ from moe_fragment.launch.platforms.deployment import (
 from moe_fragment.launch.platforms.documents import mapping_at, merge, resource_name
 from moe_fragment.launch.platforms.google_key import WRITE_GOOGLE_KEY
 from moe_fragment.launch.platforms.gpus import gpu_vendor, has_arm_host
-from moe_fragment.launch.platforms.inputs import Inputs
 from moe_fragment.launch.platforms.installation import HOME, PYTHON, install_script
 from moe_fragment.launch.platforms.job_request import JobRequest
 from moe_fragment.launch.platforms.kubernetes.capacity import REQUIRED_AFFINITY
@@ -87,7 +86,7 @@ def build_manifest(request: JobRequest, job: KubernetesJob) -> list[dict[str, An
     container = _container(
         deployment, cluster, name, name if request.for_submission else resource_name(deployment.config.name)
     )
-    container |= _command(deployment, cluster, inputs, installs=bool(sources))
+    container |= _command(request, installs=bool(sources))
     container["resources"]["requests"] = {
         "cpu": cluster.ranks_per_host,
         "memory": f"{size.memory_gib}Gi",
@@ -166,10 +165,11 @@ def _installing_container() -> dict[str, Any]:
     }
 
 
-def _command(
-    deployment: Deployment, cluster: Cluster, inputs: Inputs, *, installs: bool
-) -> dict[str, list[str]]:
+def _command(request: JobRequest, *, installs: bool) -> dict[str, list[str]]:
     """Return the container's `command` and `args`: `join`, after any commands that provide what the image lacks."""
+    deployment = request.deployment
+    cluster = request.cluster
+    inputs = request.inputs
     script = _FIND_NVIDIA_DRIVER if gpu_vendor(cluster) == "NVIDIA" else ""
     if installs:
         script += f"""\
@@ -177,7 +177,7 @@ trap 'exit 1' ERR # uv exits with {BAD_INPUT} after a network error, which would
 pip install --quiet --user --no-warn-script-location uv
 mkdir -p {HOME}
 cat {_SOURCE_DIRECTORY}/part-* > {HOME}/source.tar.gz
-{install_script(deployment, cluster)}trap - ERR
+{install_script(request)}trap - ERR
 """
     if "gcs" in deployment.extras:
         script += WRITE_GOOGLE_KEY

@@ -70,7 +70,7 @@ def build_task(request: JobRequest, job: SkyPilotJob) -> dict[str, Any]:
     cluster = request.cluster
     inputs = request.inputs
     field = f"{platform_field(cluster)}.task"
-    setup = "set -e\n" + (_PLACE_FILES if inputs.files else "") + install_script(deployment, cluster)
+    setup = "set -e\n" + (_PLACE_FILES if inputs.files else "") + install_script(request)
     run = _CACHE_ON_VOLUME if job.volume else ""
     if "gcs" in deployment.extras:
         run += WRITE_GOOGLE_KEY
