@@ -1,0 +1,132 @@
+"""Compares a compiled function with eager mode, on copies of real inputs, in the forward and the backward pass."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from moe_fragment.compilation.region import module_view
+
+_FP32_TOLERANCE = 1e-4
+_ROUNDINGS = 8
+"""The tolerance in half precision, in units of its epsilon. Eager mode rounds after every operator."""
+_MAX_FLIPPED_SHARE = 0.01
+"""The share of integer results, such as expert ids or quantization levels, that rounding may change."""
+
+
+class DisagreementError(ArithmeticError):
+    """A compiled function has computed other results than eager mode."""
+
+
+def copy_arguments(args: Sequence[Any]) -> tuple[Any, ...]:
+    """Return copies of a region's arguments that share no tensor, hook or autograd history with the originals."""
+    return tuple(map(_copy, args))
+
+
+def _copy(value: Any) -> Any:
+    if isinstance(value, nn.Module):
+        view = module_view(value)
+        for store in ("_parameters", "_buffers"):
+            vars(view)[store] = {name: _copy(tensor) for name, tensor in vars(view)[store].items()}
+        return view
+    if not isinstance(value, Tensor):
+        return value
+    # The strides are kept, because a graph is specialized to them.
+    span = 1 + sum((size - 1) * stride for size, stride in zip(value.shape, value.stride(), strict=True))
+    storage = value.detach().as_strided((span if value.numel() else 0,), (1,)).clone()
+    copy = value.new_empty(0).set_(storage.untyped_storage(), 0, value.shape, value.stride())
+    if isinstance(value, nn.Parameter):
+        return nn.Parameter(copy, requires_grad=value.requires_grad)
+    return copy.requires_grad_(value.requires_grad)
+
+
+def check_agreement(
+    eager: Callable[..., Any], compiled: Callable[..., Any], args: Sequence[Any], *, is_exact: bool
+) -> None:
+    """Run both functions on copies of `args`. Raise `DisagreementError` if results or gradients differ.
+
+    With `is_exact`, the arguments are compared too, since such a function may write its result into one.
+    """
+    inputs = (copy_arguments(args), copy_arguments(args))
+    expected = _tensors(eager(*inputs[0]))
+    actual = _tensors(compiled(*inputs[1]))
+    if [(each.shape, each.dtype) for each in expected] != [(each.shape, each.dtype) for each in actual]:
+        raise DisagreementError("its results differ from eager mode in shape or dtype")
+    if is_exact:
+        pairs = zip([*expected, *_tensors(inputs[0])], [*actual, *_tensors(inputs[1])], strict=True)
+        if not all(torch.allclose(first, second, 0, 0, equal_nan=True) for first, second in pairs):
+            raise DisagreementError("its results are not bit-identical to eager mode")
+        return
+    tolerance = _tolerance([*expected, *_tensors(args)])
+    is_kept_T = _rows_with_equal_integers(expected, actual)
+    floats = [
+        [_keep_rows(each, is_kept_T) for each in results if each.is_floating_point()]
+        for results in (expected, actual)
+    ]
+    _compare("results", *floats, tolerance)
+    if any(each.requires_grad for each in floats[0]):
+        _compare("gradients", *map(_gradients, floats, inputs), tolerance)
+
+
+def _tensors(values: Any) -> list[Tensor]:
+    """Return the tensors among a region's results or arguments."""
+    tensors: list[Tensor] = []
+    for value in values if isinstance(values, tuple | list) else (values,):
+        if isinstance(value, nn.Module):
+            tensors += value.parameters(recurse=False)
+        elif isinstance(value, Tensor):
+            tensors.append(value)
+    return tensors
+
+
+def _tolerance(tensors: Sequence[Tensor]) -> float:
+    dtypes = {tensor.dtype for tensor in tensors if tensor.is_floating_point()}
+    device_type = tensors[0].device.type
+    if torch.is_autocast_enabled(device_type):
+        dtypes.add(torch.get_autocast_dtype(device_type))
+    return max([_FP32_TOLERANCE, *(_ROUNDINGS * torch.finfo(dtype).eps for dtype in dtypes)])
+
+
+def _rows_with_equal_integers(expected: Sequence[Tensor], actual: Sequence[Tensor]) -> Tensor | None:
+    """Return a mask of the rows whose integer results agree, or None if all do."""
+    is_kept_T = None
+    for first, second in zip(expected, actual, strict=True):
+        if first.is_floating_point() or torch.equal(first, second):
+            continue
+        is_equal = first == second
+        flipped = 1 - float(is_equal.float().mean())
+        if flipped > _MAX_FLIPPED_SHARE:
+            raise DisagreementError(f"{flipped:.0%} of its integer results differ from eager mode")
+        is_equal_T = is_equal.reshape(len(first), -1).all(1)
+        is_kept_T = is_equal_T if is_kept_T is None else is_kept_T & is_equal_T
+    return is_kept_T
+
+
+def _keep_rows(tensor: Tensor, is_kept_T: Tensor | None) -> Tensor:
+    return tensor if is_kept_T is None or tensor.shape[:1] != is_kept_T.shape else tensor[is_kept_T]
+
+
+def _gradients(results: Sequence[Tensor], args: Sequence[Any]) -> list[Tensor]:
+    """Backpropagate the same random gradients in every call, without using the global random generators."""
+    outputs = [result for result in results if result.requires_grad]
+    generator = torch.Generator(outputs[0].device).manual_seed(0)
+    gradients = [output.new_empty(output.shape).normal_(generator=generator) for output in outputs]
+    leaves = [tensor for tensor in _tensors(args) if tensor.requires_grad]
+    return list(torch.autograd.grad(outputs, leaves, gradients, materialize_grads=True))
+
+
+@torch.no_grad()
+def _compare(what: str, expected: Sequence[Tensor], actual: Sequence[Tensor], tolerance: float) -> None:
+    for first, second in zip(expected, actual, strict=True):
+        is_finite = first.isfinite()  # Masked experts have infinite logits.
+        reference = first.float().where(is_finite, 0)
+        error = float(torch.linalg.vector_norm(second.float().where(is_finite, 0) - reference))
+        scale = float(torch.linalg.vector_norm(reference))
+        if not error <= tolerance * scale:
+            difference = error / scale if scale else error
+            raise DisagreementError(
+                f"its {what} differ from eager mode by {difference:.1e}, where {tolerance:.1e} is allowed"
+            )

@@ -1,0 +1,105 @@
+"""Regions: pure functions that every layer calls, and that run compiled while a compiler is active.
+
+A region communicates with nobody, calls no module hooks and draws no random numbers. Parameter gathering, token
+dispatch and the switches between interleaved micro-batches therefore all happen between regions.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Generic, Protocol, TypeVar, cast
+
+import torch
+from torch.utils.checkpoint import checkpoint
+
+T = TypeVar("T")
+
+NOT_COMPILED: Any = object()
+"""The result of a call for which no compiled graph exists."""
+
+
+class Runner(Protocol):
+    """Runs the compiled graphs of regions."""
+
+    def run(self, region: Region[Any], args: tuple[Any, ...], recompute: bool) -> Any:
+        """Return the result of a compiled graph, or `NOT_COMPILED`."""
+
+
+_runner: Runner | None = None
+
+
+def set_runner(runner: Runner | None) -> None:
+    """Make `runner` run all regions of this process. With None, they run eagerly."""
+    global _runner
+    _runner = runner
+
+
+def is_compiling_regions() -> bool:
+    """Return whether regions may run compiled."""
+    return _runner is not None
+
+
+class Region(Generic[T]):
+    """A pure function of positional tensors, constants and module views. It returns one tensor or a tuple of them.
+
+    Args:
+        name: what messages call the region.
+        dynamic: the dimensions that depend on the number of tokens, by argument name.
+        needs_grad: whether to compile only the calls that record gradients. Evaluation then computes like the export.
+        is_exact: whether compiled results must equal eager ones bit for bit, because all sites need the same.
+    """
+
+    def __init__(
+        self,
+        function: Callable[..., T],
+        name: str,
+        dynamic: Mapping[str, Sequence[int]],
+        *,
+        needs_grad: bool = False,
+        is_exact: bool = False,
+    ) -> None:
+        self.function = function
+        self.name = name
+        self.needs_grad = needs_grad
+        self.is_exact = is_exact
+        arguments = list(inspect.signature(function).parameters)
+        self.dynamic = {arguments.index(argument): tuple(dims) for argument, dims in dynamic.items()}
+        """The dynamic dimensions, by argument position."""
+
+    def __call__(self, *args: Any, recompute: bool = False) -> T:
+        """Call the function. With `recompute`, it saves only its inputs for the backward pass."""
+        if self.needs_grad and not torch.is_grad_enabled():
+            return self.function(*args)
+        if not torch.compiler.is_dynamo_compiling() and _runner is not None:
+            result = _runner.run(self, args, recompute)
+            if result is not NOT_COMPILED:
+                return cast("T", result)
+        return call(self.function, recompute, *args)
+
+
+def call(function: Callable[..., T], recompute: bool, *args: Any) -> T:
+    """Call `function`, under activation checkpointing if `recompute` is set."""
+    if recompute:
+        return cast("T", checkpoint(function, *args, use_reentrant=False, preserve_rng_state=False))
+    return function(*args)
+
+
+def region(
+    name: str, *, needs_grad: bool = False, is_exact: bool = False, **dynamic: Sequence[int]
+) -> Callable[[Callable[..., T]], Region[T]]:
+    """Return a decorator that makes a function a `Region`. Keywords give each argument's dynamic dimensions."""
+    return lambda function: Region(function, name, dynamic, needs_grad=needs_grad, is_exact=is_exact)
+
+
+def module_view(module: torch.nn.Module) -> Any:
+    """Return a shallow copy of a module for use as a region's argument. It shares the module's tensors.
+
+    The copy has no `forward` of its own, and plain dictionaries where ZeRO-3 has ones that gather parameters.
+    """
+    view = object.__new__(type(module))
+    attributes = vars(view)
+    attributes.update(vars(module))
+    attributes.pop("forward", None)
+    attributes["_parameters"] = dict(module._parameters.items())
+    return view
