@@ -12,6 +12,7 @@ from collections.abc import Iterator
 import torch
 
 from moe_fragment.codecs.scratch import Scratch
+from moe_fragment.compilation.region import Region
 from moe_fragment.wire_formats.codec_stages import SCALE_BYTES, block_count
 
 _LARGEST = torch.finfo(torch.float32).max
@@ -48,6 +49,9 @@ def absmax(rows: torch.Tensor) -> torch.Tensor:
     return torch.maximum(rows.amax(1, keepdim=True), rows.amin(1, keepdim=True).neg_())
 
 
+_absmax = Region(absmax, "sync scales", {"rows": [0]}, is_exact=True)
+
+
 def block_absmax(values: torch.Tensor, block: int | None) -> torch.Tensor:
     """Return the largest absolute value in each `block` elements of a vector: [n] to [blocks, 1].
 
@@ -56,7 +60,7 @@ def block_absmax(values: torch.Tensor, block: int | None) -> torch.Tensor:
     """
     largest = values.new_empty(block_count(len(values), block), 1)
     for largest_B1, values_BW in by_block(block, largest, values):
-        largest_B1.copy_(absmax(values_BW))
+        largest_B1.copy_(_absmax(values_BW))
     check_encodable(largest)
     return largest
 

@@ -27,6 +27,7 @@ from moe_fragment.codecs.blocks import absmax, inverse
 from moe_fragment.codecs.packing import RowLayout
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.staging import HostCopy
+from moe_fragment.compilation.region import Region
 from moe_fragment.wire_formats.codec_stages import block_count, packed_bytes
 from moe_fragment.wire_formats.rows import RowFormat
 
@@ -147,21 +148,34 @@ class _Integers:
         return _apply_in_chunks(self._decode, *columns)[0]
 
     def _encode(self, rows_ND: torch.Tensor) -> tuple[torch.Tensor, ...]:
-        values_ND = rows_ND.float()
-        values_NBW = self._in_blocks(rotate(values_ND) if self._rotated else values_ND)
+        exponent_N1, offset_NB, levels_ND = _quantize(
+            self, rotate(rows_ND.float()) if self._rotated else rows_ND
+        )
+        return exponent_N1, offset_NB, self._pack(levels_ND)
+
+    def quantize(self, rows_ND: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        """Return the rows' exponents, the blocks' offsets, and the values as int8 levels."""
+        values_NBW = self._in_blocks(rows_ND.float())
         largest_NB = absmax(values_NBW.reshape(-1, self._block)).view(-1, self._blocks)
         exponent_N1 = (largest_NB.amax(1, keepdim=True).view(torch.int32) >> _EXPONENT).to(torch.uint8)
         eighths_NB = (largest_NB / _power(exponent_N1)).view(torch.int32) >> _EIGHTH
         offset_NB = (_TWO - 1 - eighths_NB).clamp_(0, 255).to(torch.uint8)
         levels_NBW = (values_NBW * inverse(self._scales(exponent_N1, offset_NB))).round_().to(torch.int8)
-        return exponent_N1, offset_NB, self._pack(levels_NBW.flatten(1))
+        return exponent_N1, offset_NB, levels_NBW.flatten(1)
 
     def _decode(
         self, exponent_N1: torch.Tensor, offset_NB: torch.Tensor, packed: torch.Tensor
     ) -> tuple[torch.Tensor]:
-        values_NBW = self._in_blocks(self._unpack(packed)) * self._scales(exponent_N1, offset_NB)
+        values_ND = _dequantize(self, exponent_N1, offset_NB, self._unpack(packed))
+        return (rotate(values_ND, back=True).to(self._dtype) if self._rotated else values_ND,)
+
+    def dequantize(
+        self, exponent_N1: torch.Tensor, offset_NB: torch.Tensor, levels_ND: torch.Tensor
+    ) -> torch.Tensor:
+        """Invert `quantize`. The result is in fp32 if it has yet to be rotated back."""
+        values_NBW = self._in_blocks(levels_ND) * self._scales(exponent_N1, offset_NB)
         values_ND = values_NBW.flatten(1)[:, : self._width]
-        return ((rotate(values_ND, back=True) if self._rotated else values_ND).to(self._dtype).contiguous(),)
+        return values_ND if self._rotated else values_ND.to(self._dtype).contiguous()
 
     def _scales(self, exponent_N1: torch.Tensor, offset_NB: torch.Tensor) -> torch.Tensor:
         """Decode the quantization scales, as fp32 [tokens, blocks, 1].
@@ -202,6 +216,12 @@ class _Integers:
         codes = packed.new_empty(len(packed), packed.shape[1] * 8 // self._bits)
         unpack(packed.view(-1), self._bits, codes.view(-1), Scratch())
         return codes.view(torch.int8) - self._levels
+
+
+_quantize = Region(_Integers.quantize, "dispatch quantization", {"rows_ND": [0]})
+_dequantize = Region(
+    _Integers.dequantize, "dispatch dequantization", {"exponent_N1": [0], "offset_NB": [0], "levels_ND": [0]}
+)
 
 
 def _apply_in_chunks(

@@ -20,6 +20,7 @@ import torch
 from torch.autograd.function import once_differentiable
 from torch.autograd.graph import get_gradient_edge
 
+from moe_fragment.compilation.region import is_compiling_regions, region
 from moe_fragment.experts.delayed_wgrad import WgradQueue
 from moe_fragment.experts.pairs import Chunk, Pairs, split_pairs, sum_chunks, zero_padding
 from moe_fragment.experts.projection import Projection
@@ -129,9 +130,15 @@ class _Mlp:
         return _Saved(self.up.forward(x_PD, low_rank_PR, chunk), low_rank_PR)
 
     def down_forward(self, saved: _Saved, weights_TK: torch.Tensor, chunk: Chunk) -> torch.Tensor:
-        inner_PI = self.activation(saved.up_PH)
-        output_PD = self.down.forward(inner_PI, self.down.low_rank(inner_PI, chunk), chunk)
-        return output_PD.mul_(_weights_of(weights_TK, chunk))
+        weights_P1 = _weights_of(weights_TK, chunk)
+        if not is_compiling_regions():
+            inner_PI = self.activation(saved.up_PH)
+            return self.down.forward(inner_PI, self.down.low_rank(inner_PI, chunk), chunk).mul_(weights_P1)
+        # A fused kernel applies the routing weights for free, which saves a pass over the outputs.
+        inner_PI = _weighted_activation(self.activation, saved.up_PH, weights_P1, chunk.pairs.is_padding_P1)
+        return self.down.forward(
+            inner_PI, self.down.low_rank(inner_PI, chunk), chunk, bias_weights_P1=weights_P1
+        )
 
     def down_backward(
         self, grad_TD: torch.Tensor, saved: _Saved, weights_TK: torch.Tensor, chunk: Chunk
@@ -142,19 +149,48 @@ class _Mlp:
         """
         weights_P1 = _weights_of(weights_TK, chunk)
         up_PH = saved.up_PH.detach().requires_grad_()
+        if is_compiling_regions():
+            return self._fused_down_backward(grad_TD, up_PH, weights_P1, chunk)
         with torch.enable_grad():
             inner_PI = self.activation(up_PH)
         inner_edge = get_gradient_edge(inner_PI)
         grad_PD = grad_TD.index_select(0, chunk.pairs.token_P)
         grad_PI = self._weighted_input_gradient(grad_PD, inner_PI.detach(), weights_P1, chunk)
         grad_weights_P1 = (grad_PI * inner_PI).sum(1, keepdim=True, dtype=weights_P1.dtype)
-        if (bias_PD := self.down.bias(chunk)) is not None:
-            grad_weights_P1 += (grad_PD * bias_PD).sum(1, keepdim=True, dtype=weights_P1.dtype)
-        if "bias" in self.down.trained:
-            self.down.bias_backward(grad_PD * weights_P1, chunk)
-        del inner_PI, grad_PD, bias_PD  # This lowers the peak memory.
+        if (through_bias_P1 := self._bias_backward(grad_PD, weights_P1, chunk)) is not None:
+            grad_weights_P1 += through_bias_P1
+        del inner_PI, grad_PD  # This lowers the peak memory.
         (grad_PH,) = torch.autograd.grad([inner_edge], [up_PH], [grad_PI.mul_(weights_P1)])
         return grad_PH, zero_padding(grad_weights_P1, chunk.pairs)
+
+    def _fused_down_backward(
+        self, grad_TD: torch.Tensor, up_PH: torch.Tensor, weights_P1: torch.Tensor, chunk: Chunk
+    ) -> tuple[torch.Tensor, torch.Tensor]:
+        """Compute `down_backward` with one region, which is differentiated for both of its inputs."""
+        inputs = (up_PH, weights_P1.detach().requires_grad_())
+        with torch.enable_grad():
+            inner_PI = _weighted_activation(self.activation, *inputs, chunk.pairs.is_padding_P1)
+        inner_edge = get_gradient_edge(inner_PI)
+        grad_PD = grad_TD.index_select(0, chunk.pairs.token_P)
+        grad_PI = self.down.backward(
+            grad_PD, inner_PI.detach, self.down.low_rank(inner_PI.detach(), chunk), chunk
+        )
+        through_bias_P1 = self._bias_backward(grad_PD, weights_P1, chunk)
+        del inner_PI, grad_PD
+        grad_PH, grad_weights_P1 = torch.autograd.grad([inner_edge], inputs, [grad_PI])
+        if through_bias_P1 is not None:
+            grad_weights_P1 += zero_padding(through_bias_P1, chunk.pairs)
+        return grad_PH, grad_weights_P1
+
+    def _bias_backward(
+        self, grad_PD: torch.Tensor, weights_P1: torch.Tensor, chunk: Chunk
+    ) -> torch.Tensor | None:
+        """Record the gradient of the down projection's bias, and return its part of the routing weights' gradient."""
+        if (bias_PD := self.down.bias(chunk)) is None:
+            return None
+        if "bias" in self.down.trained:
+            self.down.bias_backward(grad_PD * weights_P1, chunk)
+        return (grad_PD * bias_PD).sum(1, keepdim=True, dtype=weights_P1.dtype)
 
     def _weighted_input_gradient(
         self, grad_PD: torch.Tensor, inner_PI: torch.Tensor, weights_P1: torch.Tensor, chunk: Chunk
@@ -172,6 +208,20 @@ class _Mlp:
         return self.up.backward(
             grad_PH, lambda: hidden_TD.index_select(0, chunk.pairs.token_P), saved.low_rank_PR, chunk
         )
+
+
+@region("expert activation", up_PH=[0], weights_P1=[0], is_padding_P1=[0])
+def _weighted_activation(
+    activation: Callable[[torch.Tensor], torch.Tensor],
+    up_PH: torch.Tensor,
+    weights_P1: torch.Tensor,
+    is_padding_P1: torch.Tensor | None,
+) -> torch.Tensor:
+    """Return the experts' activations times their routing weights. Padding gets zeros, and zero gradients."""
+    if is_padding_P1 is not None:
+        up_PH = up_PH.masked_fill(is_padding_P1, 0)
+        weights_P1 = weights_P1.masked_fill(is_padding_P1, 0)
+    return (activation(up_PH) * weights_P1).to(up_PH.dtype)
 
 
 def _weights_of(weights_TK: torch.Tensor, chunk: Chunk) -> torch.Tensor:

@@ -99,13 +99,23 @@ class Projection:
             slot_P = slot_P.clamp_max(len(bias_EO) - 1)
         return bias_EO.index_select(0, slot_P)
 
-    def forward(self, x_PI: torch.Tensor, low_rank_PR: torch.Tensor | None, chunk: Chunk) -> torch.Tensor:
-        """Return the layer's output [P, O]. `low_rank_PR` is the result of `low_rank`."""
+    def forward(
+        self,
+        x_PI: torch.Tensor,
+        low_rank_PR: torch.Tensor | None,
+        chunk: Chunk,
+        *,
+        bias_weights_P1: torch.Tensor | None = None,
+    ) -> torch.Tensor:
+        """Return the layer's output [P, O]. `low_rank_PR` is the result of `low_rank`.
+
+        If the rows of `x_PI` are already weighted, `bias_weights_P1` applies the same weights to the bias.
+        """
         y_PO = self._matmul("weight", x_PI, chunk, backward=False)
         if low_rank_PR is not None:
             y_PO += self._matmul("lora_B", low_rank_PR, chunk, backward=False)
         if (bias_PO := self.bias(chunk)) is not None:
-            y_PO += bias_PO
+            y_PO += bias_PO if bias_weights_P1 is None else bias_PO.mul_(bias_weights_P1)
         return y_PO
 
     def input_gradient(self, grad_PO: torch.Tensor, chunk: Chunk) -> torch.Tensor:

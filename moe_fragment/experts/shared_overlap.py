@@ -27,6 +27,8 @@ SHARED_LAST = (
     "solar_open",
 )
 """Model types of transformers whose MoE blocks call `shared_experts` on the block input after the routed experts."""
+INNER_FORWARD = "inner_forward"
+"""The attribute in which patched shared experts keep the function that computes them."""
 
 _work: ContextVar[Work | None] = ContextVar("overlapped_work", default=None)
 """The shared-expert computation to run during the current all-to-all, set per interleaved micro-batch part."""
@@ -61,7 +63,12 @@ def overlap_shared_experts(block: Any) -> None:
 
     The block's model type must be in `SHARED_LAST`.
     """
-    block_forward, shared = block.forward, block.shared_experts.forward
+    block_forward = block.forward
+    attributes = vars(block.shared_experts)
+    attributes[INNER_FORWARD] = block.shared_experts.forward
+
+    def shared(hidden_states: torch.Tensor) -> Any:
+        return attributes[INNER_FORWARD](hidden_states)
 
     def forward(hidden_states: torch.Tensor) -> Any:
         if hasattr(

@@ -10,7 +10,9 @@ and its experts.
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any
 
@@ -20,6 +22,8 @@ from torch.overrides import TorchFunctionMode
 
 from moe_fragment.experts.counts import RoutingCache, replay
 from moe_fragment.models.moe_layers import is_experts_module
+from moe_fragment.models.regions import recompute_regions
+from moe_fragment.settings.activation_checkpointing import Level, is_layer_recomputed, recomputed_fraction
 
 _router_scope: ContextVar[ExitStack | None] = ContextVar("router_scope", default=None)
 """Holds `_TopKReplay` while a router runs. It is None outside of checkpointed layers."""
@@ -77,12 +81,24 @@ def _end_routing(_module: nn.Module, _inputs: Any) -> None:
         scope.close()
 
 
+@contextmanager
+def replayed_top_k() -> Iterator[None]:
+    """Record or replay the `topk` calls of the block, if the layer is checkpointed.
+
+    A router that uses this sets `replays_top_k`. The rest of its MoE block can then be compiled.
+    """
+    with nullcontext() if _router_scope.get() is None else _TopKReplay():
+        yield
+
+
 def _hook_routers(model: nn.Module) -> None:
     for name, module in model.named_modules():
         if not is_experts_module(module) or _end_routing in module._forward_pre_hooks.values():
             continue
         block_name = name.replace(".base_layer", "").rpartition(".")[0]  # peft may have wrapped the experts.
         block = model.get_submodule(block_name)
+        if any(getattr(child, "replays_top_k", False) for child in block.modules()):
+            continue
         # Some families have no MoE block, and their decoder layer calls the router and the experts itself.
         is_decoder_layer = block_name.rpartition(".")[2].isdigit()
         first = getattr(block, "router", block) if is_decoder_layer else block
@@ -90,12 +106,23 @@ def _hook_routers(model: nn.Module) -> None:
         module.register_forward_pre_hook(_end_routing)
 
 
-def recompute_layers(model: Any) -> None:
-    """Enable activation checkpointing for the decoder layers of a transformers model.
+def recompute_layers(model: Any, level: Level = True) -> None:
+    """Enable a level of activation checkpointing for the decoder layers of a transformers model.
 
     The recomputation sends each token to the same experts as the original forward pass.
     """
-    model.activation_checkpointing_enable(checkpoint_options(model))
+    if recomputed_fraction(level):
+        model.activation_checkpointing_enable(checkpoint_options(model))
+    if level is True:
+        return
+    positions: Counter[bool] = Counter()
+    layers = [module for module in model.modules() if hasattr(type(module), "gradient_checkpointing")]
+    for layer in layers:
+        has_experts = any(map(is_experts_module, layer.modules()))
+        layer.gradient_checkpointing = is_layer_recomputed(level, positions[has_experts])
+        positions[has_experts] += 1
+        if not layer.gradient_checkpointing:
+            recompute_regions(layer)
 
 
 def checkpoint_options(model: nn.Module) -> dict[str, Any]:

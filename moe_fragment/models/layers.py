@@ -26,9 +26,11 @@ from transformers.models.qwen3_moe.modeling_qwen3_moe import (
     Qwen3MoeRotaryEmbedding,
 )
 
+from moe_fragment.compilation.region import region
 from moe_fragment.experts.shared_overlap import overlap_with_exchange
 from moe_fragment.models.configuration import FragmentMoeConfig
-from moe_fragment.models.router import ExactBuffers, FragmentMoeRouter, balance_loss, z_loss
+from moe_fragment.models.regions import gated_mlp
+from moe_fragment.models.router import ExactBuffers, FragmentMoeRouter, balance_loss, to_scores, z_loss
 
 
 class FragmentMoeRMSNorm(nn.Module):
@@ -150,9 +152,10 @@ class FragmentMoeBlock(nn.Module):
         aux_loss = self.aux_loss(logits_TE, index_TK, hidden_BSD.shape[:2], mask_T) if with_aux else None
         if self.shared_experts is None:
             return self._routed(hidden_BSD, index_TK, weights_TK), aux_loss
-        # Creating the views here fixes the order of gradient accumulation, whenever the shared experts run.
+        # The shared experts may run early, to overlap with communication. Autograd accumulates gradients in the order
+        # in which nodes were created, so creating the views here keeps gradients reproducible.
         inputs = hidden_BSD.view_as(hidden_BSD), hidden_BSD.view_as(hidden_BSD)
-        with overlap_with_exchange(partial(_shared, self.shared_experts, *inputs)) as shared:
+        with overlap_with_exchange(partial(gated_mlp, self.shared_experts, *inputs)) as shared:
             return self._routed(hidden_BSD, index_TK, weights_TK) + shared(), aux_loss
 
     def _routed(self, hidden_BSD: Tensor, index_TK: Tensor, weights_TK: Tensor) -> Tensor:
@@ -169,30 +172,37 @@ class FragmentMoeBlock(nn.Module):
         self, logits_TE: Tensor, index_TK: Tensor, shape_BS: torch.Size, mask_T: Tensor | None
     ) -> Tensor | None:
         """Return a vector of the weighted load-balancing loss and z-loss, without those whose coefficient is 0."""
-        terms = []
-        if self.balance_coef > 0:
-            mask_BS = None if mask_T is None else mask_T.view(shape_BS)
-            scores_TE = self.gate.scores(logits_TE)
-            if self.gate.held is not None:  # Balance only the selectable experts.
-                held = self.gate.held_on(logits_TE.device)
-                scores_TE, index_TK = scores_TE[:, held], torch.searchsorted(held, index_TK)
-            scores_BSE, index_BSK = (rows.view(*shape_BS, -1) for rows in (scores_TE, index_TK))
-            terms.append(self.balance_coef * balance_loss(scores_BSE, index_BSK, mask_BS))
-        if self.z_coef > 0:
-            terms.append(self.z_coef * z_loss(logits_TE, mask_T))
-        return torch.stack(terms) if terms else None
+        if not (self.balance_coef > 0 or self.z_coef > 0):
+            return None
+        held = None if self.gate.held is None else self.gate.held_on(logits_TE.device)
+        mask_BS = None if mask_T is None else mask_T.view(shape_BS)
+        index_BSK = index_TK.view(*shape_BS, -1)
+        return _router_losses(
+            logits_TE, index_BSK, mask_BS, held, self.gate.scoring, self.balance_coef, self.z_coef
+        )
 
 
-def _shared(mlp: Qwen3MoeMLP, gate_BSD: Tensor, up_BSD: Tensor) -> Tensor:
-    """Run the shared-expert MLP.
-
-    `gate_BSD` and `up_BSD` are the inputs of the gate and up projections. Both are views of the same hidden states.
-
-    This function may run early, to overlap with communication. Autograd accumulates gradients according to the order
-    in which nodes were created. The caller therefore creates the views beforehand, which keeps gradients reproducible.
-    """
-    out_BSD: Tensor = mlp.down_proj(mlp.act_fn(mlp.gate_proj(gate_BSD)) * mlp.up_proj(up_BSD))
-    return out_BSD
+@region("router losses", needs_grad=True, logits_TE=[0], index_BSK=[0, 1], mask_BS=[0, 1])
+def _router_losses(
+    logits_TE: Tensor,
+    index_BSK: Tensor,
+    mask_BS: Tensor | None,
+    held: Tensor | None,
+    scoring: str,
+    balance_coef: float,
+    z_coef: float,
+) -> Tensor:
+    terms = []
+    if balance_coef > 0:
+        scores_TE = to_scores(logits_TE, scoring)
+        if held is not None:  # Balance only the selectable experts.
+            scores_TE = scores_TE[:, held]
+            index_BSK = torch.searchsorted(held, index_BSK)
+        scores_BSE = scores_TE.view(*index_BSK.shape[:2], -1)
+        terms.append(balance_coef * balance_loss(scores_BSE, index_BSK, mask_BS))
+    if z_coef > 0:
+        terms.append(z_coef * z_loss(logits_TE, None if mask_BS is None else mask_BS.flatten()))
+    return torch.stack(terms)
 
 
 class FragmentMoeDecoderLayer(GradientCheckpointingLayer):

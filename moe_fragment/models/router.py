@@ -17,6 +17,8 @@ from torch import Tensor, nn
 from transformers.utils.generic import maybe_autocast
 
 from moe_fragment.codecs import to_device
+from moe_fragment.compilation.region import region
+from moe_fragment.models.activation_checkpointing import replayed_top_k
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.placement import splits_groups
 
@@ -59,6 +61,8 @@ class FragmentMoeRouter(ExactBuffers):
 
     e_score_correction_bias: Tensor | None
     tokens_per_expert: Tensor
+    recomputes_cheap_operations = False
+    replays_top_k = True
 
     def __init__(self, config: FragmentMoeConfig) -> None:
         super().__init__()
@@ -95,13 +99,11 @@ class FragmentMoeRouter(ExactBuffers):
         cast is unnecessary because the experts cast their output after weighting it.
         """
         hidden_TD = hidden.reshape(-1, hidden.shape[-1])
-        exact = torch.promote_types(torch.promote_types(hidden.dtype, self.weight.dtype), torch.float32)
         with maybe_autocast(hidden.device.type, enabled=False):
-            logits_TE = F.linear(hidden_TD.to(exact), self.weight.to(exact))
-            excluded_E = self._excluded(logits_TE.device) if self.held is not None else None
-            if excluded_E is not None:
-                logits_TE = logits_TE.masked_fill(excluded_E, -torch.inf)
-            scores_TE = self.scores(logits_TE)
+            excluded_E = self._excluded(hidden.device) if self.held is not None else None
+            logits_TE, scores_TE = _score(
+                hidden_TD, self.weight, excluded_E, self.scoring, recompute=self.recomputes_cheap_operations
+            )
             bias_E = self.e_score_correction_bias
             choice_TE = scores_TE
             if self.preferred_E is not None and self.training:
@@ -111,15 +113,15 @@ class FragmentMoeRouter(ExactBuffers):
                 choice_TE = choice_TE + bias_E
             if excluded_E is not None:
                 choice_TE = choice_TE.masked_fill(excluded_E, -torch.inf)
-            if self.reroute is not None and self.training:
-                index_TK = self.reroute(self.choose, choice_TE, scores_TE)
-            else:
-                index_TK = self.choose(choice_TE)
-            weights_TK = scores_TE.gather(-1, index_TK)
+            with replayed_top_k():
+                if self.reroute is not None and self.training:
+                    index_TK = self.reroute(self.choose, choice_TE, scores_TE)
+                else:
+                    index_TK = self.choose(choice_TE)
+            eps = None
             if self.norm_topk_prob:
                 eps = _SIGMOID_SUM_EPS if self.scoring == "sigmoid" else 0.0
-                weights_TK = weights_TK / (weights_TK.sum(dim=-1, keepdim=True) + eps)
-            weights_TK = weights_TK * self.routed_scaling_factor
+            weights_TK = _routing_weights(scores_TE, index_TK, eps, self.routed_scaling_factor)
         return logits_TE, weights_TK, index_TK
 
     def choose(self, choice_TE: Tensor) -> Tensor:
@@ -184,7 +186,7 @@ class FragmentMoeRouter(ExactBuffers):
 
         The load-balancing bias is not added.
         """
-        return logits_TE.softmax(dim=-1) if self.scoring == "softmax" else logits_TE.sigmoid()
+        return to_scores(logits_TE, self.scoring)
 
     @torch.no_grad()
     def count(self, index_TK: Tensor, token_mask_T: Tensor | None = None) -> None:
@@ -200,6 +202,31 @@ class FragmentMoeRouter(ExactBuffers):
 
     def extra_repr(self) -> str:
         return f"num_experts={self.num_experts}, top_k={self.top_k}, scoring={self.scoring}"
+
+
+def to_scores(logits_TE: Tensor, scoring: str) -> Tensor:
+    """Apply the softmax or the sigmoid, as `scoring` says."""
+    return logits_TE.softmax(dim=-1) if scoring == "softmax" else logits_TE.sigmoid()
+
+
+@region("router scores", needs_grad=True, hidden_TD=[0])
+def _score(
+    hidden_TD: Tensor, weight_ED: Tensor, excluded_E: Tensor | None, scoring: str
+) -> tuple[Tensor, Tensor]:
+    exact = torch.promote_types(torch.promote_types(hidden_TD.dtype, weight_ED.dtype), torch.float32)
+    logits_TE = F.linear(hidden_TD.to(exact), weight_ED.to(exact))
+    if excluded_E is not None:
+        logits_TE = logits_TE.masked_fill(excluded_E, -torch.inf)
+    return logits_TE, to_scores(logits_TE, scoring)
+
+
+@region("routing weights", needs_grad=True, scores_TE=[0], index_TK=[0])
+def _routing_weights(scores_TE: Tensor, index_TK: Tensor, eps: float | None, factor: float) -> Tensor:
+    """Return the scores of the chosen experts times `factor`. Unless `eps` is None, they are normalized first."""
+    weights_TK = scores_TE.gather(-1, index_TK)
+    if eps is not None:
+        weights_TK = weights_TK / (weights_TK.sum(dim=-1, keepdim=True) + eps)
+    return weights_TK * factor
 
 
 def assignments(index_TK: Tensor, num_experts: int, token_mask_T: Tensor | None = None) -> Tensor:

@@ -13,6 +13,7 @@ import torch
 from moe_fragment.codecs.block_format import BlockFormat
 from moe_fragment.codecs.blocks import (
     block_absmax,
+    by_block,
     inverse,
     scale_blocks,
     step_for,
@@ -20,6 +21,7 @@ from moe_fragment.codecs.blocks import (
 from moe_fragment.codecs.chunks import scalar
 from moe_fragment.codecs.scratch import Scratch
 from moe_fragment.codecs.stage import stage
+from moe_fragment.compilation.region import is_compiling_regions, region
 from moe_fragment.wire_formats.codec_stages import (
     Int2Options,
     Int4Options,
@@ -53,6 +55,10 @@ class _Integer(BlockFormat, IntegerOptions):
         size = len(values)
         device = values.device
         levels = self.levels
+        if is_compiling_regions() and self.rounding == "nearest":
+            for blocks in by_block(self.block, inverse(table), values, codes):
+                _round_blocks(*blocks, levels)
+            return
         scaled = scratch.get("scaled", size, torch.float32, device)
         scale_blocks(values, self.block, inverse(table), scaled)
         if self.rounding == "nearest":
@@ -74,8 +80,25 @@ class _Integer(BlockFormat, IntegerOptions):
             raise ValueError(
                 f"corrupt payload: found an int{self.width} code above {2 * self.levels}, the largest valid code"
             )
+        if is_compiling_regions():
+            for blocks in by_block(self.block, table, codes, out):
+                _scale_levels(*blocks, self.levels)
+            return
         signed = codes.sub_(scalar(self.levels, torch.uint8)).view(torch.int8)
         scale_blocks(out.copy_(signed), self.block, table, out)
+
+
+# Both regions round once, in a multiplication. No fused kernel can therefore differ from another site's eager mode.
+@region("sync quantization", is_exact=True, inverse_B1=[0], values_BW=[0], codes_BW=[0])
+def _round_blocks(
+    inverse_B1: torch.Tensor, values_BW: torch.Tensor, codes_BW: torch.Tensor, levels: int
+) -> None:
+    codes_BW.copy_((values_BW * inverse_B1).round_().add_(levels))
+
+
+@region("sync dequantization", is_exact=True, scale_B1=[0], codes_BW=[0], out_BW=[0])
+def _scale_levels(scale_B1: torch.Tensor, codes_BW: torch.Tensor, out_BW: torch.Tensor, levels: int) -> None:
+    out_BW.copy_(codes_BW).sub_(levels).mul_(scale_B1)
 
 
 @stage("int8")

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 
+from moe_fragment.compilation.region import region
 from moe_fragment.data.batch import IGNORED as IGNORED
 from moe_fragment.data.batch import Batch as Batch
 from moe_fragment.experts.interleave import run_interleaved
@@ -164,11 +165,19 @@ def token_losses(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
     The logits are [B, S, V], or [T, V] if they were computed only at the T positions with a loss. A last
     dimension of size 1 holds the labels' log-probabilities instead, as `chunked_head` returns them.
     """
-    exact = logits_BSV.float() if logits_BSV.dtype.itemsize < 4 else logits_BSV
-    labels = _labels_for(exact, batch)
-    if exact.shape[-1] == 1:
-        return -exact.flatten().where(labels != IGNORED, 0).sum()
-    return F.cross_entropy(exact.flatten(0, -2), labels, ignore_index=IGNORED, reduction="sum")
+    labels = _labels_for(logits_BSV, batch)
+    if logits_BSV.shape[-1] == 1:
+        return -_at_least_fp32(logits_BSV).flatten().where(labels != IGNORED, 0).sum()
+    return _cross_entropy(logits_BSV.flatten(0, -2), labels)
+
+
+@region("cross-entropy", needs_grad=True, logits_TV=[0], labels_T=[0])
+def _cross_entropy(logits_TV: torch.Tensor, labels_T: torch.Tensor) -> torch.Tensor:
+    return F.cross_entropy(_at_least_fp32(logits_TV), labels_T, ignore_index=IGNORED, reduction="sum")
+
+
+def _at_least_fp32(logits: torch.Tensor) -> torch.Tensor:
+    return logits.float() if logits.dtype.itemsize < 4 else logits
 
 
 def label_log_probs(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
@@ -176,7 +185,7 @@ def label_log_probs(logits_BSV: torch.Tensor, batch: Batch) -> torch.Tensor:
 
     The logits may have any form that `token_losses` accepts.
     """
-    exact = logits_BSV.float() if logits_BSV.dtype.itemsize < 4 else logits_BSV
+    exact = _at_least_fp32(logits_BSV)
     labels = _labels_for(exact, batch)
     if exact.shape[-1] == 1:
         values = exact.flatten().where(labels != IGNORED, 0)

@@ -25,6 +25,7 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 
+from moe_fragment.compilation.region import region
 from moe_fragment.data.batch import IGNORED
 from moe_fragment.experts.tensor_parallel import TensorParallel
 from moe_fragment.models.fsdp_support import original_class
@@ -191,16 +192,13 @@ class ChunkedLogits(torch.autograd.Function):
         ids: tuple[int, ...] = (),
     ) -> tuple[torch.Tensor, torch.Tensor]:
         """Reduce the logits one chunk of the vocabulary at a time."""
-        dtype = torch.promote_types(hidden_TD.dtype, torch.float32)
         weight = _HeadWeight(weight_VD, rows_ND, index_N, ids)
         chunks, column_PT1, inside_PT1 = _chunks(len(weight_VD[: transform.vocabulary]), labels_T)
-        label_PT1, max_PT1, sum_PT1 = hidden_TD.new_empty((3, *column_PT1.shape), dtype=dtype)
-        for index, chunk in enumerate(chunks):
-            logits_TC = _linear(hidden_TD, weight.read(chunk), bias_V, chunk).to(dtype)
-            torch.gather(logits_TC, 1, column_PT1[index], out=label_PT1[index])
-            torch.amax(transform.apply_(logits_TC), 1, keepdim=True, out=max_PT1[index])
-            torch.sum(logits_TC.sub_(max_PT1[index]).exp_(), 1, keepdim=True, out=sum_PT1[index])
-            del logits_TC  # or two chunks would be alive at once
+        reduced = [
+            _reduce_logits(_linear(hidden_TD, weight.read(chunk), bias_V, chunk), column_T1, transform)
+            for chunk, column_T1 in zip(chunks, column_PT1, strict=True)
+        ]
+        label_PT1, max_PT1, sum_PT1 = map(torch.stack, zip(*reduced, strict=True))
         label_T1 = label_PT1.masked_fill_(~inside_PT1, 0).sum(0).masked_fill_(~inside_PT1.any(0), math.nan)
         logsumexp_T1 = sum_PT1.log_().add_(max_PT1).logsumexp(0)
         # A view of the weight would keep ZeRO-3 from freeing it until backward.
@@ -224,13 +222,14 @@ class ChunkedLogits(torch.autograd.Function):
         scaled_grad_T1 = grad_logsumexp_T1 * transform.scale
         for index, chunk in enumerate(chunks):
             weight_CD = weight.read(chunk)
-            grad_TC = transform.apply_(_linear(hidden_TD, weight_CD, bias_V, chunk).to(dtype))
-            factor = scaled_grad_T1
-            if transform.cap is not None:  # tanh' = 1 - tanh^2
-                factor = (grad_TC / transform.cap).square_().sub_(1).mul_(-factor)
-            grad_TC.sub_(logsumexp_T1).exp_().mul_(factor)
-            # Round last: the label's two terms nearly cancel, and fp16 underflows without the loss scale.
-            grad_TC = grad_TC.scatter_add_(1, column_PT1[index], grad_label_PT1[index]).to(hidden_TD.dtype)
+            grad_TC = _logits_gradient(
+                _linear(hidden_TD, weight_CD, bias_V, chunk),
+                logsumexp_T1,
+                scaled_grad_T1,
+                column_PT1[index],
+                grad_label_PT1[index],
+                transform,
+            )
             if grad_TD is not None:
                 grad_TD += grad_TC @ weight_CD.to(hidden_TD.dtype)
             if grad_VD is not None:
@@ -239,8 +238,56 @@ class ChunkedLogits(torch.autograd.Function):
                 grad_V[chunk] = grad_TC.sum(0)
             if grad_ND is not None and (rows := weight.rows_in(chunk)) is not None:
                 grad_ND[rows] = grad_TC[:, index_N[rows] - chunk.start].T @ hidden_TD
-            del grad_TC, factor, weight_CD
+            del grad_TC, weight_CD
         return grad_TD, grad_VD, grad_V, None, None, grad_ND, None, None
+
+
+def _to_fp32(logits_TC: torch.Tensor) -> torch.Tensor:
+    """Return the logits in at least fp32, for in-place operators. A compiled graph would have to write them back."""
+    dtype = torch.promote_types(logits_TC.dtype, torch.float32)
+    return logits_TC.to(dtype, copy=torch.compiler.is_dynamo_compiling())
+
+
+@region("chunked loss", logits_TC=[0, 1], column_T1=[0])
+def _reduce_logits(
+    logits_TC: torch.Tensor, column_T1: torch.Tensor, transform: LogitTransform
+) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
+    """Return each token's logit in `column_T1`, its largest transformed logit, and `sum(exp(logit - largest))`."""
+    logits_TC = _to_fp32(logits_TC)
+    label_T1 = logits_TC.gather(1, column_T1)
+    max_T1 = transform.apply_(logits_TC).amax(1, keepdim=True)
+    return label_T1, max_T1, logits_TC.sub_(max_T1).exp_().sum(1, keepdim=True)
+
+
+@region(
+    "chunked loss gradient",
+    logits_TC=[0, 1],
+    logsumexp_T1=[0],
+    scaled_grad_T1=[0],
+    column_T1=[0],
+    grad_label_T1=[0],
+)
+def _logits_gradient(
+    logits_TC: torch.Tensor,
+    logsumexp_T1: torch.Tensor,
+    scaled_grad_T1: torch.Tensor,
+    column_T1: torch.Tensor,
+    grad_label_T1: torch.Tensor,
+    transform: LogitTransform,
+) -> torch.Tensor:
+    """Return the gradient of one chunk of logits, in their dtype."""
+    grad_TC = transform.apply_(_to_fp32(logits_TC))
+    factor = scaled_grad_T1
+    if transform.cap is not None:  # tanh' = 1 - tanh^2
+        factor = (grad_TC / transform.cap).square_().sub_(1).mul_(-factor)
+    grad_TC.sub_(logsumexp_T1).exp_().mul_(factor)
+    if torch.compiler.is_dynamo_compiling():  # A scatter would not be fused with the cast.
+        columns_C = torch.arange(grad_TC.shape[1], device=grad_TC.device)
+        grad_TC += torch.where(columns_C == column_T1, grad_label_T1, 0)
+    else:
+        grad_TC.scatter_add_(1, column_T1, grad_label_T1)
+    # Round last: the label's two terms nearly cancel, and fp16 underflows without the loss scale.
+    return grad_TC.to(logits_TC.dtype)
 
 
 @dataclass(frozen=True)
