@@ -80,7 +80,7 @@ def build_deferred_model(
 
 def _apply_training_options(model: Any, config: ModelConfig) -> None:
     if config.activation_checkpointing:
-        recompute_layers(model)
+        recompute_layers(model, config.activation_checkpointing)
     if "router_aux_loss_coef" in config.config:
         request_balance_loss(model)
 

@@ -23,7 +23,7 @@ _UNSUPPORTED = {
     "deepspeed": "move it to the `deepspeed` section of the fleet's configuration",
     "parallelism_config": "select ZeRO or expert parallelism in the fleet's configuration",
     "fp16": "clusters do not share a loss scale, so use bf16",
-    "torch_compile": "turn it off",
+    "torch_compile_mode": "the fleet compiles regions of each layer in the default mode, so set only torch_compile",
     "auto_find_batch_size": "set per_device_train_batch_size, which must be equal on all clusters",
     "load_best_model_at_end": (
         "the best checkpoint may be divided among the clusters or be only in the bucket, so turn this off, and run "
@@ -77,6 +77,10 @@ def check_arguments(args: Any) -> None:
     for name, advice in _UNSUPPORTED.items():
         if getattr(args, name, None):
             raise ConfigError(f"TrainingArguments.{name} is not supported across clusters; {advice}")
+    if (backend := getattr(args, "torch_compile_backend", None)) not in (None, "inductor"):
+        raise ConfigError(
+            f"torch_compile_backend={backend!r} is not supported across clusters; use 'inductor'"
+        )
     for name, supported in _BATCH_STATISTICS.items():
         value = getattr(args, name, supported[0])
         if value not in supported:

@@ -99,6 +99,10 @@ class FleetTrainerMixin(Trainer):
         with loader.intercepting(self), sharding.hidden_from(self):
             super().__init__(*args, **kwargs)
         self._built = loader.built
+        if self.args.torch_compile:  # Accelerate would compile the whole model, including its communication.
+            plugin = self.accelerator.state.dynamo_plugin
+            plugin.backend = type(plugin.backend).NO
+            fleet._model.compiles = True
         if note := remove_default_balance_loss(self):
             fleet.log_event("balance_loss", note)
         self._uses_engine = bool(fleet.config.engine_settings)

@@ -179,8 +179,8 @@ class FleetManager:
                 loaded. The model then trains with FSDP2 instead of DeepSpeed.
             reference: whether the loss needs the initial model, as DPO does. Unless it trains new adapters, each
                 rank then keeps a copy of its trainable weights in host memory. Default: only for a continued adapter.
-            **options: further fields of a recipe's `model` section, such as `activation_checkpointing`, `freeze` or
-                `expert_quantization`.
+            **options: further fields of a recipe's `model` section, such as `compile`, `activation_checkpointing`,
+                `freeze` or `expert_quantization`.
 
         Raises:
             ConfigError: the model cannot be loaded, or does not suit the configuration or the run's checkpoints.
@@ -323,7 +323,7 @@ class FleetManager:
         )
         for name, stateful in (state or {}).items():
             self._loop.checkpointer.register(name, stateful)
-        self.callbacks = [self._loop.logger, *callbacks]
+        self.callbacks = [self._loop.logger, *self._model.start_compiling(self.config, backend), *callbacks]
         for callback in callbacks:
             callback.fleet = self
         self._cleanup.callback(self._loop.executor.sync.close)
@@ -365,7 +365,7 @@ class FleetManager:
 
     @property
     def callbacks(self) -> list[Hooks]:
-        """The built-in run logger, followed by the callbacks passed to `prepare`."""
+        """The built-in hooks, starting with the run logger, followed by the callbacks passed to `prepare`."""
         return self._hooks.callbacks
 
     @callbacks.setter

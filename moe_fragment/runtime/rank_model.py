@@ -21,7 +21,7 @@ from moe_fragment.models.initial_experts import InitialExperts
 from moe_fragment.models.materialize import Weights
 from moe_fragment.models.placement import place_model
 from moe_fragment.runtime.context import RunContext
-from moe_fragment.runtime.hooks import HookDispatcher
+from moe_fragment.runtime.hooks import HookDispatcher, Hooks
 from moe_fragment.runtime.model_saving.frozen_weights import FrozenWeights, describe_weights
 from moe_fragment.runtime.optimizer_step import StepExecutor
 from moe_fragment.runtime.schedule import Schedule, agree_on_schedule, check_same_arguments
@@ -52,6 +52,7 @@ class RankModel:
     Attributes:
         builder: None unless the model comes from `build`.
         frozen_weights: tracks a script's changes to the weights that do not train.
+        compiles: whether `build` or the Trainer's arguments have asked for `torch.compile`.
     """
 
     def __init__(self, fabric: Fabric, hooks: HookDispatcher, cluster_directory: Path) -> None:
@@ -62,6 +63,7 @@ class RankModel:
         self._frozen_fingerprint: FrozenFingerprint | None = None
         self.builder: ModelBuilder | None = None
         self.frozen_weights: FrozenWeights | None = None
+        self.compiles = False
 
     def agree_on_settings(
         self,
@@ -78,7 +80,7 @@ class RankModel:
             for warning in source.warnings:
                 self._hooks.log_event("adapter", f"warning: {warning}")
         settings = with_adapter_settings(config, model_settings(model, lora, options))
-        arguments = settings.model_dump(mode="json", exclude={"pretrained", "adapter"})
+        arguments = settings.model_dump(mode="json", exclude={"pretrained", "adapter", "compile"})
         check_same_arguments(config, self._fabric, "build", arguments)
         check_same_precision(config, self._fabric)
         return settings
@@ -105,6 +107,7 @@ class RankModel:
             tokenizer = default_tokenizer(config, settings, trust_remote_code=trust_remote_code)
         spec = ModelSpec(settings, tokenizer, stop_token_id, trust_remote_code, parallelize_fn, reference)
         check_buildable(config, spec, config.fleet())
+        self.compiles = settings.compile
         self.builder = ModelBuilder(config, spec, self._fabric, self._hooks.log_event)
         if load:
             self.builder.load(config)
@@ -164,6 +167,14 @@ class RankModel:
         ):  # a script may change them
             self.frozen_weights = FrozenWeights(module, is_unmodified=self.builder is not None)
         return executor, describe_weights(state, self.frozen_weights, self._fabric.cluster_gather)
+
+    def start_compiling(self, config: FleetConfig, backend: Backend) -> list[Hooks]:
+        """Compile the model's regions from now on, if that was requested. Return the hooks that this needs."""
+        if not self.compiles:
+            return []
+        from moe_fragment.runtime.compilation import Compilation  # Importing the compiler takes seconds.
+
+        return [Compilation(backend.module, self._fabric, self._hooks, config.fabric.load_timeout_s)]
 
     def base_fingerprint(self, info: ModelInfo) -> str:
         """Return a hash of what training starts from, or an empty string if that is unknown."""

@@ -18,6 +18,7 @@ from pydantic import (
 )
 
 from moe_fragment.schema import Count, FieldError, Positive, Section, Whole
+from moe_fragment.settings.activation_checkpointing import ValidLevel
 
 ExpertQuantization = Literal["none", "int8", "int4", "native"]
 _PATTERN_FIELDS = ("rank_pattern", "alpha_pattern")
@@ -116,8 +117,12 @@ class ModelConfig(Section):
     """Directory or hub name of the initial weights; it also sets the architecture. Default: random initialization."""
     seed: int = Field(default=0, ge=0, lt=2**31)
     """Seed of the initial weights, the same on every cluster."""
-    activation_checkpointing: bool = False
-    """Recompute activations in the backward pass. Tokens received from other clusters are kept in host memory."""
+    activation_checkpointing: ValidLevel = False
+    """What the backward pass recomputes. `selective`: norms, MLP activations and router scores. A fraction such as
+    `0.5`: also that share of the layers. `true`: all layers. Tokens from other clusters are kept in host memory."""
+    compile: bool = False
+    """Fuse the operations between matmuls with `torch.compile`. It may differ between clusters, and change when the run
+    resumes."""
     attention: Literal["sdpa", "eager", "flash_attention_2"] = "sdpa"
     """The attention implementation. `sdpa` uses PyTorch's own kernels, per document, and works on every device."""
     router_bias_update_rate: float | None = Field(default=None, ge=0, allow_inf_nan=False)

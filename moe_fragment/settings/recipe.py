@@ -38,6 +38,7 @@ class Recipe(FleetConfig):
 
     _site_specific: ClassVar[dict[str, Any]] = {
         **FleetConfig._site_specific,
+        "model": {"compile"},
         "data": {
             **dict.fromkeys(
                 ("cache_dir", "data_dir", "tokenizer", "chat_template", "trust_remote_code"), True

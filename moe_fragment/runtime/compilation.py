@@ -1,0 +1,127 @@
+"""Turns on `model.compile` for a rank, keeps the other clusters waiting while it compiles, and reports the result."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import torch.distributed as dist
+from torch._inductor.runtime.cache_dir_utils import default_cache_dir
+
+from moe_fragment.compilation.compiler import Compiler, CompileReport
+from moe_fragment.compilation.region import set_runner
+from moe_fragment.data.shared_cache import cache_folder
+from moe_fragment.fabric import Fabric
+from moe_fragment.models.regions import use_regions, use_rotary_regions
+from moe_fragment.observe.layout import COMPILE_FAILED, COMPILED
+from moe_fragment.prose import join_names
+from moe_fragment.runtime.hooks import HookDispatcher, Hooks
+from moe_fragment.runtime.step import Step
+from moe_fragment.schema import ConfigError
+from moe_fragment.units import format_duration
+
+WARM_UP_STEPS = 3
+"""A process compiles only during this many steps. Later, a call that no graph fits runs eagerly."""
+_CACHE_VARIABLE = "TORCHINDUCTOR_CACHE_DIR"
+_COMPILING_RANKS = "moe_fragment/compiling_ranks"
+_POLL_S = 0.5
+
+
+class Compilation(Hooks):
+    """Compiles the regions of `model` during the first steps of this process.
+
+    `post_step` is collective over the cluster.
+
+    Args:
+        limit_s: how long the other clusters wait for a compilation.
+    """
+
+    def __init__(self, model: Any, fabric: Fabric, hooks: HookDispatcher, limit_s: float) -> None:
+        self._fabric = fabric
+        self._hooks = hooks
+        self._limit_s = limit_s
+        self._steps = 0
+        self._reported_failures: set[str] = set()
+        self._cleanup = ExitStack()
+        self._warm_up_ended = threading.Event()
+        # Only the first rank can report progress, and it may be idle while a later pipeline stage compiles.
+        self._store = _cluster_store() if fabric.local_ranks > 1 else None
+        if self._store is not None and fabric.local_rank == 0:
+            threading.Thread(target=self._relay_progress, args=(_cluster_store(),), daemon=True).start()
+        _choose_cache_directory()
+        use_regions(model)
+        use_rotary_regions(model, self._cleanup)
+        self.compiler = Compiler(self._busy)
+        set_runner(self.compiler)
+
+    def post_step(self, step: Step) -> None:
+        if not self.compiler.is_warming_up:
+            return
+        self.compiler.compile_postponed()
+        self._steps += 1
+        reports: list[CompileReport] = self._fabric.cluster_gather(self.compiler.report)
+        self._report_failures(reports)
+        if self._steps == WARM_UP_STEPS:
+            self.compiler.is_warming_up = False
+            self._warm_up_ended.set()
+            self._report_graphs(reports)
+
+    def close(self) -> None:
+        self._warm_up_ended.set()
+        set_runner(None)
+        self._cleanup.close()
+
+    @contextmanager
+    def _busy(self) -> Iterator[None]:
+        # Importing and running the compiler can hold the GIL for seconds.
+        with self._fabric.busy(self._limit_s, loading=True), ExitStack() as stack:
+            if self._store is not None:
+                self._store.add(_COMPILING_RANKS, 1)
+                stack.callback(self._store.add, _COMPILING_RANKS, -1)
+            yield
+
+    def _relay_progress(self, store: dist.Store) -> None:
+        with suppress(RuntimeError):  # The store closes with the process group.
+            while not self._warm_up_ended.wait(_POLL_S):
+                if store.add(_COMPILING_RANKS, 0):
+                    with self._fabric.busy(self._limit_s):
+                        while store.add(_COMPILING_RANKS, 0) and not self._warm_up_ended.wait(_POLL_S):
+                            pass
+
+    def _report_failures(self, reports: Sequence[CompileReport]) -> None:
+        """Log each cause once, with the regions that it affects on any rank."""
+        regions_by_cause: dict[str, list[str]] = {}
+        for report in reports:
+            for name, cause in report.failures.items():
+                if name not in self._reported_failures:
+                    self._reported_failures.add(name)
+                    regions_by_cause.setdefault(cause, []).append(name)
+        for cause, names in regions_by_cause.items():
+            message = f"warning: model.compile: {cause}; training continues with eager {join_names(names)}"
+            self._hooks.log_event(COMPILE_FAILED, message, regions=names)
+
+    def _report_graphs(self, reports: Sequence[CompileReport]) -> None:
+        graphs = max(sum(report.graphs.values()) for report in reports)
+        names = sorted({name for report in reports for name in report.graphs})
+        seconds = max(report.seconds for report in reports)
+        if graphs:
+            message = (
+                f"compiled {graphs} graphs in {format_duration(seconds)}, and checked them against eager mode"
+            )
+            self._hooks.log_event(COMPILED, message, graphs=graphs, regions=names, seconds=seconds)
+
+
+def _cluster_store() -> dist.Store:
+    """Return a new connection to the store of the cluster's process group. A shared one blocks while NCCL starts."""
+    return dist.distributed_c10d._get_default_store().clone()
+
+
+def _choose_cache_directory() -> None:
+    """Keep compiled graphs in the user's cache, because a scheduler empties /tmp between jobs."""
+    # torch sets the variable itself when it is first read.
+    if os.environ.get(_CACHE_VARIABLE, default_cache_dir()) == default_cache_dir():
+        with suppress(ConfigError):
+            os.environ[_CACHE_VARIABLE] = str(cache_folder(None) / "compiled")
