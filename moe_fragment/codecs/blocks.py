@@ -49,7 +49,7 @@ def absmax(rows: torch.Tensor) -> torch.Tensor:
     return torch.maximum(rows.amax(1, keepdim=True), rows.amin(1, keepdim=True).neg_())
 
 
-_absmax = Region(absmax, "sync scales", {"rows": [0]}, is_exact=True)
+_absmax = Region(absmax, "sync scales", {"rows": [0]}, is_exact=True, in_background=True)
 
 
 def block_absmax(values: torch.Tensor, block: int | None) -> torch.Tensor:

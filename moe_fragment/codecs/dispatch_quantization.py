@@ -167,15 +167,15 @@ class _Integers:
         self, exponent_N1: torch.Tensor, offset_NB: torch.Tensor, packed: torch.Tensor
     ) -> tuple[torch.Tensor]:
         values_ND = _dequantize(self, exponent_N1, offset_NB, self._unpack(packed))
-        return (rotate(values_ND, back=True).to(self._dtype) if self._rotated else values_ND,)
+        values_ND = values_ND[:, : self._width]  # Inductor miscompiles this slice on a CPU.
+        return ((rotate(values_ND, back=True).to(self._dtype) if self._rotated else values_ND).contiguous(),)
 
     def dequantize(
         self, exponent_N1: torch.Tensor, offset_NB: torch.Tensor, levels_ND: torch.Tensor
     ) -> torch.Tensor:
-        """Invert `quantize`. The result is in fp32 if it has yet to be rotated back."""
+        """Invert `quantize`. The result has whole blocks, and is in fp32 if it has yet to be rotated back."""
         values_NBW = self._in_blocks(levels_ND) * self._scales(exponent_N1, offset_NB)
-        values_ND = values_NBW.flatten(1)[:, : self._width]
-        return values_ND if self._rotated else values_ND.to(self._dtype).contiguous()
+        return values_NBW.flatten(1).to(torch.float32 if self._rotated else self._dtype)
 
     def _scales(self, exponent_N1: torch.Tensor, offset_NB: torch.Tensor) -> torch.Tensor:
         """Decode the quantization scales, as fp32 [tokens, blocks, 1].

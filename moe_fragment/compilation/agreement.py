@@ -51,8 +51,9 @@ def check_agreement(
     With `is_exact`, the arguments are compared too, since such a function may write its result into one.
     """
     inputs = (copy_arguments(args), copy_arguments(args))
-    expected = _tensors(eager(*inputs[0]))
+    # In the other order, a kernel that skips elements could find the right values in reused memory.
     actual = _tensors(compiled(*inputs[1]))
+    expected = _tensors(eager(*inputs[0]))
     if [(each.shape, each.dtype) for each in expected] != [(each.shape, each.dtype) for each in actual]:
         raise DisagreementError("its results differ from eager mode in shape or dtype")
     if is_exact:

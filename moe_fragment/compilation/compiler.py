@@ -11,12 +11,12 @@ import threading
 import time
 import types
 import warnings
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch._dynamo
@@ -36,18 +36,26 @@ _INDUCTOR_OPTIONS = {
 }
 
 
+class Failure(NamedTuple):
+    """Why a region runs eagerly."""
+
+    reason: str
+    disagrees: bool
+    """Whether a graph was compiled, but has computed wrong results."""
+
+
 @dataclass
 class CompileReport:
     """What a rank has compiled so far."""
 
     graphs: dict[str, int] = field(default_factory=dict)
     """The number of graphs, by the name of their region."""
-    failures: dict[str, str] = field(default_factory=dict)
-    """Why a region runs eagerly, by its name."""
+    failures: dict[str, Failure] = field(default_factory=dict)
+    """The failures, by the name of their region."""
     seconds: float = 0.0
     compiled_calls: int = 0
-    eager_calls: int = 0
-    """The calls that no graph fitted, such as those with a single token."""
+    eager_calls: Counter[str] = field(default_factory=Counter)
+    """The calls that no graph fitted, such as those with a single token, by the name of their region."""
 
 
 class Compiler:
@@ -80,13 +88,15 @@ class Compiler:
             return NOT_COMPILED
         result = self._run_graphs(region, args, recompute)
         if result is NOT_COMPILED and self._may_compile(region, args):
-            if threading.current_thread() is self._thread or torch._C._current_graph_task_id() != -1:
+            if threading.current_thread() is self._thread or not region.in_background:
                 self._compile(region, args, recompute)
                 result = self._run_graphs(region, args, recompute)
+                if result is NOT_COMPILED and region not in self._refused:
+                    self._refuse(region, RuntimeError("the guards of the graph reject its own arguments"))
             elif region not in self._postponed:
                 self._postponed[region] = (copy_arguments(args), torch.is_grad_enabled())
         if result is NOT_COMPILED:
-            self.report.eager_calls += 1
+            self.report.eager_calls[region.name] += 1
         else:
             self.report.compiled_calls += 1
         return result
@@ -139,10 +149,13 @@ class Compiler:
     def _refuse(self, region: Region[Any], error: Exception) -> None:
         log.debug("region %r is not compiled", region.name, exc_info=error)
         self._refused.add(region)
-        reason = str(error).strip().partition("\n")[0][:300]
-        if not isinstance(error, DisagreementError):
-            reason = f"compilation failed ({reason or type(error).__name__})"
-        self.report.failures[region.name] = reason
+        reason = str(error)
+        disagrees = isinstance(error, DisagreementError)
+        if not disagrees:
+            cause = getattr(error, "inner_exception", error)  # torch wraps the errors of its backend.
+            summary = f"{type(cause).__name__}: {cause}".partition("\n")[0]
+            reason = f"compilation failed ({summary[:300]})"
+        self.report.failures[region.name] = Failure(reason, disagrees)
 
 
 def _entry(function: Callable[..., Any], recompute: bool, *args: Any) -> Any:

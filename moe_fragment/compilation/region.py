@@ -48,6 +48,7 @@ class Region(Generic[T]):
         dynamic: the dimensions that depend on the number of tokens, by argument name.
         needs_grad: whether to compile only the calls that record gradients. Evaluation then computes like the export.
         is_exact: whether compiled results must equal eager ones bit for bit, because all sites need the same.
+        in_background: whether a thread may call the region while the training thread runs. It needs no gradients.
     """
 
     def __init__(
@@ -58,11 +59,13 @@ class Region(Generic[T]):
         *,
         needs_grad: bool = False,
         is_exact: bool = False,
+        in_background: bool = False,
     ) -> None:
         self.function = function
         self.name = name
         self.needs_grad = needs_grad
         self.is_exact = is_exact
+        self.in_background = in_background
         arguments = list(inspect.signature(function).parameters)
         self.dynamic = {arguments.index(argument): tuple(dims) for argument, dims in dynamic.items()}
         """The dynamic dimensions, by argument position."""
@@ -86,10 +89,17 @@ def call(function: Callable[..., T], recompute: bool, *args: Any) -> T:
 
 
 def region(
-    name: str, *, needs_grad: bool = False, is_exact: bool = False, **dynamic: Sequence[int]
+    name: str,
+    *,
+    needs_grad: bool = False,
+    is_exact: bool = False,
+    in_background: bool = False,
+    **dynamic: Sequence[int],
 ) -> Callable[[Callable[..., T]], Region[T]]:
     """Return a decorator that makes a function a `Region`. Keywords give each argument's dynamic dimensions."""
-    return lambda function: Region(function, name, dynamic, needs_grad=needs_grad, is_exact=is_exact)
+    return lambda function: Region(
+        function, name, dynamic, needs_grad=needs_grad, is_exact=is_exact, in_background=in_background
+    )
 
 
 def module_view(module: torch.nn.Module) -> Any:

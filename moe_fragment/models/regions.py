@@ -23,7 +23,7 @@ import torch.fx
 from torch import Tensor, nn
 from torch.nn.utils.parametrize import is_parametrized
 
-from moe_fragment.compilation.region import module_view, region
+from moe_fragment.compilation.region import is_compiling_regions, module_view, region
 from moe_fragment.experts.shared_overlap import INNER_FORWARD
 from moe_fragment.models.moe_layers import is_experts_module
 
@@ -34,7 +34,7 @@ _GATED_MLP = ["gate_proj", "act_fn", "up_proj", "mul", "down_proj"]
 
 
 def use_regions(module: nn.Module) -> None:
-    """Make the norms, gated MLPs and routers in `module` run as regions. Their eager results do not change."""
+    """Make the norms, gated MLPs and routers in `module` run as regions."""
     for parent in module.modules():
         has_experts = hasattr(parent, "experts") and any(map(is_experts_module, parent.modules()))
         for name, child in parent.named_children():
@@ -162,10 +162,16 @@ def _route_rows(view: nn.Module, hidden_BSD: Tensor) -> Any:
 
 
 def _router_forward(router: nn.Module, *args: Any, **kwargs: Any) -> Any:
-    if not _takes_region(router, args, kwargs):
+    if not (is_compiling_regions() and _takes_region(router, args, kwargs)):
         return type(router).forward(router, *args, **kwargs)
     (hidden,) = args
-    return (_route if hidden.dim() == 2 else _route_rows)(module_view(router), hidden)
+    view = module_view(router)
+    for name, parameter in view._parameters.items():
+        if hasattr(
+            parameter, "ds_id"
+        ):  # ZeRO-3 replaces `F.linear` with a function that may gather its parameters.
+            view._parameters[name] = parameter.view_as(parameter)
+    return (_route if hidden.dim() == 2 else _route_rows)(view, hidden)
 
 
 @region("MLP activation", gate_TI=[0], up_TI=[0])

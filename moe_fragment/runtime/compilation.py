@@ -11,7 +11,7 @@ from typing import Any
 import torch.distributed as dist
 from torch._inductor.runtime.cache_dir_utils import default_cache_dir
 
-from moe_fragment.compilation.compiler import Compiler, CompileReport
+from moe_fragment.compilation.compiler import Compiler, CompileReport, Failure
 from moe_fragment.compilation.region import set_runner
 from moe_fragment.data.shared_cache import cache_folder
 from moe_fragment.fabric import Fabric
@@ -93,15 +93,17 @@ class Compilation(Hooks):
 
     def _report_failures(self, reports: Sequence[CompileReport]) -> None:
         """Log each cause once, with the regions that it affects on any rank."""
-        regions_by_cause: dict[str, list[str]] = {}
+        regions_by_cause: dict[Failure, list[str]] = {}
         for report in reports:
             for name, cause in report.failures.items():
                 if name not in self._reported_failures:
                     self._reported_failures.add(name)
                     regions_by_cause.setdefault(cause, []).append(name)
         for cause, names in regions_by_cause.items():
-            message = f"warning: model.compile: {cause}; training continues with eager {join_names(names)}"
-            self._hooks.log_event(COMPILE_FAILED, message, regions=names)
+            message = (
+                f"warning: model.compile: training continues with eager {join_names(names)}: {cause.reason}"
+            )
+            self._hooks.log_event(COMPILE_FAILED, message, regions=names, disagrees=cause.disagrees)
 
     def _report_graphs(self, reports: Sequence[CompileReport]) -> None:
         graphs = max(sum(report.graphs.values()) for report in reports)

@@ -89,14 +89,14 @@ class _Integer(BlockFormat, IntegerOptions):
 
 
 # Both regions round once, in a multiplication. No fused kernel can therefore differ from another site's eager mode.
-@region("sync quantization", is_exact=True, inverse_B1=[0], values_BW=[0], codes_BW=[0])
+@region("sync quantization", is_exact=True, in_background=True, inverse_B1=[0], values_BW=[0], codes_BW=[0])
 def _round_blocks(
     inverse_B1: torch.Tensor, values_BW: torch.Tensor, codes_BW: torch.Tensor, levels: int
 ) -> None:
     codes_BW.copy_((values_BW * inverse_B1).round_().add_(levels))
 
 
-@region("sync dequantization", is_exact=True, scale_B1=[0], codes_BW=[0], out_BW=[0])
+@region("sync dequantization", is_exact=True, in_background=True, scale_B1=[0], codes_BW=[0], out_BW=[0])
 def _scale_levels(scale_B1: torch.Tensor, codes_BW: torch.Tensor, out_BW: torch.Tensor, levels: int) -> None:
     out_BW.copy_(codes_BW).sub_(levels).mul_(scale_B1)
 
