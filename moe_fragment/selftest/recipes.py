@@ -62,6 +62,14 @@ def parity_recipe(directory: Path, devices: Devices, deepspeed: str) -> Recipe:
     )
 
 
+def compiled_recipe(directory: Path, devices: Devices) -> Recipe:
+    """Return a run like `parity_recipe` with `model.compile`, in the precision that the devices would train in."""
+    model = model_config(**ALL_EXPERTS_ACTIVE)
+    return _pretraining_recipe(
+        directory, devices, two_clusters(devices), model, _PARITY_TRAINING, compiles=True
+    )
+
+
 def finetune_recipe(
     directory: Path, devices: Devices, base: Path, quantization: ExpertQuantization
 ) -> Recipe:
@@ -112,12 +120,14 @@ def _pretraining_recipe(
     model: dict[str, Any],
     train: dict[str, Any],
     sequence_length: int = 32,
+    *,
+    compiles: bool = False,
     **sections: Any,
 ) -> Recipe:
     # The built-in corpus depends on the Python version. With fixed text, all hosts make the same routing decisions.
     text, rng = directory / "text.txt", random.Random(0)
     text.write_text("".join(chr(33 + int(90 * rng.random() ** 2)) for _ in range(200_000)), encoding="ascii")
-    sections["model"] = {"architecture": "qwen3_moe", "config": model}
+    sections["model"] = {"architecture": "qwen3_moe", "config": model, "compile": compiles}
     sections["data"] = _data_section(text, sequence_length)
     return _write_recipe(directory, devices, layout, train, **sections)
 

@@ -23,6 +23,7 @@ TRAINING_CHECKS: dict[str, Callable[..., Result]] = {
     "parity ZeRO-1 bf16": partial(training_checks.parity, deepspeed="zero1-bf16"),
     "LoRA": partial(training_checks.finetune, quantization="none"),
     "QLoRA": partial(training_checks.finetune, quantization="int4"),
+    "torch.compile": training_checks.compiled,
     "kill and rejoin": training_checks.rejoin,
     "speed": training_checks.speed,
 }

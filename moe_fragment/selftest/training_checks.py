@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
+from moe_fragment.observe import RunLog
+from moe_fragment.observe.layout import COMPILE_FAILED, COMPILED
 from moe_fragment.run_directory import saved_steps
 from moe_fragment.selftest import recipes
 from moe_fragment.selftest.processes import Workers
@@ -35,6 +38,28 @@ def finetune(workers: Workers, devices: Devices, quantization: ExpertQuantizatio
     workers.wait("the base model to be written")
     recipe = recipes.finetune_recipe(workers.directory, devices, base, quantization)
     return _compare_with_one_process(workers, devices, recipe)
+
+
+def compiled(workers: Workers, devices: Devices) -> Result:
+    """Check that two clusters with `model.compile` train like one eager fp32 process on the CPU."""
+    recipe = recipes.compiled_recipe(workers.directory, devices)
+    result = _compare_with_one_process(workers, devices, recipe)
+    return judge_compilation(RunLog(recipe.run_directory).events.to_dict("records"), result)
+
+
+def judge_compilation(events: Sequence[Mapping[Any, Any]], parity: Result) -> Result:
+    """Combine the comparison with one process and the run's own comparison of each graph with eager mode."""
+    failures = [event for event in events if event["kind"] == COMPILE_FAILED]
+    if wrong := [event for event in failures if event["fields"]["disagrees"]]:
+        return Result("failed", wrong[0]["message"].removeprefix("warning: "))
+    if parity.status != "passed":
+        return parity
+    if failures:
+        return Result("skipped", failures[0]["message"].removeprefix("warning: "))
+    for event in events:
+        if event["kind"] == COMPILED:
+            return replace(parity, message=f"{event['message']}; {parity.message}")
+    return Result("failed", "nothing was compiled")
 
 
 def _compare_with_one_process(workers: Workers, devices: Devices, recipe: Recipe) -> Result:

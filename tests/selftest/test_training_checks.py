@@ -11,9 +11,9 @@ import pytest
 
 from moe_fragment.launch.processes import stop_on_signals
 from moe_fragment.selftest import processes, recipes
-from moe_fragment.selftest.results import Devices
+from moe_fragment.selftest.results import Devices, Result
 from moe_fragment.selftest.runner import TRAINING_CHECKS
-from moe_fragment.selftest.training_checks import check_recovery, speed
+from moe_fragment.selftest.training_checks import check_recovery, judge_compilation, speed
 from tests.patience import scale_timeout
 
 
@@ -24,7 +24,7 @@ def devices(count, kind="cpu"):
 def run(name, directory, count):
     with (
         stop_on_signals(),
-        closing(processes.Workers(directory / "check", scale_timeout(120), print)) as workers,
+        closing(processes.Workers(directory / "check", scale_timeout(300), print)) as workers,
     ):
         return TRAINING_CHECKS[name](workers, devices(count))
 
@@ -64,8 +64,24 @@ def test_only_losses_decide_the_speed_check(loss, status, tmp_path):
     assert speed(mock.Mock(directory=tmp_path, records=lambda _: [record]), devices(1)).status == status
 
 
+@pytest.mark.parametrize(
+    ("kind", "disagrees", "parity", "status"),
+    [
+        ("compiled", False, "passed", "passed"),
+        ("compiled", False, "failed", "failed"),
+        ("compile_failed", False, "passed", "skipped"),
+        ("compile_failed", False, "failed", "failed"),
+        ("compile_failed", True, "passed", "failed"),
+        ("checkpoint", False, "passed", "failed"),
+    ],
+)
+def test_compilation_verdict(kind, disagrees, parity, status):
+    events = [{"kind": kind, "message": "", "fields": {"disagrees": disagrees}}]
+    assert judge_compilation(events, Result(parity, "")).status == status
+
+
 @pytest.mark.slow
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(600)
 @pytest.mark.usefixtures("warm_starts")
 class TestRealRuns:
     def test_command_passes(self, tmp_path):

@@ -11,6 +11,7 @@ import torch
 
 from moe_fragment import FleetManager, Step
 from moe_fragment.backends.deepspeed.baseline import build_plain_engine
+from moe_fragment.compilation.region import set_runner
 from moe_fragment.fabric import SKIPPED
 from moe_fragment.selftest.worker.reference import plain_adamw, plain_loss, train_single_process
 from moe_fragment.sync.replicas import trunk_checksum
@@ -28,6 +29,7 @@ def parity(trainer: RecipeTrainer) -> Iterator[dict[str, Any]]:
     fleet = trainer.fleet
     initial = _master_weights(fleet)
     actual = torch.tensor([[step.loss, step.report.grad_norm] for step in _train(fleet.steps())])
+    set_runner(None)  # The reference runs eagerly.
     expected, updates = train_single_process(trainer)
     squares = torch.zeros(2, 2, dtype=torch.float64)  # (trunk, experts) x (error, update)
     for shard, weights in _master_weights(fleet).items():
