@@ -1,6 +1,7 @@
 """The transformers Trainer and TRL's SFTTrainer across clusters, compared with the same trainer in one process."""
 
 import contextlib
+import shutil
 from functools import partial
 from itertools import chain
 
@@ -78,6 +79,20 @@ def test_pinned_experts_match_one_process(fleets, base, tmp_path, kind):
     for history in chain(*fleets(*SIZES).run(train, kind, base, tmp_path, {}, {"eval_strategy": "epoch"})):
         assert column(history, "step") == [1, 2, 3, 3, 4, 5, 6, 6]
         assert_same_history(history, reference.state.log_history, "eval_loss")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.skipif(not shutil.which("c++"), reason="Inductor needs a C++ compiler")
+@pytest.mark.parametrize("kind", ["trainer", "sft"])
+def test_torch_compile_compiles_regions(fleets, base, tmp_path, kind):
+    reference = build(kind, base, tmp_path / "reference")
+    reference.train()
+    histories = fleets(*SIZES).run(train, kind, base, tmp_path, {}, {"torch_compile": True}, timeout_s=400)
+    for history in chain(*histories):
+        assert_same_history(history, reference.state.log_history)
+    events = RunLog(tmp_path / "run").events
+    assert events.loc[events["kind"].str.startswith("compile"), "kind"].tolist() == ["compiled"] * len(SIZES)
 
 
 @pytest.mark.slow
