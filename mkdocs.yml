@@ -74,6 +74,7 @@ nav:
       - how-to/plan.md
       - how-to/reduce-traffic.md
       - how-to/parallelism.md
+      - how-to/speed.md
       - how-to/kernels.md
       - how-to/monitor.md
       - how-to/diagnose.md

@@ -177,7 +177,7 @@ KEYS: dict[str, Any] = {
     },
     "sequence_parallel_size": Unsupported(off=(1,)),
     "expert_parallel": Unsupported("set experts.expert_parallel in the recipe"),
-    "compile": Unsupported("remove it, the model runs without torch.compile", switch="deepcompile"),
+    "compile": Unsupported("set model.compile in the recipe", switch="deepcompile"),
     "gradient_allreduce_op": Unsupported(off=("mean",)),
     "managed_gradient_accumulation": Unsupported(off=(True,)),
     **_keys(Unsupported("use bf16.enabled", off=(False, AUTO)), "amp torch_autocast"),
