@@ -15,10 +15,7 @@ from collections.abc import Callable
 
 from moe_fragment.fabric import Fabric
 from moe_fragment.settings.sections import TrainConfig
-from moe_fragment.settings.train import MAX_INTERVAL_S, MAX_OVERHEAD, MIN_INTERVAL_S
-
-_FRACTION_AT_RISK = 0.25
-"""The default checkpoint interval as a fraction of the training time so far, so that short runs also save."""
+from moe_fragment.settings.train import FRACTION_AT_RISK, MAX_INTERVAL_S, MAX_OVERHEAD, MIN_INTERVAL_S
 
 
 class CheckpointSchedule:
@@ -86,5 +83,5 @@ class CheckpointSchedule:
     def _interval_s(self, save_s: float) -> float:
         if self._train.checkpoint_interval_s is not None:
             return self._train.checkpoint_interval_s
-        ramp_s = min(_FRACTION_AT_RISK * (self._clock() - self._started_s), MAX_INTERVAL_S)
+        ramp_s = min(FRACTION_AT_RISK * (self._clock() - self._started_s), MAX_INTERVAL_S)
         return max(MIN_INTERVAL_S, ramp_s, save_s / MAX_OVERHEAD)

@@ -53,6 +53,8 @@ class Site:
     """One-way delay between two machines of the cluster."""
     egress_bytes_per_s: float = math.inf
     """Total outgoing bandwidth to all other clusters."""
+    to_bucket: Path | None = None
+    """The path of checkpoint uploads. None without a bucket, or if the bucket is in the cluster's region."""
     usd_per_hour: float | None = None
     """Hourly price of one accelerator."""
     interruptions_per_hour: float = 0.0
@@ -94,6 +96,8 @@ class Path:
     one_way_s: float
     rail_bytes_per_s: float = math.inf
     """Bandwidth that the streams of a single rail can reach."""
+    nominal_bytes_per_s: float | None = None
+    """The link's `bandwidth` in the topology, of which expert backups may use a fraction."""
     jitter_s: float = 0.0
     """Maximum extra latency. As in link emulation, it is uniformly distributed from 0 to this value."""
     message_s: float = 0.0

@@ -18,6 +18,7 @@ from moe_fragment.settings.dispatch_quantization import (
     RowFormats,
     RowLevel,
 )
+from moe_fragment.settings.fleet_sections import DEFAULT_BACKUP_FRACTION
 from moe_fragment.settings.model import ExpertQuantization
 from moe_fragment.settings.replica_formats import BLOCK_FORMATS, ReplicaQuantization
 from moe_fragment.settings.sections import OptimizerName
@@ -76,9 +77,13 @@ class Job(Section):
     checkpoint_every: Count | None = None
     """Checkpoint interval in steps. A restart repeats half of it on average."""
     checkpoint_interval_s: float | None = Field(default=None, ge=0, allow_inf_nan=False)
-    """Training time between checkpoints. Without this and `checkpoint_every`, plans follow the default of recipes."""
+    """Training time between checkpoints. Without this and `checkpoint_every`, each plan chooses its interval."""
+    best_checkpoint_every: Count | None = None
+    """Steps between evaluations, if the run saves its best step. This only affects the traffic of checkpoints."""
+    backup_bandwidth_fraction: float = Field(default=DEFAULT_BACKUP_FRACTION, ge=0, le=1)
+    """The part of a link that expert backups may use (`fabric.backup_bandwidth_fraction`); 0 without backups."""
     saves_periodically: bool = True
-    """Whether the run saves checkpoints before its end. This only affects the estimate of host memory."""
+    """Whether the run saves checkpoints before its end. This only affects host memory and their traffic."""
     reduce_bucket_size: Count | None = None
     """Gradient elements that ZeRO reduces at a time, if not the default. This only affects memory."""
     is_pretrained: bool = False

@@ -15,6 +15,7 @@ from pydantic import ValidationError
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
 
+from moe_fragment.planning.bucket_location import bucket_neighbor, with_uploads
 from moe_fragment.planning.catalogue.models import find_model, models
 from moe_fragment.planning.cost_model.bucket import through_bucket
 from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
@@ -67,6 +68,8 @@ class PlanQuery:
     emulated: bool = False
     object_store: bool = False
     """Whether the recipe's clusters communicate through a bucket."""
+    remote_storage: str | None = None
+    """The address to which the recipe uploads its checkpoints."""
     survives_cluster_loss: bool = False
     """Whether to prefer plans that keep training while a cluster is lost, as `init` does for a model it designs."""
     failover: bool = False
@@ -142,6 +145,9 @@ class PlanQuery:
             own_accelerators=self.own_accelerators,
             own_links=self.own_links,
         )
+        fleet = with_uploads(fleet, topology, self.remote_storage)
+        if neighbor := bucket_neighbor(topology, self.remote_storage):
+            notes.append(f"the bucket is assumed to be in {neighbor.region}")
         with _progress() as progress:
             return plan(
                 job,
@@ -172,7 +178,7 @@ class PlanQuery:
     def _job(self, notes: list[str]) -> Job:
         given: dict[str, Any] = {"activation_checkpointing": False}  # The default in recipes.
         if self.job is not None:
-            given = self.job.model_dump()
+            given = self.job.model_dump() | {"saves_periodically": True}  # Every plan gets an interval.
         # A recipe's job already reflects a pretrained `--model`.
         if self.model is not None and not (self.job and self.pretrained):
             if self.job and self.job.model.trainable:

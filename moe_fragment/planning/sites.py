@@ -374,6 +374,7 @@ def _path(link: Link, back: Link, usd_per_gb: float, cluster: Cluster, streams: 
         rate, source = cluster.egress_bytes_per_s, f"egress of {cluster.name}"
     return Path(
         bytes_per_s=rate,
+        nominal_bytes_per_s=link.bandwidth_bytes_per_s,
         one_way_s=one_way_s,
         jitter_s=jitter_s,
         message_s=(measured.message_s or 0.0) if measured is not None else 0.0,

@@ -38,7 +38,7 @@ from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.settings.train import ScriptTrainConfig, TrainConfig
 from moe_fragment.topology import Topology
 
-_DEFAULT_BACKUP_FRACTION = 0.1
+DEFAULT_BACKUP_FRACTION = 0.1
 _DEFAULT_REFRESH_STEPS = 10
 
 
@@ -207,7 +207,7 @@ class FleetSections(RecipeSection):
         share = self.fabric.backup_bandwidth_fraction
         if share is None:
             by_default = not topology.is_local and self.fabric.object_store is None
-            share = _DEFAULT_BACKUP_FRACTION if by_default else 0.0
+            share = DEFAULT_BACKUP_FRACTION if by_default else 0.0
         if not share:
             return {}
         return {

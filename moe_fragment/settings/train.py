@@ -22,6 +22,8 @@ SAMPLE_PROMPTS = 4
 # Training and the planner both use these values.
 MIN_INTERVAL_S, MAX_INTERVAL_S = 15.0, 600.0
 """Limits of the default checkpoint interval."""
+FRACTION_AT_RISK = 0.25
+"""The default checkpoint interval as a fraction of the training time so far, so that short runs also save."""
 MAX_OVERHEAD = 0.05
 """The default checkpoint interval is stretched until saving takes at most this fraction of the training time."""
 MAX_WHOLE_LOGITS = 2**23

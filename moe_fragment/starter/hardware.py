@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from moe_fragment.planning.catalogue.links import topology_links
+from moe_fragment.planning.catalogue.links import INTERNET_USD_PER_GB, topology_links
 from moe_fragment.schema import ConfigError, dump_yaml
 from moe_fragment.shipped import home
 from moe_fragment.starter.cluster_option import catalogue_name, parse_cluster
@@ -22,7 +22,6 @@ from moe_fragment.topology import Topology
 _LOOPBACK = {"bandwidth": "20 Gbit/s", "rtt": "0.1 ms"}
 _SAME_REGION = {"bandwidth": "10 Gbit/s", "rtt": "1 ms"}
 _INTERNET = {"bandwidth": "1 Gbit/s", "rtt": "60 ms"}
-_EGRESS_USD_PER_GB = 0.09
 _VARIANTS = ("pcie", "nvl", "32gb", "40gb")
 _HEADING = """\
 # Link speeds, prices and interruption rates are typical values, not measurements of these machines.
@@ -115,4 +114,4 @@ def _links(first: dict[str, Any], second: dict[str, Any]) -> list[dict[str, Any]
         return [{**between, **_SAME_REGION}]
     with contextlib.suppress(ConfigError):
         return topology_links(regions)
-    return [{**between, **_INTERNET, "usd_per_gb": _EGRESS_USD_PER_GB}]
+    return [{**between, **_INTERNET, "usd_per_gb": INTERNET_USD_PER_GB}]

@@ -37,6 +37,7 @@ def apply_recipe(query: PlanQuery, path: Path, overrides: list[str]) -> tuple[Pl
         query,
         streams=query.streams or recipe.fabric.streams,
         object_store=recipe.object_store_path is not None,
+        remote_storage=recipe.remote_storage_path,
         failover=recipe.fabric.failover_after_s is not None,
         survives_cluster_loss=_designed_for_dispatch(recipe, job),
     )

@@ -16,6 +16,8 @@ from moe_fragment.units import exact_duration, exact_rate
 
 Region = Annotated[str, Field(min_length=1)]
 """A free-form region name that the catalogue and topologies share, such as `aws:us-east-1`."""
+INTERNET_USD_PER_GB = 0.09
+"""The typical price of egress from a large cloud to the internet, for links that the catalogue lacks."""
 
 
 class RegionLink(Entry):

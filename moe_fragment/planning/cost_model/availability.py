@@ -73,8 +73,9 @@ def policy_goodputs(
     writing_s = min(
         save_s(job, fleet, candidate), (every - 1) * mean_s
     )  # until then, a checkpoint is unusable
+    at_risk = math.ceil(min(every, job.steps))
     restart = restart_goodput(
-        fleet, mean_s, every, writing_s + loading_s + full_transfer_s(job, fleet, candidate)
+        fleet, mean_s, at_risk, writing_s + loading_s + full_transfer_s(job, fleet, candidate)
     )
     elastic = restart if len(fleet.sites) == 1 else elastic_goodput(fleet, candidate, mean_s, job, memory)
     return training * restart, training * elastic

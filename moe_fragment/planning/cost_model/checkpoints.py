@@ -9,13 +9,18 @@ from __future__ import annotations
 import math
 
 from moe_fragment.planning.candidate import Candidate
-from moe_fragment.planning.cost_model.layout import cluster_partition
-from moe_fragment.planning.cost_model.model_state import MASTER_BYTES, moments_bytes
-from moe_fragment.planning.cost_model.outer_state import FP32_BYTES, has_error_feedback, outer_copies
+from moe_fragment.planning.cost_model.checkpoint_size import checkpoint_bytes
+from moe_fragment.planning.cost_model.checkpoint_traffic import (
+    economic_interval_s,
+    transfers,
+    transfers_per_step,
+)
+from moe_fragment.planning.cost_model.model_state import MASTER_BYTES
+from moe_fragment.planning.cost_model.outer_state import outer_copies
 from moe_fragment.planning.cost_model.parameters import count_synced
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
-from moe_fragment.settings.train import MAX_INTERVAL_S, MAX_OVERHEAD, MIN_INTERVAL_S
+from moe_fragment.settings.train import FRACTION_AT_RISK, MAX_INTERVAL_S, MAX_OVERHEAD, MIN_INTERVAL_S
 
 SNAPSHOT_S = 1 / 3.2e9
 """Seconds per byte for which a rank blocks to copy its state to host buffers."""
@@ -29,7 +34,7 @@ SHORT_RUN_SAVES = 8
 
 def save_s(job: Job, fleet: Fleet, candidate: Candidate) -> float:
     """Return the seconds that it takes to write one checkpoint. The slowest rank of the fleet decides."""
-    return SAVE_S * max(_checkpoint_bytes(job, fleet, candidate, i)[1] for i in range(len(fleet.sites)))
+    return SAVE_S * max(_rank_bytes(job, fleet, candidate, i) for i in range(len(fleet.sites)))
 
 
 def pause_s(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> float:
@@ -44,7 +49,7 @@ def pause_s(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> floa
 
 def resume_s(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -> float:
     """Return the seconds that a restarted cluster needs to load its own checkpoint. Each rank reads only its part."""
-    return VERIFY_S * _checkpoint_bytes(job, fleet, candidate, cluster)[1]
+    return VERIFY_S * _rank_bytes(job, fleet, candidate, cluster)
 
 
 def peer_restore_s(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -> float:
@@ -56,7 +61,7 @@ def peer_restore_s(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -
     if len(fleet.sites) == 1:
         return 0.0
     path = fleet.paths[(cluster + 1) % len(fleet.sites), cluster]
-    sent = total = _checkpoint_bytes(job, fleet, candidate, cluster)[0]
+    sent = total = checkpoint_bytes(job, fleet, candidate, cluster)
     if total and outer_copies(candidate, cluster):  # the global weights also serve as the local weights
         sent -= count_synced(job.model, candidate.replicated) * MASTER_BYTES
     network_s = sent / min(path.bytes_per_s, fleet.rails * path.rail_bytes_per_s)
@@ -72,7 +77,21 @@ def interval_s(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> f
     if rate := fleet.interruptions_per_hour:
         run_s = min(run_s, 3600 / rate)
     shortest_s = save_s(job, fleet, candidate) * max(1.0, SNAPSHOT_S / SAVE_S / MAX_OVERHEAD)
+    shortest_s = max(shortest_s, economic_interval_s(job, fleet, candidate))
     return math.ceil(max(MIN_INTERVAL_S, min(run_s / SHORT_RUN_SAVES, MAX_INTERVAL_S), shortest_s))
+
+
+def automatic_interval_s(job: Job, step_s: float) -> float:
+    """Return the mean interval of a run that sets none, and therefore saves ever more rarely."""
+    if job.tokens is None:
+        return MAX_INTERVAL_S
+    run_s = job.steps * step_s
+    elapsed_s = 0.0
+    saves = 0.0
+    while elapsed_s < min(run_s, MAX_INTERVAL_S / FRACTION_AT_RISK):
+        elapsed_s += max(MIN_INTERVAL_S, FRACTION_AT_RISK * elapsed_s)
+        saves += 1
+    return run_s / (saves + max(0.0, run_s - elapsed_s) / MAX_INTERVAL_S)
 
 
 def interval_steps(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> int:
@@ -87,6 +106,14 @@ def interval_steps(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) 
     return min(steps, job.checkpoint_every or steps)
 
 
+def checkpoint_usd_per_step(job: Job, fleet: Fleet, candidate: Candidate, step_s: float) -> float:
+    """Return the mean egress price of checkpoint uploads and expert backups per step."""
+    steps = interval_steps(job, fleet, candidate, step_s)
+    return sum(
+        each.usd * transfers_per_step(job, each, steps, step_s) for each in transfers(job, fleet, candidate)
+    )
+
+
 def steps_between_votes(candidate: Candidate) -> float:
     """Return the steps between two occasions on which the clusters can agree to save.
 
@@ -95,22 +122,6 @@ def steps_between_votes(candidate: Candidate) -> float:
     return candidate.every / candidate.fragments if candidate.mode.meets_only_at_outer_steps else 1.0
 
 
-def _parameters(job: Job, candidate: Candidate, cluster: int) -> float:
-    """Count a cluster's trainable parameters. Checkpoints omit frozen ones."""
-    held = count_synced(job.model, candidate.replicated + candidate.pinned[cluster])
-    if not candidate.mode.splits_layers:
-        return held
-    return held * cluster_partition(job.model, candidate, cluster)[1] / job.model.num_layers
-
-
-def _checkpoint_bytes(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -> tuple[float, float]:
-    """Return the size of a cluster's checkpoint, and the largest part that one rank writes."""
-    site = fleet.sites[cluster]
-    if not site.blocks_on_checkpoints:
-        return 0.0, 0.0
-    inner = _parameters(job, candidate, cluster) * (MASTER_BYTES + moments_bytes(job.optimizer == "muon"))
-    copies = outer_copies(candidate, cluster)
-    if copies and candidate.overlaps_interval:  # The mean in flight, and the residuals before and after it.
-        copies += 1 + 2 * has_error_feedback(candidate)
-    outer = count_synced(job.model, candidate.replicated) * FP32_BYTES * copies
-    return inner + outer, (inner + outer) / site.ranks
+def _rank_bytes(job: Job, fleet: Fleet, candidate: Candidate, cluster: int) -> float:
+    """Return the part of a cluster's checkpoint that one rank writes."""
+    return checkpoint_bytes(job, fleet, candidate, cluster) / fleet.sites[cluster].ranks

@@ -102,8 +102,8 @@ def _sources(job: Job, clusters: int, lost: int) -> dict[int, str]:
     if job.expert_source == "checkpoint":
         return dict.fromkeys(survivors, "checkpoint")
     sources = dict.fromkeys(survivors if job.is_pretrained else (), "pretrained")
-    if job.expert_source == "backup":  # Clusters pair up in order, and an odd last one uses the first.
-        sources[(lost ^ 1) % clusters] = "backup"
+    if job.expert_source == "backup":
+        sources[backup_partner(lost, clusters)] = "backup"
     return sources
 
 
@@ -175,3 +175,8 @@ def describe_losses(losses: Mapping[str, ClusterLoss]) -> list[str]:
     for name, loss in losses.items():
         names.setdefault(loss.description, []).append(name)
     return [f"if {' or '.join(group)} is lost, {description}" for description, group in names.items()]
+
+
+def backup_partner(cluster: int, clusters: int) -> int:
+    """Return who stores the expert backup of `cluster`. Clusters pair up in order; an odd last one uses the first."""
+    return (cluster ^ 1) % clusters

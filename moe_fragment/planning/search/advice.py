@@ -318,7 +318,33 @@ def _failures(best: PlanRow) -> Iterator[str]:
             )
 
 
+def describe_checkpoint_traffic(row: PlanRow, *, is_timed: bool = True) -> str:
+    """Say what a checkpoint sends and costs, or nothing if it is free. Without `is_timed`, the speed is unknown."""
+    per_hour = row.checkpoint_transfers
+    parts = []
+    for kind, words in (("upload", "to the bucket"), ("backup", "as expert backups")):
+        if sent := [transfer for transfer in per_hour if transfer.kind == kind]:
+            size = format_size(sum(transfer.size_bytes for transfer in sent))
+            parts.append(f"{size} from {join_names([transfer.source for transfer in sent])} {words}")
+    if not parts:
+        return ""
+    usd = sum(transfer.usd for transfer in per_hour)
+    text = f"each checkpoint sends {', and '.join(parts)}" + (f", for {usd:,.2f} USD" if usd else "")
+    if not is_timed:
+        return text
+    if row.checkpoints_per_hour * row.duration_s / 3600 < 1.5:
+        return f"{text}; the run sends only its last"
+    busy = max(transfer.link_s * count / 3600 for transfer, count in per_hour.items())
+    costs = [f"{row.checkpoint_usd_per_hour:,.2f} USD per hour"] if usd else []
+    costs += [f"{min(1.0, busy):.0%} of a link"] if busy else []
+    interval = format_duration(3600 / row.checkpoints_per_hour)
+    best = " (if every evaluation saves a best step)" if row.job.best_checkpoint_every else ""
+    return f"{text}; at one per {interval} on average{best}, that takes {' and '.join(costs)}"
+
+
 def _checkpoints(best: PlanRow) -> Iterator[str]:
+    if traffic := describe_checkpoint_traffic(best):
+        yield f"In this plan, {traffic}"
     if save_s(best.job, best.fleet, best.candidate) < 1:
         return
     steps = interval_steps(best.job, best.fleet, best.candidate, best.prediction.step_s)

@@ -128,6 +128,7 @@ def row_json(row: PlanRow) -> dict[str, Any]:
             name: used.replicas for name, used in zip(row.clusters, prediction.memory, strict=True)
         },
         "usd_per_billion_tokens": row.usd_per_billion_tokens,
+        "checkpoint_usd_per_hour": row.checkpoint_usd_per_hour,
         "fits": not row.too_full,
         "within_limits": row.excess == 1,
         "launch_cannot": list(row.obstacles),

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Any
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.availability import policy_goodputs, should_stop_all
 from moe_fragment.planning.cost_model.bucket import request_usd_per_step
-from moe_fragment.planning.cost_model.checkpoints import interval_s, pause_s
+from moe_fragment.planning.cost_model.checkpoint_traffic import Transfer, transfers, transfers_per_step
+from moe_fragment.planning.cost_model.checkpoints import (
+    checkpoint_usd_per_step,
+    interval_s,
+    interval_steps,
+    pause_s,
+)
 from moe_fragment.planning.cost_model.cluster_loss import ClusterLoss, cluster_loss
 from moe_fragment.planning.cost_model.dispatch_traffic import with_byte_budget
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behind
@@ -78,6 +85,36 @@ class PlanRow:
     def checkpoint_interval_s(self) -> float | None:
         """The assumed training time between checkpoints, or None if the job saves only by step count."""
         return interval_s(self.job, self.fleet, self.candidate, self.prediction.step_s)
+
+    def with_job(self, **fields: Any) -> PlanRow:
+        """Return this plan with other fields of its job. They must leave the step's prediction valid."""
+        return make_row(self.job.model_copy(update=fields), self.fleet, self.candidate, self.prediction)
+
+    @property
+    def checkpoint_transfers(self) -> dict[Transfer, float]:
+        """Maps each upload or expert backup that takes money or a link's time to how often it is made per hour."""
+        step_s = self.prediction.step_s
+        steps = interval_steps(self.job, self.fleet, self.candidate, step_s)
+        return {
+            transfer: 3600 * self.goodput / step_s * transfers_per_step(self.job, transfer, steps, step_s)
+            for transfer in transfers(self.job, self.fleet, self.candidate)
+        }
+
+    @property
+    def checkpoints_per_hour(self) -> float:
+        """How often the most frequent of `checkpoint_transfers` is made."""
+        return max(self.checkpoint_transfers.values(), default=0.0)
+
+    @property
+    def checkpoint_usd_per_hour(self) -> float:
+        """The part of `traffic_usd_per_hour` that checkpoint uploads and expert backups cause."""
+        step_s = self.prediction.step_s
+        return (
+            3600
+            * self.goodput
+            / step_s
+            * checkpoint_usd_per_step(self.job, self.fleet, self.candidate, step_s)
+        )
 
     @property
     def min_clusters(self) -> int:
@@ -193,6 +230,11 @@ class PlanRow:
         return self.goodput * self.tokens_per_step / self.prediction.step_s
 
     @property
+    def duration_s(self) -> float:
+        """The time that the job's steps take, which is infinite if their number is unknown."""
+        return self.job.steps * self.tokens_per_step / self.tokens_per_s
+
+    @property
     def useful_tokens_per_s(self) -> float:
         """The throughput adjusted for model quality. Plans are ranked by this value.
 
@@ -212,12 +254,12 @@ class PlanRow:
 
     @property
     def traffic_usd_per_hour(self) -> float:
-        """The hourly cost of egress and of a bucket's requests. Links without a price are free."""
+        """The hourly cost of all egress and of a bucket's requests. Links without a price are free."""
         step_s = self.prediction.step_s
         sent = self.prediction.wan_bytes
         egress_usd = sum(self.fleet.paths[pair].usd_per_gb * size / 1e9 for pair, size in sent.items())
         requests_usd = request_usd_per_step(self.fleet, self.candidate, step_s, sum(sent.values()))
-        return 3600 * self.goodput / step_s * (egress_usd + requests_usd)
+        return 3600 * self.goodput / step_s * (egress_usd + requests_usd) + self.checkpoint_usd_per_hour
 
     @property
     def usd_per_hour(self) -> float | None:

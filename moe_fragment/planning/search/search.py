@@ -14,6 +14,7 @@ from typing import Any
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows, allows_exchange
 from moe_fragment.planning.cost_model.availability import availability
+from moe_fragment.planning.cost_model.checkpoints import checkpoint_usd_per_step
 from moe_fragment.planning.cost_model.compute import token_s
 from moe_fragment.planning.cost_model.frozen_replicas import refresh_falls_behind
 from moe_fragment.planning.cost_model.layout import stage_ranks
@@ -422,7 +423,10 @@ class Search:
         goodput = availability(self._job, fleet, candidate, step_s, screen.memory)
         speed = candidate.sequences * self._job.tokens_per_sequence / step_s * goodput / factor
         priced = self._objective == "cheapest" or self._job.budget_usd is not None
-        traffic = 3600 / step_s * goodput * screen.usd_per_step(candidate) if priced else 0.0
+        traffic = 0.0
+        if priced:
+            checkpoints_usd = checkpoint_usd_per_step(self._job, fleet, candidate, step_s)
+            traffic = 3600 / step_s * goodput * (screen.usd_per_step(candidate) + checkpoints_usd)
         rent = sum(site.ranks * (site.usd_per_hour or 0.0) for site in fleet.sites)
         score = speed if self._objective == "fastest" else speed / ((rent or 1.0) + traffic)
         excess = self._job.excess(speed, rent + traffic)

@@ -12,6 +12,7 @@ from typing import Any, Literal
 from pydantic import ValidationError
 
 from moe_fragment.planning import fleet_of
+from moe_fragment.planning.bucket_location import with_uploads
 from moe_fragment.planning.candidate import Candidate, Engine
 from moe_fragment.planning.cost_model.bucket import through_bucket
 from moe_fragment.planning.fleet import Fleet
@@ -22,6 +23,7 @@ from moe_fragment.planning.shape import ModelShape
 from moe_fragment.schema import ConfigError, FieldError, explain, parse_yaml
 from moe_fragment.settings.deepspeed import is_bf16, offloads
 from moe_fragment.settings.deepspeed_auto import resolve_config
+from moe_fragment.settings.fleet_sections import DEFAULT_BACKUP_FRACTION
 from moe_fragment.settings.model import ExpertQuantization
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Cluster, Topology
@@ -74,7 +76,8 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None, shape: Mod
     steps = train.steps or preview(recipe, ())["steps"]  # None if epochs depend on data at other sites
     fleet = topology or recipe.fleet()
     fraction = recipe.fabric.backup_bandwidth_fraction
-    has_backups = recipe.fabric.object_store is None if fraction is None else fraction > 0
+    if fraction is None:
+        fraction = DEFAULT_BACKUP_FRACTION if recipe.fabric.object_store is None else 0.0
     requires_all = recipe.fabric.min_clusters == len(recipe.fleet().names)
     dtype: Literal["bf16", "fp32"] = "bf16" if is_bf16(deepspeed) else "fp32"
     renamed: dict[str, Any] = {  # The type checker knows only the names under which `Job` declares these.
@@ -88,9 +91,8 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None, shape: Mod
     try:
         shape = shape or shape_of(configuration, with_adapter_settings(recipe, recipe.model), dtype)
         return Job(
-            checkpoint_every=train.checkpoint_every or None,
-            checkpoint_interval_s=train.checkpoint_interval_s,
-            saves_periodically=train.checkpoints_by_time or bool(train.checkpoint_every),
+            **checkpoint_fields(recipe),
+            backup_bandwidth_fraction=fraction,
             reduce_bucket_size=int(deepspeed["zero_optimization"].get("reduce_bucket_size") or 0) or None,
             model=shape,
             sequence_length=length,
@@ -115,11 +117,22 @@ def job_from_recipe(recipe: Recipe, topology: Topology | None = None, shape: Mod
             replica_quantization=recipe.experts.replica_quantization,
             replica_refresh_every=recipe.experts.replica_refresh_every,
             on_cluster_loss=recipe.experts.on_cluster_loss,
-            expert_source="checkpoint" if fleet.is_local else "backup" if has_backups else "none",
+            expert_source="checkpoint" if fleet.is_local else "backup" if fraction else "none",
             min_clusters=len(fleet.names) if requires_all else recipe.min_clusters,
         )
     except ValidationError as error:
         raise ConfigError(explain(error, recipe.name)) from None
+
+
+def checkpoint_fields(recipe: Recipe) -> dict[str, Any]:
+    """Return the fields of a `Job` that say when a recipe saves checkpoints."""
+    train = recipe.train
+    return {
+        "checkpoint_every": train.checkpoint_every or None,
+        "checkpoint_interval_s": train.checkpoint_interval_s,
+        "saves_periodically": train.checkpoints_by_time or bool(train.checkpoint_every),
+        "best_checkpoint_every": train.eval_every if train.best_checkpoints else None,
+    }
 
 
 def _reference_of(recipe: Recipe) -> Literal["lora", "full"] | None:
@@ -259,6 +272,7 @@ def fleet_from_recipe(recipe: Recipe, job: Job) -> tuple[Fleet, list[str]]:
     fleet, _ = fleet_of(
         topology, dtype=job.dtype, streams=recipe.fabric.streams, emulated=recipe.fabric.emulate
     )
+    fleet = with_uploads(fleet, topology, recipe.remote_storage_path)
     if recipe.object_store_path is not None:
         fleet = through_bucket(fleet)
     return fleet, unknown
