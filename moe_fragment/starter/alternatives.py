@@ -317,10 +317,23 @@ def _compare(
     speedup = None
     saving = None
     if other is not None and not other.too_full:
+        other = _with_schedule_of(proposed, other, command)
         speedup = other.tokens_per_s / proposed.tokens_per_s
         if proposed.usd_per_hour and other.usd_per_hour:
             saving = speedup * proposed.usd_per_hour / other.usd_per_hour
     return Alternative(overrides=overrides, command=command, remark=remark, speedup=speedup, saving=saving)
+
+
+def _with_schedule_of(proposed: PlanRow, other: PlanRow, command: Literal["init", "launch"]) -> PlanRow:
+    """Let `other` save as it would: `launch` keeps the recipe's schedule, and `init` evaluates about as many times."""
+    every = proposed.job.best_checkpoint_every
+    if command == "launch":
+        return other.with_job(
+            best_checkpoint_every=every, checkpoint_interval_s=proposed.job.checkpoint_interval_s
+        )
+    if every and proposed.job.tokens and other.job.tokens:
+        every = math.ceil(every * other.job.steps / proposed.job.steps)
+    return other.with_job(best_checkpoint_every=every)
 
 
 def _with_overrides(recipe: Recipe, overrides: Sequence[str]) -> Recipe | None:

@@ -200,16 +200,21 @@ def _within_budget(proposal: Proposal, request: Request, budget: Budget) -> Prop
     assert sample is not None
     available = scaling.MAX_EPOCHS * (pretraining.epoch_tokens(proposal.recipe, sample) or math.inf)
     steps = int(min(budget.tokens(row), available) / row.tokens_per_step)
-    if not steps:
-        raise ConfigError(
-            "--budget: does not suffice for one training step; raise it, or choose a smaller --size"
-        )
     fields = written_fields(proposal.recipe)
     fields["train"].pop("epochs")
     fields["train"].pop("eval_every", None)
-    fields["train"] = {"steps": steps, **fields["train"]}
-    final = complete(request.build(fields), request, sample, row.job.model)
-    return replace(proposal, recipe=final.recipe, row=final.row)
+    while steps:
+        sized = fields | {"train": {"steps": steps, **fields["train"]}}
+        final = complete(request.build(sized), request, sample, row.job.model)
+        assert final.row is not None
+        # The uploads of the best and the last step cost the same in a shorter run, which raises its price per step.
+        affordable = int(budget.tokens(final.row) / final.row.tokens_per_step)
+        if steps <= affordable or not final.row.checkpoint_usd_per_hour:
+            return replace(proposal, recipe=final.recipe, row=final.row)
+        steps = affordable
+    raise ConfigError(
+        "--budget: does not suffice for one training step; raise it, or choose a smaller --size"
+    )
 
 
 def _describe(design: Design) -> str:

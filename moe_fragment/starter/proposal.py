@@ -10,6 +10,7 @@ from typing import Any
 import psutil
 
 from moe_fragment.data.lengths import LengthSample
+from moe_fragment.planning.cost_model.checkpoint_traffic import economic_interval_s
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.result import PlanRow
@@ -29,7 +30,7 @@ from moe_fragment.starter.validation import with_evaluation, with_samples
 from moe_fragment.topology import Topology
 from moe_fragment.train.model_builder import configuration_of
 from moe_fragment.train.preflight.data_lengths import sampled_job
-from moe_fragment.train.preflight.planner_inputs import fleet_from_recipe
+from moe_fragment.train.preflight.planner_inputs import checkpoint_fields, fleet_from_recipe
 from moe_fragment.train.preflight.review import predict_recipe, review_recipe
 from moe_fragment.units import exact_duration
 
@@ -94,11 +95,16 @@ def complete(
     if is_pretraining:
         train |= pretraining.optimizer_fields(recipe, row)
         reasons = pretraining.reasons(recipe)
+    if _saves_rarely(row) and not request.sets("train.checkpoint_interval"):
+        reasons["train.checkpoint_interval"] = (
+            "balances checkpoint traffic against the work that a failure loses"
+        )
     recipe = request.update(recipe, "train", **train)
     if steps := count_steps(recipe, row):
         recipe = with_evaluation(recipe, request, row, sample, steps)
     else:
         recipe = with_samples(recipe, request)
+    row = row.with_job(**checkpoint_fields(recipe))
     if _can_start_with_any_cluster(recipe, row) and not request.sets(*_START_FIELDS):
         start_timeout_s = min(_START_TIMEOUT_S, recipe.fabric.join_timeout_s)
         recipe = request.update(
@@ -158,13 +164,17 @@ def count_steps(recipe: Recipe, row: PlanRow) -> int | None:
     return math.ceil(row.job.tokens / row.tokens_per_step)
 
 
+def _saves_rarely(row: PlanRow) -> bool:
+    """Return whether the traffic of checkpoints calls for a longer interval than a run starts with by itself."""
+    return economic_interval_s(row.job, row.fleet, row.candidate) > _MIN_CHECKPOINT_INTERVAL_S
+
+
 def _schedule(recipe: Recipe, row: PlanRow) -> dict[str, Any]:
     """Return the `train` fields that depend on the length of the run."""
     steps = count_steps(recipe, row)
-    if steps is None:
-        return {}
-    fields: dict[str, Any] = {"warmup_steps": math.ceil(_WARMUP_FRACTION * steps)}
+    fields: dict[str, Any] = {} if steps is None else {"warmup_steps": math.ceil(_WARMUP_FRACTION * steps)}
+    is_preempted = steps is not None and row.fleet.interruptions_per_hour
     saves_by_default = recipe.train.checkpoint_every is None
-    if row.fleet.interruptions_per_hour and saves_by_default and row.checkpoint_interval_s:
+    if (is_preempted or _saves_rarely(row)) and saves_by_default and row.checkpoint_interval_s:
         fields["checkpoint_interval"] = f"{max(_MIN_CHECKPOINT_INTERVAL_S, row.checkpoint_interval_s):.0f} s"
     return fields

@@ -15,9 +15,11 @@ from moe_fragment.data.lengths import LengthSample
 from moe_fragment.data.report import FALSE_LABEL, KTO_ADVICE
 from moe_fragment.launch.platforms.deployment import platform_field
 from moe_fragment.launch.platforms.lookup import platform_of
+from moe_fragment.planning.bucket_location import bucket_neighbor
 from moe_fragment.planning.cost_model.outer_state import quantizes_gradients
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.cost_model.wire_bytes import bits_per_parameter
+from moe_fragment.planning.search.advice import describe_checkpoint_traffic
 from moe_fragment.planning.search.loss_penalty import Penalty
 from moe_fragment.planning.search.quantization import describe_quantization
 from moe_fragment.planning.search.recommend import is_exact
@@ -45,9 +47,11 @@ def estimates(proposal: Proposal) -> dict[str, Any]:
     time_s = None
     rent_usd = None
     traffic_usd = None
+    checkpoint_usd = None
     if steps is not None and not proposal.unknown_speeds:
         time_s = steps * row.tokens_per_step / row.tokens_per_s
         traffic_usd = row.traffic_usd_per_hour * time_s / 3600
+        checkpoint_usd = row.checkpoint_usd_per_hour * time_s / 3600
         if row.rent_usd_per_hour is not None:
             rent_usd = row.rent_usd_per_hour * time_s / 3600
     lora = with_adapter_settings(proposal.recipe, proposal.recipe.model).lora
@@ -67,6 +71,7 @@ def estimates(proposal: Proposal) -> dict[str, Any]:
         "cost_usd": None if rent_usd is None else rent_usd + (traffic_usd or 0.0),
         "rent_usd": rent_usd,
         "traffic_usd": traffic_usd,
+        "checkpoint_usd": checkpoint_usd,
         "memory_bytes": dict(zip(row.clusters, memory, strict=True)),
         "tradeoffs": [_as_dict(proposal, option) for option in proposal.tradeoffs],
         "alternatives": [_as_dict(proposal, option) for option in proposal.alternatives],
@@ -116,6 +121,8 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
         yield f"steps   about {figures['steps']:,}, of {proposal.recipe.train.global_batch_size:,} {unit} each"
     yield f"eval    {_describe_evaluation(proposal, row, sample)}"
     yield f"samples {_describe_samples(proposal, row)}"
+    if traffic := describe_checkpoint_traffic(row, is_timed=not proposal.unknown_speeds):
+        yield f"saves   {traffic}"
     if proposal.unknown_speeds:
         yield f"time    not predicted: the speed of {join_names(proposal.unknown_speeds)} is unknown"
     elif figures["time_s"] is not None:
@@ -200,6 +207,8 @@ def _describe_samples(proposal: Proposal, row: PlanRow) -> str:
 
 def _describe_cost(row: PlanRow, figures: dict[str, Any]) -> str:
     traffic = f"{figures['traffic_usd']:,.2f} USD for traffic" if figures["traffic_usd"] else ""
+    if figures["checkpoint_usd"]:
+        traffic += f" ({figures['checkpoint_usd']:,.2f} of it for checkpoints)"
     if figures["rent_usd"] is None:
         return traffic and f"about {traffic}, plus rent at an unknown price"
     rent = f"{figures['rent_usd']:,.2f} USD for rent ({row.rent_usd_per_hour:,.2f} per hour)"
@@ -251,6 +260,8 @@ def summary_notes(proposal: Proposal) -> Iterator[str]:
     clusters = proposal.recipe.fleet().clusters
     if not proposal.unknown_speeds and any(cluster.region for cluster in clusters):
         yield "default prices are the lowest listed by any provider; large clouds charge several times as much"
+    if neighbor := bucket_neighbor(proposal.recipe.fleet(), proposal.recipe.remote_storage_path):
+        yield f"the bucket is assumed to be in {neighbor.region}; in another region, uploads cost more"
     if remote := [
         cluster.name for cluster in clusters if not cluster.is_local and not cluster.is_on_platform
     ]:

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from moe_fragment.data.lengths import LengthSample
+from moe_fragment.planning.cost_model.checkpoint_traffic import economic_interval_s
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.starter.evaluation_cost import (
@@ -61,7 +62,7 @@ def with_evaluation(
     """Return `recipe` with the best schedule that fits the time budget, or else the cheapest. Overrides stay."""
     # Across a slow link, even the shortest samples can take longer than the held-out loss.
     lengths = (*_SAMPLE_TOKENS, 0) if generates_remotely(recipe, row) else _SAMPLE_TOKENS
-    options = itertools.product(_EVALUATIONS, _SEQUENCES, lengths)
+    options = itertools.product(_affordable_evaluations(recipe, row, steps), _SEQUENCES, lengths)
     schedules = [_schedule(recipe, request, steps, *option) for option in options]
     held_out = _count_held_out(recipe, sample)
     times = _relative_times(recipe, row, steps, held_out, schedules)
@@ -71,6 +72,13 @@ def with_evaluation(
         recipe = request.update(recipe, "data", eval_sequences=chosen.eval_sequences)
     fields = {"eval_every": chosen.eval_every, "sample_tokens": chosen.sample_tokens}
     return request.update(recipe, "train", **{name: value for name, value in fields.items() if value})
+
+
+def _affordable_evaluations(recipe: Recipe, row: PlanRow, steps: int) -> list[int]:
+    """Return the numbers of evaluations to try. Each may save a best step, which is uploaded like any checkpoint."""
+    interval_s = economic_interval_s(row.job, row.fleet, row.candidate) if recipe.train.saves_best else 0.0
+    run_s = steps * row.prediction.step_s
+    return [count for count in _EVALUATIONS if count <= _ENOUGH_EVALUATIONS or count * interval_s <= run_s]
 
 
 def predicted_fraction(recipe: Recipe, row: PlanRow, sample: LengthSample, steps: int) -> float:

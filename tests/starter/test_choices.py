@@ -66,10 +66,10 @@ def test_many_short_chats_are_packed_and_train_all_experts_in_both_clouds(run):
     assert recipe.data.packing
     assert recipe.train.epochs == 1
     assert recipe.train.eval_every % recipe.sync.every == 0 < recipe.train.eval_every
-    cost = re.search(r"about (\S+) USD: (\S+) USD for rent .* and (\S+) USD for traffic", out)
-    total, rent, traffic = map(float, cost.groups())
+    cost = re.search(r"about (\S+) USD: (\S+) USD for rent .* and (\S+) USD for traffic \((\S+) of it", out)
+    total, rent, traffic, checkpoints = map(float, cost.groups())
     assert total == pytest.approx(rent + traffic, abs=0.011)
-    assert 0 < traffic < rent
+    assert 0 < traffic - checkpoints < rent
 
 
 @slow
