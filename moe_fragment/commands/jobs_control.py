@@ -35,6 +35,8 @@ def submit_run(
         if submission.pending:
             submission.warnings += _check_model_and_data(job_set)
             _report(describe_submission(submission))
+            for note in _traffic_cost(job_set.deployment.config):
+                _report(f"{note[0].upper()}{note[1:]}.")
             print_warnings(submission.warnings)
             _confirm("Start these jobs?", yes)
             try:
@@ -102,6 +104,19 @@ def _check_model_and_data(job_set: JobSet) -> list[str]:
     from moe_fragment.train.preflight.submission import check_before_renting
 
     return check_before_renting(config)
+
+
+def _traffic_cost(config: FleetConfig) -> list[str]:
+    """Return notes on the price of a recipe's traffic, which the price of its machines does not include."""
+    if not isinstance(config, Recipe) or not config.fleet().has_accelerators:
+        return []
+    from moe_fragment.train.preflight.data_lengths import find_sample, sampled_job
+    from moe_fragment.train.preflight.traffic_cost import describe_traffic_cost
+
+    try:
+        return describe_traffic_cost(config, sampled_job(config, find_sample(config)))
+    except ValueError:  # The review has warned that the planner cannot describe this recipe.
+        return ["the cost of traffic is not predicted"]
 
 
 def _next_commands(config: FleetConfig, cancel_command: str) -> dict[str, str]:

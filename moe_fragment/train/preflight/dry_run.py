@@ -36,6 +36,7 @@ from moe_fragment.train.preflight.review import (
     Review,
     review_recipe,
 )
+from moe_fragment.train.preflight.traffic_cost import describe_traffic_cost
 from moe_fragment.train.preflight.validate import validate_recipe
 from moe_fragment.train.preflight.weight_check import check_hub_weights
 
@@ -78,6 +79,7 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
         forecast = forecast_failures(recipe, job, fleet, candidate)
         prediction = predict(job, fleet, candidate)
         review = review_recipe(recipe, job)
+        notes += describe_traffic_cost(recipe, job)
     except FieldError as error:
         notes.append(f"traffic and memory are not predicted: {error}")
     if prediction is not None and not review.problems and (full := prediction.fits(fleet)):

@@ -50,7 +50,7 @@ def test_commands_work_as_printed(cloud, monkeypatch, page):
     assert len([*Path("jobs/custom").glob(f"*.{Path(page).stem}.yaml")]) == 2
 
 
-def test_readme_starts_two_jobs_and_exports_their_run(cloud, monkeypatch):
+def test_readme_starts_two_jobs_and_exports_their_run(cloud, monkeypatch, capsys):
     text = (ROOT / "README.md").read_text().replace("\\\n", "")
     text = text.replace("Qwen/Qwen3-30B-A3B", QWEN).replace("s3://mine", f"s3://{BUCKET}")
     lines = re.findall(r"^moe-fragment (.*)", text, flags=re.MULTILINE)
@@ -59,6 +59,9 @@ def test_readme_starts_two_jobs_and_exports_their_run(cloud, monkeypatch):
     with s3(monkeypatch.setenv):
         assert run(*init) is None
         assert run(*submit) is None
+    question = capsys.readouterr().err.partition("Start these jobs?")[0]
+    assert re.search(r"Traffic is predicted to cost \S+ USD per hour", question)
+    assert re.search(r"Each checkpoint sends \S+ GB from .*gcp to the bucket, for \S+ USD", question)
     assert len(cloud.machines) == 2
     assert export[:2] == ["export", load_config("tune").remote_storage_path]
 
