@@ -147,7 +147,8 @@ def _norm_forward(norm: nn.Module, *args: Any, **kwargs: Any) -> Any:
     if is_transposed:
         x = x.transpose(1, 2)
     x_1TD = x.reshape(1, x.shape[:-1].numel(), x.shape[-1])
-    out = _norm(module_view(norm), x_1TD, recompute=vars(norm).get(RECOMPUTES, False)).view(x.shape)
+    out = _norm(module_view(norm), x_1TD, recompute=vars(norm).get(RECOMPUTES, False))
+    out = out.view(*x.shape[:-1], out.shape[-1])  # HY-V4 has a norm that returns only the scale.
     return out.transpose(1, 2) if is_transposed else out
 
 
