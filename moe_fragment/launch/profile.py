@@ -11,6 +11,7 @@ from ruamel.yaml import YAML, YAMLError
 from moe_fragment.launch.fleet import launch
 from moe_fragment.run_directory import read_profile
 from moe_fragment.schema import ConfigError, load_yaml
+from moe_fragment.settings.activation_checkpointing import Level
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.shipped import find
 from moe_fragment.topology import Cluster, Link, Topology
@@ -23,7 +24,8 @@ _TERA = 1e12
 def measure_fleet(path: Path, overrides: Sequence[str], *, quiet: bool) -> tuple[Topology, Path]:
     """Benchmark a recipe's fleet. Return the topology updated with the results, and the file that defines it."""
     recipe = Recipe.load(path, overrides)
-    profile_overrides = [f"name={recipe.name}-profile", "train.profile_only=true"]
+    # A plan must hold if the run falls back to eager mode.
+    profile_overrides = [f"name={recipe.name}-profile", "train.profile_only=true", "model.compile=false"]
     launch(path, [*overrides, *profile_overrides], quiet=quiet)
     run = recipe.run_directory.with_name(f"{recipe.name}-profile")
     topology = recipe.fleet()
@@ -36,7 +38,7 @@ def measure_fleet(path: Path, overrides: Sequence[str], *, quiet: bool) -> tuple
     return topology.model_copy(update={"clusters": clusters, "links": links}), _topology_file(path, overrides)
 
 
-def _measured_cluster(cluster: Cluster, results: Mapping[str, Any], recomputed: bool) -> Cluster:
+def _measured_cluster(cluster: Cluster, results: Mapping[str, Any], recomputed: Level) -> Cluster:
     measured = MeasuredCompute(
         as_of=results["as_of"],
         dtype=results["dtype"],

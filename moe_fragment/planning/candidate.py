@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 from moe_fragment._attribute_alias import renamed_fields
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.mode import PlanMode, PlannedStrategy, resolve_plan_mode
+from moe_fragment.settings.activation_checkpointing import Level
 from moe_fragment.settings.sections import ExchangeMode
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.wire_formats.codec_stages import Bf16Options
@@ -82,8 +83,8 @@ class Candidate:
     """ZeRO stage inside clusters."""
     offload: bool = False
     """Whether the optimizer state is offloaded to host memory."""
-    recompute: bool | None = None
-    """Whether activation checkpointing is used. None takes the job's setting."""
+    recompute: Level | None = None
+    """The level of activation checkpointing. None takes the job's setting."""
     stages: int = 1
     """Number of pipeline stages inside each cluster."""
     tensor_parallel: int = 1
@@ -205,9 +206,14 @@ class Candidate:
         """
         return job.is_pretrained and self.masked_steps > 0
 
-    def recomputes(self, job: Job) -> bool:
-        """Return whether activation checkpointing is used."""
+    def checkpointing_level(self, job: Job) -> Level:
+        """Return the level of activation checkpointing."""
         return job.activation_checkpointing if self.recompute is None else self.recompute
+
+    def recomputed_share(self, job: Job) -> float:
+        """Return the share of the layers whose forward pass is repeated, in the pipeline stage that has the most."""
+        stages = sum(self.stages_C) if self.mode.splits_layers else self.stages
+        return job.model.recomputed_share(self.checkpointing_level(job), stages)
 
     @property
     def sequences(self) -> int:

@@ -12,6 +12,8 @@ from dataclasses import dataclass, field, replace
 from itertools import permutations
 from typing import Literal
 
+from moe_fragment.settings.activation_checkpointing import Level
+
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
@@ -71,8 +73,8 @@ class Site:
     """Factor on the estimated forward and backward times. It does not apply to a measured step time."""
     step_s_per_token: float | None = None
     """Measured compute time per token on one rank. Overrides `flops` if set."""
-    step_recomputed: bool | None = None
-    """Whether the measured step used activation checkpointing. None takes the job's setting."""
+    step_recomputed: Level | None = None
+    """The level of activation checkpointing in the measured step. None takes the job's setting."""
 
     @property
     def rate(self) -> Literal["measured", "peer", "flat"]:

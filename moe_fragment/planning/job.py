@@ -11,6 +11,7 @@ from pydantic import Field, field_validator, model_validator
 from moe_fragment._attribute_alias import Alias
 from moe_fragment.planning.catalogue.models import Shape
 from moe_fragment.schema import Count, FieldError, Positive, Section, Share
+from moe_fragment.settings.activation_checkpointing import ValidLevel
 from moe_fragment.settings.dispatch_quantization import (
     DISPATCH_FORMATS,
     QUANTIZATION_NAMES,
@@ -54,8 +55,8 @@ class Job(Section):
     fp8: bool = False
     """Whether decoder matmuls use FP8 where the hardware has it. Prediction only: `launch` does not support FP8."""
     optimizer: OptimizerName = "adamw"
-    activation_checkpointing: bool = True
-    """Whether to use activation checkpointing for candidates that leave `recompute` unset."""
+    activation_checkpointing: ValidLevel = True
+    """The level of activation checkpointing for candidates that leave `recompute` unset."""
     eager_attention: bool = False
     """Whether attention stores its score matrices instead of using a fused kernel. A traced shape may imply it."""
     rows: RowLevel = "exact"

@@ -29,6 +29,7 @@ from moe_fragment.planning.simulator.step import Simulator
 from moe_fragment.planning.simulator.trace import Trace
 from moe_fragment.planning.sites import clusters_lacking_dtype, fleet_of
 from moe_fragment.schema import ConfigError, explain
+from moe_fragment.settings.activation_checkpointing import Level
 from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
 from moe_fragment.topology import Topology
 
@@ -104,7 +105,7 @@ class PlanQuery:
         exchange: Sequence[str] = (),
         launchable: bool = False,
         together: bool = False,
-        recompute: bool | None = None,
+        recompute: Level | None = None,
         offload: bool | None = None,
     ) -> Plan:
         """Search for the training configurations that best meet `objective`.

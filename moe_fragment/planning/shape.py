@@ -7,6 +7,7 @@ Encoders, vision towers and multi-token-prediction heads are not modelled.
 
 from __future__ import annotations
 
+import math
 import re
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
@@ -16,6 +17,7 @@ from pydantic import ValidationError, model_validator
 
 from moe_fragment.planning.traces import ModelTrace
 from moe_fragment.schema import ConfigError, Count, FieldError, Section, Whole, explain
+from moe_fragment.settings.activation_checkpointing import Level, count_recomputed
 
 
 class ParameterCounts(Section):
@@ -178,6 +180,11 @@ class ModelShape(Section):
     def moe_layers_before(self, layer: int) -> int:
         """Count the MoE layers whose index is below `layer`."""
         return bisect_left(self.moe_layers, layer)
+
+    def recomputed_share(self, level: Level, stages: int = 1) -> float:
+        """Return the share of the layers that `level` recomputes whole, in the one of `stages` that has the most."""
+        counts = [math.ceil(layers / stages) for layers in (self.dense_layers, len(self.moe_layers))]
+        return sum(count_recomputed(level, layers) for layers in counts) / sum(counts)
 
     @property
     def expert_width(self) -> int:

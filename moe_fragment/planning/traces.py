@@ -44,6 +44,8 @@ class LayerTrace(NamedTuple):
     """Query size plus value size, summed over the heads of fused attention; 0 if the layer has none."""
     window: int | None
     """Keys that a query of fused attention sees at most; None: all earlier ones."""
+    recomputable_bytes: float = 0.0
+    """The part of `saved_bytes` that selective activation checkpointing recomputes instead."""
 
     def token_mixing_flops(self, length: int) -> float:
         """Return the forward FLOPs per token that involve no weights, in a sequence of `length` tokens."""

@@ -21,13 +21,39 @@ def recomputed_fraction(level: Level) -> float:
     return 0.0 if level == SELECTIVE else float(level)
 
 
+def count_recomputed(level: Level, layers: int) -> int:
+    """Return how many of the first `layers` MoE layers, or dense layers, are recomputed whole."""
+    return math.ceil(layers * recomputed_fraction(level))
+
+
 def is_layer_recomputed(level: Level, position: int) -> bool:
     """Return whether a layer is recomputed whole. `position` counts the MoE layers, or the dense layers.
 
     These layers are evenly spaced, so that each pipeline stage has its part of them.
     """
-    fraction = recomputed_fraction(level)
-    return math.ceil((position + 1) * fraction) > math.ceil(position * fraction)
+    return count_recomputed(level, position + 1) > count_recomputed(level, position)
+
+
+def saves_more(level: Level, other: Level) -> bool:
+    """Return whether `level` recomputes more than `other`."""
+    return (bool(level), recomputed_fraction(level)) > (bool(other), recomputed_fraction(other))
+
+
+def useful_levels(zero_stage: int) -> tuple[Level, ...]:
+    """Return the levels to try with a ZeRO stage. ZeRO-3 releases gathered experts only in recomputed layers."""
+    return (False, True) if zero_stage == 3 else LEVELS
+
+
+def describe_level(level: Level) -> str:
+    """Name a level that is not off, as in `selective activation checkpointing`."""
+    if level == SELECTIVE:
+        return "selective activation checkpointing"
+    return "activation checkpointing" + ("" if level is True else f" of {level:.0%} of the layers")
+
+
+def format_level(level: Level) -> str:
+    """Return a level as a recipe or an override spells it."""
+    return str(level).lower()
 
 
 def parse_level(value: Any) -> Level:

@@ -36,7 +36,7 @@ def loss_s(recipe: Recipe, row: PlanRow, sequences: int) -> float:
     work_s = row.prediction.step_s - sum(row.prediction.terms.get(name, 0.0) for name in waits)
     forwards = 2 if recipe.objective.needs_reference else 1
     backwards = 1 if recipe.model.lora is not None else 2  # frozen weights need no gradients
-    forward_s = work_s * forwards / (forwards + backwards + row.candidate.recomputes(job))
+    forward_s = work_s * forwards / (forwards + backwards + row.candidate.recomputed_share(job))
     checked = sequences + sum(_replicas(row))  # Every rank also checks its arithmetic on one sequence.
     compute_s = forward_s * checked * _tokens_per_sample(recipe, row) / row.tokens_per_step
     overhead_s = forwards * _count_passes(recipe, row, sequences) * _smallest_pass_s(row)

@@ -43,8 +43,8 @@ class MeasuredCompute(UnitSection):
     """Compute seconds per token on one rank for forward, backward and optimizer, excluding communication waits."""
     step_model: str | None = Field(default=None, min_length=1)
     """The model that ``step_s_per_token`` was measured with; None means the model being planned."""
-    step_recomputed: bool | None = None
-    """Whether the measured step used activation checkpointing; None means the same as in the recipe being planned."""
+    step_recomputed: bool | Literal["selective"] | Annotated[float, Field(gt=0, lt=1)] | None = None
+    """``model.activation_checkpointing`` of the measured step; None means the same as in the recipe being planned."""
 
     @model_validator(mode="after")
     def _check(self) -> MeasuredCompute:

@@ -66,6 +66,9 @@ def test_the_trace_of_qwen3_agrees_with_the_formulas() -> None:
     (layer,) = shape.traced.layer_types
     assert layer.layers == (0, 1)
     assert layer.saved_bytes.at(8192) == pytest.approx(activations.sparse_layer_bytes(derived, 2), rel=0.02)
+    assert layer.recomputable_bytes == pytest.approx(
+        activations.recomputable_bytes(derived, 2, sparse=True), rel=0.02
+    )
     assert shape.traced.experts.saved_bytes == pytest.approx(activations.row_bytes(derived, 2), rel=0.01)
     assert attention_flops_per_token(shape, 8192) == attention_flops_per_token(derived, 8192)
     assert count(shape) == count(derived)

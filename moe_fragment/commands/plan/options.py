@@ -99,8 +99,8 @@ Recompute = Annotated[
     bool | None,
     typer.Option(
         "--recompute/--no-recompute",
-        help="Require or forbid activation checkpointing, which trades compute for memory. Default: the "
-        "planner decides for each plan.",
+        help="Recompute all layers or nothing in the backward pass. Default: each plan gets the fastest level of "
+        "activation checkpointing that fits.",
     ),
 ]
 Offload = Annotated[

@@ -29,6 +29,7 @@ from moe_fragment.experts.interface import experts as run_experts
 from moe_fragment.experts.kernels import ExpertKernel
 from moe_fragment.models.fp32_router import use_routers_in_fp32
 from moe_fragment.models.moe_layers import ExpertLayer
+from moe_fragment.models.regions import recompute_regions
 from moe_fragment.models.tracing.attention import FusedAttention, select_attention
 from moe_fragment.models.tracing.meter import OperatorMeter, TooManyOperatorsError
 from moe_fragment.planning.traces import ExpertTrace, LayerTrace, ModelTrace, PerToken
@@ -76,11 +77,14 @@ def trace_model(
             short, long = (run(length, _MAX_FORWARD_OPERATORS) for length in LENGTHS)
         except TooManyOperatorsError:
             short, long = (run(length, math.inf) for length in _SHORT_LENGTHS)
+        for first, *_ in groups:
+            recompute_regions(layers[first])
+        selective = run(short[0].length, math.inf)
         dispatches = {index: first.dispatch for (index, *_), first in zip(groups, short, strict=True)}
         routed = [(layer, dispatches[layer.index]) for layer in experts if layer.index in dispatches]
         expert_traces = [_trace_experts(layer.module, dispatch, dtype) for layer, dispatch in routed]
     trace = ModelTrace(
-        layer_types=tuple(map(_fit, groups, short, long)),
+        layer_types=tuple(map(_fit, groups, short, long, selective)),
         experts=max(expert_traces, default=None),
         itemsize=dtype.itemsize,
         is_eager=is_eager,
@@ -256,8 +260,8 @@ def _trace_experts(module: Any, dispatch: Dispatch, dtype: torch.dtype) -> Exper
     return ExpertTrace(round(saved_bytes / ids_TK.numel()), round(meter.take_peak_bytes() / ids_TK.numel()))
 
 
-def _fit(layers: Sequence[int], short: _Pass, long: _Pass) -> LayerTrace:
-    """Combine the passes at two lengths into figures per token."""
+def _fit(layers: Sequence[int], short: _Pass, long: _Pass, selective: _Pass) -> LayerTrace:
+    """Combine the passes at two lengths, and a short one with selective checkpointing, into figures per token."""
 
     def per_token(name: str) -> PerToken:
         first = round(getattr(short, name) / (_ROWS * short.length))
@@ -275,4 +279,7 @@ def _fit(layers: Sequence[int], short: _Pass, long: _Pass) -> LayerTrace:
         mixing_flops=per_token("mixing_flops"),
         attention_width=short.attention.width,
         window=short.attention.window,
+        recomputable_bytes=max(
+            0, round((short.saved_bytes - selective.saved_bytes) / (_ROWS * short.length))
+        ),
     )

@@ -15,6 +15,7 @@ from moe_fragment.planning.cost_model.layout import StageLayers
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.traces import ModelTrace
+from moe_fragment.settings.activation_checkpointing import is_layer_recomputed
 from moe_fragment.settings.train import LOGIT_CHUNKS, MAX_WHOLE_LOGITS
 
 _ROUTING_BYTES = 8
@@ -43,18 +44,26 @@ class ActivationMemory:
     """`rows` and the padding of their buffers."""
 
     def of_stage(self, stage: StageLayers) -> Usage:
-        """Return the memory of a stage's decoder layers. With checkpointing, it includes one recomputed layer."""
-        counts = {False: stage.dense, True: stage.sparse}
-        layers = [usage for is_moe, count in counts.items() if count for usage in self._layers(is_moe)]
-        outputs = 0.0 if stage.is_last else stage.in_flight * self.tokens * self._input_bytes
-        workspace = max(layer.workspace_bytes for layer in layers)
-        if not self.candidate.recomputes(self.job):
-            saved = sum(count * self._mean_saved_bytes(is_moe) for is_moe, count in counts.items() if count)
-            return Usage(stage.in_flight * saved + outputs, workspace)
+        """Return the memory of a stage's decoder layers, including what one layer recomputes in its backward pass."""
+        level = self.candidate.checkpointing_level(self.job)
         per_token = self._input_bytes + _ROUTING_BYTES * self.job.model.top_k
-        kept = self.tokens * self.candidate.tensor_parallel * per_token * (stage.dense + stage.sparse)
-        recomputed = max(layers, key=sum)
-        return Usage(stage.in_flight * kept + recomputed.saved_bytes + outputs, recomputed.workspace_bytes)
+        checkpoint = self.tokens * self.candidate.tensor_parallel * per_token
+        saved = 0.0 if stage.is_last else self.tokens * self._input_bytes
+        in_backward: list[Usage] = []
+        for is_moe, count in ((False, stage.dense), (True, stage.sparse)):
+            if not count:
+                continue
+            whole = stage.recomputed(level, is_moe=is_moe)
+            dropped = self._recomputable_bytes(is_moe) if level else 0.0
+            saved += whole * checkpoint + (count - whole) * (self._mean_saved_bytes(is_moe) - dropped)
+            # Backward starts at the last layer. An earlier layer is recomputed in the memory that this one has freed.
+            ends_whole = is_layer_recomputed(level, count - 1) if stage.is_first else whole > 0
+            layers = self._layers(is_moe)
+            in_backward += (
+                layers if ends_whole else [Usage(dropped, layer.workspace_bytes) for layer in layers]
+            )
+        peak = max(in_backward, key=sum)
+        return Usage(stage.in_flight * saved + peak.saved_bytes, peak.workspace_bytes)
 
     def wgrad_buffers(self, stage: StageLayers) -> float:
         """Return the extra bytes needed when the experts' weight gradients are computed later than usual.
@@ -122,6 +131,14 @@ class ActivationMemory:
         layer = mean_layer(self.job.model, self.job.attention_length, self._item, has_experts=is_moe)
         experts = self._experts.saved_bytes if is_moe else 0.0
         return self.tokens * layer.saved_bytes + self._scores + self._unsplit_bytes(is_moe) + experts
+
+    def _recomputable_bytes(self, is_moe: bool) -> float:
+        """Return what selective checkpointing removes from `_mean_saved_bytes`."""
+        layer = mean_layer(self.job.model, self.job.attention_length, self._item, has_experts=is_moe)
+        unsplit = (self.candidate.tensor_parallel - 1) * activations.unsplit_recomputable_bytes(
+            self.job.model
+        )
+        return self.tokens * (layer.recomputable_bytes + unsplit)
 
     def _layers(self, is_moe: bool) -> list[Usage]:
         """Return the memory of one layer of each type, among the MoE layers or among the dense layers."""

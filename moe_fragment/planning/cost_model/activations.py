@@ -70,6 +70,25 @@ def sparse_layer_bytes(shape: ModelShape, itemsize: int) -> float:
     )
 
 
+def recomputable_bytes(shape: ModelShape, itemsize: int, *, sparse: bool) -> float:
+    """Return a layer's activation bytes per token that selective checkpointing recomputes instead of saving them.
+
+    These are the fp32 vector of every norm, and the activation of the dense MLP or of the shared experts.
+    """
+    in_attention = 0
+    if shape.attention == "mla":
+        in_attention = shape.kv_lora_rank + (shape.q_lora_rank or 0)
+    elif shape.qk_norm != "none":
+        in_attention = (shape.num_heads + shape.num_kv_heads) * shape.head_width
+    inner = shape.shared_intermediate_size if sparse else shape.intermediate_size or 0
+    return unsplit_recomputable_bytes(shape) + 4 * in_attention + itemsize * inner
+
+
+def unsplit_recomputable_bytes(shape: ModelShape) -> float:
+    """Return the part of `recomputable_bytes` that tensor parallelism does not split."""
+    return 4 * shape.norms_per_layer * shape.hidden_size
+
+
 def unsplit_bytes(shape: ModelShape, itemsize: int, *, sparse: bool) -> float:
     """Return a layer's activation bytes per token that tensor parallelism does not split: norms and the router."""
     return shape.norms_per_layer * _norm(shape.hidden_size, itemsize) + sparse * _router_bytes(shape)

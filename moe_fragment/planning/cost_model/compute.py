@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.activations import ITEM_BYTES, row_traffic_bytes
-from moe_fragment.planning.cost_model.layer_types import mean_layer
+from moe_fragment.planning.cost_model.layer_types import MeanLayer, mean_layer
 from moe_fragment.planning.cost_model.model_state import GRADIENT_BYTES
 from moe_fragment.planning.cost_model.muon import fp64_s, orthogonalization_flops
 from moe_fragment.planning.cost_model.parameters import count, count_trainable
@@ -25,6 +25,7 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.shape import ModelShape
 from moe_fragment.schema import FieldError
+from moe_fragment.settings.activation_checkpointing import Level
 
 ADAM_BYTES = 28
 """Memory traffic per parameter of a fused Adam step: it reads the fp32 gradient, and reads and writes the master
@@ -48,11 +49,11 @@ HOST_BYTES_PER_S = 25e9
 
 
 class PartTimes(NamedTuple):
-    """Forward and backward times of one model component, excluding recomputation."""
+    """Forward and backward times of one model component, excluding the recomputation of whole layers."""
 
     forward_s: float
     activations_s: float
-    """Backward time for input gradients (dgrad)."""
+    """Backward time for input gradients (dgrad), including what selective checkpointing recomputes."""
     parameters_s: float
     """Backward time for weight gradients (wgrad)."""
 
@@ -71,8 +72,8 @@ class LayerTimes:
     """Time for one (token, expert) pair."""
     ends: PartTimes
     """Time for the final norm, output head and loss. The embedding lookup is free."""
-    recomputes: bool
-    """Whether decoder layers are recomputed in backward. The output head never is."""
+    recomputed_share: float
+    """The share of the decoder layers that backward recomputes whole. The output head never is."""
     optimizer_s: float
     """Time for one optimizer step. Memory access time is omitted if the memory bandwidth is unknown."""
 
@@ -87,7 +88,7 @@ class LayerTimes:
         """
 
         def total_s(part: PartTimes) -> float:
-            return sum(part) + self.recomputes * part.forward_s
+            return sum(part) + self.recomputed_share * part.forward_s
 
         layers = dense * total_s(self.dense) + sparse * (
             total_s(self.trunk) + rows * total_s(self.expert_row)
@@ -108,7 +109,8 @@ def layer_times(
     A forward pass has two costs. The weight matmuls take 2 FLOPs per parameter and token. The remaining work is
     attention, plus memory traffic in proportion to the saved activations. Backward doubles both costs, and half of its
     matmul time goes to weight gradients (Kaplan et al., arXiv:2001.08361, section 2.1). Activation checkpointing adds
-    one forward pass (arXiv:2205.05198, section 5).
+    one forward pass for each recomputed layer (arXiv:2205.05198, section 5). A layer with selective checkpointing
+    repeats only the memory traffic of the activations that it has not saved.
 
     If `site.step_s_per_token` holds a measured time, that time is instead split among the components by their FLOPs.
 
@@ -116,7 +118,7 @@ def layer_times(
         tokens: tokens per rank and micro-batch.
         updated_parameters: number of parameters that this rank's optimizer updates.
         candidate: the training configuration to evaluate. With None, the optimizer is not offloaded, and `job`
-            decides whether activations are checkpointed.
+            decides the level of activation checkpointing.
     """
     for field, value in (("tokens", tokens), ("updated_parameters", updated_parameters)):
         if not 0 <= value < math.inf:
@@ -131,9 +133,9 @@ def layer_times(
         shared = (3 if shape.gated_experts else 2) * shape.hidden_size * shape.shared_intermediate_size
     trained_shared = shared * (trained.one_sparse_layer / max(1, counts.one_sparse_layer))
 
-    item, recomputes = ITEM_BYTES[job.dtype], job.activation_checkpointing
-    if candidate is not None:
-        recomputes = candidate.recomputes(job)
+    item = ITEM_BYTES[job.dtype]
+    level = job.activation_checkpointing if candidate is None else candidate.checkpointing_level(job)
+    share = shape.recomputed_share(level) if candidate is None else candidate.recomputed_share(job)
     attended = job.packed_length or job.attention_length
     dense_layer = mean_layer(shape, attended, item, has_experts=False)
     moe_layer = mean_layer(shape, attended, item, has_experts=True)
@@ -173,18 +175,52 @@ def layer_times(
             optimizer_s += fp64_s(job, site, candidate)
         head, trained_head = counts.head_matrix + counts.last_norm, trained.head_matrix + trained.last_norm
         return LayerTimes(
-            trunk=part(counts.one_sparse_layer, trained.one_sparse_layer, tokens, *moe_layer),
+            trunk=part(
+                counts.one_sparse_layer,
+                trained.one_sparse_layer,
+                tokens,
+                moe_layer.saved_bytes,
+                moe_layer.mixing_flops,
+            ),
             shared=part(shared, trained_shared, tokens, 0.0),
-            dense=part(counts.one_dense_layer, trained.one_dense_layer, tokens, *dense_layer),
+            dense=part(
+                counts.one_dense_layer,
+                trained.one_dense_layer,
+                tokens,
+                dense_layer.saved_bytes,
+                dense_layer.mixing_flops,
+            ),
             expert_row=part(counts.one_expert, trained.one_expert, 1, row_traffic_bytes(shape, item)),
             ends=part(head, trained_head, tokens, item * shape.vocab_size, cast=False),
-            recomputes=recomputes,
+            recomputed_share=0.0,
             optimizer_s=optimizer_s,
         )
 
+    def checkpointed(
+        plain: LayerTimes, tokens: float, byte_s: float, level: Level, share: float
+    ) -> LayerTimes:
+        """Add recomputation to `plain`. `share` of the layers are recomputed whole, and the others selectively."""
+        if not level:
+            return plain
+        recomputed_byte_s = (1 - share) * tokens * PASSES / 3 * byte_s
+
+        def part(times: PartTimes, layer: MeanLayer) -> PartTimes:
+            return times._replace(
+                activations_s=times.activations_s + recomputed_byte_s * layer.recomputable_bytes
+            )
+
+        return replace(
+            plain,
+            trunk=part(plain.trunk, moe_layer),
+            dense=part(plain.dense, dense_layer),
+            recomputed_share=share,
+        )
+
     if site.step_s_per_token is None:
+        byte_s = site.slowdown / site.vector_bytes_per_s
         fp8_s = site.slowdown / site.fp8_flops if job.fp8 and site.fp8_flops else None
-        estimate = times(tokens, site.slowdown / site.flops, site.slowdown / site.vector_bytes_per_s, fp8_s)
+        estimate = times(tokens, site.slowdown / site.flops, byte_s, fp8_s)
+        estimate = checkpointed(estimate, tokens, byte_s, level, share)
         if candidate is not None and job.expert_format is not None:
             estimate = _with_dequantization(estimate, dequantization_s(job, site, candidate))
         if candidate is not None and job.mean_length is not None and site.slowdown > 1:
@@ -194,9 +230,11 @@ def layer_times(
         raise FieldError(
             "step_s_per_token", f"expected more than 0 for cluster {site.name}, got {site.step_s_per_token}"
         )
-    recomputed = job.activation_checkpointing if site.step_recomputed is None else site.step_recomputed
-    flop_s = site.step_s_per_token / _token_s(shape, replace(times(1, 1), recomputes=recomputed))
-    return times(tokens, flop_s)
+    measured = job.activation_checkpointing if site.step_recomputed is None else site.step_recomputed
+    flops_per_byte = site.flops / site.vector_bytes_per_s if site.vector_bytes_per_s < math.inf else 0.0
+    flops = checkpointed(times(1, 1), 1, flops_per_byte, measured, shape.recomputed_share(measured))
+    flop_s = site.step_s_per_token / _token_s(shape, flops)
+    return checkpointed(times(tokens, flop_s), tokens, flops_per_byte * flop_s, level, share)
 
 
 def _with_dequantization(times: LayerTimes, seconds: float) -> LayerTimes:

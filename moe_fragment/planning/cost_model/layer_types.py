@@ -22,6 +22,8 @@ class MeanLayer(NamedTuple):
     saved_bytes: float
     mixing_flops: float
     """Forward FLOPs that involve no weights: those of attention and recurrence."""
+    recomputable_bytes: float
+    """The part of `saved_bytes` that selective activation checkpointing recomputes instead."""
 
 
 @functools.lru_cache(maxsize=256)
@@ -30,12 +32,15 @@ def mean_layer(shape: ModelShape, length: int, itemsize: int, *, has_experts: bo
     if shape.traced is None:
         saved_bytes = activations.sparse_layer_bytes if has_experts else activations.dense_layer_bytes
         flops = attention_flops_per_token(shape, length) / 3 / shape.num_layers
-        return MeanLayer(saved_bytes(shape, itemsize), flops)
+        recomputable = activations.recomputable_bytes(shape, itemsize, sparse=has_experts)
+        return MeanLayer(saved_bytes(shape, itemsize), flops, recomputable)
     traces = traces_of(shape, has_experts=has_experts)
     layers = sum(len(trace.layers) for trace in traces) or 1
     total_bytes = sum(len(trace.layers) * trace.saved_bytes.at(length) for trace in traces)
     total_flops = sum(len(trace.layers) * trace.token_mixing_flops(length) for trace in traces)
-    return MeanLayer(dtype_factor(shape.traced, itemsize) * total_bytes / layers, total_flops / layers)
+    recomputable = sum(len(trace.layers) * trace.recomputable_bytes for trace in traces)
+    factor = dtype_factor(shape.traced, itemsize)
+    return MeanLayer(factor * total_bytes / layers, total_flops / layers, factor * recomputable / layers)
 
 
 def traces_of(shape: ModelShape, *, has_experts: bool) -> list[LayerTrace]:

@@ -23,6 +23,7 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.pipeline_partition import warmup_counts
 from moe_fragment.planning.shape import ModelShape
 from moe_fragment.schema import FieldError
+from moe_fragment.settings.activation_checkpointing import Level, count_recomputed, recomputed_fraction
 
 IMBALANCE = 1.25
 """Load of the busiest cluster's or rank's experts relative to the mean. Assumed, not fitted: single experts vary
@@ -41,6 +42,16 @@ class StageLayers(NamedTuple):
     """Whether the stage holds the final norm, the output head and the loss."""
     in_flight: int
     """Maximum number of micro-batches whose activations await their backward pass."""
+
+    def recomputed(self, level: Level, *, is_moe: bool) -> int:
+        """Count the stage's MoE layers, or its dense layers, that `level` recomputes whole.
+
+        For a stage after the first, this is a lower bound, which is at most one layer too low.
+        """
+        layers = self.sparse if is_moe else self.dense
+        if self.is_first:
+            return count_recomputed(level, layers)
+        return math.floor(layers * recomputed_fraction(level))
 
     def layer_parameters(self, counts: Parameters | TrainableParameters, experts: int) -> float:
         """Count the parameters in the stage's decoder layers, with `experts` routed experts per MoE layer."""

@@ -118,7 +118,7 @@ def local_collectives(
             all_reduce_s = _all_reduce(site, width, item * remote * counts.one_expert)
             repeats = stage.sparse * candidate.micro_batches / candidate.exchange_every
             # Gathered for each forward, then reduced: half an all-reduce each.
-            fetched_s = max(fetched_s, (2 + candidate.recomputes(job)) / 2 * repeats * all_reduce_s)
+            fetched_s = max(fetched_s, (2 + candidate.recomputed_share(job)) / 2 * repeats * all_reduce_s)
         times = _zero(candidate, site, width, parts, trained_parts, item)
         if sum(times) > reduce_s + gather_s:
             reduce_s, gather_s = times
@@ -135,7 +135,7 @@ def local_collectives(
         experts_s = _experts(job, site, width, experts_held, tokens + arrived)
     tensor_s = 0.0
     if (size := candidate.tensor_parallel) > 1:
-        calls = candidate.micro_batches * all_reduces(shape, recomputes=candidate.recomputes(job))
+        calls = candidate.micro_batches * all_reduces(shape, recomputed_share=candidate.recomputed_share(job))
         tensor_s = calls * _all_reduce(site, size, size * tokens * shape.hidden_size * item)
     return LocalTimes(
         tensor_s=tensor_s,

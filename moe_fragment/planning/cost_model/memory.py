@@ -7,7 +7,7 @@ assumes the longest sequences. `benchmarks/planning/memory.py` compares it with 
 The estimate has not been checked on a GPU, and has these known errors:
 
 * It is too high for recurrent layers that run fused kernels, and for frozen layers of a shape that is not traced.
-* It is too low for ZeRO-3 without activation checkpointing, where all experts stay gathered until backward.
+* It is too low for ZeRO-3 unless all layers are recomputed, because the other layers' experts stay gathered.
 """
 
 from __future__ import annotations
@@ -63,6 +63,7 @@ from moe_fragment.planning.cost_model.zero_buffers import STACKED_SHARE, ZeroBuf
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.schema import FieldError
+from moe_fragment.settings.activation_checkpointing import count_recomputed
 from moe_fragment.settings.train import gradient_chunk
 
 MUON_CHUNK = 2**22
@@ -170,17 +171,22 @@ class _Rank:
         saved_rows = 2 * self.rows if is_padded else self.rows
         return ActivationMemory(self.job, self.site, self.candidate, self.tokens, self.rows, saved_rows)
 
-    @property
-    def staged(self) -> float:
-        """Bytes of host memory for the tokens and expert outputs that one MoE layer exchanges with other clusters.
+    def staged(self, stage: StageLayers) -> float:
+        """Return the host bytes of the tokens and expert outputs that are exchanged with other clusters.
 
-        Sizes are counted after compression.
+        These are one MoE layer's messages, and what the recomputed layers keep of theirs: the received tokens, and the
+        returned outputs of latent experts. Sizes are counted after compression.
         """
         try:
             channel = wire_bytes(1, self.candidate.row_codec)
         except ValueError as error:
             raise FieldError("row_codec", str(error)) from None
-        return sum(self.sent) * sum(self.job.dispatch_formats.row_bytes(self.job.model.expert_width, channel))
+        shape = self.job.model
+        sent, received = self.sent
+        token, output = self.job.dispatch_formats.row_bytes(shape.expert_width, channel)
+        kept = received * token + (sent * output if shape.moe_latent_size else 0.0)
+        layers = count_recomputed(self.candidate.checkpointing_level(self.job), stage.sparse)
+        return (sent + received) * (token + output) + stage.in_flight * layers * kept
 
     @property
     def shard_experts(self) -> int:
@@ -265,7 +271,7 @@ class _Rank:
             outer_state=self.outer.copies,
             error_feedback=self.outer.error_feedback,
             sync_buffers=self.outer.buffers + self.snapshots,
-            staging=self.staged if stage.sparse else 0.0,
+            staging=self.staged(stage) if stage.sparse else 0.0,
             snapshot=saved if self.job.saves_periodically else 0.0,
             retained=self.retained(stage, trained, layers.saved_bytes) if self.on_cpu else 0.0,
             start=self.start(stage, state.weights + experts.weights, frozen + frozen_shard),
@@ -326,7 +332,8 @@ class _Rank:
         total = 2 * sum(self.sent) * shape.expert_width * self.item
         if self.candidate.mode.gathers_weights:
             # One gathered and one reordered copy, plus the stacked weights that are saved for backward.
-            stacks = 1 if self.candidate.recomputes(self.job) else stage.in_flight * stage.sparse
+            recomputed = stage.recomputed(self.candidate.checkpointing_level(self.job), is_moe=True)
+            stacks = stage.in_flight * (stage.sparse - recomputed) + min(1, recomputed)
             total += (2 + stacks) * self.item * (shape.num_experts - self.experts) * self.counts.one_expert
         for sharded in filter(None, (self.shard_experts, self.replicas if self.width > 1 else 0)):
             ranks = self.width * hit_probability(shape, sharded)

@@ -34,7 +34,7 @@ class Memory:
     reference: float = 0.0
     """Host memory for DPO's copy of the initial weights. During the reference pass, it is also on the accelerator."""
     activations: float
-    """Activations saved for all in-flight micro-batches, plus one recomputed layer if checkpointing is on."""
+    """Activations saved for all in-flight micro-batches, plus what one layer recomputes in its backward pass."""
     logits: float
     """Working memory of the cross-entropy loss; last stage only."""
     exchange_buffers: float
@@ -53,7 +53,7 @@ class Memory:
     sync_buffers: float
     """Host memory for the buffers of one in-flight sync, and for the initial transfer of frozen replicas."""
     staging: float
-    """Host memory for one layer's encoded cross-cluster dispatch and combine messages."""
+    """Host memory for one layer's cross-cluster dispatch and combine messages, and those kept for recomputation."""
     snapshot: float = 0.0
     """Host memory for the copy of the training state that a background checkpoint writes."""
     retained: float = 0.0

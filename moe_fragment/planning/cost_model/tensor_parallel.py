@@ -66,7 +66,7 @@ def with_split_state(state: ModelState, job: Job, size: int, ranks: int) -> tupl
     return total, GRADIENT_BYTES * trained
 
 
-def all_reduces(shape: ModelShape, *, recomputes: bool) -> float:
+def all_reduces(shape: ModelShape, *, recomputed_share: float) -> float:
     """Return how often a tensor-parallel group all-reduces its hidden states per micro-batch.
 
     AutoTP does so in the forward pass of each row-parallel layer and the backward pass of each column-parallel layer.
@@ -75,4 +75,4 @@ def all_reduces(shape: ModelShape, *, recomputes: bool) -> float:
     sparse = shape.num_layers - shape.dense_layers
     mlps = shape.dense_layers + (sparse if shape.shared_intermediate_size else 0)
     forward, backward = shape.num_layers + mlps + sparse / 2, 3 * shape.num_layers + 2 * mlps + sparse / 2
-    return (1 + recomputes) * forward + backward
+    return (1 + recomputed_share) * forward + backward

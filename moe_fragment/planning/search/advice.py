@@ -11,6 +11,7 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.search.fine_tuning import learning_rate_factor
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.prose import join_names
+from moe_fragment.settings.activation_checkpointing import format_level
 from moe_fragment.settings.experts import MASKING_COST
 from moe_fragment.units import format_duration, format_rate, format_size
 
@@ -157,8 +158,8 @@ def _batch(best: PlanRow) -> Iterator[str]:
 
 
 def _recomputation(best: PlanRow) -> Iterator[str]:
-    if best.candidate.recomputes(best.job):
-        yield "Set model.activation_checkpointing: true; the predicted times include recomputation"
+    if level := best.candidate.checkpointing_level(best.job):
+        yield f"Set model.activation_checkpointing: {format_level(level)}; the predicted times include recomputation"
 
 
 def _rates(best: PlanRow) -> Iterator[str]:

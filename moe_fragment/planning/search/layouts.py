@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import takewhile
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows
@@ -30,6 +32,7 @@ from moe_fragment.planning.cost_model.local_collectives import local_collectives
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE, Memory, memory
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
+from moe_fragment.settings.activation_checkpointing import Level, useful_levels
 
 MOST_MICRO_BATCHES = 1024
 _PAST_OPTIMUM = 1.1
@@ -52,7 +55,7 @@ def family(candidate: Candidate) -> object:
     Two plans share a key if they agree on the ZeRO stage and on whether to use pipelining, activation checkpointing and
     optimizer offloading.
     """
-    return candidate.zero, candidate.stages > 1, candidate.recompute, candidate.offload
+    return candidate.zero, candidate.stages > 1, bool(candidate.recompute), candidate.offload
 
 
 def padded_batches(fleet: Fleet, candidate: Candidate) -> tuple[int, ...]:
@@ -69,13 +72,27 @@ def fullness(usage: list[tuple[Memory, Site]]) -> float:
     return max(used.total / site.memory_bytes for used, site in usage)
 
 
+def _faster_variants(
+    start: tuple[float, Candidate], timed: list[tuple[float, Candidate]]
+) -> Iterator[Candidate]:
+    """Yield the layouts that trade more micro-batches than `start` for a lower level of activation checkpointing."""
+    fastest_s, layout = start
+    for step_s, option in timed:
+        if option.recompute in (False, layout.recompute) or step_s >= fastest_s:
+            continue
+        if layout == replace(option, recompute=layout.recompute, micro_batches=layout.micro_batches):
+            fastest_s = step_s
+            layout = option
+            yield option
+
+
 class Layouts:
     """Chooses a job's parallelism and memory settings inside clusters, caching the results for identical clusters.
 
     Args:
-        recompute: whether to use activation checkpointing. None tries both.
+        recompute: the level of activation checkpointing. None tries the lowest levels that fit.
         offload: whether to offload the optimizer. None tries both if every cluster's host memory size is known.
-        recompute_zero3: whether ZeRO-3 requires activation checkpointing. Without it, all experts stay gathered until
+        recompute_zero3: whether ZeRO-3 requires all layers to be recomputed. Otherwise, experts stay gathered until
             backward, which the memory estimate omits.
         assume_host_memory: whether `offload=None` also tries offloading to hosts whose memory size is unknown.
         pipelines: whether a cluster may have several pipeline stages.
@@ -85,7 +102,7 @@ class Layouts:
         self,
         job: Job,
         *,
-        recompute: bool | None = None,
+        recompute: Level | None = None,
         offload: bool | None = None,
         recompute_zero3: bool = False,
         assume_host_memory: bool = False,
@@ -131,19 +148,16 @@ class Layouts:
         * The layout with the fewest micro-batches, because each micro-batch may cross the WAN.
         * If tokens are sent between clusters, the same two picks among ZeRO-1 and ZeRO-2 layouts. Only those can
           overlap token transfers with compute.
+        * If tokens or weights are sent, the variants of the last pick with more micro-batches and less recomputation.
 
         With `every`, the result instead has the fastest layout for each combination of ZeRO stage, pipelining,
         activation checkpointing and optimizer offloading.
         """
-        timed: list[tuple[float, Candidate]] = []
-        roomy: set[Candidate] = set()
-        for layout in self._layouts(fleet, candidate):
-            # Checkpointing cannot help a layout that already fits with its fewest micro-batches.
-            if every or replace(layout, recompute=False) not in roomy:
-                options = self._fitting(fleet, layout)
-                timed += [(self.slowest_s(fleet, option), option) for option in options]
-                if options and options[0].micro_batches == next(self._micro_batches(fleet, layout)):
-                    roomy.add(layout)
+        timed = [
+            (self.slowest_s(fleet, option), option)
+            for layout in self._layouts(fleet, candidate)
+            for option in self._options(fleet, layout, every=every)
+        ]
         if not timed:
             return []
         if every:
@@ -159,16 +173,58 @@ class Layouts:
             fastest = min(kind, key=lambda pair: pair[0])
             few = min(kind, key=lambda pair: (pair[1].offload, pair[1].micro_batches, pair[0]))
             chosen += [option for _, option in (fastest, few) if option not in chosen]
+        if candidate.uses_remote_experts and len(fleet.sites) > 1:
+            chosen += [option for option in _faster_variants(few, timed) if option not in chosen]
         return chosen
+
+    def levels(self, layout: Candidate) -> tuple[Level, ...]:
+        """Return the levels of activation checkpointing that `layout` may use, from the fastest to the smallest."""
+        if self._recompute_zero3 and layout.zero == 3:
+            return (True,)
+        return useful_levels(layout.zero) if self._recompute is None else (self._recompute,)
 
     def every(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
         """Yield all variants of the training plan `candidate`, even those that do not fit in memory.
 
-        The variants differ in intra-cluster parallelism, memory-saving options and the number of micro-batches.
+        The variants differ in intra-cluster parallelism, offloading and the number of micro-batches. Each has the
+        first of its `levels`.
         """
         for layout in self._layouts(fleet, candidate):
             for count in self._micro_batches(fleet, layout):
                 yield replace(layout, micro_batches=count)
+
+    def _options(self, fleet: Fleet, layout: Candidate, *, every: bool) -> list[Candidate]:
+        """Return the copies of `layout` that fit, with different levels and numbers of micro-batches.
+
+        With `every`, they include the highest level even if the lowest one always fits.
+        """
+        higher = self.levels(layout)[1:]
+        options = self._fitting(fleet, layout)
+        enough = options[0].micro_batches if options else math.inf
+        # Checkpointing cannot help a layout that already fits with its fewest micro-batches.
+        if not higher or (enough == next(self._micro_batches(fleet, layout)) and not every):
+            return options
+        *between, highest = higher
+        if smallest := self._fitting(fleet, replace(layout, recompute=highest)):
+            counts = [
+                n for n in self._micro_batches(fleet, layout) if smallest[0].micro_batches <= n < enough
+            ]
+            options += [*smallest, *self._with_lowest_levels(fleet, layout, between, counts)]
+        return options
+
+    def _with_lowest_levels(
+        self, fleet: Fleet, layout: Candidate, levels: Sequence[Level], counts: Sequence[int]
+    ) -> Iterator[Candidate]:
+        """Yield `layout` with each of the increasing `counts` of micro-batches, and the lowest of `levels` that fits.
+
+        More micro-batches need no higher level, so each count starts at the level of the previous one.
+        """
+        for count in counts:
+            options = (replace(layout, recompute=level, micro_batches=count) for level in reversed(levels))
+            if fitting := list(takewhile(lambda option: self.slowest_s(fleet, option) < math.inf, options)):
+                levels = levels[: len(levels) - len(fitting) + 1]
+                # With few layers, several fractions are the same. The largest one describes them best.
+                yield min(fitting, key=partial(self.slowest_s, fleet))
 
     def _fitting(self, fleet: Fleet, layout: Candidate) -> list[Candidate]:
         """Find micro-batch counts with which the training plan `layout` fits in memory.
@@ -237,7 +293,8 @@ class Layouts:
         """
 
         def usage(layout: Candidate) -> list[tuple[Memory, Site]]:
-            layout = replace(layout, micro_batches=max(self._micro_batches(fleet, layout)))
+            most = max(self._micro_batches(fleet, layout))
+            layout = replace(layout, recompute=self.levels(layout)[-1], micro_batches=most)
             return [(self.cluster_cost(fleet, layout, i).memory, site) for i, site in enumerate(fleet.sites)]
 
         return min(map(usage, self._layouts(fleet, candidate)), key=fullness)
@@ -245,8 +302,8 @@ class Layouts:
     def _layouts(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
         """Yield variants of the training plan `candidate`.
 
-        Each variant is a supported combination of intra-cluster parallelism, activation checkpointing and optimizer
-        offloading. Offloading is tried only with ZeRO-3.
+        Each variant is a supported combination of intra-cluster parallelism and optimizer offloading, with the first of
+        its `levels`. Offloading is tried only with ZeRO-3.
         """
         splits = list(self._splits(fleet, candidate))
         trainable = [layout for layout in splits if not has_frozen_stage(self._job.model, layout)]
@@ -256,10 +313,8 @@ class Layouts:
             offloads = [] if self._offload else [False]
             if may_offload and layout.zero == 3 and allows(layout, offload=True):
                 offloads.append(True)
-            required = True if self._recompute_zero3 and layout.zero == 3 else self._recompute
             for offload in offloads:
-                for recompute in (False, True) if required is None else (required,):
-                    yield replace(layout, offload=offload, recompute=recompute)
+                yield replace(layout, offload=offload, recompute=self.levels(layout)[0])
 
     def _splits(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
         common = math.gcd(*(site.ranks for site in fleet.sites)) if self._pipelines else 1
@@ -318,8 +373,8 @@ class Layouts:
         replicas = compute_change(job, site, candidate, cluster, wgrad_s=rows * times.expert_row.parameters_s)
         micro_batch_s = max(
             times.stage_s(dense=stage.dense, sparse=stage.sparse, rows=rows, ends=stage.is_last)
-            + (2 + times.recomputes) * stage.sparse * local.experts_s
-            + stage.sparse * (sum(replicas) + times.recomputes * replicas.forward_s)
+            + (2 + times.recomputed_share) * stage.sparse * local.experts_s
+            + stage.sparse * (sum(replicas) + times.recomputed_share * replicas.forward_s)
             for stage in distinct_stages(stages(job.model, candidate, cluster))
         )
         micro_batch_s += 2 * local.stage_s

@@ -26,6 +26,7 @@ from moe_fragment.planning.job import Job
 from moe_fragment.planning.pipeline_partition import link_warmup
 from moe_fragment.planning.search.layouts import Layouts
 from moe_fragment.planning.search.screen import Screen
+from moe_fragment.settings.activation_checkpointing import Level
 
 PRUNE_RATIO = 0.98
 """A layout is evaluated only if its rough step time is below this fraction of the best one so far."""
@@ -35,7 +36,8 @@ def best_pipeline(job: Job, fleet: Fleet, start: Candidate, layouts: Layouts) ->
     """Return the fastest configuration for pipeline parallelism across clusters, or None if none fits in memory.
 
     `start` is the base configuration. `layouts` generates variants of `start` with different parallelism inside the
-    clusters. The variants are compared by estimated step time.
+    clusters. The variants are compared by estimated step time. A variant is tried with the next level of activation
+    checkpointing only if memory has limited it.
     """
     partitioners = sorted(
         (Partitioner(job, fleet, candidate, layouts) for candidate in layouts.every(fleet, start)),
@@ -43,10 +45,12 @@ def best_pipeline(job: Job, fleet: Fleet, start: Candidate, layouts: Layouts) ->
     )
     best_s = math.inf
     best = None
-    for partitioner in partitioners:
-        if partitioner.rough_s() >= PRUNE_RATIO * best_s:
-            break
-        for candidate in partitioner.fitting():
+    while partitioners and partitioners[0].rough_s() < PRUNE_RATIO * best_s:
+        partitioner = partitioners.pop(0)
+        candidates = list(partitioner.fitting())
+        if partitioner.fastest not in candidates and (smaller := partitioner.with_next_level()):
+            bisect.insort(partitioners, smaller, key=Partitioner.rough_s)
+        for candidate in candidates:
             if (step_s := Screen(job, fleet, candidate).step_s(candidate)) < best_s:
                 best_s = step_s
                 best = candidate
@@ -60,6 +64,7 @@ class Partitioner:
     """
 
     def __init__(self, job: Job, fleet: Fleet, layout: Candidate, layouts: Layouts) -> None:
+        self._job = job
         self._layout = layout
         self._fleet = fleet
         self._layouts = layouts
@@ -129,6 +134,16 @@ class Partitioner:
                     return
             count //= 2
         yield no_warmup
+
+    def with_next_level(self) -> Partitioner | None:
+        """Return the partitioner for the next level of activation checkpointing, unless not even the highest fits."""
+        levels = self._layouts.levels(self._layout)
+        higher = levels[levels.index(self._layout.checkpointing_level(self._job)) + 1 :]
+
+        def at(level: Level) -> Partitioner:
+            return Partitioner(self._job, self._fleet, replace(self._layout, recompute=level), self._layouts)
+
+        return at(higher[0]) if higher and at(higher[-1]).with_warmup(0) else None
 
     def with_warmup(self, count: int) -> Candidate | None:
         """Return the fastest pipeline configuration that has `count` extra 1F1B warm-up micro-batches per link.

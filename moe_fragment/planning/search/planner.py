@@ -22,6 +22,7 @@ from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.search import Search
 from moe_fragment.planning.search.variants import drifts_despite_dispatch, unsupported_dtypes
 from moe_fragment.schema import FieldError
+from moe_fragment.settings.activation_checkpointing import Level
 from moe_fragment.settings.sections import NO_OUTPUTS, ExchangeMode
 from moe_fragment.units import format_rate
 
@@ -89,7 +90,7 @@ def plan(
     exchange: Sequence[ExchangeMode] = (),
     launchable: bool = False,
     together: bool = False,
-    recompute: bool | None = None,
+    recompute: Level | None = None,
     offload: bool | None = None,
     object_store: bool = False,
     failover: bool = False,
@@ -115,7 +116,7 @@ def plan(
         launchable: plan only for accelerators that the `launch` command supports. An unsupported dtype is then an
             error.
         together: consider only plans that use every cluster.
-        recompute: whether to use activation checkpointing. None lets the search choose.
+        recompute: the level of activation checkpointing, as in a recipe. None takes the fastest that fits.
         offload: whether to offload the optimizer. With None, offloading is considered if host memory sizes are known,
             or if no other plan fits in memory.
         object_store: consider only plans that can communicate through a bucket. `fleet` must include its delays.

@@ -116,7 +116,7 @@ def _layout(row: PlanRow) -> str:
     options = {
         f"PP={c.stages}": c.stages > 1,
         "EP": c.expert_parallel,
-        "AC": c.recompute,
+        "AC" if c.recompute is True else f"AC={c.recompute}": bool(c.recompute),
         "offload": c.offload,
     }
     return " ".join([f"ZeRO-{c.zero}", *(name for name, is_used in options.items() if is_used)])

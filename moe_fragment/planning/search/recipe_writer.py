@@ -197,7 +197,7 @@ def _heading(row: PlanRow) -> str:
 
 def model_fields(row: PlanRow) -> dict[str, Any]:
     """Return the fields of a recipe's `model` section that a plan determines."""
-    fields: dict[str, Any] = {"activation_checkpointing": row.candidate.recomputes(row.job)}
+    fields: dict[str, Any] = {"activation_checkpointing": row.candidate.checkpointing_level(row.job)}
     if row.job.expert_quantization is not None:
         fields["expert_quantization"] = row.job.expert_quantization
     return fields

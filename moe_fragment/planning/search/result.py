@@ -27,6 +27,7 @@ from moe_fragment.planning.search.layouts import padded_batches
 from moe_fragment.planning.search.loss_penalty import Penalty, penalty
 from moe_fragment.planning.search.variants import unsupported_dtypes
 from moe_fragment.planning.simulator import Prediction, predict
+from moe_fragment.settings.activation_checkpointing import describe_level
 
 SYNCHRONOUS = "synchronous"
 """Display name of the baseline strategy, which all-reduces gradients in every step."""
@@ -213,8 +214,8 @@ class PlanRow:
             words.append("expert parallel")
         if self.job.expert_format is not None:
             words.append(f"{self.job.expert_format.name} experts")
-        if c.recomputes(self.job):
-            words.append("activation checkpointing")
+        if level := c.checkpointing_level(self.job):
+            words.append(describe_level(level))
         if c.offload:
             words.append("optimizer offload")
         return ", ".join(words)

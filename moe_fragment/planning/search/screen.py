@@ -45,13 +45,13 @@ class Screen:
         self.memory = traffic.memory
         m = candidate.micro_batches
         p = candidate.stages
-        recomputes = int(traffic.recomputes)
+        recomputed = traffic.recomputed_share
         self._crosses = candidate.uses_remote_experts and self._clusters > 1
         rows = traffic.own_rows_s + traffic.guest_rows_s if self._crosses else traffic.home_rows_s
         one_dense, one_sparse = (
-            part.sum(axis=0) + recomputes * part[0] for part in (traffic.dense_s, traffic.trunk_s + rows)
+            part.sum(axis=0) + recomputed * part[0] for part in (traffic.dense_s, traffic.trunk_s + rows)
         )
-        one_sparse = one_sparse + (2 + recomputes) * traffic.experts_s
+        one_sparse = one_sparse + (2 + recomputed) * traffic.experts_s
         if candidate.mode.splits_layers:
             compute_s = self._pipeline_s(candidate, one_dense, one_sparse)
         else:
@@ -108,7 +108,7 @@ class Screen:
             hop_s[end - 1] = sum(serial_s[end]) + sum(
                 links.delay[pair] + links.p2p_overhead[pair] for pair in pairs
             )
-        forward = 1 / (3 + traffic.recomputes)
+        forward = 1 / (3 + traffic.recomputed_share)
         total_s = pipeline_partition.step_s(
             [(forward * seconds, (1 - forward) * seconds) for seconds in stage_s], hop_s, warmup, m
         )

@@ -101,7 +101,7 @@ class Search:
         allowed: returns whether a training configuration may be considered.
         progress: called with the name of the current phase and its completed fraction.
         layouts: chooses the parallelism and memory settings inside clusters. The default, `Layouts(job)`, is free to
-            turn activation checkpointing and optimizer offloading on or off.
+            choose the level of activation checkpointing, and to offload the optimizer.
         sync: the user's sync settings. The search then varies only the codec of a gradient all-reduce that has none.
     """
 

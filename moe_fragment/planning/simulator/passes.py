@@ -145,7 +145,7 @@ def passes(
     forward, forward_tail = _interleave(*_forward(traffic, mode, links), candidate.interleave)
     backward, backward_tail = _interleave(*_backward(traffic, mode, links), candidate.interleave)
     dense = traffic.dense_s
-    dense_back = traffic.recomputes * _recompute("dense layer", dense) + _bwd("dense layer", dense)
+    dense_back = _averaged(traffic, _recompute("dense layer", dense)) + _bwd("dense layer", dense)
     result: list[dict[PassDirection, Pass]] = []
     for stage, (dense_layers, sparse) in enumerate(traffic.layers):
         last = stage == len(traffic.layers) - 1
@@ -166,6 +166,12 @@ def _fwd(name: str, part: np.ndarray) -> Parts:
 
 def _recompute(name: str, part: np.ndarray) -> Parts:
     return ((f"{name}: recompute", part[0]),)
+
+
+def _averaged(traffic: LayerTraffic, recomputation: Parts) -> Parts:
+    """Spread the work of the layers that are recomputed evenly over all layers."""
+    share = traffic.recomputed_share
+    return tuple((name, share * seconds) for name, seconds in recomputation) if share else ()
 
 
 def _bwd(name: str, part: np.ndarray) -> Parts:
@@ -200,20 +206,20 @@ def _backward(
 ) -> tuple[tuple[LayerExchange, ...], Work]:
     """Return the cross-cluster all-to-alls in one MoE layer's backward pass, and the compute that follows them."""
     trunk = _bwd("trunk", traffic.trunk_s - traffic.shared_s)
-    recomputes = traffic.recomputes
     shared = _bwd("shared experts", traffic.shared_s) if traffic.shared_s.any() else ()
-    trunk_again = recomputes * _recompute("trunk", traffic.trunk_s)
+    trunk_again = _averaged(traffic, _recompute("trunk", traffic.trunk_s))
     if not mode.uses_remote_experts:
-        experts_again = recomputes * (_recompute("experts", traffic.home_rows_s) + _all_to_all(traffic))
+        experts_again = _averaged(traffic, _recompute("experts", traffic.home_rows_s) + _all_to_all(traffic))
         experts = _bwd("experts", traffic.home_rows_s) + _all_to_all(traffic)
         return (), Work(trunk_again + experts_again + experts + shared + trunk)
     local = _bwd("experts (local tokens)", traffic.own_rows_s) + _all_to_all(traffic)
-    local_again = recomputes * (
-        _recompute("experts (local tokens)", traffic.own_rows_s) + _all_to_all(traffic)
+    local_again = _averaged(
+        traffic, _recompute("experts (local tokens)", traffic.own_rows_s) + _all_to_all(traffic)
     )
     remote = _bwd(_remote_work(mode), traffic.guest_rows_s)
+    remote_again = _averaged(traffic, _recompute(_remote_work(mode), traffic.guest_rows_s))
     # Recomputation reuses the data received in forward, so it needs no communication.
-    recomputed = trunk_again + local_again + recomputes * _recompute(_remote_work(mode), traffic.guest_rows_s)
+    recomputed = trunk_again + local_again + remote_again
     if mode.gathers_weights:
         back = links.messages(traffic.weights.T)
         return (

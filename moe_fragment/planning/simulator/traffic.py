@@ -45,7 +45,8 @@ class LayerTraffic:
     """Expert compute time in a step with local routing or frozen replicas."""
     ends_s: np.ndarray
     """Compute time of the final norm, output head and loss."""
-    recomputes: bool
+    recomputed_share: float
+    """The share of the decoder layers that backward recomputes whole."""
     hop_s: np.ndarray
     """Transfer time between pipeline stages inside a cluster."""
     experts_s: np.ndarray
@@ -142,7 +143,7 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         [compute_change(job, site, layout, i, wgrad_s=pairs[i] * row_s[2, i]) for i, site, layout in clusters]
     ).T
     added_s = (shape.num_layers - shape.dense_layers) * (
-        replicas_s.sum(axis=0) + candidate.recomputes(job) * replicas_s[0]
+        replicas_s.sum(axis=0) + candidate.recomputed_share(job) * replicas_s[0]
     )
     compute_s = (np.array(all_layers_s) + added_s) / candidate.stages_C
     tied = () if counts.head or len(sites) == 1 or not trained.embedding else (4.0 * trained.embedding,)
@@ -158,10 +159,13 @@ def _traffic_of(job: Job, sites: tuple[Site, ...], rails: int, candidate: Candid
         guest_rows_s=remote_pairs * row_s,
         home_rows_s=pairs * row_s + replicas_s,
         ends_s=np.array([cost.ends for cost in times]).T,
-        recomputes=candidate.recomputes(job),
+        recomputed_share=candidate.recomputed_share(job),
         hop_s=np.array([cost.stage_s for cost in local]),
         experts_s=experts_s,
-        step_experts_s=(2 + candidate.recomputes(job)) * candidate.micro_batches * stage_layers * experts_s,
+        step_experts_s=(2 + candidate.recomputed_share(job))
+        * candidate.micro_batches
+        * stage_layers
+        * experts_s,
         local_s=np.array([cost.exposed_s(s) for cost, s in zip(local, busy_s, strict=True)]),
         optimizer_s=np.array([cost.optimizer_s for cost in times]),
         dispatch=rows * size.dispatch,

@@ -21,6 +21,7 @@ from moe_fragment.fabric import Fabric
 from moe_fragment.fabric.rails import Rail
 from moe_fragment.launch.startup_phases import PHASES, announce_phase
 from moe_fragment.run_directory import write_profile
+from moe_fragment.settings.activation_checkpointing import recomputed_fraction
 from moe_fragment.settings.deepspeed import is_bf16
 from moe_fragment.settings.recipe import Recipe
 
@@ -50,8 +51,8 @@ def profile(recipe: Recipe, fleet: FleetManager, step: Callable[[], float]) -> N
     )
     tokens *= recipe.data.sequences_per_sample
     if recipe.objective.needs_reference:
-        # The planner adds the reference pass itself. Training takes as long as three or four forward passes.
-        forwards = 3 + recipe.model.activation_checkpointing
+        # The planner adds the reference pass itself. Training takes as long as three to four forward passes.
+        forwards = 3 + recomputed_fraction(recipe.model.activation_checkpointing)
         tokens *= (forwards + 1) / forwards
     dtype = "bf16" if is_bf16(recipe.deepspeed_config(rank.cluster)) else "fp32"
     results = {

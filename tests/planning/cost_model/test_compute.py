@@ -11,7 +11,7 @@ import pytest
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.catalogue import models
 from moe_fragment.planning.cost_model.all_reduce import FABRIC_LATENCY_S, NCCL_DELAYS
-from moe_fragment.planning.cost_model.compute import LayerTimes, layer_times
+from moe_fragment.planning.cost_model.compute import PASSES, LayerTimes, layer_times, token_s
 from moe_fragment.planning.cost_model.local_collectives import LocalTimes, local_collectives
 from moe_fragment.planning.cost_model.muon import orthogonalization_flops
 from moe_fragment.planning.cost_model.parameters import (
@@ -23,6 +23,7 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.shape import ModelShape
 from moe_fragment.schema import FieldError
+from moe_fragment.settings.activation_checkpointing import Level
 
 CATALOGUE = models()
 MIXTRAL = CATALOGUE["Mixtral-8x7B"].shape
@@ -39,7 +40,7 @@ SITE = Site(
 )
 
 
-def job(name: str = "Mixtral-8x7B", *, checkpointing: bool = False) -> Job:
+def job(name: str = "Mixtral-8x7B", *, checkpointing: Level = False) -> Job:
     return Job(
         model=name,
         sequence_length=4096,
@@ -266,3 +267,26 @@ def test_invalid_candidates_are_rejected() -> None:
     for changes, field in (({"zero": 4}, "zero"), ({"stages": 3}, "stages"), ({"pinned": (9,)}, "pinned")):
         with pytest.raises(FieldError, match=f"^{field}: expected"):
             collectives(**changes)
+
+
+def added_s(level: Level, site: Site) -> float:
+    """Return what a level of activation checkpointing adds to a token's time."""
+    checkpointed = job(checkpointing=level)
+    return token_s(checkpointed, site) - token_s(job(), site)
+
+
+def test_selective_checkpointing_repeats_only_memory_traffic() -> None:
+    assert added_s("selective", SITE) == 0
+    site = replace(SITE, vector_bytes_per_s=3e12)
+    norms = 32 * 2 * 4 * 4096
+    assert added_s("selective", site) == pytest.approx(site.slowdown * PASSES / 3 * norms / 3e12)
+    assert added_s(0.25, site) == pytest.approx(
+        0.25 * added_s(True, site) + 0.75 * added_s("selective", site)
+    )
+
+
+@pytest.mark.parametrize("level", ["selective", 0.5])
+def test_a_measured_step_includes_its_own_level(level: Level) -> None:
+    site = replace(SITE, vector_bytes_per_s=3e12, step_s_per_token=1e-3, step_recomputed=level)
+    assert token_s(job(checkpointing=level), site) == pytest.approx(1e-3)
+    assert token_s(job(), site) < 1e-3 < token_s(job(checkpointing=True), site)

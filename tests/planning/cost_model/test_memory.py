@@ -20,6 +20,7 @@ from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.shape import ModelShape, from_transformers
 from moe_fragment.schema import FieldError
+from moe_fragment.settings.activation_checkpointing import Level
 
 CATALOGUE = models()
 LLAMA_3_8B = ModelShape(
@@ -315,6 +316,36 @@ def test_checkpointing_keeps_a_layer_and_inputs() -> None:
     whole = memory(without, site(), candidate, experts_held=8, cluster=0).activations
     inputs = 8 * 1024 * 32 * (2 * 4096 + 8 * 2)
     assert less == pytest.approx(whole / 32 + inputs)
+
+
+def test_selective_checkpointing_drops_the_norms_and_a_fraction_recomputes_whole_layers() -> None:
+    job, candidate = single_cluster(CATALOGUE["Mixtral-8x7B"].shape)
+
+    def saved_bytes(level: Level) -> float:
+        return memory(job, site(), replace(candidate, recompute=level), experts_held=8, cluster=0).activations
+
+    layer = saved_bytes(False) / 32
+    norms = 8 * 1024 * 2 * 4 * 4096
+    inputs = 8 * 1024 * (2 * 4096 + 8 * 2)
+    assert saved_bytes("selective") == pytest.approx(31 * (layer - norms) + layer)
+    assert saved_bytes(0.25) == pytest.approx(8 * inputs + 23 * (layer - norms) + layer)
+
+
+def test_only_recomputed_layers_release_fetched_experts_and_keep_received_tokens() -> None:
+    job = Job(model=SMALL, sequence_length=100, batch=16)
+    pinned = Candidate(strategy="allreduce", batches=(8, 8), pinned=(4, 4))
+
+    def usage(exchange: Any, level: Level) -> Any:
+        return memory(
+            job, site(2), replace(pinned, exchange=exchange, recompute=level), experts_held=4, cluster=0
+        )
+
+    levels = (False, "selective", 0.5, True)
+    stack = 2 * 4 * count(SMALL).one_expert
+    assert [usage("weights", level).exchange_buffers / stack for level in levels] == [6, 6, 5, 3]
+    # A layer's messages are the tokens and the outputs in both directions, of which it keeps a quarter.
+    messages = usage("tokens", False).staging
+    assert [usage("tokens", level).staging / messages for level in levels] == pytest.approx([1, 1, 1.5, 2])
 
 
 def test_stages_of_1f1b() -> None:

@@ -9,10 +9,12 @@ from typing import Any
 import pytest
 
 from moe_fragment.planning import Plan, plan, predict
+from moe_fragment.planning.cost_model.memory import USABLE_SHARE
 from moe_fragment.planning.search.advice import summarize
 from moe_fragment.planning.search.layouts import padded_batches
-from moe_fragment.planning.search.recipe_writer import write_recipe
+from moe_fragment.planning.search.recipe_writer import model_fields, write_recipe
 from moe_fragment.schema import FieldError
+from moe_fragment.settings.activation_checkpointing import LEVELS, Level
 from moe_fragment.settings.deepspeed import offloads
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.planner_inputs import job_from_recipe
@@ -84,6 +86,16 @@ def test_checkpointing_is_chosen_when_memory_requires_it() -> None:
     assert any(message.startswith("Set model.activation_checkpointing") for message in result.advice)
     with pytest.raises(FieldError, match="do not fit"):
         plan(long, tight, recompute=False, offload=False)
+
+
+@pytest.mark.parametrize("level", LEVELS)
+def test_the_fastest_level_that_fits_is_chosen(level: Level) -> None:
+    long = job(sequence_length=32768, batch=1)
+    needed = plan(long, fleet(site("a", ranks=1)), recompute=level).best.prediction.memory[0].total
+    result = plan(long, fleet(site("a", ranks=1, memory_bytes=1.001 * needed / USABLE_SHARE)), offload=False)
+    assert model_fields(result.best) == {"activation_checkpointing": level}
+    advice = f"Set model.activation_checkpointing: {str(level).lower()};"
+    assert any(message.startswith(advice) for message in result.advice) == bool(level)
 
 
 def test_a_measured_step_pays_for_recomputation_too() -> None:

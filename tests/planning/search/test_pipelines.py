@@ -12,6 +12,7 @@ from moe_fragment.planning import Job, plan, predict
 from moe_fragment.planning.candidate import Candidate, Engine
 from moe_fragment.planning.cost_model.compute import layer_times
 from moe_fragment.planning.cost_model.layout import stages
+from moe_fragment.planning.cost_model.memory import USABLE_SHARE
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.pipeline_partition import step_s, warmup_counts
@@ -21,6 +22,7 @@ from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.planning.search.screen import Screen
 from moe_fragment.planning.simulator.links import FRAME_BYTES
 from moe_fragment.schema import FieldError
+from moe_fragment.settings.activation_checkpointing import LEVELS, Level
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.topology import Topology
 from tests.planning.search.fleets import fleet, job, site
@@ -182,3 +184,16 @@ def test_recipe_converts_to_and_from_a_pipeline(tmp_path: Path) -> None:
         Recipe.load(write_recipe(other, topology, tmp_path / "back.yaml", written)).cross_cluster_pipeline
         is None
     )
+
+
+@pytest.mark.parametrize("level", LEVELS)
+def test_a_pipeline_recomputes_only_as_much_as_memory_requires(level: Level) -> None:
+    long = job(model=DEEP, sequence_length=32768, batch=2)
+    start = replace(pipeline(12, 12, micro_batches=2, recompute=level), batches=(2, 0))
+    ample = fleet(site("a", ranks=1), site("b", ranks=1))
+    needed = [used.total for used in predict(long, ample, start).memory]
+    sites = (
+        replace(each, memory_bytes=1.001 * size / USABLE_SHARE)
+        for each, size in zip(ample.sites, needed, strict=True)
+    )
+    assert row_of(fleet(*sites), long).candidate.recompute == level
