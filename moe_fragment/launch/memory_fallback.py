@@ -13,6 +13,13 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from moe_fragment.schema import ConfigError, FieldError, parse_yaml
+from moe_fragment.settings.activation_checkpointing import (
+    SELECTIVE,
+    Level,
+    format_level,
+    saves_more,
+    useful_levels,
+)
 from moe_fragment.settings.deepspeed import offloads
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import Recipe
@@ -26,6 +33,8 @@ _NO_OVERLAP = "experts.overlap_forward_backward=false"
 _FIRST_FACTOR = 2
 _LATER_FACTOR = 4
 """Every attempt loads the model again, so a prediction that is far off is corrected in larger steps."""
+_FALLBACK_LEVELS: tuple[Level, ...] = (SELECTIVE, 0.5, True)
+"""For the same reason, only one fraction of the layers is tried."""
 
 
 def with_fallback(recipe: Recipe, overrides: Sequence[str]) -> Recipe:
@@ -83,11 +92,19 @@ def _activation_changes(recipe: Recipe, cluster: str, was_split: bool) -> Iterat
         yield _NO_OVERLAP
     if not was_split:
         yield from accumulation_overrides(recipe, cluster, _FIRST_FACTOR)
-    if not recipe.model.activation_checkpointing:
-        yield "model.activation_checkpointing=true"
+    yield from checkpointing_overrides(recipe, cluster)
     yield from accumulation_overrides(recipe, cluster, _LATER_FACTOR)
     if recipe.experts.delay_wgrad:
         yield "experts.delay_wgrad=0"
+
+
+def checkpointing_overrides(recipe: Recipe, cluster: str) -> Iterator[str]:
+    """Yield the override for the next level of activation checkpointing, unless all layers are recomputed."""
+    useful = useful_levels(recipe.deepspeed_config(cluster)["zero_optimization"]["stage"])
+    for level in _FALLBACK_LEVELS:
+        if level in useful and saves_more(level, recipe.model.activation_checkpointing):
+            yield f"model.activation_checkpointing={format_level(level)}"
+            return
 
 
 def accumulation_overrides(recipe: Recipe, cluster: str, factor: int) -> Iterator[str]:

@@ -11,6 +11,7 @@ from moe_fragment.launch.memory_fallback import (
     FallbackFile,
     accepts,
     accumulation_overrides,
+    checkpointing_overrides,
     deepspeed_section,
     is_on_cpu,
     sharding_overrides,
@@ -87,8 +88,7 @@ def memory_overrides(recipe: Recipe, cluster: str, *, in_step: bool) -> list[str
 
 
 def _activation_overrides(recipe: Recipe, cluster: str) -> Iterator[str]:
-    if not recipe.model.activation_checkpointing:
-        yield "model.activation_checkpointing=true"
+    yield from checkpointing_overrides(recipe, cluster)
     yield from accumulation_overrides(recipe, cluster, 2)
     if recipe.experts.delay_wgrad:
         yield "experts.delay_wgrad=0"

@@ -14,7 +14,9 @@ from tests.launch.test_out_of_memory import (
     ACCUMULATION,
     CHECKPOINTING,
     EXPERT_PARALLEL,
+    HALF,
     OFFLOAD,
+    SELECTIVE,
     ZERO,
     recipe_with,
 )
@@ -28,7 +30,14 @@ def all_fallbacks(recipe, cluster="ada", in_model=True):
 
 
 def test_cheap_changes_come_first_and_the_list_ends():
-    activations = [f"{ACCUMULATION}2", CHECKPOINTING, f"{ACCUMULATION}8", f"{ACCUMULATION}20"]
+    activations = [
+        f"{ACCUMULATION}2",
+        SELECTIVE,
+        HALF,
+        CHECKPOINTING,
+        f"{ACCUMULATION}8",
+        f"{ACCUMULATION}20",
+    ]
     recipe = recipe_with("train.global_batch_size=40")
     state = all_fallbacks(recipe, in_model=False)
     assert state == [EXPERT_PARALLEL, f"{ZERO}2", f"{ZERO}3"]

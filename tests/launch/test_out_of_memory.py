@@ -13,6 +13,8 @@ from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.spelling import apply_override
 
 EXPERT_PARALLEL = "experts.expert_parallel=true"
+SELECTIVE = "model.activation_checkpointing=selective"
+HALF = "model.activation_checkpointing=0.5"
 CHECKPOINTING = "model.activation_checkpointing=true"
 ACCUMULATION = "train.gradient_accumulation_steps="
 ZERO = "deepspeed.config.zero_optimization.stage="
@@ -37,7 +39,14 @@ def recipe_with(*overrides: str, accelerator: str = "h100") -> Recipe:
     ("overrides", "in_step", "expected"),
     [
         ([], False, [EXPERT_PARALLEL, f"{ZERO}2", OFFLOAD]),
-        ([], True, [CHECKPOINTING, f"{ACCUMULATION}2", EXPERT_PARALLEL, f"{ZERO}2", OFFLOAD]),
+        ([], True, [SELECTIVE, f"{ACCUMULATION}2", EXPERT_PARALLEL, f"{ZERO}2", OFFLOAD]),
+        (["model.activation_checkpointing=0.25", f"{ACCUMULATION}4", OFFLOAD], True, [HALF, f"{ZERO}2"]),
+        (
+            ["model.activation_checkpointing=0.75", f"{ACCUMULATION}4", OFFLOAD],
+            True,
+            [CHECKPOINTING, f"{ZERO}2"],
+        ),
+        ([f"{ACCUMULATION}4", f"{ZERO}3", OFFLOAD], True, [CHECKPOINTING]),
         ([CHECKPOINTING, f"{ACCUMULATION}4", f"{ZERO}3", OFFLOAD], True, []),
         (["model={pretrained: lab/tiny, lora: {}}", EXPERT_PARALLEL], False, [f"{ZERO}3"]),
         (["deepspeed.config.pipeline.stages=2"], False, []),
@@ -74,8 +83,8 @@ def test_frozen_replicas_can_be_quantized() -> None:
     ("phases", "code", "advice"),
     [
         (set(), 2, f"while loading the model; try {EXPERT_PARALLEL}"),
-        ({*PHASES}, 2, f"in the first step; try {CHECKPOINTING}"),
-        ({*PHASES, STEP_COMPLETED}, 1, f"during training; try {CHECKPOINTING}"),
+        ({*PHASES}, 2, f"in the first step; try {SELECTIVE}"),
+        ({*PHASES, STEP_COMPLETED}, 1, f"during training; try {SELECTIVE}"),
     ],
 )
 def test_only_a_rank_that_has_trained_is_restarted(

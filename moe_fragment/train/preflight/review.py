@@ -30,6 +30,7 @@ from moe_fragment.planning.search.recommend import (
 from moe_fragment.planning.search.result import PlanRow, make_row
 from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError, dump_yaml
+from moe_fragment.settings.activation_checkpointing import saves_more, useful_levels
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.data_lengths import find_sample, sampled_job
 from moe_fragment.train.preflight.planned_recipe import PlannedRecipe, plan_recipe, written_fields
@@ -228,8 +229,11 @@ def _small_changes(recipe: Recipe, row: PlanRow) -> Iterator[dict[str, Any]]:
     if not recipe.experts.expert_parallel and replicas > len(row.clusters):
         fields.setdefault("experts", {})["expert_parallel"] = True
         yield fields
-    fields.setdefault("model", {})["activation_checkpointing"] = True
-    yield fields
+    zero_stage = max(row.candidate.of(index).zero for index in range(len(row.clusters)))
+    for level in useful_levels(zero_stage):
+        if saves_more(level, recipe.model.activation_checkpointing):
+            fields.setdefault("model", {})["activation_checkpointing"] = level
+            yield fields
     train["gradient_accumulation_steps"] = sequences_per_rank
     yield fields
 
