@@ -203,6 +203,7 @@ def _within_budget(proposal: Proposal, request: Request, budget: Budget) -> Prop
     fields = written_fields(proposal.recipe)
     fields["train"].pop("epochs")
     fields["train"].pop("eval_every", None)
+    fields["model"].pop("compile", None)
     while steps:
         sized = fields | {"train": {"steps": steps, **fields["train"]}}
         final = complete(request.build(sized), request, sample, row.job.model)

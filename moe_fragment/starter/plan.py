@@ -18,6 +18,7 @@ from moe_fragment.planning.search.recommend import (
     describe_missing_hardware,
 )
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.activation_checkpointing import LEVELS
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.storage_paths import OBJECT_STORE_FOLDER
 from moe_fragment.starter import pretraining
@@ -130,6 +131,7 @@ def plan(
     if request.sets_layout:
         recipe = with_length(lengths[0])
         recipe = _with_replicated_adapters(recipe, request, sample, fleet)
+        recipe = _with_lowest_checkpointing(recipe, request, sample, fleet)
         return replace(complete(recipe, request, sample), is_planned=False)
     scope = replace(
         scope_of(recipe), survives_cluster_loss=survives_cluster_loss, sync=request.given_sync(recipe)
@@ -150,6 +152,20 @@ def _with_replicated_adapters(recipe: Recipe, request: Request, sample: LengthSa
     sections = {"placement": {"policy": "replicated"}, "experts": {"exchange": "local"}}
     replicated = request.build(written_fields(recipe) | sections)
     return recipe if predict_recipe(replicated, job_for(replicated, sample), fleet).too_full else replicated
+
+
+def _with_lowest_checkpointing(
+    recipe: Recipe, request: Request, sample: LengthSample, fleet: Fleet
+) -> Recipe:
+    """Lower activation checkpointing to the fastest level with which the user's layout fits."""
+    if any(recipe.deepspeed_config(site.name)["zero_optimization"]["stage"] == 3 for site in fleet.sites):
+        return recipe  # The memory estimate omits the experts that would stay gathered.
+    job = job_for(recipe, sample)
+    for level in LEVELS:
+        lowered = request.update(recipe, "model", activation_checkpointing=level)
+        if not predict_recipe(lowered, job, fleet).too_full:
+            return lowered
+    return recipe
 
 
 def _plan_variant(planner: VariantPlanner, chosen: Variant, fleet: Fleet) -> Proposal:

@@ -41,6 +41,10 @@ _LOCAL_MEMORY_FRACTION = 0.6
 _REMOTE_CPU_BYTES = 32e9
 _START_TIMEOUT_S = 300.0
 """Available machines arrive within minutes of each other. A later join pauses the fleet for about as long."""
+_COMPILATION_S = 120.0
+"""A cold compilation of 12 to 20 graphs takes one to two minutes on an idle core."""
+_COMPILATION_GAIN = 0.05
+"""The share of the compute time that compilation is assumed to save on GPUs, where it is unmeasured."""
 _START_FIELDS = ("fabric.min_clusters_to_start", "fabric.start_timeout")
 
 
@@ -100,6 +104,8 @@ def complete(
             "balances checkpoint traffic against the work that a failure loses"
         )
     recipe = request.update(recipe, "train", **train)
+    if not unknown_speeds and _repays_compilation(recipe, row):
+        recipe = request.update(recipe, "model", compile=True)
     if steps := count_steps(recipe, row):
         recipe = with_evaluation(recipe, request, row, sample, steps)
     else:
@@ -162,6 +168,14 @@ def count_steps(recipe: Recipe, row: PlanRow) -> int | None:
     if recipe.train.steps or row.job.tokens is None:
         return recipe.train.steps or None
     return math.ceil(row.job.tokens / row.tokens_per_step)
+
+
+def _repays_compilation(recipe: Recipe, row: PlanRow) -> bool:
+    """Return whether all clusters have GPUs, and compute for so long that compiling saves more time than it takes."""
+    if any(cluster.accelerator == "cpu" for cluster in recipe.fleet().clusters):
+        return False
+    compute_s = (count_steps(recipe, row) or 0) * row.prediction.step_s * row.prediction.compute_utilisation
+    return _COMPILATION_GAIN * compute_s > _COMPILATION_S
 
 
 def _saves_rarely(row: PlanRow) -> bool:
