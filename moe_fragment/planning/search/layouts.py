@@ -10,7 +10,8 @@ from __future__ import annotations
 
 import bisect
 import math
-from collections.abc import Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import takewhile
@@ -37,6 +38,8 @@ from moe_fragment.settings.activation_checkpointing import Level, useful_levels
 MOST_MICRO_BATCHES = 1024
 _PAST_OPTIMUM = 1.1
 """Once more micro-batches have made a pipeline this much slower, even more are not tried."""
+_WITHOUT_RECOMPUTATION = 0.75
+"""The share of a step that is expected to remain without recomputation: three of four passes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,20 +73,6 @@ def padded_batches(fleet: Fleet, candidate: Candidate) -> tuple[int, ...]:
 def fullness(usage: list[tuple[Memory, Site]]) -> float:
     """Return the largest fraction of accelerator memory that any cluster needs."""
     return max(used.total / site.memory_bytes for used, site in usage)
-
-
-def _faster_variants(
-    start: tuple[float, Candidate], timed: list[tuple[float, Candidate]]
-) -> Iterator[Candidate]:
-    """Yield the layouts that trade more micro-batches than `start` for a lower level of activation checkpointing."""
-    fastest_s, layout = start
-    for step_s, option in timed:
-        if option.recompute in (False, layout.recompute) or step_s >= fastest_s:
-            continue
-        if layout == replace(option, recompute=layout.recompute, micro_batches=layout.micro_batches):
-            fastest_s = step_s
-            layout = option
-            yield option
 
 
 class Layouts:
@@ -148,34 +137,35 @@ class Layouts:
         * The layout with the fewest micro-batches, because each micro-batch may cross the WAN.
         * If tokens are sent between clusters, the same two picks among ZeRO-1 and ZeRO-2 layouts. Only those can
           overlap token transfers with compute.
-        * If tokens or weights are sent, the variants of the last pick with more micro-batches and less recomputation.
+        * If tokens or weights are sent, the variants of the second pick with more micro-batches and less recomputation.
 
         With `every`, the result instead has the fastest layout for each combination of ZeRO stage, pipelining,
         activation checkpointing and optimizer offloading.
         """
-        timed = [
-            (self.slowest_s(fleet, option), option)
+        step_s = partial(self.slowest_s, fleet)
+        options = [
+            option
             for layout in self._layouts(fleet, candidate)
-            for option in self._options(fleet, layout, every=every)
+            for option in self._at_extreme_levels(fleet, layout, every=every)
         ]
-        if not timed:
-            return []
         if every:
-            families: dict[object, Candidate] = {}
-            for _, option in sorted(timed, key=lambda pair: pair[0]):
-                families.setdefault(family(option), option)
-            return list(families.values())
-        kinds = [timed]
+            families = defaultdict(list)
+            for option in options:
+                families[family(option)].append(option)
+            return sorted((self._fastest(fleet, members) for members in families.values()), key=step_s)
+        kinds = [options]
         if candidate.mode.dispatches_tokens and len(fleet.sites) > 1:
-            kinds.append([pair for pair in timed if allows(pair[1], interleave=2)])
+            kinds.append([option for option in options if allows(option, interleave=2)])
         chosen: list[Candidate] = []
         for kind in filter(None, kinds):
-            fastest = min(kind, key=lambda pair: pair[0])
-            few = min(kind, key=lambda pair: (pair[1].offload, pair[1].micro_batches, pair[0]))
-            chosen += [option for _, option in (fastest, few) if option not in chosen]
-        if candidate.uses_remote_experts and len(fleet.sites) > 1:
-            chosen += [option for option in _faster_variants(few, timed) if option not in chosen]
-        return chosen
+            few = min(kind, key=lambda option: (option.offload, option.micro_batches, step_s(option)))
+            # Per number of micro-batches, a lower level replaces the highest one.
+            by_count = {option.micro_batches: option for option in (few, *self._at_lower_levels(fleet, few))}
+            fewest, *more = by_count.values()
+            chosen += [self._fastest(fleet, kind), fewest]
+            if candidate.uses_remote_experts and len(fleet.sites) > 1:
+                chosen += more
+        return list(dict.fromkeys(chosen))
 
     def levels(self, layout: Candidate) -> tuple[Level, ...]:
         """Return the levels of activation checkpointing that `layout` may use, from the fastest to the smallest."""
@@ -193,38 +183,45 @@ class Layouts:
             for count in self._micro_batches(fleet, layout):
                 yield replace(layout, micro_batches=count)
 
-    def _options(self, fleet: Fleet, layout: Candidate, *, every: bool) -> list[Candidate]:
-        """Return the copies of `layout` that fit, with different levels and numbers of micro-batches.
-
-        With `every`, they include the highest level even if the lowest one always fits.
-        """
-        higher = self.levels(layout)[1:]
+    def _at_extreme_levels(self, fleet: Fleet, layout: Candidate, *, every: bool) -> list[Candidate]:
+        """Return the copies of `layout` that fit with its lowest or its highest level of activation checkpointing."""
+        levels = self.levels(layout)
         options = self._fitting(fleet, layout)
-        enough = options[0].micro_batches if options else math.inf
         # Checkpointing cannot help a layout that already fits with its fewest micro-batches.
-        if not higher or (enough == next(self._micro_batches(fleet, layout)) and not every):
-            return options
-        *between, highest = higher
-        if smallest := self._fitting(fleet, replace(layout, recompute=highest)):
-            counts = [
-                n for n in self._micro_batches(fleet, layout) if smallest[0].micro_batches <= n < enough
-            ]
-            options += [*smallest, *self._with_lowest_levels(fleet, layout, between, counts)]
+        is_roomy = options and options[0].micro_batches == next(self._micro_batches(fleet, layout))
+        if len(levels) > 1 and (every or not is_roomy):
+            options += self._fitting(fleet, replace(layout, recompute=levels[-1]))
         return options
 
-    def _with_lowest_levels(
-        self, fleet: Fleet, layout: Candidate, levels: Sequence[Level], counts: Sequence[int]
-    ) -> Iterator[Candidate]:
-        """Yield `layout` with each of the increasing `counts` of micro-batches, and the lowest of `levels` that fits.
+    def _at_lower_levels(self, fleet: Fleet, option: Candidate) -> Iterator[Candidate]:
+        """Yield ever faster copies of an `option` that recomputes all layers, with as many micro-batches or more.
 
-        More micro-batches need no higher level, so each count starts at the level of the previous one.
+        Each has the lowest level that fits. They end where no checkpointing is needed.
         """
-        for count in counts:
-            options = (replace(layout, recompute=level, micro_batches=count) for level in reversed(levels))
-            if fitting := list(takewhile(lambda option: self.slowest_s(fleet, option) < math.inf, options)):
-                levels = levels[: len(levels) - len(fitting) + 1]
-                # With few layers, several fractions are the same. The largest one describes them best.
-                yield min(fitting, key=partial(self.slowest_s, fleet))
+        step_s = partial(self.slowest_s, fleet)
+        levels = self.levels(option)[1:-1] if option.recompute else ()
+        fastest = option
+        for count in self._micro_batches(fleet, option):
+            if count < option.micro_batches:
+                continue
+            if not levels or step_s(replace(option, recompute=False, micro_batches=count)) < math.inf:
+                return
+            lowered = (replace(option, recompute=level, micro_batches=count) for level in reversed(levels))
+            fitting = list(takewhile(lambda each: step_s(each) < math.inf, lowered))
+            # More micro-batches need no higher level. With few layers, some fractions are alike, and the highest wins.
+            levels = levels[: len(levels) - len(fitting) + 1]
+            if (faster := min([fastest, *fitting], key=step_s)) is not fastest:
+                yield (fastest := faster)
+
+    def _fastest(self, fleet: Fleet, options: list[Candidate]) -> Candidate:
+        """Return the fastest of `options` and of their copies with lower levels of activation checkpointing."""
+        step_s = partial(self.slowest_s, fleet)
+        fastest = min(options, key=step_s)
+        for option in sorted(options, key=step_s):
+            if _WITHOUT_RECOMPUTATION * step_s(option) >= step_s(fastest):
+                break
+            fastest = min([fastest, *self._at_lower_levels(fleet, option)], key=step_s)
+        return fastest
 
     def _fitting(self, fleet: Fleet, layout: Candidate) -> list[Candidate]:
         """Find micro-batch counts with which the training plan `layout` fits in memory.
