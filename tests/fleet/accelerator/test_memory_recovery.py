@@ -17,6 +17,8 @@ ENGINE = [
     "deepspeed.config.zero_optimization.reduce_bucket_size=100000",
 ]
 """fp32, and a gradient buffer that does not outweigh the activations of so small a model."""
+CHECKPOINTING = "model.activation_checkpointing=true"
+"""As for a large model. `init` would turn it off, and every level that is tried takes a restart."""
 RUN = [f"train.steps={STEPS}", "train.epochs=null", "train.warmup_steps=1", "train.learning_rate=1e-3"]
 AMPLE_BYTES = 80e9
 
@@ -35,7 +37,7 @@ def initialize(home, *options, experts=16):
     """Write the recipe `tune`, and return the predicted bytes per rank of each cluster."""
     base = save_model(home / "base", layers=2, experts=experts)
     data = write_chats(home, 2000)
-    finish(run(home, "init", "tune", "--model", base, "--data", data, *options, *ENGINE))
+    finish(run(home, "init", "tune", "--model", base, "--data", data, *options, *ENGINE, CHECKPOINTING))
     dry_run = run(home, "launch", "tune", "--dry-run", "--json", *RUN)
     finish(dry_run)
     return {cluster["name"]: cluster["memory_bytes"] for cluster in dry_run.json["clusters"]}

@@ -152,6 +152,20 @@ def test_costs_are_measured_on_copies(tied: bool) -> None:
     assert all(parameter.grad is None for parameter in model.parameters())
 
 
+def test_each_layer_is_measured_with_its_own_checkpointing() -> None:
+    from moe_fragment.backends.deepspeed.pipeline.layer_costs import measure_costs
+    from moe_fragment.models.activation_checkpointing import recompute_layers
+
+    model = build("fragment")
+    placement = Placement(
+        clusters=("ada",), num_experts=8, layers={layer: [list(range(8))] for layer in range(2)}
+    )
+    plain = measure_costs(model, {}, placement, 0, width=1, sample=(2, 32))[2]
+    recompute_layers(model, 0.5)
+    whole, selective = measure_costs(model, {}, placement, 0, width=1, sample=(2, 32))[1:3]
+    assert whole.activation_bytes < selective.activation_bytes < plain.activation_bytes
+
+
 @pytest.mark.slow
 def test_copying_a_layer_leaves_the_model_intact() -> None:
     model = build("qwen3")
