@@ -12,6 +12,8 @@ from dataclasses import dataclass, field, replace
 from itertools import permutations
 from typing import Literal
 
+from moe_fragment.settings.activation_checkpointing import Level
+
 
 @dataclass(frozen=True, kw_only=True)
 class Site:
@@ -53,6 +55,8 @@ class Site:
     """One-way delay between two machines of the cluster."""
     egress_bytes_per_s: float = math.inf
     """Total outgoing bandwidth to all other clusters."""
+    to_bucket: Path | None = None
+    """The path of checkpoint uploads. None without a bucket, or if the bucket is in the cluster's region."""
     usd_per_hour: float | None = None
     """Hourly price of one accelerator."""
     interruptions_per_hour: float = 0.0
@@ -69,8 +73,8 @@ class Site:
     """Factor on the estimated forward and backward times. It does not apply to a measured step time."""
     step_s_per_token: float | None = None
     """Measured compute time per token on one rank. Overrides `flops` if set."""
-    step_recomputed: bool | None = None
-    """Whether the measured step used activation checkpointing. None takes the job's setting."""
+    step_recomputed: Level | None = None
+    """The level of activation checkpointing in the measured step. None takes the job's setting."""
 
     @property
     def rate(self) -> Literal["measured", "peer", "flat"]:
@@ -94,6 +98,8 @@ class Path:
     one_way_s: float
     rail_bytes_per_s: float = math.inf
     """Bandwidth that the streams of a single rail can reach."""
+    nominal_bytes_per_s: float | None = None
+    """The link's `bandwidth` in the topology, of which expert backups may use a fraction."""
     jitter_s: float = 0.0
     """Maximum extra latency. As in link emulation, it is uniformly distributed from 0 to this value."""
     message_s: float = 0.0

@@ -10,8 +10,11 @@ from __future__ import annotations
 
 import bisect
 import math
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import takewhile
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows
@@ -30,10 +33,13 @@ from moe_fragment.planning.cost_model.local_collectives import local_collectives
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE, Memory, memory
 from moe_fragment.planning.fleet import Fleet, Site
 from moe_fragment.planning.job import Job
+from moe_fragment.settings.activation_checkpointing import Level, useful_levels
 
 MOST_MICRO_BATCHES = 1024
 _PAST_OPTIMUM = 1.1
 """Once more micro-batches have made a pipeline this much slower, even more are not tried."""
+_WITHOUT_RECOMPUTATION = 0.75
+"""The share of a step that is expected to remain without recomputation: three of four passes."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,7 +58,7 @@ def family(candidate: Candidate) -> object:
     Two plans share a key if they agree on the ZeRO stage and on whether to use pipelining, activation checkpointing and
     optimizer offloading.
     """
-    return candidate.zero, candidate.stages > 1, candidate.recompute, candidate.offload
+    return candidate.zero, candidate.stages > 1, bool(candidate.recompute), candidate.offload
 
 
 def padded_batches(fleet: Fleet, candidate: Candidate) -> tuple[int, ...]:
@@ -73,9 +79,9 @@ class Layouts:
     """Chooses a job's parallelism and memory settings inside clusters, caching the results for identical clusters.
 
     Args:
-        recompute: whether to use activation checkpointing. None tries both.
+        recompute: the level of activation checkpointing. None tries the lowest levels that fit.
         offload: whether to offload the optimizer. None tries both if every cluster's host memory size is known.
-        recompute_zero3: whether ZeRO-3 requires activation checkpointing. Without it, all experts stay gathered until
+        recompute_zero3: whether ZeRO-3 requires all layers to be recomputed. Otherwise, experts stay gathered until
             backward, which the memory estimate omits.
         assume_host_memory: whether `offload=None` also tries offloading to hosts whose memory size is unknown.
         pipelines: whether a cluster may have several pipeline stages.
@@ -85,7 +91,7 @@ class Layouts:
         self,
         job: Job,
         *,
-        recompute: bool | None = None,
+        recompute: Level | None = None,
         offload: bool | None = None,
         recompute_zero3: bool = False,
         assume_host_memory: bool = False,
@@ -131,44 +137,91 @@ class Layouts:
         * The layout with the fewest micro-batches, because each micro-batch may cross the WAN.
         * If tokens are sent between clusters, the same two picks among ZeRO-1 and ZeRO-2 layouts. Only those can
           overlap token transfers with compute.
+        * If tokens or weights are sent, the variants of the second pick with more micro-batches and less recomputation.
 
         With `every`, the result instead has the fastest layout for each combination of ZeRO stage, pipelining,
         activation checkpointing and optimizer offloading.
         """
-        timed: list[tuple[float, Candidate]] = []
-        roomy: set[Candidate] = set()
-        for layout in self._layouts(fleet, candidate):
-            # Checkpointing cannot help a layout that already fits with its fewest micro-batches.
-            if every or replace(layout, recompute=False) not in roomy:
-                options = self._fitting(fleet, layout)
-                timed += [(self.slowest_s(fleet, option), option) for option in options]
-                if options and options[0].micro_batches == next(self._micro_batches(fleet, layout)):
-                    roomy.add(layout)
-        if not timed:
-            return []
+        step_s = partial(self.slowest_s, fleet)
+        options = [
+            option
+            for layout in self._layouts(fleet, candidate)
+            for option in self._at_extreme_levels(fleet, layout, every=every)
+        ]
         if every:
-            families: dict[object, Candidate] = {}
-            for _, option in sorted(timed, key=lambda pair: pair[0]):
-                families.setdefault(family(option), option)
-            return list(families.values())
-        kinds = [timed]
+            families = defaultdict(list)
+            for option in options:
+                families[family(option)].append(option)
+            return sorted((self._fastest(fleet, members) for members in families.values()), key=step_s)
+        kinds = [options]
         if candidate.mode.dispatches_tokens and len(fleet.sites) > 1:
-            kinds.append([pair for pair in timed if allows(pair[1], interleave=2)])
+            kinds.append([option for option in options if allows(option, interleave=2)])
         chosen: list[Candidate] = []
         for kind in filter(None, kinds):
-            fastest = min(kind, key=lambda pair: pair[0])
-            few = min(kind, key=lambda pair: (pair[1].offload, pair[1].micro_batches, pair[0]))
-            chosen += [option for _, option in (fastest, few) if option not in chosen]
-        return chosen
+            few = min(kind, key=lambda option: (option.offload, option.micro_batches, step_s(option)))
+            # Per number of micro-batches, a lower level replaces the highest one.
+            by_count = {option.micro_batches: option for option in (few, *self._at_lower_levels(fleet, few))}
+            fewest, *more = by_count.values()
+            chosen += [self._fastest(fleet, kind), fewest]
+            if candidate.uses_remote_experts and len(fleet.sites) > 1:
+                chosen += more
+        return list(dict.fromkeys(chosen))
+
+    def levels(self, layout: Candidate) -> tuple[Level, ...]:
+        """Return the levels of activation checkpointing that `layout` may use, from the fastest to the smallest."""
+        if self._recompute_zero3 and layout.zero == 3:
+            return (True,)
+        return useful_levels(layout.zero) if self._recompute is None else (self._recompute,)
 
     def every(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
         """Yield all variants of the training plan `candidate`, even those that do not fit in memory.
 
-        The variants differ in intra-cluster parallelism, memory-saving options and the number of micro-batches.
+        The variants differ in intra-cluster parallelism, offloading and the number of micro-batches. Each has the
+        first of its `levels`.
         """
         for layout in self._layouts(fleet, candidate):
             for count in self._micro_batches(fleet, layout):
                 yield replace(layout, micro_batches=count)
+
+    def _at_extreme_levels(self, fleet: Fleet, layout: Candidate, *, every: bool) -> list[Candidate]:
+        """Return the copies of `layout` that fit with its lowest or its highest level of activation checkpointing."""
+        levels = self.levels(layout)
+        options = self._fitting(fleet, layout)
+        # Checkpointing cannot help a layout that already fits with its fewest micro-batches.
+        is_roomy = options and options[0].micro_batches == next(self._micro_batches(fleet, layout))
+        if len(levels) > 1 and (every or not is_roomy):
+            options += self._fitting(fleet, replace(layout, recompute=levels[-1]))
+        return options
+
+    def _at_lower_levels(self, fleet: Fleet, option: Candidate) -> Iterator[Candidate]:
+        """Yield ever faster copies of an `option` that recomputes all layers, with as many micro-batches or more.
+
+        Each has the lowest level that fits. They end where no checkpointing is needed.
+        """
+        step_s = partial(self.slowest_s, fleet)
+        levels = self.levels(option)[1:-1] if option.recompute else ()
+        fastest = option
+        for count in self._micro_batches(fleet, option):
+            if count < option.micro_batches:
+                continue
+            if not levels or step_s(replace(option, recompute=False, micro_batches=count)) < math.inf:
+                return
+            lowered = (replace(option, recompute=level, micro_batches=count) for level in reversed(levels))
+            fitting = list(takewhile(lambda each: step_s(each) < math.inf, lowered))
+            # More micro-batches need no higher level. With few layers, some fractions are alike, and the highest wins.
+            levels = levels[: len(levels) - len(fitting) + 1]
+            if (faster := min([fastest, *fitting], key=step_s)) is not fastest:
+                yield (fastest := faster)
+
+    def _fastest(self, fleet: Fleet, options: list[Candidate]) -> Candidate:
+        """Return the fastest of `options` and of their copies with lower levels of activation checkpointing."""
+        step_s = partial(self.slowest_s, fleet)
+        fastest = min(options, key=step_s)
+        for option in sorted(options, key=step_s):
+            if _WITHOUT_RECOMPUTATION * step_s(option) >= step_s(fastest):
+                break
+            fastest = min([fastest, *self._at_lower_levels(fleet, option)], key=step_s)
+        return fastest
 
     def _fitting(self, fleet: Fleet, layout: Candidate) -> list[Candidate]:
         """Find micro-batch counts with which the training plan `layout` fits in memory.
@@ -237,7 +290,8 @@ class Layouts:
         """
 
         def usage(layout: Candidate) -> list[tuple[Memory, Site]]:
-            layout = replace(layout, micro_batches=max(self._micro_batches(fleet, layout)))
+            most = max(self._micro_batches(fleet, layout))
+            layout = replace(layout, recompute=self.levels(layout)[-1], micro_batches=most)
             return [(self.cluster_cost(fleet, layout, i).memory, site) for i, site in enumerate(fleet.sites)]
 
         return min(map(usage, self._layouts(fleet, candidate)), key=fullness)
@@ -245,8 +299,8 @@ class Layouts:
     def _layouts(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
         """Yield variants of the training plan `candidate`.
 
-        Each variant is a supported combination of intra-cluster parallelism, activation checkpointing and optimizer
-        offloading. Offloading is tried only with ZeRO-3.
+        Each variant is a supported combination of intra-cluster parallelism and optimizer offloading, with the first of
+        its `levels`. Offloading is tried only with ZeRO-3.
         """
         splits = list(self._splits(fleet, candidate))
         trainable = [layout for layout in splits if not has_frozen_stage(self._job.model, layout)]
@@ -256,10 +310,8 @@ class Layouts:
             offloads = [] if self._offload else [False]
             if may_offload and layout.zero == 3 and allows(layout, offload=True):
                 offloads.append(True)
-            required = True if self._recompute_zero3 and layout.zero == 3 else self._recompute
             for offload in offloads:
-                for recompute in (False, True) if required is None else (required,):
-                    yield replace(layout, offload=offload, recompute=recompute)
+                yield replace(layout, offload=offload, recompute=self.levels(layout)[0])
 
     def _splits(self, fleet: Fleet, candidate: Candidate) -> Iterator[Candidate]:
         common = math.gcd(*(site.ranks for site in fleet.sites)) if self._pipelines else 1
@@ -318,8 +370,8 @@ class Layouts:
         replicas = compute_change(job, site, candidate, cluster, wgrad_s=rows * times.expert_row.parameters_s)
         micro_batch_s = max(
             times.stage_s(dense=stage.dense, sparse=stage.sparse, rows=rows, ends=stage.is_last)
-            + (2 + times.recomputes) * stage.sparse * local.experts_s
-            + stage.sparse * (sum(replicas) + times.recomputes * replicas.forward_s)
+            + (2 + times.recomputed_share) * stage.sparse * local.experts_s
+            + stage.sparse * (sum(replicas) + times.recomputed_share * replicas.forward_s)
             for stage in distinct_stages(stages(job.model, candidate, cluster))
         )
         micro_batch_s += 2 * local.stage_s

@@ -90,7 +90,8 @@ def row_json(row: PlanRow) -> dict[str, Any]:
             "micro_batches": c.micro_batches,
             "cover": c.warmup_micro_batches,
             "local_parallel": c.expert_parallel,
-            "recompute": c.recomputes(row.job),
+            "recompute": bool(c.checkpointing_level(row.job)),
+            "activation_checkpointing": c.checkpointing_level(row.job),
             "offload": c.offload,
             "expert_quantization": row.job.expert_quantization or "none",
             "batches": dict(zip(row.clusters, c.batches, strict=True)),
@@ -128,6 +129,7 @@ def row_json(row: PlanRow) -> dict[str, Any]:
             name: used.replicas for name, used in zip(row.clusters, prediction.memory, strict=True)
         },
         "usd_per_billion_tokens": row.usd_per_billion_tokens,
+        "checkpoint_usd_per_hour": row.checkpoint_usd_per_hour,
         "fits": not row.too_full,
         "within_limits": row.excess == 1,
         "launch_cannot": list(row.obstacles),
