@@ -63,13 +63,11 @@ def check_agreement(
         return
     tolerance = _tolerance([*expected, *_tensors(args)])
     is_kept_T = _rows_with_equal_integers(expected, actual)
-    floats = [
-        [_keep_rows(each, is_kept_T) for each in results if each.is_floating_point()]
-        for results in (expected, actual)
-    ]
-    _compare("results", *floats, tolerance)
-    if any(each.requires_grad for each in floats[0]):
-        _compare("gradients", *map(_gradients, floats, inputs), tolerance)
+    expected = [_keep_rows(each, is_kept_T) for each in expected if each.is_floating_point()]
+    actual = [_keep_rows(each, is_kept_T) for each in actual if each.is_floating_point()]
+    _compare("results", expected, actual, tolerance)
+    if any(each.requires_grad for each in expected):
+        _compare("gradients", _gradients(expected, inputs[0]), _gradients(actual, inputs[1]), tolerance)
 
 
 def _tensors(values: Any) -> list[Tensor]:

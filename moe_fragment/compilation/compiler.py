@@ -127,7 +127,7 @@ class Compiler:
     def _compile(self, region: Region[Any], args: tuple[Any, ...], recompute: bool) -> None:
         started_s = time.monotonic()
         entry = types.FunctionType(_entry.__code__.replace(), globals())
-        options = {"options": _INDUCTOR_OPTIONS} if self._backend == "inductor" else {}
+        options: dict[str, Any] = {"options": _INDUCTOR_OPTIONS} if self._backend == "inductor" else {}
         compiled = torch.compile(entry, backend=self._backend, fullgraph=True, dynamic=False, **options)
 
         def compile_and_run(*copies: Any) -> Any:
@@ -179,7 +179,7 @@ def _is_intercepted() -> bool:
     """Return whether a mode must see each operator, as a FLOP counter or the replay of routing decisions does."""
     if torch._C._len_torch_dispatch_stack():
         return True
-    modes = _get_current_function_mode_stack()  # type: ignore[no-untyped-call]
+    modes = _get_current_function_mode_stack()
     return any(not isinstance(mode, DeviceContext) for mode in modes)
 
 

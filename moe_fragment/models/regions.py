@@ -16,7 +16,7 @@ import types
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache, partial
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 import torch.fx
@@ -38,11 +38,12 @@ def use_regions(module: nn.Module) -> None:
     for parent in module.modules():
         has_experts = hasattr(parent, "experts") and any(map(is_experts_module, parent.modules()))
         for name, child in parent.named_children():
+            family: Any = type(child)
             if has_experts and name in ("gate", "router") and _is_published_leaf(child):
                 _replace_forward(child, _router_forward)
-            elif type(child).__name__.endswith("RMSNorm") and _is_rowwise(child):
+            elif family.__name__.endswith("RMSNorm") and _is_rowwise(child):
                 _replace_forward(child, _norm_forward)
-            elif hasattr(child, "act_fn") and _is_gated_mlp(type(child)):
+            elif hasattr(child, "act_fn") and _is_gated_mlp(family):
                 _replace_forward(child, _mlp_forward)
 
 
@@ -81,7 +82,7 @@ def _replace_forward(module: nn.Module, forward: Callable[..., Any]) -> None:
 
 
 def _is_published_leaf(module: nn.Module) -> bool:
-    family = type(module)
+    family: Any = type(module)
     return family.__module__.startswith("transformers.models.") and not module._modules and _is_pure(family)
 
 
@@ -118,7 +119,7 @@ def _is_gated_mlp(family: type[nn.Module]) -> bool:
     return calls == list(zip([*_GATED_MLP, "output"], inputs, strict=True))
 
 
-def _is_plain_rotation(function: Any) -> bool:
+def _is_plain_rotation(function: Any) -> TypeGuard[Callable[..., Any]]:
     if not isinstance(function, types.FunctionType) or not function.__module__.startswith(
         "transformers.models."
     ):

@@ -118,7 +118,9 @@ class Compilation(Hooks):
 
 def _cluster_store() -> dist.Store:
     """Return a new connection to the store of the cluster's process group. A shared one blocks while NCCL starts."""
-    return dist.distributed_c10d._get_default_store().clone()
+    store: Any = dist.distributed_c10d._get_default_store()  # The stubs omit `clone`.
+    clone: dist.Store = store.clone()
+    return clone
 
 
 def _choose_cache_directory() -> None:
