@@ -1,0 +1,41 @@
+"""Builds the transformers model that a FragmentMoe model exports to, with its layers and its loss compiled.
+
+Shape suffixes: B rows, S tokens per row, D model width.
+"""
+
+from __future__ import annotations
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+from transformers import AutoModelForCausalLM
+
+from benchmarks.train.peer_loop import Peer, stacked_matrices
+from moe_fragment.models.configuration import FragmentMoeConfig
+from moe_fragment.models.transformers_equivalent import StateDict, transformers_equivalent
+
+
+def build_peer(config: FragmentMoeConfig, state: StateDict) -> Peer:
+    """Return the built-in equivalent of `config`, with the weights `state`."""
+    builtin, convert = transformers_equivalent(config)
+    model = AutoModelForCausalLM.from_config(
+        builtin, dtype=torch.float32, attn_implementation="sdpa", experts_implementation="grouped_mm"
+    )
+    model.load_state_dict(convert(state))
+    model.train()
+    for layer in model.model.layers:
+        layer.compile(fullgraph=True)
+
+    @torch.compile(fullgraph=True)
+    def head_loss(hidden_BSD: Tensor, labels_BS: Tensor) -> Tensor:
+        return F.cross_entropy(model.lm_head(hidden_BSD).flatten(0, 1), labels_BS.flatten())
+
+    def loss(ids_BS: Tensor, labels_BS: Tensor) -> Tensor:
+        return head_loss(model.model(input_ids=ids_BS, use_cache=False).last_hidden_state, labels_BS)
+
+    muon = {
+        weight: stacked_matrices(weight.shape[-2] // (2 if name.endswith("gate_up_proj") else 1))
+        for name, weight in model.model.layers.named_parameters()
+        if "_proj" in name and weight.dim() > 1
+    }
+    return Peer(model=model, loss=loss, muon=muon)
