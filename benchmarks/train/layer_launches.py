@@ -11,9 +11,10 @@ experts and not with the tokens, so keep the ratio of a rank's tokens to its exp
 from __future__ import annotations
 
 import itertools
+import sys
 from collections import Counter, defaultdict
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from operator import itemgetter
 from typing import Any
 from unittest import mock
@@ -74,14 +75,23 @@ def count_pass(model: Any, tokens: int, counter: LaunchCounter) -> list[Launch]:
     mask = DocumentMask(Documents([tokens], hidden.device))
     model.zero_grad()
     counter.launches = []
-    # The experts take other branches for tensors on a CPU.
-    with mock.patch.object(torch.Tensor, "is_cpu", property(lambda _: False)):
+    with _accelerator_branches():
         with counter:
             output, aux_loss = model.model.layers[0](hidden, mask, angles, with_aux=True, count_load=True)
         gradients = [torch.randn_like(output), torch.ones_like(aux_loss)]
         with counter:
             torch.autograd.backward([output, aux_loss], gradients)
     return counter.launches
+
+
+@contextmanager
+def _accelerator_branches() -> Iterator[None]:
+    """Turn off the code for CPUs, which works in chunks that fit the cache."""
+    with (
+        mock.patch.object(torch.Tensor, "is_cpu", property(lambda _: False)),
+        mock.patch("moe_fragment.codecs.dispatch_quantization._CHUNK_ELEMENTS", sys.maxsize),
+    ):
+        yield
 
 
 def count_layer(rank: fleet.Rank, recipe: Recipe, experts: int, tokens: int) -> dict[str, list[Launch]]:
