@@ -13,6 +13,7 @@ import copy
 import math
 import sys
 import traceback
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
@@ -24,7 +25,7 @@ from unittest import mock
 import torch
 import torch._functorch.config
 from torch import Tensor
-from torch._inductor import compile_fx, config, ir
+from torch._inductor import config, ir
 from torch._inductor.exc import InductorError
 from torch._inductor.scheduler import BaseSchedulerNode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
@@ -33,6 +34,9 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 import moe_fragment
 from benchmarks.train.operator_clock import KINDS, MATMUL
 from moe_fragment.compilation.region import Region, Runner, set_runner
+
+with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # It imports TorchScript modules.
+    from torch._inductor import compile_fx
 
 _PACKAGE = Path(moe_fragment.__file__).parent
 _NO_KERNEL = {

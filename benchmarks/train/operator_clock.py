@@ -25,7 +25,7 @@ KINDS = {
 
 
 class OperatorClock:
-    """Adds the CPU seconds of each kind of operator to `seconds`, for as long as the clock exists."""
+    """Adds the CPU seconds of each kind of operator to `seconds`, until `close` is called."""
 
     def __init__(self) -> None:
         self.seconds: Counter[str] = Counter()
@@ -38,6 +38,10 @@ class OperatorClock:
                 timed = partial(self._time, kind, torch.library.get_kernel(operator, "CPU"))
                 with warnings.catch_warnings(action="ignore"):  # torch warns when a kernel is replaced.
                     self._library.impl(operator, timed, "CPU", with_keyset=True)
+
+    def close(self) -> None:
+        """Restore the original kernels."""
+        self._library._destroy()
 
     def _time(self, kind: str, kernel: Any, *args: Any, **kwargs: Any) -> Any:
         if self._is_running:  # A grouped matmul calls `mm` for each expert.
