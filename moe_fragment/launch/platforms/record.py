@@ -49,7 +49,8 @@ class SubmissionRecord(BaseModel):
     def write(self, run: str) -> None:
         """Replace the record of the run."""
         partial = self.path(run).with_suffix(".partial")
-        partial.write_text(self.model_dump_json(indent=2), encoding="utf-8")
+        omitted = set() if self.versions else {"versions"}  # Earlier releases do not know the field.
+        partial.write_text(self.model_dump_json(indent=2, exclude=omitted), encoding="utf-8")
         partial.replace(self.path(run))
 
 
