@@ -10,6 +10,7 @@ expert width, `L` latent width.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -30,7 +31,7 @@ from moe_fragment.compilation.region import region
 from moe_fragment.experts.shared_overlap import overlap_with_exchange
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.regions import gated_mlp
-from moe_fragment.models.router import ExactBuffers, FragmentMoeRouter, balance_loss, to_scores, z_loss
+from moe_fragment.models.router import ExactBuffers, FragmentMoeRouter, balance_loss, z_loss
 
 
 class FragmentMoeRMSNorm(nn.Module):
@@ -178,7 +179,7 @@ class FragmentMoeBlock(nn.Module):
         mask_BS = None if mask_T is None else mask_T.view(shape_BS)
         index_BSK = index_TK.view(*shape_BS, -1)
         return _router_losses(
-            logits_TE, index_BSK, mask_BS, held, self.gate.scoring, self.balance_coef, self.z_coef
+            logits_TE, index_BSK, mask_BS, held, self.gate.scores, self.balance_coef, self.z_coef
         )
 
 
@@ -188,13 +189,13 @@ def _router_losses(
     index_BSK: Tensor,
     mask_BS: Tensor | None,
     held: Tensor | None,
-    scoring: str,
+    to_scores: Callable[[Tensor], Tensor],
     balance_coef: float,
     z_coef: float,
 ) -> Tensor:
     terms = []
     if balance_coef > 0:
-        scores_TE = to_scores(logits_TE, scoring)
+        scores_TE = to_scores(logits_TE)
         if held is not None:  # Balance only the selectable experts.
             scores_TE = scores_TE[:, held]
             index_BSK = torch.searchsorted(held, index_BSK)

@@ -168,10 +168,9 @@ def _router_forward(router: nn.Module, *args: Any, **kwargs: Any) -> Any:
         return type(router).forward(router, *args, **kwargs)
     (hidden,) = args
     view = module_view(router)
+    # ZeRO-3 replaces `F.linear` with a function that may gather its own parameters, but not views of them.
     for name, parameter in view._parameters.items():
-        if hasattr(
-            parameter, "ds_id"
-        ):  # ZeRO-3 replaces `F.linear` with a function that may gather its parameters.
+        if parameter is not None:
             view._parameters[name] = parameter.view_as(parameter)
     return (_route if hidden.dim() == 2 else _route_rows)(view, hidden)
 

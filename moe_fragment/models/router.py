@@ -102,7 +102,7 @@ class FragmentMoeRouter(ExactBuffers):
         with maybe_autocast(hidden.device.type, enabled=False):
             excluded_E = self._excluded(hidden.device) if self.held is not None else None
             logits_TE, scores_TE = _score(
-                hidden_TD, self.weight, excluded_E, self.scoring, recompute=self.recomputes_cheap_operations
+                hidden_TD, self.weight, excluded_E, self.scores, recompute=self.recomputes_cheap_operations
             )
             bias_E = self.e_score_correction_bias
             choice_TE = scores_TE
@@ -186,7 +186,7 @@ class FragmentMoeRouter(ExactBuffers):
 
         The load-balancing bias is not added.
         """
-        return to_scores(logits_TE, self.scoring)
+        return logits_TE.softmax(dim=-1) if self.scoring == "softmax" else logits_TE.sigmoid()
 
     @torch.no_grad()
     def count(self, index_TK: Tensor, token_mask_T: Tensor | None = None) -> None:
@@ -204,20 +204,15 @@ class FragmentMoeRouter(ExactBuffers):
         return f"num_experts={self.num_experts}, top_k={self.top_k}, scoring={self.scoring}"
 
 
-def to_scores(logits_TE: Tensor, scoring: str) -> Tensor:
-    """Apply the softmax or the sigmoid, as `scoring` says."""
-    return logits_TE.softmax(dim=-1) if scoring == "softmax" else logits_TE.sigmoid()
-
-
 @region("router scores", needs_grad=True, hidden_TD=[0])
 def _score(
-    hidden_TD: Tensor, weight_ED: Tensor, excluded_E: Tensor | None, scoring: str
+    hidden_TD: Tensor, weight_ED: Tensor, excluded_E: Tensor | None, to_scores: Callable[[Tensor], Tensor]
 ) -> tuple[Tensor, Tensor]:
     exact = torch.promote_types(torch.promote_types(hidden_TD.dtype, weight_ED.dtype), torch.float32)
     logits_TE = F.linear(hidden_TD.to(exact), weight_ED.to(exact))
     if excluded_E is not None:
         logits_TE = logits_TE.masked_fill(excluded_E, -torch.inf)
-    return logits_TE, to_scores(logits_TE, scoring)
+    return logits_TE, to_scores(logits_TE)
 
 
 @region("routing weights", needs_grad=True, scores_TE=[0], index_TK=[0])
