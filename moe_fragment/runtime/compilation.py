@@ -58,7 +58,8 @@ class Compilation(Hooks):
         set_runner(self.compiler)
 
     def post_step(self, step: Step) -> None:
-        if not self.compiler.is_warming_up:
+        # A cluster that is catching up runs only placeholder batches, for which nothing is compiled.
+        if not self.compiler.is_warming_up or self._fabric.cluster in self._fabric.catching_up:
             return
         self.compiler.compile_postponed()
         self._steps += 1

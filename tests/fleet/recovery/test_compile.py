@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from collections import Counter
 from pathlib import Path
 
 import pytest
@@ -40,10 +41,11 @@ def test_compilations_stop_after_the_warm_up(tmp_path):
     processes = {path.stem: [*map(json.loads, path.read_text().splitlines())] for path in logs}
     assert len(processes) == 4
     for name, records in processes.items():
-        warm, *_, last = records[WARM_UP_STEPS - 1 :]
+        warm, *_, last = records[2 * WARM_UP_STEPS :]  # the restarted cluster catches up first
         assert 10 <= warm["compilations"] == last["compilations"] <= 30
         # These can get a single row: one token for an expert, or the last block of a gradient.
-        assert all(region.startswith(("sync", "dispatch", "expert")) for region in last["eager_calls"])
+        later = Counter(last["eager_calls"]) - Counter(warm["eager_calls"])
+        assert all(region.startswith(("sync", "dispatch", "expert")) for region in later)
         assert sum(last["eager_calls"].values()) < 0.2 * last["compiled_calls"]
         if name.startswith("bob") and last["step"] == STEPS:
             assert last["cache_misses"] == 0
