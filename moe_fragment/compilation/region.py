@@ -1,6 +1,6 @@
 """Regions: pure functions that every layer calls, and that run compiled while a compiler is active.
 
-A region communicates with nobody, calls no module hooks and draws no random numbers. Parameter gathering, token
+A region runs no collectives or module hooks, and draws no random numbers. Parameter gathering, token
 dispatch and the switches between interleaved micro-batches therefore all happen between regions.
 """
 
