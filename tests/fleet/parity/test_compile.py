@@ -7,10 +7,14 @@ import pytest
 import torch
 
 from benchmarks.experts.families import small
+from moe_fragment import ModelConfig
+from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.observe import RunLog
 from tests.fleet.finetuning import LORA, finetune_recipe, save_base
+from tests.fleet.fsdp import Sharding
 from tests.fleet.harness import NAMES
-from tests.train.runs import TINY, losses_of, recipe_for, run_on, state_of
+from tests.fleet.train.test_fsdp_build import train as train_script
+from tests.train.runs import MODELS, TINY, losses_of, recipe_for, run_on, state_of
 
 pytestmark = [
     pytest.mark.slow,
@@ -35,6 +39,7 @@ LAYOUTS = {
     "zero1": {},
     "zero3": {"zero": "zero3-fp32"},
     "zero3-half-recomputed": {"zero": "zero3-fp32", "sections": {"model": {"activation_checkpointing": 0.5}}},
+    "zero3-offload": {"zero": "zero3-offload-fp32"},
     "expert-parallel": {"sections": {"experts": {"expert_parallel": True}}},
     "pipeline": {"zero": "pipeline2-zero1-fp32", "sizes": (2, 2)},
     "tensor-parallel": {"zero": "tensor2-zero2-fp32", "sizes": (2, 2)},
@@ -90,6 +95,53 @@ def assert_identical_trunks(home, recipe):
 def test_layout(fleets, tmp_path, name):
     recipe = recipe_for(tmp_path, **TRAIN, **LAYOUTS[name])
     assert_matches_eager(fleets, tmp_path, recipe, TRUNK | ROUTER | {"MLP activation", "cross-entropy"})
+
+
+def test_cross_cluster_pipeline(fleets, tmp_path):
+    recipe = recipe_for(tmp_path, **TRAIN, sections={"cross_cluster_pipeline": {}})
+    del recipe["placement"]
+    compiled = recipe | {"name": "compiled"}
+    run(fleets, recipe)
+    assert run(fleets, compiled, NAMES) >= TRUNK | ROUTER
+    assert losses_of(tmp_path, compiled) == pytest.approx(losses_of(tmp_path, recipe), rel=1e-5)
+    expected = state_of(tmp_path, recipe, STEPS)
+    torch.testing.assert_close(state_of(tmp_path, compiled, STEPS), expected, rtol=1e-5, atol=1e-5)
+
+
+def test_settings_of_a_large_model_in_bf16(fleets, tmp_path):
+    """These are the settings that `init` writes for the tutorial's 60B model."""
+    sections = {
+        "model": {"activation_checkpointing": "selective"},
+        "experts": {"interleave": 2, "dispatch_quantization": "int8", "expert_parallel": True},
+        "sync": {"codec": "int8", "requantize": True},
+    }
+    config = {"moe_latent_size": 16, "num_hidden_layers": 4, "decoder_sparse_step": 2, "scoring": "sigmoid"}
+    recipe = recipe_for(
+        tmp_path, zero="zero2-bf16", config=config, sections=sections, optimizer="muon", **TRAIN
+    )
+    compiled = recipe | {"name": "compiled"}
+    run(fleets, recipe)
+    assert run(fleets, compiled, NAMES) >= TRUNK | ROUTER | {"dispatch dequantization"}
+    losses = losses_of(tmp_path, compiled)
+    assert losses == pytest.approx(losses_of(tmp_path, recipe), rel=5e-3)
+    assert losses["ada", STEPS] < losses["ada", 1] - 0.3
+    assert_identical_trunks(tmp_path, compiled)
+
+
+def test_fsdp(fleets, tmp_path):
+    model = ModelConfig(**MODELS["fragment"])
+    options = {"tokenizer": byte_tokenizer(), "parallelize_fn": Sharding()}
+    fleet = fleets(2, 1)
+    expected = fleet.run(train_script, tmp_path / "eager", model, options, STEPS)[0][0]
+    model = model.model_copy(update={"compile": True})
+    actual = fleet.run(train_script, tmp_path / "compiled", model, options, STEPS, timeout_s=600)[0][0]
+    assert actual == pytest.approx(expected, abs=1e-5)
+    (directory,) = (tmp_path / "compiled").iterdir()
+    events = RunLog(directory).events
+    assert "compile_failed" not in set(events["kind"])
+    for fields in events.query("kind == 'compiled'")["fields"]:
+        assert set(fields["regions"]) >= TRUNK | ROUTER
+    assert set(events.query("kind == 'compiled'")["cluster"]) == {"ada", "bob"}
 
 
 @pytest.mark.parametrize("family", ["qwen3_moe", "gpt_oss", "granitemoe"])
