@@ -26,7 +26,7 @@ from moe_fragment.codecs.bits import pack, unpack
 from moe_fragment.codecs.blocks import absmax, inverse
 from moe_fragment.codecs.packing import RowLayout
 from moe_fragment.codecs.scratch import Scratch
-from moe_fragment.codecs.staging import HostCopy
+from moe_fragment.codecs.staging import HostCopy, to_device
 from moe_fragment.compilation.region import Region
 from moe_fragment.wire_formats.codec_stages import block_count, packed_bytes
 from moe_fragment.wire_formats.rows import RowFormat
@@ -75,8 +75,15 @@ class VectorLayout:
 
         Return the dequantized hidden vectors, followed by the tensors that were packed with them, such as expert ids.
         """
-        columns, coded = self._layout.unpack(packed, device), len(self._coder.columns)
-        return self._coder.decode(*columns[:coded]), *columns[coded:]
+        coded = len(self._coder.columns)
+        if isinstance(self._coder, _Floats):
+            columns = self._layout.unpack(packed, device)
+            return self._coder.decode(*columns[:coded]), *columns[coded:]
+        # Single bytes need no alignment, so they are decoded where they are.
+        packed = to_device(packed, device)
+        encoded = [self._layout.column_bytes(packed, index) for index in range(coded)]
+        beside = [self._layout.column(packed, index) for index in range(coded, len(self._layout.columns))]
+        return self._coder.decode(*encoded), *beside
 
     def beside(self, packed: torch.Tensor, index: int) -> torch.Tensor:
         """Extract a tensor that was packed alongside the hidden vectors, such as the expert ids.
@@ -212,9 +219,9 @@ class _Integers:
 
     def _unpack(self, packed: torch.Tensor) -> torch.Tensor:
         if self._bits == 8:
-            return packed
+            return packed.view(torch.int8)
         codes = packed.new_empty(len(packed), packed.shape[1] * 8 // self._bits)
-        unpack(packed.view(-1), self._bits, codes.view(-1), Scratch())
+        unpack(packed.reshape(-1), self._bits, codes.view(-1), Scratch())
         return codes.view(torch.int8) - self._levels
 
 

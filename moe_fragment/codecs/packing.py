@@ -54,11 +54,16 @@ class RowLayout:
     def unpack(self, rows: torch.Tensor, device: torch.device) -> tuple[torch.Tensor, ...]:
         """Split packed token data back into the original tensors, on `device`.
 
-        `rows` has one row of bytes per token. It is moved to `device` in a single copy.
+        `rows` has one row of bytes per token. It is moved to `device` in a single copy, and may be reused afterwards.
         """
-        is_copied = rows.device.type != device.type
+        if rows.device.type != device.type:
+            return self.split(to_device(rows, device))
         rows = to_device(rows, device)
-        if is_copied and len(self.columns) == 1:
+        return tuple(self.column(rows, index) for index in range(len(self.columns)))
+
+    def split(self, rows: torch.Tensor) -> tuple[torch.Tensor, ...]:
+        """Invert `join`. A single field shares the memory of `rows`, which must be an allocation of its own."""
+        if len(self.columns) == 1:
             ((width, dtype),) = self.columns
             return (rows.reshape(-1).view(dtype).view(-1, width),)
         return tuple(self.column(rows, index) for index in range(len(self.columns)))
@@ -68,7 +73,12 @@ class RowLayout:
 
         `rows` has one row of bytes per token. The result is [tokens, width of field `index`], on the same device.
         """
+        width, dtype = self.columns[index]
+        column = self.column_bytes(rows, index).clone(memory_format=torch.contiguous_format)
+        return column.view(-1).view(dtype).view(-1, width)
+
+    def column_bytes(self, rows: torch.Tensor, index: int) -> torch.Tensor:
+        """Return a view of the bytes of one field, uint8 [tokens, bytes of field `index`]."""
         start = sum(width * dtype.itemsize for width, dtype in self.columns[:index])
         width, dtype = self.columns[index]
-        column = rows[:, start : start + width * dtype.itemsize].clone(memory_format=torch.contiguous_format)
-        return column.view(-1).view(dtype).view(-1, width)
+        return rows[:, start : start + width * dtype.itemsize]

@@ -174,7 +174,7 @@ class _Splits:
         moved = packed.new_empty(sum(received), layout.row_bytes)
         with self.clock.waiting(local=True):
             dist.all_to_all_single(moved, packed, received, sent, group=self.group)
-        return layout.unpack(moved, packed.device)
+        return layout.split(moved)
 
 
 class _DispatchRows(torch.autograd.Function):
