@@ -252,7 +252,7 @@ class _GroupedMlp(torch.autograd.Function):
                 (chunk, mlp.down_forward(saved, weights_TK, chunk))
                 for chunk, saved in zip(chunks, activations, strict=True)
             )
-            return sum_chunks(results, hidden_TD, weights_TK.shape[1])
+            return sum_chunks(results, hidden_TD)
 
         return postponed.add(hidden_TD, output) if in_recompute() else output()
 
@@ -272,5 +272,5 @@ class _GroupedMlp(torch.autograd.Function):
                 grad_weights_TK.view(-1).scatter_(0, chunk.pairs.position_P, grad_weights_P1.view(-1))
                 yield chunk, mlp.up_backward(grad_PH, saved, hidden_TD, chunk)
 
-        grad_hidden_TD = sum_chunks(input_gradients(), hidden_TD, weights_TK.shape[1])
+        grad_hidden_TD = sum_chunks(input_gradients(), hidden_TD)
         return None, None, None, grad_hidden_TD, grad_weights_TK, *mlp.up.gradients(), *mlp.down.gradients()

@@ -208,7 +208,7 @@ def experts(
     hidden_PD = hidden_TD[sorted_pairs.token_P]
     weights_P1 = weights_TK.reshape(-1, 1)[sorted_pairs.position_P]
     outputs_PD = _run_implementation(name, module, hidden_PD, sorted_pairs.slot_P.unsqueeze(1), weights_P1)
-    return sum_by_token(outputs_PD, sorted_pairs, *slots_TK.shape)
+    return sum_by_token(outputs_PD, sorted_pairs)
 
 
 def _implementation(module: Any, dtype: torch.dtype) -> str | None:

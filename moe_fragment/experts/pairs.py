@@ -28,6 +28,10 @@ class Pairs(NamedTuple):
     ends_E: torch.Tensor
     """The cumulative numbers of pairs of the experts, in int32."""
     is_padding_P1: torch.Tensor | None
+    order_P: torch.Tensor | None
+    """The rows in the order of the router's choices. The pairs of a chunk have neither this nor `starts_T`."""
+    starts_T: torch.Tensor | None
+    """Where each token's rows begin in `order_P`."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +51,20 @@ def sort_pairs(slots_TK: torch.Tensor, experts: int, count: int | None) -> Pairs
     slots_E = torch.arange(experts, device=slots_TK.device)
     ends_E = torch.searchsorted(slot_P, slots_E, right=True, out_int32=True)
     is_padding_P1 = (slot_P == experts).unsqueeze(1) if count is None else None
-    return Pairs(position_P, position_P // slots_TK.shape[1], slot_P, ends_E, is_padding_P1)
+    token_P = position_P // slots_TK.shape[1]
+    return Pairs(
+        position_P, token_P, slot_P, ends_E, is_padding_P1, *_order_by_token(position_P, *slots_TK.shape)
+    )
+
+
+def _order_by_token(position_P: torch.Tensor, tokens: int, top_k: int) -> tuple[torch.Tensor, torch.Tensor]:
+    """Return `order_P` and `starts_T`, which the sums of the forward and the backward pass share."""
+    starts_T = torch.arange(0, tokens * top_k, top_k, device=position_P.device)
+    if len(position_P) == tokens * top_k:
+        row_P = torch.arange(len(position_P), device=position_P.device)
+        return torch.empty_like(row_P).scatter_(0, position_P, row_P), starts_T
+    sorted_P, order_P = position_P.sort()
+    return order_P, torch.searchsorted(sorted_P, starts_T)
 
 
 def split_pairs(pairs: Pairs, rows: int | None) -> list[Chunk]:
@@ -68,7 +85,9 @@ def split_pairs(pairs: Pairs, rows: int | None) -> list[Chunk]:
                 pairs.token_P[start:end],
                 pairs.slot_P[start:end] - first_expert,
                 pairs.ends_E[experts] - start,
-                None,
+                is_padding_P1=None,
+                order_P=None,
+                starts_T=None,
             )
             chunks.append(Chunk(part, experts))
             first_expert = expert + 1
@@ -81,16 +100,14 @@ def zero_padding(rows: torch.Tensor, pairs: Pairs) -> torch.Tensor:
     return rows if pairs.is_padding_P1 is None else rows.masked_fill_(pairs.is_padding_P1, 0)
 
 
-def sum_chunks(
-    results: Iterable[tuple[Chunk, torch.Tensor]], like_TD: torch.Tensor, top_k: int
-) -> torch.Tensor:
+def sum_chunks(results: Iterable[tuple[Chunk, torch.Tensor]], like_TD: torch.Tensor) -> torch.Tensor:
     """Sum the rows that were computed for each chunk by token. The result has the shape and dtype of `like_TD`."""
     dtype = torch.promote_types(like_TD.dtype, torch.float32)
     total_TD = None
     for chunk, rows_PD in results:
         if chunk.experts is None:
             rows_PD = zero_padding(rows_PD.to(like_TD.dtype), chunk.pairs)
-            return _sum_rows(rows_PD, chunk.pairs.position_P, len(like_TD), top_k)
+            return _sum_rows(rows_PD, chunk.pairs)
         if total_TD is None:
             total_TD = like_TD.new_zeros(like_TD.shape, dtype=dtype)
         # Pairs are split only on the CPU, where `index_add_` is deterministic.
@@ -98,22 +115,19 @@ def sum_chunks(
     return like_TD.new_zeros(like_TD.shape) if total_TD is None else total_TD.to(like_TD.dtype)
 
 
-def sum_by_token(rows_PD: torch.Tensor, pairs: Pairs, tokens: int, top_k: int) -> torch.Tensor:
+def sum_by_token(rows_PD: torch.Tensor, pairs: Pairs) -> torch.Tensor:
     """Return the differentiable sum of each token's rows, [T, D]. `pairs` must have no padding."""
-    return _SumByToken.apply(rows_PD, pairs, tokens, top_k)
+    return _SumByToken.apply(rows_PD, pairs)
 
 
-def _sum_rows(rows_PD: torch.Tensor, position_P: torch.Tensor, tokens: int, top_k: int) -> torch.Tensor:
+def _sum_rows(rows_PD: torch.Tensor, pairs: Pairs) -> torch.Tensor:
     """Add each token's rows in the order of the router's choices, in at least fp32 and without atomic additions."""
+    order_P = pairs.order_P
+    starts_T = pairs.starts_T
+    assert order_P is not None
+    assert starts_T is not None
     if not len(rows_PD):
-        return rows_PD.new_zeros(tokens, rows_PD.shape[1])
-    starts_T = torch.arange(0, tokens * top_k, top_k, device=rows_PD.device)
-    if len(rows_PD) == tokens * top_k:
-        row_P = torch.arange(len(rows_PD), device=rows_PD.device)
-        order_P = torch.empty_like(row_P).scatter_(0, position_P, row_P)
-    else:
-        sorted_P, order_P = position_P.sort()
-        starts_T = torch.searchsorted(sorted_P, starts_T)
+        return rows_PD.new_zeros(len(starts_T), rows_PD.shape[1])
 
     def add(rows: torch.Tensor) -> torch.Tensor:
         return F.embedding_bag(order_P, rows.detach(), starts_T, mode="sum").to(rows_PD.dtype)
@@ -127,10 +141,10 @@ class _SumByToken(torch.autograd.Function):
     """`embedding_bag` for rows that are each used once, so that backward is a gather and needs no sort."""
 
     @staticmethod
-    def forward(ctx: Any, rows_PD: torch.Tensor, pairs: Pairs, tokens: int, top_k: int) -> torch.Tensor:
+    def forward(ctx: Any, rows_PD: torch.Tensor, pairs: Pairs) -> torch.Tensor:
         ctx.save_for_backward(pairs.token_P)
-        return _sum_rows(rows_PD, pairs.position_P, tokens, top_k)
+        return _sum_rows(rows_PD, pairs)
 
     @staticmethod
     def backward(ctx: Any, grad_TD: torch.Tensor) -> Any:
-        return grad_TD.index_select(0, *ctx.saved_tensors), None, None, None
+        return grad_TD.index_select(0, *ctx.saved_tensors), None

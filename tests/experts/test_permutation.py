@@ -19,7 +19,7 @@ def test_sum_is_bit_identical_to_the_padded_sum(dtype, top_k, share):
     all_TKD = torch.randn(50, top_k, 256, dtype=dtype, requires_grad=True)
     slots_TK = torch.randint(EXPERTS, held_TK.shape).masked_fill(~held_TK, EXPERTS)
     pairs = sort_pairs(slots_TK, EXPERTS, int(held_TK.sum()))
-    actual = sum_by_token(all_TKD.flatten(0, 1)[pairs.position_P], pairs, *held_TK.shape)
+    actual = sum_by_token(all_TKD.flatten(0, 1)[pairs.position_P], pairs)
     expected = (all_TKD * held_TK.unsqueeze(2)).sum(1)
     assert torch.equal(actual, expected)
     grad_TD = torch.randn_like(actual)
