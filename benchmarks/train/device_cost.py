@@ -1,7 +1,8 @@
-"""Count the operators and host waits of a fine-tuning step on the simulated accelerator.
+"""Count the operators and host waits of a step with two micro-batches in bf16 on the simulated accelerator.
 
-The model is a narrow Qwen3-MoE in bf16, with LoRA, activation checkpointing, chat data and two micro-batches per
-step. The baseline is stock transformers, peft and DeepSpeed in one process. Counts are exact, but they are not times.
+Fine-tuning trains a narrow Qwen3-MoE with LoRA and activation checkpointing on chat data. The baseline is stock
+transformers, peft and DeepSpeed in one process. Pre-training trains a narrow FragmentMoe without compilation, with the
+settings that `init` writes for the tutorial's 60B model. Counts are exact, but they are not times.
 """
 
 from __future__ import annotations
@@ -25,12 +26,23 @@ SEQUENCE_LENGTH = 256
 WARMUP_STEPS = 2
 LORA = {"r": 16, "lora_alpha": 32}
 DEEPSPEED = fleet.ROOT / "ds_configs" / "zero1-bf16.json"
+PRETRAINING_DEEPSPEED = fleet.ROOT / "ds_configs" / "zero2-bf16.json"
 STOCK = "stock"
+PRETRAINING = "pre-training"
+PRETRAINING_OVERRIDES = [
+    "train.optimizer=muon",
+    "train.weight_decay=0.1",
+    "experts.interleave=2",
+    "experts.dispatch_quantization=int8",
+    "experts.expert_parallel=true",
+    "sync.codec=int8",
+]
 VARIANTS: dict[str, tuple[tuple[int, ...], list[str]]] = {
     "one-cluster": ((1,), []),
     "dispatch": ((1, 1), []),
     "dispatch-int4": ((1, 1), ["model.expert_quantization=int4"]),
     "replicas": ((1, 1), ["experts.exchange=replicas"]),
+    PRETRAINING: ((2, 2), PRETRAINING_OVERRIDES),
 }
 """The cluster sizes and recipe overrides of each variant."""
 TRANSFER_MODULES = (
@@ -39,6 +51,14 @@ TRANSFER_MODULES = (
     "moe_fragment/sync/sharded/redistribution.py",
 )
 """The modules that wait for tokens, their counts or gradients before sending them."""
+_SHARED_FIELDS = (
+    "hidden_size",
+    "moe_intermediate_size",
+    "num_hidden_layers",
+    "num_attention_heads",
+    "num_key_value_heads",
+    "num_experts_per_tok",
+)
 
 
 def save_model(directory: Path, layers: int = 4, experts: int = 128) -> Path:
@@ -65,7 +85,7 @@ def measure(fleets: Fleets, model: Path, variant: str, overrides: Sequence[str] 
         return fleets(1, simulated=True).run(_trace_stock, model)[0][0]
     sizes, settings = VARIANTS[variant]
     with tempfile.TemporaryDirectory() as directory:
-        recipe = _write_recipe(Path(directory), model, sizes)
+        recipe = _write_recipe(Path(directory), model, sizes, is_new=variant == PRETRAINING)
         return fleets(*sizes, simulated=True).run(_trace_recipe, recipe, [*settings, *overrides])[0][0]
 
 
@@ -108,7 +128,23 @@ def _caller(event: Event) -> str:
     return next(callers, event.line)
 
 
-def _write_recipe(directory: Path, model: Path, sizes: tuple[int, ...]) -> Path:
+def _new_model(like: Path) -> dict[str, Any]:
+    """Return the recipe section of a new FragmentMoe with the sizes of a checkpoint."""
+    sizes = json.loads((like / "config.json").read_text())
+    return {
+        "config": {
+            **{name: sizes[name] for name in _SHARED_FIELDS},
+            "num_experts": sizes.get("num_experts") or sizes["num_local_experts"],
+            "moe_latent_size": sizes["hidden_size"] // 2,
+            "num_shared_experts": 1,
+            "scoring": "sigmoid",
+            "router_bias": True,
+            "router_aux_loss_coef": 1e-4,
+        }
+    }
+
+
+def _write_recipe(directory: Path, model: Path, sizes: tuple[int, ...], *, is_new: bool) -> Path:
     topology = topology_of(sizes).to_dict()
     for cluster in topology["clusters"]:
         cluster["accelerator"] = "h100"
@@ -130,6 +166,10 @@ def _write_recipe(directory: Path, model: Path, sizes: tuple[int, ...]) -> Path:
             "weight_decay": 0,
         },
     }
+    if is_new:
+        recipe["model"] = _new_model(model)
+        recipe["deepspeed"] = {"config": str(PRETRAINING_DEEPSPEED)}
+        recipe["data"]["tokenizer"] = str(model)
     path = directory / "recipe.yaml"
     path.write_text(json.dumps(recipe))
     return path

@@ -1,4 +1,4 @@
-"""A fine-tuning step stays within its budgets of operators and host waits, whatever the model's size."""
+"""A training step stays within its budgets of operators and host waits, whatever the model's size."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ pytestmark = pytest.mark.usefixtures("fleets")
 Step = Callable[..., Trace]
 
 BUDGETS = {
-    "dispatch": {"operators": 4400, "grouped_mm": 320, "transfer_waits": 41, "other_waits": 10},
-    "one-cluster": {"operators": 3370, "grouped_mm": 160, "transfer_waits": 0, "other_waits": 10},
-    "dispatch-int4": {"operators": 4800, "grouped_mm": 320, "transfer_waits": 41, "other_waits": 10},
-    "replicas": {"operators": 4100, "grouped_mm": 280, "transfer_waits": 1, "other_waits": 10},
+    "dispatch": {"operators": 4250, "grouped_mm": 320, "transfer_waits": 41, "other_waits": 10},
+    "one-cluster": {"operators": 3230, "grouped_mm": 160, "transfer_waits": 0, "other_waits": 10},
+    "dispatch-int4": {"operators": 4650, "grouped_mm": 320, "transfer_waits": 41, "other_waits": 10},
+    "replicas": {"operators": 3960, "grouped_mm": 280, "transfer_waits": 1, "other_waits": 10},
+    "pre-training": {"operators": 12000, "grouped_mm": 192, "transfer_waits": 81, "other_waits": 36},
 }
 """The limits for four layers. Those for operators leave about 3% for other library versions."""
 VARIANTS = [pytest.param(name, marks=() if name == "dispatch" else pytest.mark.slow) for name in BUDGETS]
