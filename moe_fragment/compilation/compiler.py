@@ -155,6 +155,8 @@ class Compiler:
             cause = getattr(error, "inner_exception", error)  # torch wraps the errors of its backend.
             summary = f"{type(cause).__name__}: {cause}".partition("\n")[0]
             reason = f"compilation failed ({summary[:300]})"
+            if type(cause).__name__ == "InvalidCxxCompiler":
+                reason += "; install g++, or set CXX"
         self.report.failures[region.name] = Failure(reason, disagrees)
 
 

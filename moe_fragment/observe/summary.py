@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import defaultdict
 from dataclasses import asdict
 from typing import Any
 
@@ -12,6 +13,8 @@ import pandas as pd
 
 from moe_fragment.observe.absences import find_absences
 from moe_fragment.observe.layout import (
+    COMPILE_FAILED,
+    COMPILED,
     FAILOVER_REPLICAS,
     REPLICA_AGE,
     REPLICA_BYTES,
@@ -40,6 +43,8 @@ def summarise(log: MergedLog) -> dict[str, Any]:
     * `input_tokens`: all processed tokens, on which throughput is based. `tokens` counts those with a loss.
     * `final_loss`, `eval_loss`: nats per token at the last complete step and at the last evaluation.
     * `elapsed_s`, `tokens_per_second`: total time and throughput. Each step counts the slowest cluster's time.
+    * `compile_s`: the longest time that a cluster has spent compiling, over all its starts. `elapsed_s` includes it.
+    * `uncompiled_regions`: the names of the regions that ran eagerly on some cluster despite `model.compile`.
     * `wan_bytes`: bytes sent between clusters, by traffic category.
     * `remote_fraction`: the share of (token, expert) pairs that another cluster computed.
     * `dedup_ratio`: the number of such pairs per token vector sent.
@@ -91,6 +96,7 @@ def summarise(log: MergedLog) -> dict[str, Any]:
         "eval_loss": _weighted_loss(final),
         "elapsed_s": _or_none(elapsed),
         "tokens_per_second": _ratio(input_tokens, elapsed),
+        **_compilation(log.events),
         "wan_bytes": {name: int(sent) for name, sent in zip(log.channels, sent_K, strict=True)},
         "remote_fraction": _ratio(remote, remote + local),
         "exchange_every": _mean(fleet, "exchange_every"),
@@ -137,6 +143,17 @@ def has_replica_exchange(log: MergedLog) -> bool:
     """
     rows = log.steps.reindex(columns=[REPLICA_BYTES, FAILOVER_REPLICAS])
     return bool(((rows[REPLICA_BYTES] > 0) & rows[FAILOVER_REPLICAS].isna()).any())
+
+
+def _compilation(events: pd.DataFrame) -> dict[str, Any]:
+    seconds: dict[str, float] = defaultdict(float)
+    regions: set[str] = set()
+    for event in events[events["kind"].isin([COMPILED, COMPILE_FAILED])].to_dict("records"):
+        if event["kind"] == COMPILED:
+            seconds[event["cluster"]] += event["fields"].get("seconds", 0.0)
+        else:
+            regions.update(event["fields"].get("regions", ()))
+    return {"compile_s": max(seconds.values(), default=None), "uncompiled_regions": sorted(regions)}
 
 
 def _pipeline(part: pd.DataFrame) -> dict[str, Any]:

@@ -16,7 +16,9 @@ TIMES = {
     "wan_hidden_s": "overlap (s)",
 }
 """Column heading for each per-cluster timing field of a run summary."""
-_OPTIONAL_ROWS: dict[str, tuple[str, Callable[[float], str]]] = {
+_OPTIONAL_ROWS: dict[str, tuple[str, Callable[[Any], str]]] = {
+    "compile_s": ("time spent compiling, counted as compute", format_duration),
+    "uncompiled_regions": ("regions that failed to compile", lambda names: str(len(names))),
     "replica_bytes": ("memory of frozen replicas per cluster (peak)", format_size),
     "replica_age": ("age of frozen replicas in steps (peak)", "{:,.0f}".format),
     "replica_steps": ("outage steps served by frozen replicas", "{:,}".format),

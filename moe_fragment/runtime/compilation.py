@@ -16,7 +16,7 @@ from moe_fragment.compilation.region import set_runner
 from moe_fragment.data.shared_cache import cache_folder
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.regions import use_regions, use_rotary_regions
-from moe_fragment.observe.layout import COMPILE_FAILED, COMPILED
+from moe_fragment.observe.layout import COMPILE_FAILED, COMPILED, COMPILING
 from moe_fragment.prose import join_names
 from moe_fragment.runtime.hooks import HookDispatcher, Hooks
 from moe_fragment.runtime.step import Step
@@ -44,6 +44,7 @@ class Compilation(Hooks):
         self._hooks = hooks
         self._limit_s = limit_s
         self._steps = 0
+        self._is_announced = False
         self._reported_failures: set[str] = set()
         self._cleanup = ExitStack()
         self._warm_up_ended = threading.Event()
@@ -51,11 +52,22 @@ class Compilation(Hooks):
         self._store = _cluster_store() if fabric.local_ranks > 1 else None
         if self._store is not None and fabric.local_rank == 0:
             threading.Thread(target=self._relay_progress, args=(_cluster_store(),), daemon=True).start()
-        _choose_cache_directory()
+        self._cache = _choose_cache_directory()
         use_regions(model)
         use_rotary_regions(model, self._cleanup)
         self.compiler = Compiler(self._busy)
         set_runner(self.compiler)
+
+    def post_start(self, resumed_step: int | None) -> None:
+        if self._is_announced:
+            return
+        self._is_announced = True
+        waiting = ", and the other clusters wait" if self._fabric.clusters > 1 else ""
+        message = (
+            f"compiling in its first {WARM_UP_STEPS} steps{waiting}; this can take minutes, unless {self._cache} "
+            "has the kernels"
+        )
+        self._hooks.log_event(COMPILING, message, cache=self._cache)
 
     def post_step(self, step: Step) -> None:
         # A cluster that is catching up runs only placeholder batches, for which nothing is compiled.
@@ -124,9 +136,14 @@ def _cluster_store() -> dist.Store:
     return clone
 
 
-def _choose_cache_directory() -> None:
-    """Keep compiled graphs in the user's cache, because a scheduler empties /tmp between jobs."""
+def _choose_cache_directory() -> str:
+    """Keep compiled graphs in the user's cache, because a scheduler empties /tmp between jobs.
+
+    Return the directory. If the user's cache is not writable, it is torch's default.
+    """
     # torch sets the variable itself when it is first read.
     if os.environ.get(_CACHE_VARIABLE, default_cache_dir()) == default_cache_dir():
         with suppress(ConfigError):
-            os.environ[_CACHE_VARIABLE] = str(cache_folder(None) / "compiled")
+            directory = cache_folder(None) / "compiled"
+            os.environ[_CACHE_VARIABLE] = str(cache_folder(str(directory)))
+    return os.environ.get(_CACHE_VARIABLE, default_cache_dir())

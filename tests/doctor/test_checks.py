@@ -126,6 +126,11 @@ def run_directory_not_writable(bed: Bed) -> None:
     bed.recipe["out"] = "/proc/runs"
 
 
+@detects("error", "TORCHINDUCTOR_CACHE_DIR=/proc/kernels cannot be created", "unset the variable")
+def compiler_cache_not_writable(bed: Bed) -> None:
+    bed.patch.setenv("TORCHINDUCTOR_CACHE_DIR", "/proc/kernels")
+
+
 @detects("error", "cannot be a run directory: .* cannot be written .its disk is full", "make room")
 def full_disk(bed: Bed) -> None:
     def full(**_: Any) -> None:

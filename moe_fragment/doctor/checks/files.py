@@ -32,11 +32,7 @@ def run_directory(context: CheckContext) -> Iterator[Finding]:
     directory = context.config.run_directory
     existing = _existing(directory)
     try:
-        if not existing.is_dir():
-            raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
-        with tempfile.NamedTemporaryFile(dir=existing) as file:
-            file.write(b"\0" * 4096)
-            file.flush()
+        _write_temporary_file(existing)
     except OSError as failure:
         reason = "its disk is full" if failure.errno == errno.ENOSPC else failure.strerror
         yield error(
@@ -45,6 +41,30 @@ def run_directory(context: CheckContext) -> Iterator[Finding]:
             if failure.errno == errno.ENOSPC
             else "set `out` to a directory that can be written",
         )
+
+
+@check(quick=True)
+def compiler_cache(context: CheckContext) -> Iterator[Finding]:
+    """Check that torch can create its compiler's cache, which it does on import even if nothing is compiled."""
+    directory = os.environ.get("TORCHINDUCTOR_CACHE_DIR")
+    if not directory or os.path.isdir(directory):
+        return
+    existing = _existing(Path(directory))
+    try:
+        _write_temporary_file(existing)
+    except OSError as failure:
+        yield error(
+            f"TORCHINDUCTOR_CACHE_DIR={directory} cannot be created: {existing} cannot be written ({failure.strerror})",
+            "unset the variable, or set it to a directory that can be written",
+        )
+
+
+def _write_temporary_file(directory: Path) -> None:
+    if not directory.is_dir():
+        raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))
+    with tempfile.NamedTemporaryFile(dir=directory) as file:
+        file.write(b"\0" * 4096)
+        file.flush()
 
 
 @check()

@@ -53,10 +53,14 @@ def test_compilations_stop_after_the_warm_up(tmp_path):
     assert set(log.events.query("kind == 'step_discarded'")["step"]) == {FATAL_STEP}
     assert not len(log.events.query("kind == 'compile_failed'"))
     assert len(log.events.query("kind == 'compiled'")) == 3
+    assert len(log.events.query("kind == 'compiling'")) == 3
+    assert 0 < log.summary()["compile_s"] < log.summary()["elapsed_s"]
     assert log.steps["loss"].tail(10).mean() < 0.1
 
 
-def test_run_continues_eagerly_without_a_compiler(tmp_path):
+def test_run_continues_eagerly_without_a_compiler_or_a_writable_cache(tmp_path):
+    (tmp_path / "cache" / "moe_fragment").mkdir(parents=True)
+    (tmp_path / "cache" / "moe_fragment" / "compiled").touch()
     recipe = write(tmp_path, "run", sizes=(1, 1), sections={"model": {"compile": True}})
     variables = {"CXX": str(tmp_path / "missing"), "XDG_CACHE_HOME": str(tmp_path / "cache")}
     with no_leaked_processes(tmp_path):
@@ -65,5 +69,8 @@ def test_run_continues_eagerly_without_a_compiler(tmp_path):
     print(command.output)
     assert "model.compile: training continues with eager" in command.output
     assert "No working C++ compiler" in command.output
+    assert "install g++" in command.output
+    assert "compiling in its first 3 steps, and the other clusters wait" in command.output
+    assert "regions that failed to compile" in command.output
     losses = RunLog(tmp_path / "run").steps["loss"]
     assert losses.iloc[-1] < losses.iloc[0] - 0.3
