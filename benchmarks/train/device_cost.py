@@ -193,6 +193,8 @@ def _trace_recipe(rank: Rank, path: Path, overrides: list[str]) -> Trace:
         with trainer.fleet:
             trainer.prepare()
             events = _trace_step(trainer.step)
+            # A cluster that is still in its step would take the end of this run for a failure.
+            trainer.fleet.fabric.gather("traced", True)
             trainer.fleet.backend.destroy()
     return events
 
