@@ -48,7 +48,7 @@ def prepare(
     """Tokenize a recipe's data before training.
 
     Needs no GPU. After an interruption, rerun the command: completed shards are kept. Data that is already tokenized
-    (prepared shards, or Megatron .bin and .idx files) is read in full and verified.
+    (prepared shards, or Megatron .bin and .idx files) is read in full and verified. So is a corpus without --out.
 
     \b
       moe-fragment prepare recipe.yaml

@@ -18,6 +18,7 @@ from moe_fragment.data.ledger import DataLedger, LocalSteps, PendingStep
 from moe_fragment.data.sample_pool import SamplePool, SharedOrder, count_samples
 from moe_fragment.data.site_local import SITE_LOCAL, SiteLocalData
 from moe_fragment.data.sources import DividedSource, MixedSource, RestorableSource
+from moe_fragment.schema import ConfigError
 
 
 @dataclass
@@ -55,7 +56,7 @@ class DataState:
 
     @staticmethod
     def from_json(fields: Mapping[str, Any]) -> DataState:
-        """Parse the result of `to_json`."""
+        """Parse the result of `to_json`. `lane_state.load_data_state` also parses the state of a run on corpora."""
         return _FORMAT.validate_python(fields)
 
     def to_json(self) -> dict[str, Any]:
@@ -98,6 +99,14 @@ class DataState:
             planned=dict(read),
         )
 
+    def check_source(self, source: Any) -> None:
+        """Raise `ConfigError` if `source` cannot continue from this state at all."""
+        if hasattr(source, "read_lanes"):
+            raise ConfigError(
+                "data.domains: this run began without `source: corpus`, which cannot continue its position; undo the "
+                "change, or choose another name for a new run"
+            )
+
     def has_other_data(self, source: Any) -> bool:
         """Return whether `source` holds other data than the source with which this state was saved."""
         if isinstance(source, RestorableSource) and self.split:
@@ -113,6 +122,7 @@ class DataState:
             step: the number of completed steps.
             finishes_data: see `plan`. Otherwise, each cluster reads a mixture with site-local data at its own pace.
         """
+        self.check_source(source)
         is_restorable = isinstance(source, RestorableSource)
         is_shared = is_restorable and source.is_shared
         may_mix = isinstance(source, MixedSource) and (finishes_data or self.ledger.site_local is not None)
@@ -172,7 +182,7 @@ class DataState:
                 self.last_step = step + max(ledger.remaining_steps, not can_end and step < self.last_step)
             read = sum(ledger.read.values())
             # The schedule must also reach its end if an absent cluster's site-local samples are never read.
-            total = self.planned_steps * self.batch_size - self._count_unreachable()
+            total = self._count_reachable()
             self.full_steps = min(self.planned_steps * read // max(1, total), self.planned_steps)
         self.most_full_steps = max(self.most_full_steps, self.full_steps)
 
@@ -217,6 +227,10 @@ class DataState:
             count -= sum(self.missed.values()) if not self.divisions else 0
             causes += [(count, "did not fit into the fixed number of steps while clusters were absent")]
         causes.append((sum(ledger.skipped.values()), "were in steps with a non-finite loss or gradient"))
+        return self._describe_causes(causes, planned)
+
+    @staticmethod
+    def _describe_causes(causes: Sequence[tuple[int, str]], planned: int) -> tuple[int, str] | None:
         causes = [(count, cause) for count, cause in causes if count > 0]
         if not causes:
             return None
@@ -236,18 +250,19 @@ class DataState:
         widths = source.partition_widths(self.split) or [1] * len(self.partitions)
         return dict(zip(self.partitions, widths, strict=True))
 
-    def _count_unreachable(self) -> int:
-        """Return the number of site-local samples before the end that were passed over, or whose cluster is absent."""
+    def _count_reachable(self) -> int:
+        """Return the run's number of samples, without site-local ones that were passed over or cannot be read."""
         ledger = self.ledger
+        planned = self.planned_steps * self.batch_size
         if ledger.site_local is None or ledger.pool is None or ledger.end is None:
-            return 0
+            return planned
         shares = self.async_plan.shares if self.async_plan else ledger.shares
         unread = ledger.site_local.unread(ledger.end)
         reachable = sum(ledger.read.values()) + ledger.pool.count_below(
             ledger.site_local.count_shared(ledger.end)
         )
         reachable += sum(count for name, count in unread.items() if shares.get(name))
-        return max(0, self.planned_steps * self.batch_size - reachable)
+        return min(planned, reachable)
 
     def _pass_over(self, site_local: SiteLocalData, counts: Mapping[str, int]) -> None:
         site_local.pass_over(counts)

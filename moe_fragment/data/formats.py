@@ -205,7 +205,7 @@ def record_batches(file: TextFile, select: Callable[[pa.Schema], list[str]]) -> 
     """
     with file.open_bytes() as stream:
         # Both formats need random access, which a compressed stream does not provide.
-        plain = isinstance(stream, io.BufferedReader) and isinstance(stream.raw, io.FileIO)
+        plain = isinstance(stream, io.BufferedReader)
         source = pa.PythonFile(stream, "r") if plain else pa.BufferReader(stream.read())
         head = source.read(HEAD_BYTES)
         source.seek(0)
@@ -251,16 +251,17 @@ def row_text(row: Any, column: str, where: str) -> str | None:
         if isinstance(text, str) or (text is None and column in row):
             return text
         raise NotText(
-            f"{where}: {missing_text_message(column, {name: _json_kind(value) for name, value in row.items()})}"
+            f"{where}: {missing_text_message(column, {name: json_kind(value) for name, value in row.items()})}"
         )
     if isinstance(row, str):
         return row
     raise NotText(
-        f"{where}: expected a string or an object with the key {column!r}, but the row is {_json_kind(row)}"
+        f"{where}: expected a string or an object with the key {column!r}, but the row is {json_kind(row)}"
     )
 
 
-def _json_kind(value: Any) -> str:
+def json_kind(value: Any) -> str:
+    """Return a readable name for the type of a JSON value."""
     names = {str: "text", list: "a list", dict: "an object", bool: "true or false", type(None): "null"}
     return names.get(type(value), "a number")
 

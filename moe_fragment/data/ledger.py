@@ -15,7 +15,7 @@ no pool at all, and each cluster reads its own partition.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -95,6 +95,11 @@ class DataLedger:
     """Set if the pool holds only the shared samples of a mixture. `end` then counts both kinds."""
 
     @property
+    def is_shared(self) -> bool:
+        """Whether clusters can take over each other's samples."""
+        return self.pool is not None
+
+    @property
     def remaining(self) -> int:
         """The number of samples that must still be assigned before the run may end."""
         return self._remaining_shared + sum(self.unread_site_local.values())
@@ -167,6 +172,9 @@ class DataLedger:
                 self.read[name] = self.read.get(name, 0) + count
                 self._take(name, count - samples.site_local, samples.site_local)
 
+    def record_reports(self, reports: Iterable[Sequence[float]]) -> None:
+        """Adopt what each cluster's reader has found out about the data. Only corpora have such reports."""
+
     def record_gradient_step(self, step: int, readers: Collection[str]) -> None:
         """Merge a step whose gradients all clusters have applied, and settle the skipped steps before it.
 
@@ -175,7 +183,7 @@ class DataLedger:
         has_lost_reader = any(name not in readers for name in self.pending)
         for name, steps in [*self.pending.items()]:
             earlier = [entry for entry in steps if entry.number < step]
-            if has_lost_reader and (self.pool is not None or name not in readers):
+            if has_lost_reader and (self.is_shared or name not in readers):
                 self._return_samples(name, earlier)
             else:
                 self.give_up(name, _count_pending(earlier))
@@ -253,15 +261,17 @@ class DataLedger:
         """Give up the remaining samples if their steps were skipped before two final syncs in a row."""
         remaining = self.remaining
         self.suspects = [name for name, report in reports.items() if report.trailing and remaining]
-        if self.pool is not None and remaining == self.remaining_at_end:
+        if self.is_shared and remaining == self.remaining_at_end:
             for name in self.suspects:
-                trailing = reports[name].trailing
-                site_local = min(self.unread_site_local.get(name, 0), trailing)
-                shared = min(self._remaining_shared, trailing - site_local)
-                self._take(name, shared, site_local)
-                self.read[name] = self.read.get(name, 0) + shared + site_local
-                self.give_up(name, shared + site_local)
+                self._give_up_next(name, reports[name].trailing)
         self.remaining_at_end = self.remaining
+
+    def _give_up_next(self, cluster: str, count: int) -> None:
+        site_local = min(self.unread_site_local.get(cluster, 0), count)
+        shared = min(self._remaining_shared, count - site_local)
+        self._take(cluster, shared, site_local)
+        self.read[cluster] = self.read.get(cluster, 0) + shared + site_local
+        self.give_up(cluster, shared + site_local)
 
     def _next_site_local(self) -> dict[str, int]:
         """Return how many site-local samples each cluster reads next, so that they keep pace with the shared ones."""
@@ -294,10 +304,13 @@ class DataLedger:
         if not steps:
             return
         self.read[cluster] -= _count_pending(steps)
-        if self.pool is not None:
-            self.pool.put(interval for entry in steps for interval in entry.intervals)
+        self._put(interval for entry in steps for interval in entry.intervals)
         if self.site_local is not None:
             self.site_local.read[cluster] -= sum(entry.site_local for entry in steps)
+
+    def _put(self, intervals: Iterable[Interval]) -> None:
+        if self.pool is not None:
+            self.pool.put(intervals)
 
     def _keep_pending(self, cluster: str, steps: list[PendingStep]) -> None:
         if steps:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Sequence
+import math
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from transformers import PreTrainedTokenizerBase
 
+from moe_fragment.data.corpora.source import Corpus
 from moe_fragment.data.corpus import BUILTIN, TEXT
 from moe_fragment.data.examples import Examples, RowEncoder, split_examples
 from moe_fragment.data.formats import row_text
@@ -31,6 +33,16 @@ _MIN_ROWS = 50
 _MEGATRON_FILES = 16
 
 
+class CorpusSize(NamedTuple):
+    """The estimated size of a corpus, and what a user should know about its files."""
+
+    tokens: float
+    size_bytes: int
+    is_remote: bool
+    is_tokenized: bool
+    notes: list[str]
+
+
 @dataclasses.dataclass(frozen=True)
 class LengthSample:
     """The token counts of rows that were sampled evenly across the training data."""
@@ -45,6 +57,16 @@ class LengthSample:
     """Above 1 for preference pairs and split conversations, and below 1 if some rows have nothing to train on."""
     report: ContentReport = dataclasses.field(default_factory=ContentReport, compare=False)
     """The content of the sample that would not be trained on as written. `report.lines()` describes it."""
+    corpora: Mapping[str, CorpusSize] = dataclasses.field(default_factory=dict, compare=False)
+    """The size of each dataset, if they are corpora. Their held-out text is not counted."""
+
+    def scaled(self, factor: float) -> LengthSample:
+        """Return the sample for a tokenizer that gives `factor` times as many tokens."""
+        return dataclasses.replace(
+            self,
+            lengths=tuple(math.ceil(length * factor) for length in self.lengths),
+            corpora={name: size._replace(tokens=size.tokens * factor) for name, size in self.corpora.items()},
+        )
 
 
 def sample_lengths(data: DataConfig, tokenizer: PreTrainedTokenizerBase, limit: int = 2000) -> LengthSample:
@@ -53,6 +75,8 @@ def sample_lengths(data: DataConfig, tokenizer: PreTrainedTokenizerBase, limit: 
     Raises:
         ConfigError: a dataset is unreadable or has unknown columns, or a sampled row is malformed.
     """
+    if data.has_corpora:
+        return _sample_corpora(data, tokenizer)
     share = max(1, limit // len(data.domains))
     samples = [sample_domain(data, name, tokenizer, share) for name in data.domains]
     weights = [
@@ -71,6 +95,19 @@ def sample_lengths(data: DataConfig, tokenizer: PreTrainedTokenizerBase, limit: 
         examples_per_row=examples / sum(sizes),
         report=report,
     )
+
+
+def _sample_corpora(data: DataConfig, tokenizer: PreTrainedTokenizerBase) -> LengthSample:
+    corpora = {name: Corpus(data, name, local_cluster(data, name), tokenizer) for name in data.domains}
+    sizes = {
+        name: CorpusSize(
+            each.tokens, each.files.size_bytes, each.files.is_remote, each.files.is_tokenized, each.notes()
+        )
+        for name, each in corpora.items()
+    }
+    documents = sum(corpus.survey.documents for corpus in corpora.values())
+    mean = math.ceil(sum(corpus.tokens for corpus in corpora.values()) / documents)
+    return LengthSample((mean,), documents, is_examples=False, corpora=sizes)
 
 
 def sample_domain(

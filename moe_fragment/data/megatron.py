@@ -33,6 +33,7 @@ _CHECKS_VERSION = 2
 _PARTITION = re.compile(r"_\d+(?=_.+_(?:document|sentence)\.bin$)")
 _MAGIC = b"MMIDIDX\0\0"
 _HEADER = struct.Struct("<9sQBQQ")  # magic, version, dtype code, sequences, document boundaries
+HEADER_BYTES = _HEADER.size
 _DTYPES = {1: "u1", 2: "i1", 3: "<i2", 4: "<i4", 5: "<i8", 8: "<u2"}  # 6 and 7 are floating-point types
 _SAMPLES, _SAMPLE_TOKENS = 16, 1024  # Changing either changes the fingerprints in checkpoints.
 
@@ -179,7 +180,11 @@ def _read_index(index: Path) -> tuple[StoredArray, set[int]]:
 def _read_header(index: Path) -> tuple[np.dtype[np.integer], int]:
     """Return the token type and the number of sequences that an index declares."""
     with index.open("rb") as file:
-        header, size_bytes = file.read(_HEADER.size), index.stat().st_size
+        return parse_header(file.read(HEADER_BYTES), index.stat().st_size, str(index))
+
+
+def parse_header(header: bytes, size_bytes: int, index: str) -> tuple[np.dtype[np.integer], int]:
+    """Like `_read_header`, given the first `HEADER_BYTES` and the size of the file called `index`."""
     if not _MAGIC.startswith(header[: len(_MAGIC)]):
         raise ValueError(
             f"{index} is not a Megatron index, which starts with MMIDIDX; create it with a current preprocess_data.py"

@@ -22,6 +22,7 @@ from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.data.batch import Batch, Layout
 from moe_fragment.data.chat import default_template
+from moe_fragment.data.corpora.source import Corpus
 from moe_fragment.data.corpus import stable_hash
 from moe_fragment.data.domains import ExampleDomain, Sequences, open_domain
 from moe_fragment.data.feistel_order import MIN_SEQUENCES, FeistelOrder
@@ -96,7 +97,12 @@ class ClusterData:
         self.opened = {
             name: open_domain(config, name, cluster, len(self._users[name]), self.tokenizer, add_bos=add_bos)
             for name in self.domains
-            if cluster in self.readers[name] and name not in config.streamed
+            if cluster in self.readers[name] and name not in config.streamed and not config.has_corpora
+        }
+        self.corpora = {
+            name: Corpus(config, name, cluster, self.tokenizer, add_bos=add_bos)
+            for name in self.domains
+            if cluster in self.readers[name] and config.has_corpora
         }
         self.streams = {
             name: StreamedDomain(
@@ -118,6 +124,7 @@ class ClusterData:
             name: DomainRecord(fingerprint=stream.fingerprint, sequences=0)
             for name, stream in self.streams.items()
         }
+        self.records |= {name: corpus.record for name, corpus in self.corpora.items()}
         """Hash and size of each dataset that this cluster opened. The trainer adds other clusters' datasets."""
         self.common = [name for name in self.domains if len(self.readers[name]) == len(clusters)]
         """The datasets that all clusters read."""
@@ -215,6 +222,8 @@ class ClusterData:
         """
         if start < 0 or count < 0:
             raise ValueError(f"start and count: expected at least 0, got start={start} and count={count}")
+        if self.corpora and count:
+            raise ValueError("the sequences of a corpus have no fixed order; the data ledger assigns them")
         rows = self._allocate(count)
         streamed: dict[str, dict[int, int]] = {}
         for row, sample in enumerate(range(start, start + count)):
@@ -241,25 +250,30 @@ class ClusterData:
 
         The result is int64 with shape [sequences, sequence_length + 1].
         """
-        local = [*self.opened, *self.streams]
+        local = self.local
         if domain is not None and domain not in local:
             raise ValueError(f"domain: {domain!r} is not one of this cluster's datasets: {', '.join(local)}")
         return self._evaluation(self.domains if domain is None else (domain,))
 
-    def held_out(self) -> list[HeldOut]:
-        """Return the evaluation sequences of all datasets, in groups.
+    @property
+    def local(self) -> list[str]:
+        """The datasets that this cluster can read."""
+        return [*self.opened, *self.streams, *self.corpora]
+
+    def held_out(self, domain: str | None = None) -> list[HeldOut]:
+        """Return the evaluation sequences of the dataset named `domain`, or by default of all datasets, in groups.
 
         A dataset may be readable by only some clusters. Datasets with the same readers form one group. Every cluster
         returns the groups in the same order.
         """
         groups: dict[tuple[int, ...], list[str]] = {}
-        for name in self.domains:
+        for name in self.domains if domain is None else (domain,):
             groups.setdefault(tuple(map(self._clusters.index, self.readers[name])), []).append(name)
         return [HeldOut(clusters, self._evaluation(names)) for clusters, names in sorted(groups.items())]
 
     def _evaluation(self, names: Sequence[str]) -> torch.Tensor:
         empty = self._allocate(0)
-        local = self.opened | self.streams
+        local = self.opened | self.streams | self.corpora
         parts = [local[name].evaluation(self.config.eval_sequences) for name in names if name in local]
         return torch.from_numpy(np.concatenate([empty, *parts]))
 

@@ -12,6 +12,7 @@ import gzip
 import io
 import lzma
 import re
+import sys
 import zipfile
 import zlib
 from collections.abc import Callable, Iterator
@@ -21,7 +22,10 @@ from functools import cached_property, partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, cast
 
-import pyarrow as pa
+if sys.version_info >= (3, 14):
+    from compression import zstd
+else:
+    from backports import zstd
 
 HEAD_BYTES = 4096
 """Number of leading bytes used to detect a file's format."""
@@ -32,14 +36,18 @@ class NotText(ValueError):
 
 
 def _open_zstd(stream: IO[bytes]) -> IO[bytes]:
-    return cast(IO[bytes], io.BufferedReader(pa.CompressedInputStream(stream, "zstd")))
+    """Accept any window size, because `zstd --long` is common for corpora."""
+    _, largest = zstd.DecompressionParameter.window_log_max.bounds()
+    return cast(
+        IO[bytes], zstd.ZstdFile(stream, options={zstd.DecompressionParameter.window_log_max: largest})
+    )
 
 
 _COMPRESSIONS: dict[bytes, Callable[[Any], Any]] = {
     rb"\x1f\x8b\x08": gzip.open,
     rb"BZh[1-9]1AY&SY": bz2.open,
     rb"\xfd7zXZ\x00": lzma.open,
-    rb"\x28\xb5\x2f\xfd": _open_zstd,
+    rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18": _open_zstd,  # pzstd begins with a skippable frame
 }
 _COMPRESSED_ENDINGS = (".gz", ".bz2", ".xz", ".zst", ".zstd")
 _ENCODINGS = {  # UTF-32 comes first because its byte-order mark starts with that of UTF-16.
@@ -69,7 +77,15 @@ _REFUSED_ENDINGS = {
     ),
     ".ipynb": "is a notebook: convert it first, with 'jupyter nbconvert --to markdown'",
 }
-_READ_ERRORS = (EOFError, OSError, lzma.LZMAError, zlib.error, zipfile.BadZipFile, RuntimeError)
+_READ_ERRORS = (
+    EOFError,
+    OSError,
+    lzma.LZMAError,
+    zstd.ZstdError,
+    zlib.error,
+    zipfile.BadZipFile,
+    RuntimeError,
+)
 """Exceptions raised by decompressors. `RuntimeError` means a password or an unknown compression method."""
 
 
@@ -110,11 +126,10 @@ class TextFile:
     @contextmanager
     def open_text(self) -> Iterator[IO[str]]:
         """Open the file as text with universal newlines. Raises `NotText` for other formats and unknown encodings."""
-        if self.ending in _REFUSED_ENDINGS:
-            raise NotText(_REFUSED_ENDINGS[self.ending])
+        check_ending(self.ending)
         with self.open_bytes() as stream:
             head = stream.read(HEAD_BYTES)
-        encoding = _encoding(head)
+        encoding = find_encoding(head)
         try:
             with self.open_bytes() as stream, io.TextIOWrapper(stream, encoding) as text:
                 yield text
@@ -134,6 +149,11 @@ class TextFile:
                         "in Windows-1252 or Latin-1, 'iconv -f WINDOWS-1252 -t UTF-8' converts it"
                     )
         return "is not UTF-8 text"
+
+
+def is_compressed(head: bytes) -> bool:
+    """Return whether a file with these leading bytes is decompressed when it is opened."""
+    return any(re.match(magic, head) for magic in _COMPRESSIONS)
 
 
 def file_ending(name: str) -> str:
@@ -180,6 +200,12 @@ def _is_hidden(path: PurePosixPath) -> bool:
     return any(part.startswith((".", "__MACOSX")) for part in path.parts)
 
 
+def check_ending(ending: str) -> None:
+    """Raise `NotText` with conversion advice for an extension such as `.html`."""
+    if ending in _REFUSED_ENDINGS:
+        raise NotText(_REFUSED_ENDINGS[ending])
+
+
 def check_signature(head: bytes) -> None:
     """Raise `NotText` with conversion advice if the leading bytes belong to a known unsupported format."""
     for magic, reason in _REFUSED.items():
@@ -187,7 +213,8 @@ def check_signature(head: bytes) -> None:
             raise NotText(reason)
 
 
-def _encoding(head: bytes) -> str:
+def find_encoding(head: bytes) -> str:
+    """Return the encoding of a text with these leading bytes. Raise `NotText` if they are not text."""
     check_signature(head)
     for mark, encoding in _ENCODINGS.items():
         if head.startswith(mark):

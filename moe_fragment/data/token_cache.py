@@ -175,6 +175,16 @@ def _encode(texts: list[str], tokenizer: PreTrainedTokenizerBase) -> Iterable[li
     return (encoding.ids for encoding in backend.encode_batch_fast(texts, add_special_tokens=False))
 
 
+def split_long_text(text: str) -> Iterator[str]:
+    """Yield a text in pieces that bound the tokenizer's memory, and that are tokenized like the whole."""
+    start = 0
+    while start < len(text):
+        cut = _NEW_WORD.search(text, start + _PIECE_CHARACTERS)
+        stop = cut.start() if cut else len(text)
+        yield text[start:stop]
+        start = stop
+
+
 def _groups(texts: Iterable[str]) -> Iterator[list[tuple[str, bool]]]:
     """Split long documents into pieces, and yield the pieces in size-limited batches for the tokenizer.
 
@@ -183,13 +193,11 @@ def _groups(texts: Iterable[str]) -> Iterator[list[tuple[str, bool]]]:
     group: list[tuple[str, bool]] = []
     characters = 0
     for text in texts:
-        start = 0
-        while start < len(text):
-            cut = _NEW_WORD.search(text, start + _PIECE_CHARACTERS)
-            stop = cut.start() if cut else len(text)
-            group.append((text[start:stop], stop == len(text)))
-            characters += stop - start
-            start = stop
+        stop = 0
+        for piece in split_long_text(text):
+            stop += len(piece)
+            group.append((piece, stop == len(text)))
+            characters += len(piece)
             if characters >= _PIECE_CHARACTERS:
                 yield group
                 group, characters = [], 0

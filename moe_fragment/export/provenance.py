@@ -13,7 +13,7 @@ from typing import Any
 from moe_fragment._version import __version__
 from moe_fragment.catalog.evaluation import LOSS
 from moe_fragment.checkpoint.format import Manifest
-from moe_fragment.data.data_state import DataState
+from moe_fragment.data.lane_state import load_data_state
 from moe_fragment.export.publishing import HUB_ID
 from moe_fragment.export.stages import STAGES_FILE, Stage, StageDataset, StageValidation, parse_stages
 from moe_fragment.models.pretrained.loading import Pretrained
@@ -195,7 +195,7 @@ def _logged_validation(manifest: Manifest, files: RunFiles) -> StageValidation |
 def _settings(manifest: Manifest, recipe: dict[str, Any], *, is_on_hub: bool) -> dict[str, Any]:
     settings: dict[str, Any] = {}
     if manifest.data_state:
-        state = DataState.from_json(manifest.data_state)
+        state = load_data_state(manifest.data_state)
         if manifest.step == state.last_step and (untrained := state.describe_untrained()):
             settings["untrained samples"] = untrained[0]
     if record := manifest.base:

@@ -7,12 +7,17 @@ from typing import Any
 
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.data.data_state import DataState
+from moe_fragment.data.lane_state import LaneSource, LaneState
 from moe_fragment.data.sources import RestorableSource, StepSamples
 from moe_fragment.runtime.batch_balancing import BatchBalancer
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.run_length import RunLength
 from moe_fragment.runtime.step import BatchSource, Ranges
 from moe_fragment.sync.data_assignment import DataAssignment
+
+
+def _as_lane_source(source: object) -> LaneSource | None:
+    return source if isinstance(source, LaneSource) else None
 
 
 class RunData:
@@ -34,6 +39,7 @@ class RunData:
         self.balancer = balancer
         self.length = length
         self._source = source
+        self._lane_source = _as_lane_source(source)
 
     def shares(self, readers: Collection[int] | None) -> dict[str, int]:
         return dict(zip(self.nominal, self.balancer.shares(readers), strict=True))
@@ -42,7 +48,12 @@ class RunData:
         return self.balancer.rebalance()
 
     def new_state(self) -> DataState:
-        return DataState([*self.nominal], {}, getattr(self._source, "fingerprint", ""))
+        kind = DataState if self._lane_source is None else LaneState
+        return kind([*self.nominal], {}, getattr(self._source, "fingerprint", ""))
+
+    @property
+    def reports(self) -> list[float]:
+        return [] if self._lane_source is None else self._lane_source.reports
 
     def attach(self, state: DataState) -> None:
         self.length.warn_of_other_data(state)
@@ -72,6 +83,11 @@ class RunData:
         state = assignment.state
         if source is None:
             raise RuntimeError("the step has no batches to read; pass data= to FleetManager.prepare()")
+        if self._lane_source is not None:
+            assert isinstance(state, LaneState)
+            batches = self._lane_source.read_lanes(state.ledger, ranges)
+            assignment.after_read()
+            return batches
         if state.order is None:
             splits_batch = self._config.mode.splits_batch
             start = self.progress.consumed if splits_batch else sum(state.ledger.read.values())

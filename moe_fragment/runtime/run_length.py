@@ -9,6 +9,7 @@ from moe_fragment.catalog.early_stop import EarlyStop
 from moe_fragment.catalog.validation_record import ValidationRecord
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.data.data_state import DataState
+from moe_fragment.data.lane_state import LaneState, load_data_state
 from moe_fragment.observe.layout import RUN_LENGTH, UNTRAINED
 from moe_fragment.run_directory import read_total_steps, write_total_steps
 from moe_fragment.runtime.context import RunContext
@@ -17,6 +18,8 @@ from moe_fragment.schema import ConfigError, load_json
 from moe_fragment.settings.stage import describe_new_stage
 
 EARLY_STOPPED = "early_stopped"
+_ESTIMATE_TOLERANCE = 0.02
+"""The length of a run on corpora is an estimate, whose smaller changes are not logged."""
 
 
 class RunLength:
@@ -57,7 +60,8 @@ class RunLength:
     def check_resumable(self, progress: Progress) -> None:
         """Raise `ConfigError` if the run cannot continue from `progress` with its current length and data."""
         train = self._config.train
-        state = DataState.from_json(progress.data_state)
+        state = load_data_state(progress.data_state)
+        state.check_source(self._source)
         reached = (
             state.count_full_steps(progress.step, train.global_batch_size)
             if self.finishes_data
@@ -110,16 +114,25 @@ class RunLength:
         """Log a change of the last step."""
         if self._announced == state.last_step or self._config.train.is_diagnostic:
             return
+        is_estimate = isinstance(state, LaneState) and state.last_step != self.stop_step
+        if (
+            is_estimate
+            and abs(state.last_step - self._announced) <= _ESTIMATE_TOLERANCE * self._announced + 1
+        ):
+            return
         self._announced = state.last_step
         if stop := self._describe_stop(state):
             self._hooks.log_event(EARLY_STOPPED, stop.message, last_step=state.last_step)
             return
-        message = (
-            f"the run now ends at step {state.last_step:,} (planned: {state.planned_steps:,}), so that the "
-            "clusters that are training reach every example"
-            if state.last_step != state.planned_steps
-            else f"the run ends at step {state.last_step:,} again"
-        )
+        planned = f"step {state.last_step:,} (planned: {state.planned_steps:,})"
+        if is_estimate:
+            message = f"with the text that is left and the clusters that are training, the run ends at about {planned}"
+        elif state.last_step != state.planned_steps:
+            message = (
+                f"the run now ends at {planned}, so that the clusters that are training reach every example"
+            )
+        else:
+            message = f"the run ends at step {state.last_step:,} again"
         self._hooks.log_event(RUN_LENGTH, message, last_step=state.last_step)
 
     def report_untrained(self, state: DataState) -> None:

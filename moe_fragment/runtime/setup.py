@@ -13,6 +13,7 @@ from moe_fragment.backends.expert_kernel import select_kernel
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.train_state import ModelInfo, TrainState
 from moe_fragment.checkpoint.vocabulary_record import VocabularyRecord
+from moe_fragment.data.lane_state import LaneSource
 from moe_fragment.fabric import Fabric, FleetConfigError
 from moe_fragment.fault_tolerance.storage import Storage
 from moe_fragment.models.attention.recurrent.warning import slow_recurrence_warning
@@ -51,7 +52,9 @@ def check_arguments(data: object, scheduler: object, state: Mapping[str, object]
                 f"FleetManager.prepare: the manager restores lr_scheduler itself; "
                 f"remove {name!r} from the `state` argument"
             )
-    is_source = isinstance(data, DataLoader) or (hasattr(data, "read") and hasattr(data, "fingerprint"))
+    is_source = isinstance(data, DataLoader | LaneSource) or (
+        hasattr(data, "read") and hasattr(data, "fingerprint")
+    )
     is_schedule = callable(scheduler) or hasattr(scheduler, "step")
     for value, is_valid, rule in (
         (data, data is None or is_source, "data must be a DataLoader or a BatchSource"),

@@ -24,6 +24,9 @@ HUB_OPTIONS = ("data_files", "revision", "streaming")
 """The fields of `DomainConfig` that clusters compare through the dataset's fingerprint instead of by value."""
 FILE_FORMATS = ("json", "csv", "text", "parquet", "arrow")
 """The values of `DomainConfig.path` that name the format of `data_files` instead of a dataset."""
+CORPUS = "corpus"
+"""The `DomainConfig.source` of text that is read and tokenized during training."""
+HUB_PREFIX = "hf://datasets/"
 MAPPED = "mapped"
 """The row format of supervised examples whose format is detected after `columns` has been applied."""
 PREFERENCE = "preference"
@@ -71,31 +74,33 @@ def path_exists(pattern: str) -> bool:
 class DomainConfig(Section):
     """One dataset and where it comes from."""
 
-    source: Literal["builtin", "hub", "files"] = "builtin"
-    """`builtin`: the offline corpus (`prose` and `code`). `hub`: a dataset with splits, from the Hugging Face Hub or a
-    local folder. `files`: local files."""
+    source: Literal["builtin", "hub", "files", "corpus"] = "builtin"
+    """`corpus`: text or tokens for pre-training, of any size, read during training. `files`: local files, tokenized
+    beforehand. `hub`: a dataset with splits, from the Hugging Face Hub or a local folder. `builtin`: the offline corpus
+    (`prose` and `code`)."""
     weight: Weight = 1.0
-    """Relative sampling weight of this dataset in clusters that have no entry in `data.mixture`."""
+    """Relative sampling weight of this dataset in clusters that have no entry in `data.mixture`. If no corpus has a
+    weight, corpora are sampled in proportion to their tokens."""
     path: str | dict[str, str] | None = None
     """Required with source `hub`: the dataset's name, or a local folder of data files or from `save_to_disk`. A mapping
     gives each cluster its own path."""
     name: str | None = None
-    """Configuration name of a `hub` dataset that has several."""
+    """Configuration name of a `hub` dataset or a corpus whose dataset card has several."""
     split: str = "train"
     """Split of a `hub` dataset. Slices such as `train[:1%]` are supported."""
     data_files: str | list[str] | None = None
     """The files of a `hub` dataset that make up the split, as one or more globs. No others are downloaded. With a
     format such as `parquet` or `json` as `path`, these are local paths or URLs, such as `s3://bucket/*.parquet`."""
     revision: Annotated[str, Field(min_length=1)] | None = None
-    """Branch, tag or commit of a `hub` dataset. Default: the main branch."""
+    """Branch, tag or commit of a dataset on the Hugging Face Hub. Default: the main branch."""
     streaming: bool = False
     """Download and tokenize a plain-text `hub` dataset during training, without storing it."""
     files: str | dict[str, str] | None = None
-    """Required with source `files`: a file, folder or glob, or one per cluster as a mapping. Each JSON, CSV, TSV,
-    Parquet or Arrow row is a document; any other text file is one document. Files may be compressed. Also accepts
-    shards from `moe-fragment prepare --out`, and Megatron `.bin`/`.idx` files."""
+    """Required with source `files` or `corpus`: a file, folder or glob, or one per cluster as a mapping. A corpus may
+    also be at a URL, such as `s3://bucket/prefix` or `hf://datasets/OWNER/NAME`. Files may be compressed, or hold
+    tokens from `moe-fragment prepare --out` or Megatron."""
     eval_files: str | dict[str, str] | None = None
-    """Held-out data, given like `files`. Default: `data.eval_fraction` of the domain is held out."""
+    """Held-out data, given like `files`. Default: a corpus's validation split, or else `data.eval_fraction`."""
     format: Literal[
         "auto",
         "text",
@@ -110,7 +115,7 @@ class DomainConfig(Section):
     """Row format. `auto` selects `text` if the rows have `text_column`, or infers the format from the columns.
     `preference` reads pairs of `chosen` and `rejected` answers, and makes the recipe train with DPO."""
     text_column: str = "text"
-    """Column or key that holds the text in `hub` datasets and tabular files."""
+    """Column or key that holds the text in `hub` datasets and tabular files. A corpus also tries other usual names."""
     columns: Columns = None
     """Replaces `data.columns` for this dataset. `{}` maps nothing."""
 
@@ -133,7 +138,11 @@ class DomainConfig(Section):
     @model_validator(mode="after")
     def _reject_unused_fields(self) -> DomainConfig:
         rows = {"text_column", "format", "columns", "eval_files"}
-        used = {"hub": {"path", "name", "split", *HUB_OPTIONS, *rows}, "files": {"files", *rows}}
+        used = {
+            "hub": {"path", "name", "split", *HUB_OPTIONS, *rows},
+            "files": {"files", *rows},
+            CORPUS: {"files", "eval_files", "text_column", "name", "revision"},
+        }
         allowed = {"source", "weight"} | used.get(self.source, set())
         for field in sorted(self.model_fields_set - allowed):
             sources = " or ".join(f"'{source}'" for source, fields in used.items() if field in fields)
@@ -142,7 +151,7 @@ class DomainConfig(Section):
                 field,
                 f"has no effect with source '{self.source}'{default}; set `source` to {sources}, or remove `{field}`",
             )
-        for source, field in (("hub", "path"), ("files", "files")):
+        for source, field in (("hub", "path"), ("files", "files"), (CORPUS, "files")):
             if self.source == source and not getattr(self, field):
                 raise FieldError(field, f"required with source '{source}', but not given")
         if "text_column" in self.model_fields_set and self.format not in ("auto", "text"):
@@ -175,7 +184,7 @@ class DomainConfig(Section):
     @property
     def may_hold_examples(self) -> bool:
         """Whether the settings allow supervised examples, as opposed to only plain text."""
-        return self.source != "builtin" and not self.streaming and self.row_format != "text"
+        return self.source not in ("builtin", CORPUS) and not self.streaming and self.row_format != "text"
 
     @property
     def column_map(self) -> dict[str, list[str]]:
@@ -217,7 +226,8 @@ class DataConfig(Section):
     sequence_length: Count = 256
     """Number of predicted tokens per sequence (one more is read). Longer examples are truncated."""
     eval_fraction: Annotated[float, Field(gt=0, lt=1)] = 0.05
-    """Fraction at the end of each domain that is held out for evaluation, unless the domain has `eval_files`."""
+    """Fraction of each domain that is held out for evaluation, unless it has `eval_files` or a validation split. A
+    corpus holds out documents by a hash of their content, and other domains their end."""
     eval_sequences: Count = 64
     """Maximum number of evaluation sequences per domain, spaced evenly over the held-out data."""
     seed: int = 0
@@ -237,6 +247,13 @@ class DataConfig(Section):
                     f"domains.{name}",
                     f"the built-in corpus has the datasets {known} only; for other data, set `source` to hub or files",
                 )
+        if self.has_corpora and (
+            others := [name for name, each in self.domains.items() if each.source != CORPUS]
+        ):
+            raise FieldError(
+                f"domains.{others[0]}.source",
+                "expected 'corpus', because a corpus is mixed only with other corpora",
+            )
         if self.columns and all(self.domain(name) is domain for name, domain in self.domains.items()):
             raise FieldError(
                 "columns", "has no effect, because every dataset is plain text or has its own `columns`"
@@ -273,6 +290,19 @@ class DataConfig(Section):
         if self.packing:
             raise FieldError("packing", "preference pairs cannot be packed; remove this field")
         return self
+
+    @property
+    def has_corpora(self) -> bool:
+        """Whether the datasets are corpora."""
+        return any(domain.source == CORPUS for domain in self.domains.values())
+
+    @property
+    def mixes_by_size(self) -> bool:
+        """Whether the datasets are corpora that are sampled in proportion to their tokens."""
+        is_weighted = self.mixture or any(
+            "weight" in domain.model_fields_set for domain in self.domains.values()
+        )
+        return self.has_corpora and (len(self.domains) == 1 or not is_weighted)
 
     @property
     def has_pairs(self) -> bool:
@@ -381,6 +411,8 @@ class DataConfig(Section):
         )
 
     def _resolve_dataset(self, path: str, field: str) -> str:
+        if "://" in path:
+            return path
         resolved = self.resolve(path, is_name=field == "path")
         if field == "path" or path_exists(resolved):
             return resolved
@@ -399,9 +431,22 @@ class DataConfig(Section):
         return next(filter(path_exists, candidates), path)
 
 
+class CorpusRecord(BaseModel):
+    """What every cluster must know about a corpus, even if it cannot read it."""
+
+    settings: dict[str, str]
+    """Hashes of what determines its sequences, by a description for error messages."""
+    lengths: list[int]
+    """The number of sequences in each lane."""
+    is_exact: bool
+    """Whether `lengths` were counted, and not estimated."""
+    held_out_bytes_per_token: float
+
+
 class DomainRecord(BaseModel):
     """The fingerprint and sequence count of a dataset, which clusters share with each other."""
 
     fingerprint: str
     sequences: int
-    """0 for a streamed dataset, whose size is unknown."""
+    """0 for a streamed dataset, whose size is unknown. An estimate for a large corpus."""
+    corpus: CorpusRecord | None = None

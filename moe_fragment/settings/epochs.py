@@ -113,8 +113,19 @@ def sampling_rates(recipe: Recipe) -> dict[str, dict[str, Fraction]]:
 def steps_for_epochs(recipe: Recipe, sequences: Mapping[str, int]) -> int:
     """Return the steps needed to read every dataset `train.epochs` times. `sequences` gives each dataset's length."""
     epochs = Fraction(str(recipe.train.epochs))
+    if recipe.data.mixes_by_size:
+        return math.ceil(epochs * sum(sequences.values()) / recipe.train.global_batch_size)
     rates = _fleet_rates(recipe)
     return max(math.ceil(epochs * sequences[name] / rate) for name, rate in rates.items() if rate)
+
+
+def count_passes(recipe: Recipe, sequences: Mapping[str, float], steps: int) -> dict[str, float]:
+    """Return how often a run of `steps` reads each dataset. `sequences` gives each dataset's length."""
+    if recipe.data.mixes_by_size:
+        return dict.fromkeys(
+            recipe.data.domains, steps * recipe.train.global_batch_size / sum(sequences.values())
+        )
+    return {name: float(steps * rate / sequences[name]) for name, rate in _fleet_rates(recipe).items()}
 
 
 def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
@@ -127,6 +138,8 @@ def check_resumable(recipe: Recipe, directory: Path, step: int) -> None:
         ConfigError: the number of sequences that a step takes from a dataset has changed, or the run is already past
             its last step.
     """
+    if recipe.data.has_corpora:  # Each has its own position.
+        return
     try:
         previous = recipe.from_dict(load_yaml(directory / "recipe.yaml"))
     except ConfigError:

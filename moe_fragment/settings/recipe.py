@@ -124,6 +124,12 @@ class Recipe(FleetConfig):
                     f"cannot rerun the step with micro-batches swapped between clusters: data.domains.{name} is "
                     f"available only on {join_names(clusters)}. Replay the step without swapping",
                 )
+        if self.data.has_corpora and self.sync.traits.asynchronous:
+            raise FieldError(
+                "sync.strategy",
+                "asynchronous clusters cannot agree on what is left of a corpus; choose a synchronous strategy, or "
+                "give the datasets `source: files`",
+            )
         if self.train.epochs and self.data.streamed:
             raise ConfigError(
                 f"train.epochs: data.domains.{self.data.streamed[0]} is streamed, so its size is unknown; set "

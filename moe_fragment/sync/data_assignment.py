@@ -11,6 +11,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Protocol
 
 from moe_fragment.data.data_state import DataState
+from moe_fragment.data.lane_state import load_data_state
 from moe_fragment.data.ledger import LocalSteps
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync.data_votes import TRUNK_PART
@@ -39,6 +40,10 @@ class DataPlan(Protocol):
     @property
     def nominal(self) -> Mapping[str, int]:
         """The configured batch shares."""
+
+    @property
+    def reports(self) -> list[float]:
+        """What this cluster's reader has found out about the data. All clusters always have equally many numbers."""
 
     def shares(self, readers: Collection[int]) -> dict[str, int]:
         """Divide the batch among the clusters with these indices."""
@@ -91,7 +96,7 @@ class DataAssignment(ABC):
         present = self._fabric.present
         if self._progress.step:
             reports = dict(self._fabric.gather("data state", [self._name, state.to_json()]))
-            states = {name: DataState.from_json(fields) for name, fields in reports.items()}
+            states = {name: load_data_state(fields) for name, fields in reports.items()}
             survivors = {name: other.local for name, other in states.items() if other.local is not None}
             # Pipeline layers from an older backup come with an older state.
             state = max(states.values(), key=lambda other: sum(other.ledger.read.values()))
@@ -134,6 +139,10 @@ class DataAssignment(ABC):
     def position(self) -> int:
         """The data position to send with this cluster's updates."""
         return self._progress.consumed
+
+    def after_read(self) -> None:
+        """Attach the reader's reports to the vote on the current step, if that is where the clusters meet."""
+        return
 
     @abstractmethod
     def record_step(self, contributors: Collection[int], *, is_applied: bool) -> None:
@@ -187,7 +196,7 @@ class DataAssignment(ABC):
 
     def _saved_state(self) -> DataState:
         fields = self._progress.data_state
-        return DataState.from_json(fields) if fields else self._plan.new_state()
+        return load_data_state(fields) if fields else self._plan.new_state()
 
     def _start(self, state: DataState, local: LocalSteps, readers: Collection[int]) -> None:
         self._local = local

@@ -25,6 +25,8 @@ class _Report:
     step: int
     checksum: int
     local: LocalSteps
+    reader: list[float]
+    """See `DataPlan.reports`."""
 
 
 class DataVotes:
@@ -33,17 +35,17 @@ class DataVotes:
     `parts` names the parts of the weights that are merged separately.
     """
 
-    def __init__(self, layout: ReplicaLayout, parts: Sequence[str]) -> None:
+    def __init__(self, layout: ReplicaLayout, parts: Sequence[str], reader: Sequence[float] = ()) -> None:
         self._fabric = layout.fabric
         self._expert_holders = {
             cluster for group in layout.groups if group.experts for cluster in group.among
         }
         self._parts = parts
-        self.attach(-1, 0, LocalSteps())
+        self.attach(-1, 0, LocalSteps(), reader)
 
-    def attach(self, step: int, checksum: int, local: LocalSteps) -> None:
+    def attach(self, step: int, checksum: int, local: LocalSteps, reader: Sequence[float] = ()) -> None:
         """Set the report to send from now on, and forget those that were received."""
-        self._fabric.attachment = _Report(step, checksum, replace(local))
+        self._fabric.attachment = _Report(step, checksum, replace(local), [*reader])
         self._fabric.attachments.clear()
 
     @property
@@ -55,6 +57,10 @@ class DataVotes:
     def checksums(self, step: int) -> dict[str, int]:
         """Return the checksum of each cluster that has voted after `step`. Empty if no vote has succeeded."""
         return {name: report.checksum for name, report in self._received(step).items()}
+
+    def reader_reports(self, step: int) -> list[list[float]]:
+        """Return the `DataPlan.reports` of each cluster that has voted after `step`."""
+        return [report.reader for report in self._received(step).values()]
 
     def result(self, step: int, syncs: Sequence[SyncReport]) -> OuterStepResult:
         """Summarize the outer steps that followed `step`."""

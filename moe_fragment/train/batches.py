@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import asdict, replace
 from fractions import Fraction
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 
@@ -16,6 +16,33 @@ from moe_fragment.data.sample_order import Split, mixture_schedule
 from moe_fragment.data.sample_pool import SharedOrder
 from moe_fragment.data.site_local import SHARED, SITE_LOCAL
 from moe_fragment.data.sources import StepSamples
+
+T = TypeVar("T")
+
+
+def replayed_peer(recipe: Recipe, fleet: FleetManager) -> str | None:
+    """Return the cluster whose batch a replay runs here in the current step, if any."""
+    replay = recipe.train.replay
+    if replay is None or not replay.rotate_clusters or fleet.progress.step + 1 != replay.step:
+        return None
+    names = fleet.topology.names
+    return names[(fleet.rank.cluster_index + 1) % len(names)]
+
+
+def read_on_first_rank(fleet: FleetManager, read: Callable[[], T]) -> T:
+    """Return the result of `read` on all ranks of the cluster. Only the first one calls it. Collective over them."""
+    result = None
+    problem = ""
+    if fleet.rank.is_first:
+        try:
+            with fleet.local_work():  # other clusters wait during seeks and retries
+                result = read()
+        except ConfigError as error:  # All ranks must raise it, to save a checkpoint together.
+            problem = str(error)
+    result, problem = fleet.fabric.cluster_broadcast((result, problem))
+    if problem:
+        raise FleetError(problem)
+    return cast("T", result)
 
 
 class RecipeBatches:
@@ -97,7 +124,7 @@ class RecipeBatches:
     def read_shared(self, samples: StepSamples, ranges: Sequence[tuple[int, int]]) -> list[Batch]:
         """Return one micro-batch for each half-open range of `samples.own`. An empty range gives a placeholder."""
         indices = samples.own
-        if (peer := self._replayed_peer()) is not None:
+        if (peer := replayed_peer(self._recipe, self._fleet)) is not None:
             indices = samples.by_cluster[peer]
             ranges = self._fleet.rank.micro_batch_ranges(len(indices), len(ranges))
         return [
@@ -118,7 +145,7 @@ class RecipeBatches:
         """
         fleet = self._fleet
         data = self._partition(self._data.cluster)
-        if (peer := self._replayed_peer()) is not None:
+        if (peer := replayed_peer(self._recipe, fleet)) is not None:
             share = fleet.batch_shares()[fleet.topology.index(peer)]
             data = self._partition(peer)
             start = fleet.progress.position_of(peer, share=share, own_share=count)
@@ -136,30 +163,11 @@ class RecipeBatches:
             self._partitions[cluster] = self._data.divided(Split(**self.split), self._changes, cluster)
         return self._partitions[cluster]
 
-    def _replayed_peer(self) -> str | None:
-        """Return the cluster whose batch a replay runs here in the current step, if any."""
-        fleet = self._fleet
-        replay = self._recipe.train.replay
-        if replay is None or not replay.rotate_clusters or fleet.progress.step + 1 != replay.step:
-            return None
-        names = fleet.topology.names
-        return names[(fleet.rank.cluster_index + 1) % len(names)]
-
     def _read_cluster_batch(self, data: ClusterData, start: int, count: int) -> torch.Tensor:
         """Return the same sequences on all ranks. Only the first rank downloads and tokenizes streamed data."""
         if not data.streams:
             return data.sequences(start, count)
-        result: torch.Tensor | str = ""
-        if self._fleet.rank.is_first:
-            try:
-                with self._fleet.local_work():  # other clusters wait during seeks and retries
-                    result = data.sequences(start, count).int()
-            except ConfigError as error:  # All ranks must raise it, to save a checkpoint together.
-                result = str(error)
-        result = self._fleet.fabric.cluster_broadcast(result)
-        if isinstance(result, str):
-            raise FleetError(result)
-        return result.long()
+        return read_on_first_rank(self._fleet, lambda: data.sequences(start, count).int()).long()
 
     def _read_global_batch(self, micro_batches: int) -> list[Batch]:
         """Read the whole global batch, because every stage of a cross-cluster pipeline processes all of it."""

@@ -24,6 +24,7 @@ from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DomainRecord
 from moe_fragment.settings.epochs import (
     DataRecord,
+    count_passes,
     file_bytes,
     sampling_rates,
     step_settings,
@@ -63,7 +64,7 @@ def agree_on_data(recipe: Recipe, data: ClusterData, fabric: Fabric) -> tuple[Re
     Raises:
         ConfigError: two copies of a dataset differ, or `train.epochs` needs the size of an absent cluster's data.
     """
-    if data.is_site_local or data.may_be_large or bos_prefix(data.tokenizer):
+    if data.is_site_local or data.may_be_large or data.corpora or bos_prefix(data.tokenizer):
         earlier = DataRecord.read(recipe.run_directory / data.cluster).domains
         local = {
             "cluster": data.cluster,
@@ -89,17 +90,25 @@ def agree_on_data(recipe: Recipe, data: ClusterData, fabric: Fabric) -> tuple[Re
             for name, record in report[source].items()
             if name in data.domains
         }
-    if not recipe.train.epochs:
-        return recipe, data
     for name, readers in data.readers.items():
-        if name not in data.records:
+        if name not in data.records and recipe.data.has_corpora:
+            raise ConfigError(
+                f"data.domains.{name}: its size is unknown, because no cluster that reads this corpus has joined "
+                f"(missing: {join_names(readers)}); start all clusters together once"
+            )
+        if name not in data.records and recipe.train.epochs:
             raise ConfigError(
                 f"train.epochs: the size of data.domains.{name} is unknown, because no cluster that reads "
                 f"this dataset has joined (missing: {join_names(readers)}); start all clusters together "
                 "once, or set train.steps"
             )
-    sizes = {name: record.sequences for name, record in data.records.items()}
-    return recipe.with_steps(steps_for_epochs(recipe, sizes)), data
+    if not recipe.train.epochs:
+        return recipe, data
+    return recipe.with_steps(steps_for_epochs(recipe, _sizes(data))), data
+
+
+def _sizes(data: ClusterData) -> dict[str, int]:
+    return {name: record.sequences for name, record in data.records.items()}
 
 
 def record_data(recipe: Recipe, data: ClusterData) -> None:
@@ -135,6 +144,8 @@ def data_notes(recipe: Recipe, data: ClusterData) -> list[tuple[str, str]]:
         notes.append(f"dataset {name}: streamed from {len(stream.files.urls):,} file(s){commit}")
     for name in (*data.opened, *data.streams):
         notes += [f"dataset {name}: {line}" for line in _findings(data, name)]
+    for name, corpus in data.corpora.items():
+        notes += [f"dataset {name}: {line}" for line in (corpus.summary(), *corpus.notes())]
     if data.uses_default_template:
         notes.append(
             "the tokenizer has no chat template, so a plain one is used and exported; see data.chat_template"
@@ -146,13 +157,10 @@ def data_notes(recipe: Recipe, data: ClusterData) -> list[tuple[str, str]]:
             "the tokenizer has no chat template, so DeepSeek's format is used; see data.chat_template"
         )
     if recipe.train.epochs:
-        passes = ", ".join(
-            f"{name} {float(recipe.train.steps * sum(rates.values()) / data.records[name].sequences):.2f}"
-            for name, rates in sampling_rates(recipe).items()
-        )
-        notes.append(
-            f"train.epochs: {recipe.train.epochs:g} takes {recipe.train.steps:,} steps (passes: {passes})"
-        )
+        counts = count_passes(recipe, _sizes(data), recipe.train.steps)
+        passes = ", ".join(f"{name} {count:.2f}" for name, count in counts.items())
+        steps = f"{'about ' if recipe.data.has_corpora else ''}{recipe.train.steps:,} steps"
+        notes.append(f"train.epochs: {recipe.train.epochs:g} takes {steps} (passes: {passes})")
     return [("data", note) for note in notes]
 
 

@@ -7,6 +7,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+from moe_fragment.data.corpora.preparation import prepare_corpus
+from moe_fragment.data.corpora.source import Corpus
 from moe_fragment.data.domains import ExampleDomain, Preparation, open_domain
 from moe_fragment.data.pretokenized import find_pretokenized
 from moe_fragment.data.tokenizer import recorded_revisions, run_tokenizer
@@ -52,6 +54,9 @@ def prepare_data(
             reason = f"not read by cluster {cluster}" if cluster else "not on this host"
             yield {"name": name, "status": "skipped", "summary": reason, "overrides": {}}
         for reader in readers[name][: 1 if out else None]:
+            if config.has_corpora:
+                yield _prepare_corpus(Corpus(config, name, reader, tokenizer), name, workers, out)
+                continue
             paths = config.paths(name, reader)
             raw = [field for field, path in paths.items() if not find_pretokenized(config, name, field, path)]
             targets = {
@@ -79,6 +84,24 @@ def prepare_data(
             }
 
 
+def _prepare_corpus(corpus: Corpus, name: str, workers: int, out: Path | None) -> dict[str, Any]:
+    """A run needs no cache of a corpus, so without `out` it is only checked."""
+    folders = {"files": "train", "eval_files": "eval"}
+    targets = {field: out / quote(name, safe="") / folder for field, folder in folders.items() if out}
+    tokens = prepare_corpus(corpus, workers, targets)
+    overrides = {f"data.domains.{name}.{field}": str(path) for field, path in targets.items()}
+    return {
+        "name": name,
+        "status": "tokenized" if out else "verified",
+        "summary": f"{tokens:,} training tokens",
+        "overrides": overrides,
+        "fingerprint": corpus.record.fingerprint,
+        "sequences": tokens // corpus.width,
+        "tokens": tokens,
+        "findings": [],
+    }
+
+
 def _local_readers(recipe: Recipe, name: str, cluster: str | None) -> list[str]:
     """Return one cluster for each copy of the dataset `name` that this host should prepare."""
     readers = recipe.data_readers()[name]
@@ -89,7 +112,9 @@ def _local_readers(recipe: Recipe, name: str, cluster: str | None) -> list[str]:
     for reader in readers:
         paths = recipe.data.paths(name, reader)
         on_disk = [
-            path for field, path in paths.items() if field != "path" or path.startswith(("/", ".", "~"))
+            path
+            for field, path in paths.items()
+            if "://" not in path and (field != "path" or path.startswith(("/", ".", "~")))
         ]
         if paths.get("path") in FILE_FORMATS:
             on_disk += [path for path in recipe.data.data_files(name, reader) or () if "://" not in path]

@@ -38,21 +38,51 @@ class HeldOutEvaluator(Callback):
 
     @running_model()
     def evaluate(self) -> None:
+        data = self._data
+        if self._recipe.data.has_corpora:
+            totals, metrics = self._evaluate_corpora()
+        else:
+            totals = self._evaluate(None, checks_arithmetic=True)
+            metrics = totals.mean_metrics
+        self.fleet.log_evaluation(
+            totals.mean_loss, int(totals.tokens), metrics, dataset=_fingerprint(data.held_out())
+        )
+
+    def _evaluate_corpora(self) -> tuple[LossTotals, dict[str, float]]:
+        """Return the totals over all corpora, and the loss and the bits per byte of each."""
+        totals = LossTotals()
+        metrics = {}
+        names = self._data.domains
+        for name in names:
+            own = self._evaluate(name, checks_arithmetic=name == names[0])
+            totals.add(own)
+            corpus = self._data.records[name].corpus
+            assert corpus is not None
+            prefix = f"{name}/" if len(names) > 1 else ""
+            if own.terms and prefix:
+                metrics[f"{prefix}loss"] = own.mean_loss
+            if own.terms and corpus.held_out_bytes_per_token:
+                metrics[f"{prefix}bits_per_byte"] = (
+                    own.mean_loss / math.log(2) / corpus.held_out_bytes_per_token
+                )
+        return totals, metrics
+
+    def _evaluate(self, domain: str | None, *, checks_arithmetic: bool) -> LossTotals:
         fleet = self.fleet
         recipe = self._recipe
         data = self._data
         rank = self.fleet.rank
         shares = None
         if not recipe.mode.splits_batch:  # micro-batches of the training size are known to fit in memory
-            count = len(data.evaluation())
+            count = len(data.evaluation(domain))
             shares = rank.micro_batch_ranges(
                 count,
                 math.ceil(count * recipe.train.gradient_accumulation_steps / recipe.train.global_batch_size),
             )
-        totals = evaluate(
+        return evaluate(
             fleet.backend,
             fleet.fabric,
-            data.held_out(),
+            data.held_out(domain),
             objective=recipe_objective(recipe),
             batch_size=evaluation_batch_size(recipe, rank.replicas, len(data.tokenizer)),
             layout=data.layout,
@@ -63,10 +93,7 @@ class HeldOutEvaluator(Callback):
             retries=recipe.fabric.max_retries,
             wait_for_peers=fleet.wait_for_peers,
             shares=shares,
-            recompute=fleet.check_arithmetic if recipe.mode.replicates_trunk else None,
-        )
-        fleet.log_evaluation(
-            totals.mean_loss, int(totals.tokens), totals.mean_metrics, dataset=_fingerprint(data.held_out())
+            recompute=fleet.check_arithmetic if recipe.mode.replicates_trunk and checks_arithmetic else None,
         )
 
 

@@ -9,7 +9,7 @@ from pydantic import ValidationError
 
 from moe_fragment import Callback, Recipe
 from moe_fragment.checkpoint.format import Checkpoint, checkpoint_path
-from moe_fragment.data.data_state import DataState
+from moe_fragment.data.lane_state import load_data_state
 from moe_fragment.optim.lr_schedule import learning_rate
 from moe_fragment.schema import ConfigError, load_yaml
 from moe_fragment.settings.epochs import DataRecord, check_resumable
@@ -32,7 +32,7 @@ class ScheduleCheck(Callback):
             return
         if train.epochs and not fleet.fabric.is_late_joiner:
             manifest = Checkpoint(checkpoint_path(fleet.directory, resumed_step)).manifest
-            state = DataState.from_json(manifest.progress().data_state)
+            state = load_data_state(manifest.progress().data_state)
             check_resumable(
                 self._recipe, fleet.directory, state.count_full_steps(resumed_step, train.global_batch_size)
             )

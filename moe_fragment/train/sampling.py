@@ -57,7 +57,7 @@ class SampleGenerator(Callback):
         # A dataset that `data.mixture` gives to one cluster stays private when the other clusters have retired.
         is_last_site = len(recipe.fleet().names) == 1 and bool(recipe.data.mixture)
         self._shared = [] if is_last_site else data.common
-        self._site_local = [name for name in (*data.opened, *data.streams) if name not in self._shared]
+        self._site_local = [name for name in data.local if name not in self._shared]
 
     def post_start(self, resumed_step: int | None) -> None:
         fleet = self.fleet

@@ -5,8 +5,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable
 from functools import partial
+from typing import Any
 
 from moe_fragment import (
+    Callback,
     ConfigError,
     FleetError,
     FleetManager,
@@ -18,6 +20,7 @@ from moe_fragment import (
 )
 from moe_fragment.optim.lr_schedule import learning_rate
 from moe_fragment.train.batches import RecipeBatches
+from moe_fragment.train.corpus_batches import CorpusBatches
 from moe_fragment.train.data_agreement import agree_on_data, data_notes, open_data, record_data
 from moe_fragment.train.evaluation import HeldOutEvaluator
 from moe_fragment.train.fingerprint import joining_facts
@@ -65,24 +68,27 @@ class RecipeTrainer:
             reference=self._objective.reference,
         )
         self._samples = SampleGenerator(recipe, self.data)
+        batches: Any
+        callbacks: list[Callback] = [ScheduleCheck(recipe)]
+        if recipe.data.has_corpora:
+            batches = CorpusBatches(recipe, self.data, fleet)
+            callbacks.append(batches)
+        else:
+            batches = RecipeBatches(recipe, self.data, fleet)
+            callbacks.append(StreamState(recipe, self.data))
         fleet.prepare(
             model,
             OptimizerConfig.of(recipe.train),
             steps=recipe.train.steps,
             finish_data=bool(recipe.train.epochs),
-            data=RecipeBatches(recipe, self.data, fleet),
+            data=batches,
             global_batch_size=recipe.train.global_batch_size,
             gradient_accumulation_steps=recipe.train.gradient_accumulation_steps,
             sequence_length=recipe.data.sequence_length,
             lr_scheduler=partial(learning_rate, recipe.train),
             max_grad_norm=recipe.train.max_grad_norm,
             objective=recipe.objective.name,
-            callbacks=[
-                ScheduleCheck(recipe),
-                StreamState(recipe, self.data),
-                HeldOutEvaluator(recipe, self.data),
-                self._samples,
-            ],
+            callbacks=[*callbacks, HeldOutEvaluator(recipe, self.data), self._samples],
         )
         if fleet.rank.is_first:
             record_data(recipe, self.data)

@@ -13,7 +13,7 @@ import pytest
 
 from moe_fragment.coordination import SECRET, FleetError, check_store
 from moe_fragment.coordination.object_store import StoreError, open_store
-from moe_fragment.data.streaming import files
+from moe_fragment.data import retries
 from moe_fragment.launch.exit_codes import input_error_code
 from moe_fragment.remote_storage.bucket import Bucket, OutageError, RemoteStorageError
 from moe_fragment.remote_storage.index import ClusterIndex
@@ -37,7 +37,7 @@ def emulator(request):
 def address(emulator, tmp_path, monkeypatch):
     monkeypatch.setenv(SECRET, "0123456789abcdef" * 2)
     monkeypatch.setattr(emulator, "status_for", lambda _: None)
-    monkeypatch.setattr(files, "_FIRST_DELAY_S", 0.0)
+    monkeypatch.setattr(retries, "_FIRST_DELAY_S", 0.0)
     # The drivers' own retries would take up to a minute for each refused request.
     without_delays = {**vars(asyncio), "sleep": lambda _: asyncio.sleep(0)}
     monkeypatch.setattr("gcsfs.retry.asyncio", SimpleNamespace(**without_delays))
@@ -158,7 +158,7 @@ def test_streaming(emulator, address, tmp_path, monkeypatch, caplog, pattern):
     for status, code in [(403, 2), (503, 1)]:
         emulator.status_for = lambda _, status=status: status
         with monkeypatch.context() as patch:
-            patch.setattr(files, "_RETRY_S", 0.0)
+            patch.setattr(retries, "_RETRY_S", 0.0)
             with pytest.raises(ConfigError) as raised:
                 open_files(url, tmp_path)
         assert input_error_code(raised.value) == code

@@ -67,10 +67,20 @@ class _Handler(BaseHTTPRequestHandler):
             asked = parse_qs(self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()).get(
                 "paths"
             )
+            is_recursive = asked is not None or "recursive=true" in self.path.lower()
+            entries = {
+                str(entry.relative_to(self.server.root / commit)): entry
+                for entry in sorted(path.glob("**/*" if is_recursive else "*"))
+            }
             answer = [
-                {"type": "file", "path": file.name, "size": file.stat().st_size, "oid": commit}
-                for file in sorted(path.glob("*"))
-                if asked is None or file.name in asked
+                {
+                    "type": "directory" if entry.is_dir() else "file",
+                    "path": name,
+                    "size": entry.stat().st_size,
+                    "oid": commit,
+                }
+                for name, entry in entries.items()
+                if asked is None or name in asked
             ]
         return self._reply(200, json.dumps(answer).encode(), {})
 
@@ -81,7 +91,7 @@ class _Handler(BaseHTTPRequestHandler):
         with path.open("rb") as file:
             body = file.read(int(span[2]) + 1 - file.seek(int(span[1])) if span else -1)
         if self.command == "GET":
-            self.server.sent.append((path.name, len(body)))
+            self.server.sent.append((str(path.relative_to(self.server.root / commit)), len(body)))
         self._reply(
             206 if span else 200,
             body,

@@ -5,6 +5,7 @@ import pytest
 from werkzeug import Response
 
 from moe_fragment.coordination.object_store.s3_files import S3Files
+from moe_fragment.data import retries
 from moe_fragment.data.streaming import files
 from moe_fragment.launch.exit_codes import input_error_code
 from moe_fragment.launch.processes import free_port
@@ -30,7 +31,7 @@ def all_texts(dataset):
 
 @pytest.fixture(autouse=True)
 def no_delays(monkeypatch):
-    monkeypatch.setattr(files, "_FIRST_DELAY_S", 0.0)
+    monkeypatch.setattr(retries, "_FIRST_DELAY_S", 0.0)
 
 
 @pytest.fixture
@@ -80,7 +81,7 @@ def test_listing_is_retried_whichever_request_fails(server, tmp_path, pattern):
 @pytest.mark.parametrize(("error", "code"), [("SlowDown", 1), ("AccessDenied", 2), ("ExpiredToken", 2)])
 def test_only_a_lasting_outage_restarts_the_cluster(server, tmp_path, monkeypatch, pattern, error, code):
     if code == 1:
-        monkeypatch.setattr(files, "_RETRY_S", 0.0)
+        monkeypatch.setattr(retries, "_RETRY_S", 0.0)
     server.error_for = lambda _: error
     with pytest.raises(ConfigError, match=f"{error}|503") as raised:
         open_files(f"s3://{BUCKET}/{pattern}", tmp_path)
@@ -145,7 +146,7 @@ def test_http_denial_ends_a_read(tmp_path, ending):
 
 
 def test_unreachable_http_server_restarts_the_cluster(tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "_RETRY_S", 0.0)
+    monkeypatch.setattr(retries, "_RETRY_S", 0.0)
     with pytest.raises(ConfigError, match="Cannot connect") as raised:
         open_files(f"http://127.0.0.1:{free_port()}/a.parquet", tmp_path)
     assert input_error_code(raised.value) == 1

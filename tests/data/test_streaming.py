@@ -15,6 +15,7 @@ import pytest
 import torch
 
 from moe_fragment import ConfigError, Recipe
+from moe_fragment.data import retries
 from moe_fragment.data.batch import EXAMPLE_START
 from moe_fragment.data.mixture import ClusterData
 from moe_fragment.data.streaming import domain, files
@@ -41,7 +42,7 @@ def hub(tmp_path):
 def open_web(tmp_path, monkeypatch, hub):
     monkeypatch.setattr(domain, "_BLOCK_TOKENS", 170)
     monkeypatch.setattr(domain, "_BATCH_CHARACTERS", 100)
-    monkeypatch.setattr(files, "_FIRST_DELAY_S", 0.0)
+    monkeypatch.setattr(retries, "_FIRST_DELAY_S", 0.0)
 
     def open_web(clusters="a", index=None, data=(), others=(), tokenizer=None, **fields):
         web = {"source": "hub", "path": str(tmp_path / OLD), "streaming": True, **fields}
@@ -224,7 +225,7 @@ def test_a_bucket_that_fails_during_reads(open_web, tmp_path, monkeypatch, caplo
 
     stream.close()
     bucket.rm(url, recursive=True)
-    monkeypatch.setattr(files, "_RETRY_S", 0.0)
+    monkeypatch.setattr(retries, "_RETRY_S", 0.0)
     with pytest.raises(ConfigError, match=r"web: memory://.*train-00.* cannot be read at row"):
         data.sequences(5000, 1)
     bucket.put(str(tmp_path / OLD), url, recursive=True)

@@ -13,22 +13,19 @@ import gzip
 import logging
 import os
 import re
-import time
 from collections.abc import Collection, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from http import HTTPStatus
 from pathlib import Path
 from typing import IO
 
-import fsspec
 import pyarrow as pa
 import pyarrow.parquet as pq
 from datasets import BuilderConfig, DatasetBuilder, load_dataset_builder
-from datasets.utils.file_utils import is_local_path, xgetsize, xopen
+from datasets.utils.file_utils import xgetsize, xopen
 
-from moe_fragment.coordination.object_store.errors import http_status, is_outage
+from moe_fragment.coordination.object_store.errors import is_outage
 from moe_fragment.data.corpus import TEXT, stable_hash
 from moe_fragment.data.formats import (
     arrow_kinds,
@@ -40,8 +37,9 @@ from moe_fragment.data.formats import (
 )
 from moe_fragment.data.plain_text import NotText, TextFile, file_ending, unpacked
 from moe_fragment.data.report import ContentReport, unused_beside_text
+from moe_fragment.data.retries import Backoff, is_permanent, is_remote, reload_credentials
 from moe_fragment.data.rows import detect_format
-from moe_fragment.data.streaming.listing import LISTING_THREADS, is_remote, list_bucket
+from moe_fragment.data.streaming.listing import LISTING_THREADS, list_bucket
 from moe_fragment.data.text_source import directory_files, error_reason, loading_options, without_credentials
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import FILE_FORMATS, DomainConfig
@@ -50,9 +48,6 @@ log = logging.getLogger(__name__)
 
 _BATCH_ROWS = 128
 _BUFFER_BYTES = 1 << 20
-_FIRST_DELAY_S, _MAX_DELAY_S, _RETRY_S = 1.0, 30.0, 600.0
-# File systems share no base class for transient errors, and the HTTP one reports an outage as FileNotFoundError.
-_PERMANENT_ERRORS = (ValueError, TypeError, LookupError, ImportError, NotImplementedError)
 _ENDINGS = {"json": ".json", "csv": ".csv", "text": ".txt", "parquet": ".parquet"}
 _HUB_COMMIT = re.compile(r"hf://datasets/[^@]+@([0-9a-f]{40})/")
 
@@ -62,38 +57,6 @@ def _identity(url: str, size_bytes: int | None = None) -> object:
     if _HUB_COMMIT.match(url):
         return url
     return os.path.basename(without_credentials(url)), xgetsize(url) if size_bytes is None else size_bytes
-
-
-def _is_permanent(error: Exception, url: str, *, is_reloaded: bool) -> bool:
-    """Return whether reading the file `url` again would raise `error` again."""
-    if isinstance(error, PermissionError) or http_status(error) == HTTPStatus.FORBIDDEN:
-        return is_reloaded or not is_remote(url)  # a retry may find renewed credentials
-    # Decompressors raise OSError too, but a failure of a mounted file system has an errno.
-    is_damaged = is_local_path(url) and getattr(error, "errno", None) is None
-    return is_damaged or isinstance(error, _PERMANENT_ERRORS)
-
-
-def _reload_credentials(url: str) -> None:
-    """Discard the cached file systems of a remote `url`, because each has read its credentials only once."""
-    protocol = url.rpartition("::")[2].partition("://")[0]
-    fsspec.get_filesystem_class(protocol).clear_instance_cache()
-
-
-class _Backoff:
-    """The growing delays between the retries of one operation."""
-
-    def __init__(self) -> None:
-        self._delay_s = _FIRST_DELAY_S
-        self._deadline_s = time.monotonic() + _RETRY_S
-
-    @property
-    def is_exhausted(self) -> bool:
-        return time.monotonic() >= self._deadline_s
-
-    def wait(self, problem: str) -> None:
-        log.warning("%s; retrying in %g s", problem, self._delay_s)
-        time.sleep(self._delay_s)
-        self._delay_s = min(2 * self._delay_s, _MAX_DELAY_S)
 
 
 def _has_parser_options(config: BuilderConfig) -> bool:
@@ -147,7 +110,7 @@ class DatasetFiles:
         self._announced: int | None = None
         patterns = [config.data_files] if isinstance(config.data_files, str) else config.data_files
         has_remote_files = any(map(is_remote, patterns or ()))
-        backoff = _Backoff()
+        backoff = Backoff()
         while True:
             try:
                 self._list_files(config, path, cache)
@@ -213,7 +176,7 @@ class DatasetFiles:
         url = self.urls[file]
         failed_row = -1
         is_reloaded = False
-        backoff = _Backoff()
+        backoff = Backoff()
         while True:
             try:
                 for first, texts in self._batches(file, row):
@@ -227,14 +190,14 @@ class DatasetFiles:
                 if row != failed_row:
                     failed_row = row
                     is_reloaded = False
-                    backoff = _Backoff()
+                    backoff = Backoff()
                 problem = f"{self._where}: {self._label(file)} cannot be read at row {row + 1} ({error_reason(error)})"
-                if _is_permanent(error, url, is_reloaded=is_reloaded) or backoff.is_exhausted:
+                if is_permanent(error, url, is_reloaded=is_reloaded) or backoff.is_exhausted:
                     raise ConfigError(f"{problem}; check the file and this host's access to it") from error
                 backoff.wait(problem)
                 is_reloaded = is_remote(url) and not is_outage(error)
                 if is_reloaded:
-                    _reload_credentials(url)
+                    reload_credentials(url)
 
     def take_report(self) -> ContentReport:
         """Return the findings in the rows read so far. From now on, each new kind of finding is logged."""

@@ -12,11 +12,11 @@ from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from datasets import config as datasets_config
 from datasets.data_files import DataFilesList, resolve_pattern
 from fsspec.core import url_to_fs
 
 from moe_fragment.coordination.object_store.drivers import missing_driver_message
+from moe_fragment.data.retries import is_remote
 
 LISTING_THREADS = 16  # The size of a remote file that no glob has listed takes one round trip.
 _HTTP = ("http://", "https://")
@@ -41,12 +41,6 @@ def list_bucket(data_files: Mapping[str, Sequence[str]]) -> tuple[dict[str, Any]
             # The second argument only names the cache of a download, which a stream does not have.
             resolved[split] = DataFilesList(urls, [()] * len(urls))
     return resolved, sizes_bytes
-
-
-def is_remote(pattern: str) -> bool:
-    """Return whether `pattern` is in a bucket, or on an HTTP server other than the Hugging Face Hub."""
-    url = pattern.rpartition("::")[2]  # `zip://*::URL` names the members of an archive
-    return "://" in url and not url.startswith(("file://", "hf://", f"{datasets_config.HF_ENDPOINT}/"))
 
 
 def _list_pattern(pattern: str) -> Mapping[str, int | None]:

@@ -147,6 +147,8 @@ def data(context: CheckContext) -> Iterator[Finding]:
         for field, path in context.recipe.data.paths(name, cluster.name).items()
     }
     for field, path in sorted(paths):
+        if "://" in path:  # The check of the datasets reads it.
+            continue
         if not field.endswith(".path"):
             try:
                 yield from _files(field, path, _MAX_FILES_QUICK if context.is_quick else _MAX_FILES)

@@ -35,14 +35,14 @@ class LocalStepsData(DataAssignment):
         self._parts = parts
         self._syncs_every_step = syncs_every_step
         self._lags = lags
-        self._votes = DataVotes(sync.layout, parts)
+        self._votes = DataVotes(sync.layout, parts, plan.reports)
 
     def record_step(self, contributors: Collection[int], *, is_applied: bool) -> None:
         self._mark_pending(contributors, is_applied=is_applied)
         self._publish(is_merged=False, can_end=True)
 
     def before_syncs(self) -> None:
-        self._votes.attach(self._progress.step, self.state.ledger.checksum(), self._local)
+        self._votes.attach(self._progress.step, self.state.ledger.checksum(), self._local, self._plan.reports)
 
     def record_syncs(self, syncs: Sequence[SyncReport], *, is_final: bool) -> None:
         progress = self._progress
@@ -55,6 +55,7 @@ class LocalStepsData(DataAssignment):
                     f"after step {progress.step}, the clusters disagree on which samples each of them has read; "
                     "restart all clusters to resume"
                 )
+            ledger.record_reports(self._votes.reader_reports(progress.step))
             result = self._votes.result(progress.step, syncs)
             keeps_trailing = self._syncs_every_step and not is_final
             ledger.record_outer_step(result, is_final=is_final, keeps_trailing=keeps_trailing)

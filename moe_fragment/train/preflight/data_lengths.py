@@ -12,6 +12,7 @@ from moe_fragment.data.tokenizer import recorded_revisions, run_tokenizer
 from moe_fragment.planning.job import Job
 from moe_fragment.planning.shape import ModelShape
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.epochs import count_passes
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.preflight.planner_inputs import job_from_recipe
 
@@ -77,10 +78,18 @@ def training_sequences(recipe: Recipe, sample: LengthSample) -> float | None:
     if sample.rows is None:
         return None
     data = recipe.data
+    if sample.corpora:  # An epoch lasts until each has been read.
+        return recipe.train.global_batch_size / min(corpus_passes(recipe, sample, 1).values())
     examples = sample.rows * sample.examples_per_row / data.sequences_per_sample * _trained_fraction(recipe)
     if not sample.is_examples:
         return examples * fmean(sample.lengths) / data.sequence_length
     return examples / _examples_per_sequence(recipe, sample)
+
+
+def corpus_passes(recipe: Recipe, sample: LengthSample, steps: int) -> dict[str, float]:
+    """Return how often a run of `steps` reads each corpus."""
+    width = recipe.data.sequence_length + 1
+    return count_passes(recipe, {name: size.tokens / width for name, size in sample.corpora.items()}, steps)
 
 
 def with_lengths(job: Job, recipe: Recipe, sample: LengthSample | None) -> Job:

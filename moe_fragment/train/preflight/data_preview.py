@@ -12,6 +12,7 @@ from rich.text import Text
 from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.data.batch import NO_LOSS, TOKEN_BITS
+from moe_fragment.data.corpora.source import Corpus
 from moe_fragment.data.domains import ExampleDomain, is_plain_text, open_domain, read_datasets
 from moe_fragment.data.examples import split_examples
 from moe_fragment.data.lengths import sample_domain
@@ -24,7 +25,7 @@ from moe_fragment.data.text_source import has_supervised_rows
 from moe_fragment.data.tokenizer import recorded_revisions, run_tokenizer
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DataConfig, path_exists
-from moe_fragment.settings.epochs import steps_for_epochs, total_steps
+from moe_fragment.settings.epochs import count_passes, steps_for_epochs, total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.streams import recorded_commits
 
@@ -57,7 +58,7 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
     domains = []
     for name, readers in recipe.data_readers().items():
         local_readers = [reader for reader in readers if reader in clusters] or [
-            reader for reader in readers if all(map(path_exists, recipe.data.paths(name, reader).values()))
+            reader for reader in readers if all(map(_is_reachable, recipe.data.paths(name, reader).values()))
         ]
         copies = {tuple(recipe.data.paths(name, reader).values()): reader for reader in local_readers}
         descriptions = [_describe(recipe, name, reader, tokenizer) for reader in copies.values()]
@@ -68,6 +69,10 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
     steps = total_steps(recipe) or None
     if recipe.train.epochs and all("sequences" in domain for domain in domains):
         steps = steps_for_epochs(recipe, {domain["name"]: domain["sequences"] for domain in domains})
+    if steps and recipe.data.has_corpora and all("sequences" in domain for domain in domains):
+        passes = count_passes(recipe, {domain["name"]: domain["sequences"] for domain in domains}, steps)
+        for domain in domains:
+            domain["summary"] += f"; the run makes {passes[domain['name']]:.3g} passes over it"
     return {"steps": steps, "domains": domains}
 
 
@@ -109,6 +114,8 @@ def print_preview(report: Mapping[str, Any]) -> None:
         )
         for finding in domain.get("findings", ()):
             console.print(Text(f"  Note: {describe_finding(finding)}.", "yellow"))
+        for note in domain.get("notes", ()):
+            console.print(Text(f"  Note: {note}.", "yellow"))
         for run in domain.get("example", ()):
             text, half = run["text"], _SHOWN_CHARACTERS // 2
             pieces = [text] if len(text) <= _SHOWN_CHARACTERS else [text[:half], text[-half:]]
@@ -124,6 +131,10 @@ def print_preview(report: Mapping[str, Any]) -> None:
         console.print(f"The run has {report['steps']:,} steps.")
 
 
+def _is_reachable(location: str) -> bool:
+    return "://" in location or path_exists(location)
+
+
 def _is_accessible(pattern: str) -> bool:
     try:
         if (path := Path(pattern).expanduser()).is_file():
@@ -131,12 +142,20 @@ def _is_accessible(pattern: str) -> bool:
                 file.read(1)
     except OSError:
         return False
-    return path_exists(pattern)
+    return _is_reachable(pattern)
 
 
 def _describe(recipe: Recipe, name: str, cluster: str, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
     config = recipe.data
     users = config.users(recipe.fleet().names)[name]
+    if config.has_corpora:
+        corpus = Corpus(config, name, cluster, tokenizer)
+        return {
+            "summary": corpus.summary(),
+            "sequences": corpus.record.sequences,
+            "notes": corpus.notes(),
+            "settings": corpus.record.corpus and corpus.record.corpus.settings,
+        }
     if name in config.streamed:  # Opening a stream lists its files and reads the held-out documents.
         commit = recorded_commits(recipe, cluster).get(name)
         stream = StreamedDomain(config, name, cluster, users, tokenizer, revision=commit)
@@ -210,6 +229,8 @@ def _reason_to_skip(recipe: Recipe, name: str, cluster: str) -> str | None:
     """
     config, plain = recipe.data, "plain text, with a loss on every token"
     domain, paths = config.domain(name), config.paths(name, cluster)
+    if config.has_corpora:
+        return None  # Opening it reads only a sample.
     if domain.streaming:
         return "plain text, streamed during training"
     if domain.source == "builtin":

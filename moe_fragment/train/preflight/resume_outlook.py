@@ -11,7 +11,7 @@ from typing import Any
 from moe_fragment.catalog.restore import Policy, plan_restore
 from moe_fragment.catalog.run import list_run
 from moe_fragment.checkpoint.format import Manifest
-from moe_fragment.data.data_state import DataState
+from moe_fragment.data.lane_state import LaneState, check_same_settings, load_data_state
 from moe_fragment.run_directory import MANIFEST, checkpoint_path, read_manifest, saved_steps
 from moe_fragment.schema import ConfigError, load_yaml
 from moe_fragment.settings.epochs import DataRecord, check_resumable, files_changed, total_steps
@@ -40,6 +40,7 @@ def resume_outlook(recipe: Recipe, preview: Mapping[str, Any]) -> Outlook:
     if not step:
         return Outlook(0, steps, _describe_bucket(recipe))
     _check_sync(recipe, step)
+    _check_corpora(recipe, step, preview)
     has_new_data = _has_new_data(recipe, preview)
     if steps is not None:
         _check_length(recipe, step, steps, has_new_data=has_new_data)
@@ -85,6 +86,8 @@ def _describe_bucket(recipe: Recipe) -> str:
 
 def _has_new_data(recipe: Recipe, preview: Mapping[str, Any]) -> bool:
     """Return whether the datasets on this machine differ from those of the run's last start."""
+    if recipe.data.has_corpora:  # `_check_corpora` refuses the changes that would matter.
+        return False
     fingerprints = {domain["name"]: domain.get("fingerprint") for domain in preview["domains"]}
     for cluster in recipe.fleet().names:
         directory = recipe.run_directory / cluster
@@ -117,7 +120,7 @@ def _check_length(recipe: Recipe, step: int, steps: int, *, has_new_data: bool) 
     if (saved := _find_manifest(recipe, step)) is None:
         return
     directory, manifest = saved
-    state = DataState.from_json(manifest.progress().data_state)
+    state = load_data_state(manifest.progress().data_state)
     check_resumable(
         recipe.with_steps(steps), directory, state.count_full_steps(step, recipe.train.global_batch_size)
     )
@@ -126,6 +129,16 @@ def _check_length(recipe: Recipe, step: int, steps: int, *, has_new_data: bool) 
             f"data: the training data or its settings changed since step {step}, so run {recipe.name} would skip "
             f"some examples and repeat others. Restore the data to finish its epochs. {describe_new_stage(recipe)}"
         )
+
+
+def _check_corpora(recipe: Recipe, step: int, preview: Mapping[str, Any]) -> None:
+    """Refuse a corpus that cannot continue from its saved position, as the ranks would."""
+    saved = _find_manifest(recipe, step)
+    state = saved and load_data_state(saved[1].progress().data_state)
+    if isinstance(state, LaneState):
+        current = {domain["name"]: domain.get("settings") or {} for domain in preview["domains"]}
+        for source in state.ledger.lanes.sources:
+            check_same_settings(source.name, source.settings, current.get(source.name, {}))
 
 
 def _check_sync(recipe: Recipe, step: int) -> None:

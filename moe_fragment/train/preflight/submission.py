@@ -23,6 +23,7 @@ def check_before_renting(recipe: Recipe) -> list[str]:
     with tempfile.TemporaryDirectory() as empty:  # a local run of the same name is unrelated
         recipe = recipe.model_copy(update={"model": model, "out": empty})
         check_model(recipe, recipe.fleet())
-        if any(domain.source == "hub" for domain in recipe.data.domains.values()):
+        domains = recipe.data.domains.values()
+        if any(domain.source == "hub" or "://" in str(domain.files) for domain in domains):
             return []
         return read_sample(recipe, _SAMPLED_ROWS).report.lines()

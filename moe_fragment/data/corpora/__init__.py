@@ -1,0 +1,1 @@
+"""Reads corpora as they are published, in any size, while training runs."""
