@@ -33,6 +33,7 @@ def write_recipe(
         "data.seed": seed,
         "data.sequence_length": LENGTH,
         "data.eval_sequences": EVAL_SEQUENCES,
+        "data.domains.train.source": "files",  # The simulation reads sequences by their index.
         "train.steps": STEPS,
         "train.global_batch_size": BATCH,
         "train.eval_every": 0,

@@ -170,6 +170,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as out:
         fixed = [f"out={out}", "train.eval_every=0", "train.sample_tokens=0", "train.checkpoint_every=0"]
         fixed += ["train.gradient_accumulation_steps=1", "model.activation_checkpointing=false"]
+        fixed.append("data.domains.train.source=files")  # The peers read sequences by their index.
         fixed.append(f"train.warmup_steps={steps}")  # In a longer warm-up, the loss would hardly fall.
         recipes = {
             side: Recipe.load(

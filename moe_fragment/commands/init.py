@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import glob
 import json
 import os
 import re
@@ -20,6 +19,7 @@ from moe_fragment.commands import Json, Overrides, print_json, print_warnings, s
 from moe_fragment.commands.export import parse_step
 from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.shipped import RECIPE_FILE, home
+from moe_fragment.starter.data_option import parse_data
 
 if TYPE_CHECKING:
     from moe_fragment.starter.proposal import Proposal
@@ -64,11 +64,12 @@ def init(
         ),
     ] = None,
     data: Annotated[
-        str | None,
+        list[str] | None,
         typer.Option(
-            metavar="FILE",
-            help="Training data, such as JSONL, CSV, Parquet or text: a local file, directory or glob. "
-            "Default: bundled sample conversations.",
+            metavar="PATH[:WEIGHT]",
+            help="Training data, such as JSONL, CSV, Parquet or text: a local file, directory or glob. A corpus for "
+            "pre-training may also be a bucket prefix, a Hugging Face Hub dataset, or tokens of Megatron or llm.c. "
+            "Repeat the option to mix datasets. Default: bundled sample conversations.",
         ),
     ] = None,
     cluster: Annotated[
@@ -136,6 +137,7 @@ def init(
       moe-fragment init tune --data chats.jsonl model.lora.r=64 train.epochs=1
       moe-fragment init align --model runs/tune --step best --data pairs.jsonl
       moe-fragment init new --data text/ --size 30B --topology sites.yaml
+      moe-fragment init new --data s3://mine/web:9 --data code/:1 --size 30B
     """
     if re.match(r"[a-z_]+(\.\w+)+=", str(directory)):
         raise typer.BadParameter(f"name a directory before the override {directory}", param_hint="DIRECTORY")
@@ -209,7 +211,7 @@ def write_starter(directory: Path) -> list[Path]:
 def write_finetune(
     directory: Path,
     model: str | None,
-    data: str | None,
+    data: str | Sequence[str] | None,
     *,
     clusters: Sequence[str] = (),
     topology: Path | None = None,
@@ -225,9 +227,10 @@ def write_finetune(
         ConfigError: an input is invalid, the model does not fit, or an output file exists. Nothing is written.
     """
     _check_free(directory, _FILES)
-    data_path = str(_bundled_data()) if data is None else _resolve_data(data)
+    sources = parse_data(str(_bundled_data()) if data is None else data)
     _report("sampling the data and planning")
     with heavy_imports():
+        from moe_fragment.starter.datasets import with_datasets
         from moe_fragment.starter.finetune import propose
         from moe_fragment.starter.hardware import find_hardware
         from moe_fragment.starter.request import Request
@@ -243,13 +246,14 @@ def write_finetune(
             model=stage.source.pretrained,
             adapter=stage.source.adapter,
             origin=stage.origin,
-            data=data_path,
+            data={},
             data_fields=stage.tokenizer_fields(),
             is_placeholder_data=data is None,
             hardware=hardware,
             bucket=bucket or stage.bucket,
             overrides=overrides,
         )
+        request = with_datasets(request, sources)
         proposal = propose(request)
         stage.check_new_run(proposal.recipe)
         warnings = [*stage.source.warnings, *check_weights(proposal.recipe)]
@@ -261,7 +265,7 @@ def write_finetune(
 
 def write_pretraining(
     directory: Path,
-    data: str | None,
+    data: str | Sequence[str] | None,
     *,
     size: str | None = None,
     budget: str | None = None,
@@ -283,9 +287,10 @@ def write_pretraining(
     if data is None and (size or budget):
         raise ConfigError("--data: required for a new model; give a file, directory or glob of plain text")
     _check_free(directory, _FILES)
-    data_path = str(_bundled_data()) if data is None else _resolve_data(data)
+    sources = parse_data(str(_bundled_data()) if data is None else data)
     _report("sampling the data")
     with heavy_imports():
+        from moe_fragment.starter.datasets import with_datasets
         from moe_fragment.starter.hardware import find_hardware
         from moe_fragment.starter.new_model import propose_new_model
         from moe_fragment.starter.request import Request
@@ -294,7 +299,7 @@ def write_pretraining(
     request = Request(
         name=_run_name(directory),
         model=None,
-        data=data_path,
+        data={},
         is_placeholder_data=data is None,
         hardware=find_hardware(topology, clusters),
         bucket=bucket,
@@ -302,6 +307,7 @@ def write_pretraining(
         size=parameters,
         budget=limit,
     )
+    request = with_datasets(request, sources)
     tokenizer = directory / _TOKENIZER
     with nullcontext() if request.sets("data.tokenizer") else new_folder(tokenizer):
         outcome = _write_proposal(directory, request, propose_new_model(request, tokenizer, _report))
@@ -349,17 +355,6 @@ def _write_proposal(
 
 def _bundled_data() -> Path:
     return home() / "recipes" / "data" / "helpdesk.jsonl"
-
-
-def _resolve_data(data: str) -> str:
-    from moe_fragment.schema import ConfigError
-
-    path = os.path.expanduser(data)
-    if os.path.exists(path):
-        return os.path.abspath(path)
-    if any(glob.iglob(path, recursive=True)):
-        return os.path.join(glob.escape(os.getcwd()), path)
-    raise ConfigError(f"--data: no file matches {data!r}; give a local file, directory or glob")
 
 
 def _check_has_experts(model: str) -> None:

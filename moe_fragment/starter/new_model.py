@@ -30,7 +30,7 @@ from moe_fragment.starter.plan import default_fields, plan
 from moe_fragment.starter.proposal import Proposal, complete, count_steps, fleet_for, job_for
 from moe_fragment.starter.request import Request
 from moe_fragment.train.model_builder import configuration_of
-from moe_fragment.train.preflight.data_lengths import read_sample, with_workload
+from moe_fragment.train.preflight.data_lengths import corpus_passes, read_sample, with_workload
 from moe_fragment.train.preflight.planned_recipe import written_fields
 from moe_fragment.units import format_count
 
@@ -155,7 +155,7 @@ def _designer(recipe: Recipe, request: Request, sample: LengthSample) -> ModelDe
             raise ConfigError(f"model.config.{name}: expected an integer of at least 1, got {value!r}")
     has_tokenizer = request.sets("data.tokenizer")
     if not has_tokenizer:
-        sample = replace(sample, lengths=tuple(math.ceil(size / _BYTES_PER_TOKEN) for size in sample.lengths))
+        sample = sample.scaled(1 / _BYTES_PER_TOKEN)
     # The user's fields are valid only together with the designed ones.
     placeholder = recipe.model_copy(update={"model": recipe.model.model_copy(update={"config": {}})})
     job = job_for(placeholder, sample, Design.of_size(MIN_PARAMETERS).shape)
@@ -201,7 +201,8 @@ def _within_budget(proposal: Proposal, request: Request, budget: Budget) -> Prop
     available = scaling.MAX_EPOCHS * (pretraining.epoch_tokens(proposal.recipe, sample) or math.inf)
     steps = int(min(budget.tokens(row), available) / row.tokens_per_step)
     fields = written_fields(proposal.recipe)
-    fields["train"].pop("epochs")
+    fields["train"].pop("epochs", None)
+    fields["train"].pop("steps", None)
     fields["train"].pop("eval_every", None)
     fields["model"].pop("compile", None)
     while steps:
@@ -230,7 +231,14 @@ def _length_warnings(proposal: Proposal) -> Iterator[str]:
         return
     tokens = steps * row.tokens_per_step
     per_epoch = pretraining.epoch_tokens(proposal.recipe, proposal.sample)
-    if per_epoch and round(tokens / per_epoch) > scaling.MAX_EPOCHS:
+    if len(proposal.sample.corpora) > 1:
+        for name, passes in corpus_passes(proposal.recipe, proposal.sample, steps).items():
+            if round(passes) > scaling.MAX_EPOCHS:
+                yield (
+                    f"the run reads {name} {passes:,.0f} times, but more than {scaling.MAX_EPOCHS} passes gain little; "
+                    "lower its weight, add text, or shorten the run"
+                )
+    elif per_epoch and round(tokens / per_epoch) > scaling.MAX_EPOCHS:
         yield (
             f"the run reads its {format_count(per_epoch)} tokens {tokens / per_epoch:,.0f} times, but more than "
             f"{scaling.MAX_EPOCHS} passes gain little; add text, or shorten the run"

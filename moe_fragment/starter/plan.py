@@ -69,7 +69,7 @@ def default_fields(request: Request) -> dict[str, Any]:
         },
         "model": {**weights, "activation_checkpointing": True},
         "data": {
-            "domains": {"train": {"source": "files", "files": request.data}},
+            "domains": request.domains,
             "sequence_length": _DEFAULT_LENGTH,
             **request.data_fields,
         },

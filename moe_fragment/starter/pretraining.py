@@ -12,7 +12,8 @@ from moe_fragment.planning.shape import ModelShape
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.starter.request import Request
 from moe_fragment.starter.workload import MIN_BATCH
-from moe_fragment.train.preflight.data_lengths import mean_length, training_sequences
+from moe_fragment.train.preflight.data_lengths import corpus_passes, mean_length, training_sequences
+from moe_fragment.train.preflight.planned_recipe import written_fields
 
 _WEIGHT_DECAY = 0.1
 _HELD_OUT_TOKENS = 1e7
@@ -25,9 +26,20 @@ def is_pretraining(recipe: Recipe, sample: LengthSample | None) -> bool:
 
 
 def epoch_tokens(recipe: Recipe, sample: LengthSample) -> float | None:
-    """Estimate the tokens in one epoch, or return None if the size of the data is unknown."""
+    """Estimate the tokens in one epoch, or return None if the size of the data is unknown.
+
+    In a weighted mixture of corpora, these are the tokens after which the one with the largest share is read once.
+    """
+    if _is_weighted(recipe):
+        passes = corpus_passes(recipe, sample, 1)
+        main = max(passes, key=lambda name: passes[name] * sample.corpora[name].tokens)
+        return recipe.train.global_batch_size * recipe.data.sequence_length / passes[main]
     sequences = training_sequences(recipe, sample)
     return sequences and sequences * mean_length(recipe, sample)
+
+
+def _is_weighted(recipe: Recipe) -> bool:
+    return recipe.data.has_corpora and not recipe.data.mixes_by_size
 
 
 def default_epochs(shape: ModelShape, tokens_per_epoch: float | None) -> int:
@@ -53,20 +65,34 @@ def with_workload(
     epochs: float = 1 if recipe.model.pretrained else default_epochs(shape, per_epoch)
     if tokens and per_epoch:
         epochs = tokens / per_epoch
-    recipe = request.update(recipe, "train", epochs=epochs, weight_decay=_WEIGHT_DECAY, schedule="linear")
+    fields = written_fields(recipe)
+    if recipe.data.has_corpora and not request.sets("train.steps"):
+        fields["train"].pop("steps", None)
+    fields["train"] |= {"epochs": epochs, "weight_decay": _WEIGHT_DECAY, "schedule": "linear"}
+    recipe = request.build(fields)
     length = mean_length(recipe, sample)
+    # `train.epochs` would last until the corpus with the smallest share is read, however often that repeats the others.
+    is_by_steps = _is_weighted(recipe) and not request.sets("train.epochs", "train.steps")
     if recipe.train.epochs and per_epoch:
-        tokens = recipe.train.epochs * per_epoch
+        sequences = training_sequences(recipe, sample) or 0
+        tokens = recipe.train.epochs * (per_epoch if is_by_steps else sequences * length)
     tokens = tokens or scaling.optimal_tokens(shape)
     ranks = sum(recipe.fleet().sizes)
     batch = global_batch_size(shape, length, tokens, ranks)
     if recipe.train.steps:
         batch = _batch_for_steps(shape, length, recipe.train.steps, ranks)
-    return request.update(recipe, "train", global_batch_size=batch)
+    fields = written_fields(recipe)
+    fields["train"]["global_batch_size"] = batch
+    if is_by_steps:
+        del fields["train"]["epochs"]
+        fields["train"] = {"steps": math.ceil(tokens / (batch * length)), **fields["train"]}
+    return request.build(fields)
 
 
 def _with_held_out_fraction(recipe: Recipe, request: Request, sample: LengthSample) -> Recipe:
     """Hold out less than the default fraction of a large text."""
+    if recipe.data.has_corpora:  # `with_datasets` has chosen it.
+        return recipe
     fraction = float(f"{_HELD_OUT_TOKENS / (epoch_tokens(recipe, sample) or 1):.1g}")
     if fraction >= recipe.data.eval_fraction or any(
         domain.eval_files for domain in recipe.data.domains.values()
@@ -118,7 +144,8 @@ def reasons(recipe: Recipe) -> dict[str, str]:
         rate = "about where pre-training ended (arXiv:2407.07263), adapted to this batch size"
         epochs = "one pass over the text"
     return {
-        "data.eval_fraction": "about ten million tokens suffice for validation",
+        "data.eval_fraction": "enough for validation",
+        "train.steps": "whole passes over the dataset with the largest weight",
         "train.epochs": epochs,
         "train.epochs=1": epochs,
         "train.global_batch_size": f"sequences per step; grows with the compute ({scaling.SOURCE})",

@@ -12,6 +12,7 @@ import yaml
 
 from moe_fragment.planning.cost_model.outer_state import quantizes_gradients
 from moe_fragment.schema import dump_yaml
+from moe_fragment.settings.data import CORPUS
 from moe_fragment.shipped import RECIPE_FILE
 from moe_fragment.starter.objective import default_learning_rate
 from moe_fragment.starter.proposal import Proposal
@@ -148,6 +149,14 @@ def _specific_reasons(proposal: Proposal) -> dict[str, str]:
     reasons["data.domains.train.files"] = f"the last {held_out} is held out, unless you add eval_files"
     if getattr(recipe.data.domains.get("train"), "eval_files", None):
         reasons["data.domains.train.files"] = "the training data"
+    for name, domain in recipe.data.domains.items():
+        path = f"data.domains.{name}"
+        if domain.source == CORPUS:
+            reasons[f"{path}.source"] = "read and tokenized during training; the format is detected"
+            reasons[f"{path}.files"] = f"a validation split is held out, or else {held_out} of the documents"
+            reasons[f"{path}.revision"] = "the current commit, so that the text cannot change during the run"
+        elif name != "train":
+            reasons[f"{path}.source"] = _REASONS["data.domains.train.source"]
     objective = recipe.objective
     method = "without" if recipe.model.lora is None else "with"
     reasons["train.objective"] = f"the data suits {objective.title}"

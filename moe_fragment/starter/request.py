@@ -31,7 +31,8 @@ class Request:
     name: str
     model: str | None
     """None for a new model."""
-    data: str
+    data: str | Mapping[str, Mapping[str, Any]]
+    """The path of one local dataset, or the fields of each dataset by name."""
     is_placeholder_data: bool
     """Whether the user is expected to replace the data, whose lengths then say nothing."""
     hardware: Hardware
@@ -46,6 +47,13 @@ class Request:
     size: float | None = None
     """The total parameters of a new model."""
     budget: Budget | None = None
+
+    @property
+    def domains(self) -> dict[str, dict[str, Any]]:
+        """The recipe's `data.domains` before the overrides."""
+        if isinstance(self.data, str):
+            return {"train": {"source": "files", "files": self.data}}
+        return {name: dict(fields) for name, fields in self.data.items()}
 
     def sets(self, *paths: str) -> bool:
         """Return whether an override sets one of these fields or sections, or a part of one."""

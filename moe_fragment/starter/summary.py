@@ -26,6 +26,7 @@ from moe_fragment.planning.search.recommend import is_exact
 from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.prose import join_names
 from moe_fragment.starter.alternatives import Alternative
+from moe_fragment.starter.datasets import describe_corpora
 from moe_fragment.starter.evaluation_cost import dispatch_s, generated_token_s
 from moe_fragment.starter.proposal import Proposal, count_steps
 from moe_fragment.starter.request import LAYOUT_SECTIONS
@@ -101,6 +102,8 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
         f", packed into sequences of {data.sequence_length:,}" if data.packing and sample.is_examples else ""
     )
     yield f"data    {rows}{kind} of {fmean(sample.lengths):,.0f} tokens on average{packed}"
+    if sample.corpora:
+        yield from describe_corpora(proposal)
     if proposal.recipe.model.pretrained is None:
         sizes = f"{format_count(figures['parameters'])} parameters, {format_count(figures['active_parameters'])} active"
         yield f"model   {', '.join(filter(None, [sizes, proposal.architecture]))}"
@@ -249,6 +252,8 @@ def summary_notes(proposal: Proposal) -> Iterator[str]:
     if better and not proposal.unknown_speeds:
         yield f"{better[0].lower()}{better[1:]}, so run init again with only that cluster"
     yield from proposal.notes
+    for name, corpus in proposal.sample.corpora.items() if proposal.sample else ():
+        yield from (f"dataset {name}: {note}" for note in corpus.notes)
     is_text = proposal.sample is not None and not proposal.sample.is_examples
     if is_text and proposal.recipe.model.lora is not None and proposal.recipe.model.adapter is None:
         yield "LoRA learns less from plain text than all weights do; for continued pre-training, add model.lora=null"
@@ -268,8 +273,10 @@ def summary_notes(proposal: Proposal) -> Iterator[str]:
         model = proposal.recipe.model
         names = dict.fromkeys((model.pretrained, model.adapter, proposal.recipe.data.tokenizer))
         local = [name for name in names if name and os.path.isdir(name)]
-        inputs = join_names(["the data", *local])
-        yield f"install the package on {join_names(remote)}, and copy {inputs} to the same path there"
+        corpora = proposal.sample.corpora.values() if proposal.sample else ()
+        inputs = local if corpora and all(each.is_remote for each in corpora) else ["the data", *local]
+        copying = f", and copy {join_names(inputs)} to the same path there" if inputs else ""
+        yield f"install the package on {join_names(remote)}{copying}"
     if any(cluster.accelerator != "cpu" and not cluster.is_on_platform for cluster in clusters):
         for extra in proposal.extras:
             yield f"install the package with its `{extra}` extra, which has the fast GPU kernels of this model"
