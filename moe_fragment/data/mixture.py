@@ -135,12 +135,6 @@ class ClusterData:
         )
         """Whether any cluster may have a dataset that is large enough for `FeistelOrder`. Equal on all clusters."""
         self.uses_feistel = self.may_be_large
-        self.facts = {
-            "data.tokenizer": self._tokenizer_hash,
-            "data.chat_template": stable_hash(self.tokenizer.chat_template),
-            **{f"data.domains.{name}": self.records[name].fingerprint for name in self.common},
-        }
-        """Hashes that must be equal on all clusters, by recipe field."""
         self.uses_default_template = False
         if any(isinstance(domain, ExampleDomain) and domain.is_templated for domain in self.opened.values()):
             self.use_default_template()

@@ -15,7 +15,7 @@ from moe_fragment.launch.startup_phases import PHASES
 
 REPLACED = 3
 """Exit code of a `join` that was replaced. With 0 or 2, Kubernetes would end the Job, including the replacement."""
-_ADMITTED_PHASE = PHASES.index("building the model")
+_ADMITTED_PHASE = PHASES.index("loading the data")
 
 
 class ClusterReplacedError(LaunchError):

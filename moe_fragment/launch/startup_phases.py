@@ -11,8 +11,8 @@ import sys
 
 PHASES = (
     "importing torch and DeepSpeed",
-    "loading the data",
     "waiting for the other clusters",
+    "loading the data",
     "building the model",
     "receiving the expert replicas",
     "taking the first step",

@@ -132,7 +132,6 @@ class FleetManager:
         self._cleanup.callback(self._inference.stop)
         self._model_saver: ModelSaver | None = None
         self._cleanup.enter_context(avoid_cudnn_attention())
-        announce_phase("building the model")
 
     @classmethod
     def from_env(cls) -> FleetManager:
@@ -145,6 +144,7 @@ class FleetManager:
         fleet = cls(config, init_world(config, cluster=cluster, coordinator=coordinator))
         fleet._loading.enter_context(fleet.local_work(loading=True))
         atexit.register(fleet.close)
+        announce_phase("building the model")
         return fleet
 
     def build(

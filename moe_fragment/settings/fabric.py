@@ -36,8 +36,8 @@ class FabricConfig(RecipeSection):
     join_timeout_s: Duration = Field(default=600.0, alias="join_timeout")
     """Maximum wait for all clusters at startup. It is long because job queues start clusters at different times."""
     load_timeout_s: Duration = Field(default=7200.0, alias="load_timeout")
-    """How long a connected cluster may take to download and load the model, or to load a checkpoint, before the other
-    clusters' timeouts start to run."""
+    """How long a connected cluster may take to tokenize its data, or to load the model or a checkpoint, before the
+    other clusters' timeouts start to run."""
     quorum_timeout_s: Duration = Field(default=120.0, alias="quorum_timeout")
     """Maximum wait for the other clusters at the start of a step. It must cover the slowest cluster's step time."""
     exchange_timeout_s: Duration = Field(default=60.0, alias="exchange_timeout")

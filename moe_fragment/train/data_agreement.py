@@ -9,11 +9,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from transformers import PreTrainedTokenizerBase
+
 from moe_fragment.data.domains import ExampleDomain, TextDomain
 from moe_fragment.data.mixture import BOS_MARK, FEISTEL_MARK, ClusterData
 from moe_fragment.data.rendering.deepseek import uses_deepseek_format
 from moe_fragment.data.sampling.domain import check_local_text
-from moe_fragment.data.tokenizer import bos_prefix, recorded_revisions, run_tokenizer
+from moe_fragment.data.tokenizer import recorded_revisions, run_tokenizer
 from moe_fragment.fabric import Fabric
 from moe_fragment.models.packing import batch_layout
 from moe_fragment.prose import join_names
@@ -21,7 +23,7 @@ from moe_fragment.run_directory import (
     latest_manifest,
 )
 from moe_fragment.schema import ConfigError
-from moe_fragment.settings.data import DomainRecord
+from moe_fragment.settings.data import DataConfig, DomainRecord
 from moe_fragment.settings.epochs import (
     DataRecord,
     count_passes,
@@ -36,8 +38,15 @@ from moe_fragment.train.model_builder import configuration_of
 from moe_fragment.train.streams import recorded_commits
 
 
-def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterData:
-    """Open the datasets that `cluster` reads.
+def recipe_tokenizer(recipe: Recipe) -> PreTrainedTokenizerBase:
+    """Load the recipe's tokenizer, at the revision that its run began with."""
+    return run_tokenizer(recipe.data, recorded_revisions(recipe, recipe.model))
+
+
+def open_data(
+    recipe: Recipe, cluster: str, *, tokenizer: PreTrainedTokenizerBase | None = None, add_bos: bool = True
+) -> ClusterData:
+    """Open the datasets that `cluster` reads. `tokenizer` is the result of `recipe_tokenizer`, if it is loaded.
 
     `add_bos` allows adding beginning-of-sequence (BOS) tokens. It is ignored when resuming a run that was started
     without BOS tokens, so that the tokenization stays the same.
@@ -48,7 +57,7 @@ def open_data(recipe: Recipe, cluster: str, *, add_bos: bool = True) -> ClusterD
         recipe.data,
         names,
         names.index(cluster),
-        tokenizer=run_tokenizer(recipe.data, recorded_revisions(recipe, recipe.model)),
+        tokenizer=tokenizer or recipe_tokenizer(recipe),
         readers=recipe.data_readers(),
         rates=sampling_rates(recipe) if recipe.train.epochs else None,
         rates_after_change=sampling_rates(recipe),
@@ -64,32 +73,31 @@ def agree_on_data(recipe: Recipe, data: ClusterData, fabric: Fabric) -> tuple[Re
     Raises:
         ConfigError: two copies of a dataset differ, or `train.epochs` needs the size of an absent cluster's data.
     """
-    if data.is_site_local or data.may_be_large or data.corpora or bos_prefix(data.tokenizer):
-        earlier = DataRecord.read(recipe.run_directory / data.cluster).domains
-        local = {
-            "cluster": data.cluster,
-            "add_bos": data.add_bos,
-            "saved_fingerprint": _saved_fingerprint(recipe, data.cluster),
-            "default_template": data.uses_default_template,
-            "domains": {name: record.model_dump() for name, record in data.records.items()},
-            "earlier": {name: record.model_dump() for name, record in earlier.items()},
-        }
-        reports = fabric.gather("data", local, kept=True)
-        _compare_copies([*reports, local])
-        if data.add_bos and not all(report["add_bos"] for report in reports):
-            data = open_data(recipe, data.cluster, add_bos=False)  # this cluster has lost its checkpoints
-        saved = [report["saved_fingerprint"] for report in reports if report["saved_fingerprint"]]
-        if not all(fingerprint.endswith(FEISTEL_MARK) for fingerprint in saved):
-            data.shuffle_in_memory()  # a run keeps the order that it began with
-        if any(report["default_template"] for report in reports):
-            data.use_default_template()
-        data.records |= {
-            name: DomainRecord(**record)
-            for source in ("earlier", "domains")
-            for report in reports
-            for name, record in report[source].items()
-            if name in data.domains
-        }
+    earlier = DataRecord.read(recipe.run_directory / data.cluster).domains
+    local = {
+        "cluster": data.cluster,
+        "add_bos": data.add_bos,
+        "saved_fingerprint": _saved_fingerprint(recipe, data.cluster),
+        "default_template": data.uses_default_template,
+        "domains": {name: record.model_dump() for name, record in data.records.items()},
+        "earlier": {name: record.model_dump() for name, record in earlier.items()},
+    }
+    reports = fabric.gather("data", local, kept=True)
+    _compare_copies(recipe.data, [*reports, local])
+    if data.add_bos and not all(report["add_bos"] for report in reports):
+        data = open_data(recipe, data.cluster, add_bos=False)  # this cluster has lost its checkpoints
+    saved = [report["saved_fingerprint"] for report in reports if report["saved_fingerprint"]]
+    if not all(fingerprint.endswith(FEISTEL_MARK) for fingerprint in saved):
+        data.shuffle_in_memory()  # a run keeps the order that it began with
+    if any(report["default_template"] for report in reports):
+        data.use_default_template()
+    data.records |= {
+        name: DomainRecord(**record)
+        for source in ("earlier", "domains")
+        for report in reports
+        for name, record in report[source].items()
+        if name in data.domains
+    }
     for name, readers in data.readers.items():
         if name not in data.records and recipe.data.has_corpora:
             raise ConfigError(
@@ -175,7 +183,7 @@ def _findings(data: ClusterData, name: str) -> list[str]:
         return [f"its columns could not be checked ({error})"]
 
 
-def _compare_copies(reports: Sequence[Mapping[str, Any]]) -> None:
+def _compare_copies(config: DataConfig, reports: Sequence[Mapping[str, Any]]) -> None:
     first: dict[str, tuple[str, str]] = {}
     for report in reports:
         for name, record in report["domains"].items():
@@ -188,9 +196,20 @@ def _compare_copies(reports: Sequence[Mapping[str, Any]]) -> None:
                     "restore the files, or restart all clusters"
                 )
             raise ConfigError(
-                f"data.domains.{name}: differs between clusters {cluster} and {report['cluster']}; copy the same "
-                "files to both, or list them as separate datasets in data.domains and assign those in data.mixture"
+                f"data.domains.{name}: differs between clusters {cluster} and {report['cluster']}; "
+                f"{_advice_on_copies(config, name)}"
             )
+
+
+def _advice_on_copies(config: DataConfig, name: str) -> str:
+    if config.domains[name].source == "builtin":
+        return "the built-in corpus depends on Python's version, so install the same one on both"
+    if name in config.streamed:
+        return "stream the same `revision` and `data_files` on both"
+    return (
+        "copy the same files to both, or list them as separate datasets in data.domains and assign those in "
+        "data.mixture"
+    )
 
 
 def _saved_fingerprint(recipe: Recipe, cluster: str) -> str | None:

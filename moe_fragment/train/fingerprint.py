@@ -1,13 +1,16 @@
-"""Prepares the hashes with which clusters check that they use the same training data.
+"""Prepares the hashes with which joining clusters check that they tokenize alike.
 
 Each hash gets a readable name, so that an error message can say what differs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Any
 
+from transformers import PreTrainedTokenizerBase
+
+from moe_fragment.data.corpus import stable_hash
+from moe_fragment.data.tokenizer import tokenizer_fingerprint
 from moe_fragment.settings.recipe import Recipe
 
 _REVISION_HINT = (
@@ -16,23 +19,17 @@ _REVISION_HINT = (
 )
 
 
-def joining_facts(recipe: Recipe, data: Mapping[str, str]) -> dict[str, Any]:
-    """Return the hashes of the training data that clusters compare at startup.
+def joining_facts(recipe: Recipe, tokenizer: PreTrainedTokenizerBase) -> dict[str, Any]:
+    """Return the values that clusters compare on joining. Their keys appear in the error message.
 
-    `data` maps recipe fields, such as `data.tokenizer`, to hashes. The result's keys appear in the error message if
-    clusters disagree, so some keys get a troubleshooting hint appended.
+    The datasets are compared later, by `agree_on_data`.
     """
-    hints = {
-        f"data.domains.{name}": " (the built-in corpus depends on Python's version)"
-        if domain.source == "builtin"
-        else " (clusters with different files need separate domains in data.mixture)"
-        for name, domain in recipe.data.domains.items()
-    }
-    for name in recipe.data.streamed:
-        hints[f"data.domains.{name}"] = " (all clusters must stream the same `revision` and `data_files`)"
+    hint = _REVISION_HINT if recipe.model.pretrained else ""
     facts: dict[str, Any] = {}
     if recipe.model.pretrained:
         facts["recipe model.pretrained"] = "set"  # paths may differ; `agree_on_base` compares the content
         facts["recipe model.adapter"] = recipe.model.adapter and "set"
-        hints |= dict.fromkeys(("data.tokenizer", "data.chat_template"), _REVISION_HINT)
-    return facts | {f"{field}{hints.get(field, '')}": digest for field, digest in data.items()}
+    return facts | {
+        f"data.tokenizer{hint}": tokenizer_fingerprint(tokenizer),
+        f"data.chat_template{hint}": stable_hash(tokenizer.chat_template),
+    }

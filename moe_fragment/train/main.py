@@ -15,7 +15,7 @@ from moe_fragment.import_speedup import heavy_imports
 from moe_fragment.launch.exit_codes import input_error_code
 from moe_fragment.launch.exit_record import ExitRecord, report_error
 from moe_fragment.launch.out_of_memory import explain_out_of_memory
-from moe_fragment.launch.startup_phases import announce_phase, write_log
+from moe_fragment.launch.startup_phases import write_log
 from moe_fragment.observe.run_warnings import run_warnings
 
 _PEER_EXIT_S = 1.0
@@ -56,7 +56,6 @@ def main(argv: list[str] | None = None) -> None:
         with heavy_imports():
             world = init_world(recipe, cluster=options.cluster, coordinator=options.coordinator)
             from moe_fragment.train.trainer import train_recipe
-        announce_phase("loading the data")
         train_recipe(recipe, world)
         world.leave()
         # One rank per launcher reports. Only a launcher of the whole fleet has a store.

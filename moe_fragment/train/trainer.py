@@ -18,10 +18,17 @@ from moe_fragment import (
     TrainingStopped,
     World,
 )
+from moe_fragment.launch.startup_phases import announce_phase
 from moe_fragment.optim.lr_schedule import learning_rate
 from moe_fragment.train.batches import RecipeBatches
 from moe_fragment.train.corpus_batches import CorpusBatches
-from moe_fragment.train.data_agreement import agree_on_data, data_notes, open_data, record_data
+from moe_fragment.train.data_agreement import (
+    agree_on_data,
+    data_notes,
+    open_data,
+    recipe_tokenizer,
+    record_data,
+)
 from moe_fragment.train.evaluation import HeldOutEvaluator
 from moe_fragment.train.fingerprint import joining_facts
 from moe_fragment.train.losses import recipe_objective
@@ -42,8 +49,16 @@ class RecipeTrainer:
         self._objective = recipe_objective(recipe)
         link_checkpoints(recipe, world)
         check_model(recipe, recipe.fleet())
-        self.data = open_data(recipe, world.cluster)
-        self.fleet = FleetManager(recipe, world, facts=joining_facts(recipe, self.data.facts))
+        tokenizer = recipe_tokenizer(recipe)
+        self.fleet = FleetManager(recipe, world, facts=joining_facts(recipe, tokenizer))
+        announce_phase("loading the data")
+        try:
+            with self.fleet.local_work(loading=True):  # Peers wait while this cluster tokenizes.
+                self.data = open_data(recipe, world.cluster, tokenizer=tokenizer)
+        except BaseException:
+            self.fleet.close()
+            raise
+        announce_phase("building the model")
         self.recovery = MemoryRecovery(recipe, self.fleet)
 
     def prepare(self) -> None:

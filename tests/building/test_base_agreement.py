@@ -7,6 +7,7 @@ import pytest
 
 from moe_fragment.building.base_agreement import agree_on_base
 from moe_fragment.building.spec import ModelSpec
+from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.fabric import FleetError
 from moe_fragment.fabric.threads import in_threads
 from moe_fragment.models.pretrained.source import Source
@@ -45,7 +46,10 @@ def test_weights_are_not_needed_before_connecting(base, tmp_path, monkeypatch):
     (snapshot / "model.safetensors").unlink()
     local, remote = (load(finetune_recipe(tmp_path / "ada", model)) for model in (base, "lab/tiny"))
     check_model(remote, remote.fleet())
-    assert remote.facts() | joining_facts(remote, {}) == local.facts() | joining_facts(local, {})
+    tokenizer = byte_tokenizer()
+    assert remote.facts() | joining_facts(remote, tokenizer) == local.facts() | joining_facts(
+        local, tokenizer
+    )
     change_one_expert(base)
     shutil.copy(base / "model.safetensors", snapshot)
     with pytest.raises(ConfigError, match="has different weights"):

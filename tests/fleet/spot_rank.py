@@ -9,6 +9,7 @@ states of the model by a hash of the trainable weights. Nothing here reads the p
 * `stall_after`: block once this many steps are trained on this machine, until the key is changed.
 * `corrupt`: overwrite a weight with a huge value after the next step, once for each new number.
 
+The environment variable `TOKENIZE_S` adds so many seconds to opening a dataset.
 SIGUSR1 makes a process print the stacks of its threads.
 """
 
@@ -26,6 +27,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from moe_fragment.data import mixture
 from moe_fragment.data.tokenizer import byte_tokenizer
 from moe_fragment.fabric import Fabric
 from moe_fragment.sync import SyncReport
@@ -190,6 +192,12 @@ _observer = _Observer()
 _init = DiLoCoStrategy.__init__
 _outer_steps = DiLoCoStrategy.outer_steps
 _apply = OverlappedSync._apply
+_open_domain = mixture.open_domain
+
+
+def _slow_open_domain(*arguments: Any, **options: Any) -> Any:
+    time.sleep(float(os.environ.get("TOKENIZE_S", 0)))
+    return _open_domain(*arguments, **options)
 
 
 def _observed_init(self: DiLoCoStrategy, *arguments: Any, **options: Any) -> None:
@@ -218,6 +226,7 @@ def _observed_apply(
     return report
 
 
+mixture.open_domain = _slow_open_domain
 DiLoCoStrategy.__init__ = _observed_init  # type: ignore[method-assign]
 DiLoCoStrategy.outer_steps = _observed_outer_steps  # type: ignore[method-assign]
 OverlappedSync._apply = _observed_apply  # type: ignore[method-assign]

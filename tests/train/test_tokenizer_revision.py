@@ -3,10 +3,15 @@
 import pytest
 
 from moe_fragment.data.tokenizer import byte_tokenizer
-from moe_fragment.train.data_agreement import open_data
+from moe_fragment.train.data_agreement import recipe_tokenizer
+from moe_fragment.train.fingerprint import joining_facts
 from moe_fragment.train.model_builder import check_model
 from tests.train.published import finetune, finetune_recipe, offline_hub, publish
 from tests.train.runs import load
+
+
+def facts_of(recipe):
+    return joining_facts(recipe, recipe_tokenizer(recipe))
 
 
 @pytest.mark.parametrize("field", ["tokenizer", "chat_template"])
@@ -18,11 +23,11 @@ def test_hub_tokenizer_is_pinned(tmp_path, monkeypatch, field):
     form = finetune_recipe(tmp_path, "lab/tiny")
     form["data"][field] = "lab/tiny"
     recipe = load(form)
-    before = open_data(recipe, "ada").facts
+    before = facts_of(recipe)
     finetune(tmp_path, "lab/tiny")
     tokenizer.chat_template = "new {{ messages }}"
     tokenizer.add_tokens([f"<new{index}>" for index in range(20)])
     tokenizer.save_pretrained(push("b" * 40))
     check_model(recipe, recipe.fleet())
-    assert open_data(recipe, "ada").facts == before
-    assert open_data(load(form | {"name": "fresh"}), "ada").facts != before
+    assert facts_of(recipe) == before
+    assert facts_of(load(form | {"name": "fresh"})) != before

@@ -77,6 +77,20 @@ def test_cluster_that_waits_at_the_start_leaves_when_preempted(fleet: SpotFleet)
     assert "was killed" not in alone.output
 
 
+def test_clusters_wait_for_one_that_tokenizes_beyond_the_join_timeout(tmp_path: Path) -> None:
+    join_s = scale_limit(20)
+    timeouts = {"heartbeat": 0.4, "exchange": 0.6, "quorum": 0.8, "start": 1, "join": 1}
+    overrides = [f"fabric.{name}_timeout={share * join_s:g} s" for name, share in timeouts.items()]
+    bucket = str(tmp_path / "bucket")
+    with SpotFleet(tmp_path, bucket, examples=42, overrides=overrides, preload=[OBSERVER]) as fleet:
+        fast = fleet.join("aws", "fabric.min_clusters_to_start=2")
+        slow = fleet.join("gcp", "fabric.min_clusters_to_start=2", TOKENIZE_S=str(1.5 * join_s))
+        for machine in (fast, slow):
+            assert machine.wait(RUN_S + 2 * join_s) == 0, machine.output
+            assert machine.rows("metrics")[0]["step"] == 1
+            assert machine.output.count("phase: loading the data") == 1, machine.output
+
+
 def test_first_machine_starts_alone_and_late_ones_join_it(tmp_path: Path, server: S3) -> None:
     """The two late machines arrive together, and would be enough to start a fleet of their own."""
     with SpotFleet(
@@ -146,6 +160,6 @@ def test_replacement_with_other_data_exits_with_2(fleet: SpotFleet) -> None:
     write_examples(fleet.data, 421)
     replacement = fleet.join("gcp")
     assert replacement.wait() == BAD_INPUT, replacement.output
-    assert "clusters gcp and aws differ in data.domains.train" in replacement.join.output
+    assert "data.domains.train: differs between clusters aws and gcp" in replacement.join.output
     running.control(stall_after=None)
     assert running.wait() == 0, running.output
