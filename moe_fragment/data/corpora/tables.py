@@ -94,6 +94,9 @@ class ParquetFile(DocumentFile):
 
     def _begins_like_wikitext(self) -> bool:
         """Return whether the rows are the lines of articles, with titles such as ` = Title = `."""
+        statistics = self._groups[0].column(0).statistics if self._groups else None
+        if statistics is not None and statistics.has_min_max and statistics.min_raw:
+            return False  # WikiText has empty rows. This saves fetching a row group.
         rows = (text for _, texts in self._batches(0, self.file.size_bytes, 0) for text in texts)
         texts = [*filter(None, itertools.islice(rows, _SNIFFED_ROWS))]
         return any(map(WIKITEXT_TITLE.fullmatch, texts)) and all(text.endswith("\n") for text in texts)
