@@ -1,7 +1,11 @@
 """Readers mix a sorted corpus, resume exactly, fetch little more than their share, and lose nothing to a bad file."""
 
+import errno
+import os
 import re
+import tracemalloc
 from collections import Counter
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -168,3 +172,36 @@ def test_unreadable_shard_loses_nothing(tmp_path):
             sequences += fleet.step()
     (tmp_path / "away").rename(shard)
     assert count_documents(sequences + fleet.finish()) == expected
+
+
+@pytest.mark.slow
+def test_one_huge_text_file_is_read_in_pieces(tmp_path):
+    """The file is one document of 200 MB, without a separator."""
+    path = tmp_path / "book.txt"
+    paragraphs = "\n".join(documents("book", 4000)).encode()
+    with path.open("wb") as file:
+        while file.tell() < 2e8:
+            file.write(paragraphs)
+    config = config_for(tmp_path, book=path, sequence_length=255)
+    tracemalloc.start()
+    try:
+        fleet = Fleet(config, SHARES)
+        first = [each for _ in range(4) for each in fleet.step()]
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < path.stat().st_size / 4
+    assert len({lane for _, _, lane, _, _ in first}) > 32
+    assert Fleet(config, SHARES, state=fleet.saved()).step() == fleet.step()
+
+
+def test_full_cache_disk_changes_nothing(tmp_path, monkeypatch, caplog):
+    expected = write_shards(tmp_path / "web", "web", 2, 100)
+
+    def write_to_full_disk(*_):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    monkeypatch.setattr(Path, "write_text", write_to_full_disk)
+    fleet = Fleet(config_for(tmp_path / "cache", web=tmp_path / "web"), SHARES, epochs=1)
+    assert count_documents(fleet.finish()) == expected
+    assert "cannot be written (No space left on device)" in caplog.text
