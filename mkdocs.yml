@@ -98,6 +98,7 @@ nav:
       - reference/diagnosis.md
       - reference/planner.md
       - reference/data-formats.md
+      - reference/corpora.md
       - reference/weight-formats.md
       - reference/generated/exports.md
       - reference/generated/cost-model.md
