@@ -100,6 +100,7 @@ def plot_throughput(axes: Axes, rows: Sequence[PlanRow]) -> None:
     else:
         axes.set_xlim(0, 1.25 * fastest)
         axes.xaxis.set_major_formatter("{x:,.0f}")
+        axes.locator_params(axis="x", nbins=4)
     axes.set_xlabel("useful tokens per second")
     axes.grid(axis="x", color="#DDDDDD")
     axes.set_axisbelow(True)
