@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -9,6 +10,8 @@ from typing import Any
 
 import huggingface_hub
 
+from moe_fragment.data.corpora.encoding import content_hash
+from moe_fragment.data.corpora.probes import probe
 from moe_fragment.data.corpora.source_files import NotACorpusError, SourceFiles
 from moe_fragment.data.text_source import error_reason
 from moe_fragment.schema import ConfigError
@@ -25,6 +28,7 @@ _TOKENS_PER_CORE_S = 3e5
 _LARGE_CORPUS_BYTES = 5e7
 _LARGE_CORPUS_FRACTION = 0.01
 """Held-out documents are found by scanning, so a smaller fraction would delay the start."""
+_COMPARED_PROBES = 16
 _OTHER_FIELDS = ("source", "format", "columns", "path", "split", "data_files", "streaming")
 
 
@@ -94,7 +98,21 @@ def _open_corpora(request: Request, options: Sequence[DataOption], *, is_require
             if request.model is None or is_required:
                 raise
             raise _NotCorporaError(str(error)) from None
+    if not is_required and any(map(_has_one_document, sources)):
+        raise _NotCorporaError("no whole document can be held out")
     return sources
+
+
+def _has_one_document(source: SourceFiles) -> bool:
+    """Return whether a source without a validation split is one short text, or copies of it."""
+    if source.validation:
+        return False
+    hashes = set()
+    for found in itertools.islice(probe(source, source.train), _COMPARED_PROBES):
+        hashes.update(map(content_hash, found.documents))
+        if len(hashes) > 1:
+            return False
+    return len(hashes) == 1
 
 
 def _pinned(fields: dict[str, Any], option: DataOption) -> dict[str, Any]:
