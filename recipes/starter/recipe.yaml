@@ -25,7 +25,7 @@ model:
     router_aux_loss_coef: 0.01
 
 data:
-  domains: # your own: {source: files, files: "texts/*.jsonl"} or {source: hub, path: wikitext, name: wikitext-2-raw-v1}
+  domains: # your own: {source: corpus, files: texts/}, or a bucket prefix or hf://datasets/OWNER/NAME
     prose: {source: builtin, weight: 1}
     code: {source: builtin, weight: 1}
   mixture: # sampling weights per cluster; remove it to use the weights above everywhere

@@ -13,6 +13,7 @@ from moe_fragment.data.report import ContentReport, unused_beside_text
 from moe_fragment.data.rows import is_header
 from moe_fragment.data.sampling.files import PARSED_BYTES, FileSampler
 from moe_fragment.data.sampling.hub import sample_hub
+from moe_fragment.data.sampling.published import find_layout_problems
 from moe_fragment.data.sampling.sample import Excerpt, RowSample
 from moe_fragment.data.text_source import directory_files, is_saved, matching_files
 from moe_fragment.schema import ConfigError
@@ -105,4 +106,7 @@ def check_local_text(data: DataConfig, name: str, cluster: str) -> ContentReport
             sample = sample_rows(data, name, cluster, field, _CHECKED_ROWS, _CHECK_SHARE)
             where = f"data.domains.{name}.{field}"
             report.merge(check_text(sample, data.domains[name].text_column, where).findings())
+            if field == "files" and not is_saved(Path(path).expanduser()):
+                for kind, location in find_layout_problems(path, sample):
+                    report.add([kind], location)
     return report

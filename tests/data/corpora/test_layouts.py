@@ -15,7 +15,9 @@ from moe_fragment.data.corpora import survey, windows
 from moe_fragment.data.corpora.detection import ReadingOptions, open_documents
 from moe_fragment.data.corpora.storage import list_files
 from moe_fragment.data.mixture import ClusterData
+from moe_fragment.data.sampling.domain import check_local_text
 from moe_fragment.schema import ConfigError
+from moe_fragment.settings.data import DataConfig
 from tests.data.corpora.layouts import LAYOUTS, config, lines, write, write_card, write_rows
 from tests.data.corpora.reading import EOS, Fleet, config_for, count_documents, documents
 
@@ -59,6 +61,22 @@ def test_notes_name_the_files_that_are_not_read(tmp_path):
     ]
     assert "2 file(s)" in corpus.summary()
     assert "JSON Lines, field 'text'" in corpus.summary()
+
+
+@pytest.mark.parametrize(
+    ("name", "pattern", "finding"),
+    [
+        ("c4", "**/*.json.gz", "validation or test split is trained on"),
+        ("slimpajama", "", "validation or test split is trained on"),
+        ("tinystories", "", "<|endoftext|> is read as ordinary text"),
+        ("ordinary_folder", "test", None),
+    ],
+)
+def test_source_files_reports_a_published_layout(tmp_path, name, pattern, finding):
+    LAYOUTS[name](tmp_path / "corpus")
+    config = DataConfig(domains={"web": {"source": "files", "files": str(tmp_path / "corpus" / pattern)}})
+    advice = [line for line in check_local_text(config, "web", "ada").lines() if "source: corpus" in line]
+    assert any(finding in line for line in advice) if finding else not advice
 
 
 def test_overlapping_configurations_need_a_name(tmp_path):
