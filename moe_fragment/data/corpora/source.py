@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
+from pydantic import ValidationError
 from transformers import PreTrainedTokenizerBase
 
 from moe_fragment.data.corpora.encoding import DocumentEncoder
@@ -132,14 +133,18 @@ def _cached(config: DataConfig, key: str, make: Callable[[], Survey]) -> Survey:
         made.append(make())
         path.write_text(made[0].model_dump_json())
 
+    def read(path: Path) -> Survey:
+        try:
+            return Survey.model_validate_json(path.read_bytes())
+        except ValidationError:
+            raise ValueError("it is not the result of a sample") from None
+
     try:
         folder = cache_folder(config.cache_dir)
     except ConfigError:
         return make()
     try:
-        return get_or_create(
-            folder / f"corpus-{key}.json", write, lambda path: Survey.model_validate_json(path.read_bytes())
-        )
+        return get_or_create(folder / f"corpus-{key}.json", write, read)
     except OSError as error:
         log.warning(
             "%s cannot be written (%s), so the next start samples the corpus again", folder, error.strerror
