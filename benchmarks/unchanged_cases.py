@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import sysconfig
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -57,6 +58,12 @@ def _topology(*ranks: int, rtt: str = "10 ms") -> str:
     return f"topology={json.dumps({'clusters': clusters, 'links': links})}"
 
 
+def _datasets(**domains: dict[str, object]) -> Case:
+    return _strategy("allreduce", f"data.domains={json.dumps(domains)}", "data.tokenizer=bytes")
+
+
+_TEXT = Path(sysconfig.get_path("stdlib"))
+"""Its files change only with the version of Python, which is part of the cache key."""
 _RARE = "sync={strategy: diloco, every: 3, codec: int8}"
 _STOCK = (
     "{hidden_size: 64, intermediate_size: 64, moe_intermediate_size: 32, num_hidden_layers: 2, num_attention_heads: 4, "
@@ -90,6 +97,13 @@ CASES = {
     ),
     "allreduce: local routing": _strategy("allreduce", _LOCAL),
     "allreduce: traffic budget": _strategy("allreduce", "experts.traffic_budget=8 kB"),
+    "allreduce: text files with weights": _datasets(
+        mail={"source": "files", "files": f"{_TEXT}/email/*.py", "weight": 3},
+        json={"source": "files", "files": f"{_TEXT}/json/*.py"},
+    ),
+    "allreduce: text as a stream": _datasets(
+        mail={"source": "hub", "path": "text", "data_files": f"{_TEXT}/email/*.py", "streaming": True}
+    ),
     "butterfly: every step, three clusters": _strategy("butterfly", _THREE),
     "butterfly: local steps, three clusters": _strategy("butterfly, every: 3", _THREE),
     "butterfly: gossip, four clusters": _strategy("butterfly, every: 2, rounds: one", _topology(1, 1, 1, 1)),
