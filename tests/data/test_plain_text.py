@@ -101,7 +101,7 @@ def test_concatenated_compressed_streams(tmp_path: Path) -> None:
         ),
         ("a.txt", b"\xff\xfe\x00\xd8a\x00", "is not the UTF-16 that its first bytes announce"),
         ("a.txt.gz", gzip.compress(b"some text" * 99)[:-9], r"cannot be read \(Compressed file ended"),
-        ("a.txt.zst", zstd(b"some text" * 99)[:20], r"cannot be read \(Truncated compressed stream"),
+        ("a.txt.zst", zstd(b"some text" * 99)[:20], r"cannot be read \(Compressed file ended before"),
         ("a.zip", zipped(b"some text")[:60], "is a zip archive that is damaged"),
         ("a.HTML", b"<p>some text</p>", "is a web page"),
         ("a.htm.gz", gzip.compress(b"<p>some text</p>"), "is a web page"),

@@ -119,7 +119,7 @@ def test_http_urls_are_read_after_an_outage(tmp_path, caplog, ending, query):
         dataset = open_files([f"{url}/train-00{file}.{ending}{query}" for file in range(2)], tmp_path)
         assert all_texts(dataset) == texts
     assert dataset.fingerprint == open_files(f"{tmp_path}/*.{ending}", tmp_path).fingerprint
-    (warning,) = [record.message for record in caplog.records if record.name == files.__name__]
+    (warning,) = [record.message for record in caplog.records if record.name == retries.__name__]
     assert "503" in warning
     assert "secret" not in warning
 

@@ -89,7 +89,7 @@ def test_saved_datasets(tmp_path: Path) -> None:
 REFUSED = {
     "twice.parquet": (parquet("text", "text"), "2 columns called 'text'"),
     "pointer.parquet": (b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
-    "cut.jsonl.zst": (pa.compress(JSONL, "zstd", asbytes=True)[:-9], "Truncated"),
+    "cut.jsonl.zst": (pa.compress(JSONL, "zstd", asbytes=True)[:-9], "ended before"),
     "chat.zip": (zipped("a.jsonl", b'{"messages": []}\n'), "only plain text can be streamed"),
 }
 
