@@ -107,7 +107,7 @@ def _has_one_document(source: SourceFiles) -> bool:
     """Return whether a source without a validation split is one short text, or copies of it."""
     if source.validation:
         return False
-    hashes = set()
+    hashes: set[int] = set()
     for found in itertools.islice(probe(source, source.train), _COMPARED_PROBES):
         hashes.update(map(content_hash, found.documents))
         if len(hashes) > 1:
