@@ -1,12 +1,14 @@
 """Records the sequences that reach the model in each completed step. Preload this module.
 
 Each rank appends to a file in `$TOKEN_LEDGER`. With `$FATAL_STEP`, the process dies in the middle of that step.
-`$VANISHING_FILE` is renamed after the first step. Corpora count as large, so that their lengths are estimates.
+`$VANISHING_FILE` is renamed after the first step. Steps are slow while `$IDLE_FILE` exists. Corpora count as large, so
+that their lengths are estimates.
 """
 
 import json
 import os
 import signal
+import time
 from pathlib import Path
 
 from moe_fragment.data.corpora import lane_reader, survey
@@ -37,6 +39,8 @@ def _recording_advance(self, report):
         file.write(json.dumps(record) + "\n")
     if (path := os.environ.get("VANISHING_FILE")) and record["step"] == 1 and self._rank.is_first:
         Path(path).rename(Path(path).with_suffix(".away"))
+    if (path := os.environ.get("IDLE_FILE")) and Path(path).exists():
+        time.sleep(1.0)
     return _advance(self, report)
 
 

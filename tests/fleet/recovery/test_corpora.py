@@ -14,7 +14,7 @@ from tests import seaweedfs
 from tests.data.corpora.layouts import lines, write
 from tests.data.corpora.reading import Fleet, count_documents, documents
 from tests.data.corpora.test_layouts import is_held_out
-from tests.fleet.commands import PRETRAIN, Command, address_of, no_leaked_processes
+from tests.fleet.commands import PRETRAIN, RUN_S, Command, address_of, no_leaked_processes, until
 from tests.fleet.harness import NAMES
 from tests.patience import limits
 from tests.s3 import BUCKET
@@ -28,6 +28,10 @@ FATAL_STEP = 15
 STRATEGIES = {
     "allreduce": {},
     "diloco": {"sync": {"strategy": "diloco", "every": EVERY}, "experts": {"exchange": "replicas"}},
+}
+OVERLAPPED = {
+    "sync": {"strategy": "streaming_diloco", "every": EVERY, "fragments": 2, "overlap": 1},
+    "experts": {"exchange": "replicas"},
 }
 
 
@@ -60,6 +64,14 @@ def corpus_recipe(home, root, sizes, weights, strategy="allreduce", **train):
     return recipe
 
 
+def read_ledger(folder):
+    return [json.loads(line) for file in folder.iterdir() for line in file.read_text().splitlines()]
+
+
+def count_sequences(records):
+    return Counter(tuple(sequence) for record in records for sequence in record["sequences"])
+
+
 class Phases:
     """Runs the fleet several times, and keeps the sequences of the steps that the last checkpoint contains."""
 
@@ -90,13 +102,10 @@ class Phases:
             assert command.wait(400) == exit_code or name == lost, command.output
         coordinator.process.terminate()
         coordinator.wait()
-        records = [json.loads(line) for file in ledger.iterdir() for line in file.read_text().splitlines()]
+        records = read_ledger(ledger)
         first = min(record["step"] for record in records)
         self.records = [record for record in self.records if record["step"] < first] + records
         return records
-
-    def sequences(self):
-        return Counter(tuple(sequence) for record in self.records for sequence in record["sequences"])
 
 
 def one_epoch(recipe, documents):
@@ -134,7 +143,7 @@ def test_no_repeat_and_no_gap(tmp_path, monkeypatch, strategy):
         last = corpus_recipe(tmp_path, root, (1, 1, 2, 1), None, strategy, epochs=1)
         phases.run(last)
         sources = one_epoch(last, expected)
-    assert phases.sequences() == dict.fromkeys(sources, 1)
+    assert count_sequences(phases.records) == dict.fromkeys(sources, 1)
     for records, wanted in ((first, weights), (second, changed)):
         counts = Counter(sources[tuple(sequence)] for record in records for sequence in record["sequences"])
         shares = [counts[name] / counts.total() for name in FILES]
@@ -144,6 +153,48 @@ def test_no_repeat_and_no_gap(tmp_path, monkeypatch, strategy):
     assert max(record["step"] for record in first if record["cluster"] == "bob") == FATAL_STEP - 1
     losses = RunLog(tmp_path / "run").steps.query("tokens > 0")["loss"]
     assert losses.tail(8).mean() < losses.iloc[0] / 2
+
+
+@pytest.mark.usefixtures("small_blocks")
+@pytest.mark.parametrize("sections", [{}, OVERLAPPED], ids=["allreduce", "streaming-diloco"])
+def test_rejoined_cluster_continues_the_epoch(tmp_path, sections):
+    expected = write_corpora(tmp_path / "text", 720)
+    recipe = corpus_recipe(tmp_path, tmp_path / "text", (1, 1), None, epochs=1) | sections
+    recipe["fabric"] |= {"min_clusters": 1, "min_clusters_to_start": 2}
+    path = tmp_path / "recipe.yaml"
+    path.write_text(yaml.safe_dump(recipe))
+    idle = tmp_path / "idle"
+
+    def start(name, ledger, **variables):
+        (tmp_path / ledger).mkdir()
+        return Command(
+            tmp_path,
+            *("deepspeed", "--num_gpus", 1, "--master_port", free_port(), PRETRAIN, "--recipe", path),
+            *("--cluster", name, "--coordinator", address_of(coordinator)),
+            **warm("tests.fleet.token_ledger"),
+            TOKEN_LEDGER=str(tmp_path / ledger),
+            **variables,
+        )
+
+    with no_leaked_processes(tmp_path):
+        coordinator = Command(tmp_path, "moe-fragment", "coordinator", "--clusters", 2, "--json")
+        ada = start("ada", "survivor", IDLE_FILE=str(idle))
+        start("bob", "lost", FATAL_STEP=str(FATAL_STEP)).wait()
+        assert read_ledger(tmp_path / "lost")[-1]["step"] == FATAL_STEP - 1
+        idle.touch()
+        bob = start("bob", "rejoined")
+        until(lambda: any((tmp_path / "rejoined").iterdir()), RUN_S, lambda: bob.output)
+        idle.unlink()
+        for command in (ada, bob):
+            assert command.wait(400) == 0, command.output
+        coordinator.process.terminate()
+        coordinator.wait()
+    survivor, lost, rejoined = (read_ledger(tmp_path / name) for name in ("survivor", "lost", "rejoined"))
+    # The two fragments were last sent after steps 11 and 13, so only the steps up to 11 are in all weights.
+    merged = 11 if sections else FATAL_STEP
+    records = [*survivor, *rejoined, *(record for record in lost if record["step"] <= merged)]
+    assert count_sequences(records) == dict.fromkeys(one_epoch(recipe, expected), 1)
+    assert len(rejoined) > len(survivor) / 2
 
 
 @pytest.mark.usefixtures("small_blocks")
@@ -171,9 +222,4 @@ def test_unreadable_shard_stops_the_run_and_loses_nothing(tmp_path):
         shard.with_suffix(".away").rename(shard)
         resumed = train()
         assert resumed.wait() == 0, resumed.output
-    records = [
-        json.loads(line) for file in (tmp_path / "ledger").iterdir() for line in file.read_text().splitlines()
-    ]
-    assert Counter(tuple(each) for record in records for each in record["sequences"]) == dict.fromkeys(
-        one_epoch(recipe, expected), 1
-    )
+    assert count_sequences(read_ledger(tmp_path / "ledger")) == dict.fromkeys(one_epoch(recipe, expected), 1)
