@@ -21,8 +21,9 @@ from moe_fragment.data.pretokenized import MegatronFiles, PreparedShards, find_p
 from moe_fragment.data.report import ContentReport, ignore
 from moe_fragment.data.rows import is_supervised, standard_cells
 from moe_fragment.data.sampling.domain import check_text, sample_rows
-from moe_fragment.data.sampling.sample import Excerpt, RowSample, mix, spread
+from moe_fragment.data.sampling.sample import Excerpt, RowSample, mix
 from moe_fragment.data.shards import MANIFEST, Manifest
+from moe_fragment.data.spacing import spread
 from moe_fragment.data.token_cache import token_arrays
 from moe_fragment.data.tokenizer import bos_prefix, working_copy
 from moe_fragment.schema import ConfigError

@@ -18,7 +18,7 @@ from moe_fragment.data.corpora.lanes import Piece, count_places, cut_lanes, lane
 from moe_fragment.data.corpora.probes import PROBE_BYTES, Probe, probe
 from moe_fragment.data.corpora.source_files import SourceFiles
 from moe_fragment.data.corpora.storage import StoredFile
-from moe_fragment.data.sampling.sample import spread
+from moe_fragment.data.spacing import spread
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DataConfig
 

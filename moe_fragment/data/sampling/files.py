@@ -26,8 +26,9 @@ from moe_fragment.data.formats import ARROW_ENDINGS, DELIMITED_ENDINGS, JSON_END
 from moe_fragment.data.json_files import json_rows
 from moe_fragment.data.plain_text import NotText, TextFile, text_files
 from moe_fragment.data.rows import detect_format
-from moe_fragment.data.sampling.sample import Excerpt, RowSample, concatenate, spread
+from moe_fragment.data.sampling.sample import Excerpt, RowSample, concatenate
 from moe_fragment.data.sampling.windows import WINDOW_BYTES, csv_parser, json_parser, sample_windows
+from moe_fragment.data.spacing import spread
 from moe_fragment.schema import ConfigError
 
 _MAX_FILES = 64

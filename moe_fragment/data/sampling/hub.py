@@ -12,7 +12,8 @@ from datasets import DatasetBuilder, ReadInstruction, load_dataset_builder
 
 from moe_fragment.data.arrow_rows import table_rows
 from moe_fragment.data.sampling.files import FileSampler
-from moe_fragment.data.sampling.sample import RowSample, concatenate, spread
+from moe_fragment.data.sampling.sample import RowSample, concatenate
+from moe_fragment.data.spacing import spread
 from moe_fragment.data.text_source import loading_options, split_files, split_names
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DomainConfig

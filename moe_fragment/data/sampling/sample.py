@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple, TypeVar
 
+from moe_fragment.data.spacing import spread
+
 T = TypeVar("T")
-_GOLDEN_RATIO = 0.6180339887498949
 
 
 class RowSample(NamedTuple):
@@ -23,21 +24,6 @@ class Excerpt(NamedTuple):
 
     text: str
     scale: float
-
-
-def spread(items: Sequence[T], count: int) -> list[T]:
-    """Return one item from each of `count` equal parts of `items`, or all items if there are fewer.
-
-    The position within a part varies, because a fixed stride would see only one kind of row in interleaved data.
-    """
-    if len(items) <= count:
-        return list(items)
-    chosen = []
-    for part in range(count):
-        start = part * len(items) // count
-        stop = (part + 1) * len(items) // count
-        chosen.append(items[start + int(part * _GOLDEN_RATIO % 1 * (stop - start))])
-    return chosen
 
 
 def mix(groups: Sequence[Sequence[T]], weights: Sequence[float], limit: int) -> list[T]:

@@ -15,7 +15,8 @@ from collections.abc import Callable, Iterator
 from typing import IO, Any
 
 from moe_fragment.data.delimited import Header
-from moe_fragment.data.sampling.sample import RowSample, spread
+from moe_fragment.data.sampling.sample import RowSample
+from moe_fragment.data.spacing import spread
 
 WINDOW_BYTES = 1 << 15
 _MAX_ROW_BYTES = 1 << 22
