@@ -6,7 +6,7 @@ A published corpus also holds documentation, test splits, quality signals, and o
 from __future__ import annotations
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,7 +18,7 @@ from fsspec.utils import glob_translate
 from pydantic import ValidationError
 
 from moe_fragment.data.corpora.storage import StoredFile, read_range
-from moe_fragment.data.formats import TABLE_ENDINGS
+from moe_fragment.data.formats import ARROW_ENDINGS, TABLE_ENDINGS
 from moe_fragment.data.plain_text import file_ending
 from moe_fragment.data.shards import MANIFEST, SHARD_NAME, Manifest
 
@@ -39,6 +39,7 @@ _SIDECAR_FOLDERS = {"attributes", "quality_signals", "minhash", "duplicates", "l
 """The folders that Dolma and RedPajama keep beside `documents`."""
 _SCRIPT_ENDINGS = (".py", ".sh", ".yaml", ".yml", ".png", ".jpg", ".log")
 _TOKEN_ENDINGS = (".bin", ".npy")
+_NUMBERED_SHARD = re.compile(r"(.*?)\d{1,9}-of-(\d{1,9})[^/]*")
 _CARD = "README.md"
 _CARD_BYTES = 1 << 22
 
@@ -71,18 +72,24 @@ class Selection:
         return kept
 
     def notes(self) -> list[str]:
-        """Describe the files that are not read."""
-        return [
+        """Describe the files that are not read, and numbered shards that are missing."""
+        notes = [
             f"{names[0]}{f' and {len(names) - 1:,} more' if len(names) > 1 else ''}: not read ({reason})"
             for reason, names in self.ignored.items()
         ]
+        matches = (_NUMBERED_SHARD.fullmatch(file.name) for file in self.train)
+        series = Counter((match[1], int(match[2])) for match in matches if match)
+        if missing := sum(max(0, total - count) for (_, total), count in series.items()):
+            notes.append(f"the files' names count {missing:,} more shard(s) than were found")
+        return notes
 
 
 def select_files(files: Sequence[StoredFile], config_name: str | None = None) -> Selection:
     """Divide the files of a listing. `config_name` selects a configuration of the dataset card.
 
     Raises:
-        SelectionError: the card has several configurations and no default, or lacks `config_name`.
+        SelectionError: the card has several configurations and no default, or lacks `config_name`. Or a shard has no
+            bytes, although its format would have some even without text.
     """
     if any(file.name == MANIFEST or SHARD_NAME.match(file.name.rpartition("/")[2]) for file in files):
         return _select_shards(files)
@@ -96,8 +103,9 @@ def select_files(files: Sequence[StoredFile], config_name: str | None = None) ->
         selection.train = [file for file in files if file.size_bytes]
         return selection
     names = {file.name for file in files}
-    files = [file for file in files if file.size_bytes and not _is_megatron_index(file.name, names)]
+    files = [file for file in files if not _is_megatron_index(file.name, names)]
     files = selection.keep(files, _is_data, "documentation")
+    files = selection.keep(files, lambda file: file.size_bytes or _is_binary(file), "empty")
     splits = _splits_of_card(card or {}, files, config_name, selection)
     if splits is None:
         files = _without_sidecars(files, selection, is_published=card is not None)
@@ -109,6 +117,10 @@ def select_files(files: Sequence[StoredFile], config_name: str | None = None) ->
             selection.validation = members
         else:
             selection.keep(members, lambda _: False, f"the split {split}")
+    if empty := [file.name for file in (*selection.train, *selection.validation) if not file.size_bytes]:
+        raise SelectionError(
+            f"has files of 0 bytes, as a failed download leaves them: {_list_some(empty)}; fetch or delete them"
+        )
     return selection
 
 
@@ -235,6 +247,11 @@ def _kind(file: StoredFile) -> str:
     """Return a name's extension, followed by `+` if the file is compressed."""
     ending = file_ending(file.name)
     return ending + ("" if file.name.lower().endswith(ending) else "+")
+
+
+def _is_binary(file: StoredFile) -> bool:
+    kind = _kind(file)
+    return kind.endswith("+") or kind in (*ARROW_ENDINGS, *_TOKEN_ENDINGS)
 
 
 def _is_shard(kind: str) -> bool:

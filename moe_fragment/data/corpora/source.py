@@ -57,7 +57,7 @@ class Corpus:
             )
         train = self.files.train
         settings = {
-            "the list of files, or the size of one": [[file.name, file.size_bytes] for file in train],
+            "the list of files or a file's size": [[file.name, file.size_bytes] for file in train],
             "`text_column`": self.files.options.text_column,
             "data.tokenizer": [tokenizer_fingerprint(tokenizer), *encoder.bos],
             "data.sequence_length": config.sequence_length,

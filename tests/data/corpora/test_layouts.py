@@ -63,6 +63,23 @@ def test_notes_name_the_files_that_are_not_read(tmp_path):
     assert "JSON Lines, field 'text'" in corpus.summary()
 
 
+@pytest.mark.parametrize("ending", ["json.gz", "jsonl.zst", "parquet"])
+def test_incomplete_download_is_reported(tmp_path, ending):
+    for number in (0, 1):
+        write_rows(tmp_path / "corpus" / f"train-0000{number}-of-00004.{ending}")
+    (tmp_path / "corpus" / "notes.txt").touch()
+    failed = tmp_path / "corpus" / f"train-00002-of-00004.{ending}"
+    failed.touch()
+    config = config_for(tmp_path, web=tmp_path / "corpus")
+    with pytest.raises(ConfigError, match=f"files of 0 bytes.*{failed.name}; fetch or delete"):
+        ClusterData(config, ["ada"], 0)
+    failed.unlink()
+    assert ClusterData(config, ["ada"], 0).corpora["web"].notes() == [
+        "notes.txt: not read (empty)",
+        "the files' names count 2 more shard(s) than were found",
+    ]
+
+
 @pytest.mark.parametrize(
     ("name", "pattern", "finding"),
     [
