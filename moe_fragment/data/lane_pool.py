@@ -125,6 +125,11 @@ class SourceLanes:
         return sum(lane.length for lane in self.lanes)
 
     @property
+    def assigned(self) -> int:
+        """The number of sequences that clusters have read, over all epochs."""
+        return sum(lane.frontier - count_samples(lane.returned) for lane in self.lanes)
+
+    @property
     def epoch(self) -> int:
         """The number of epochs whose samples are all assigned."""
         if not all(lane.is_exact for lane in self.lanes):

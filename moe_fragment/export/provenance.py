@@ -13,7 +13,7 @@ from typing import Any
 from moe_fragment._version import __version__
 from moe_fragment.catalog.evaluation import LOSS
 from moe_fragment.checkpoint.format import Manifest
-from moe_fragment.data.lane_state import load_data_state
+from moe_fragment.data.lane_state import LaneState, load_data_state
 from moe_fragment.export.publishing import HUB_ID
 from moe_fragment.export.stages import STAGES_FILE, Stage, StageDataset, StageValidation, parse_stages
 from moe_fragment.models.pretrained.loading import Pretrained
@@ -75,7 +75,7 @@ def describe_stages(
         base_revision=revision,
         clusters=len(manifest.placement.clusters),
         samples=sum((manifest.consumed_by | {manifest.cluster: manifest.consumed}).values()) or None,
-        datasets=_datasets(files.cluster_directory),
+        datasets=_datasets(manifest, files.cluster_directory),
         validation=_validation(manifest, files),
         settings=json.loads(
             json.dumps(_settings(manifest, recipe, is_on_hub=hub_id is not None), default=str)
@@ -133,7 +133,7 @@ def _method(manifest: Manifest, base: Pretrained | None) -> str:
     return "partial fine-tuning" if has_frozen else "full fine-tuning"
 
 
-def _datasets(cluster_directory: Path) -> list[StageDataset]:
+def _datasets(manifest: Manifest, cluster_directory: Path) -> list[StageDataset]:
     """Combine the clusters' records, because each describes only the datasets that it reads."""
     directories = [*sorted(cluster_directory.parent.glob("*/")), cluster_directory]
     records = [DataRecord.read(directory) for directory in directories]
@@ -147,6 +147,11 @@ def _datasets(cluster_directory: Path) -> list[StageDataset]:
         if not re.fullmatch(HUB_ID, summary.hub_id or ""):
             del fields["hub_id"]
         datasets[name] = StageDataset(name=name, **fields)
+    state = load_data_state(manifest.data_state) if manifest.data_state else None
+    for source in state.ledger.lanes.sources if isinstance(state, LaneState) else ():
+        dataset = datasets.get(source.name) or StageDataset(name=source.name)
+        sizes = {"sequences": source.length, "sequences_read": source.assigned}
+        datasets[source.name] = dataset.model_copy(update=sizes)
     return list(datasets.values())
 
 

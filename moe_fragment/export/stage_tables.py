@@ -23,6 +23,8 @@ def describe_objective(stage: Stage) -> str | None:
 
 def _is_plain_text(dataset: StageDataset) -> bool:
     """Plain text has no examples, and a stream has no size. Earlier releases recorded only sequences."""
+    if dataset.sequences_read is not None:
+        return True
     return dataset.examples is None and (dataset.held_out is not None or dataset.sequences is None)
 
 
@@ -59,6 +61,8 @@ def escape(text: str) -> str:
 
 
 def _held_out_size(dataset: StageDataset) -> str:
+    if dataset.held_out is None and dataset.evaluated is not None:
+        return f"{dataset.evaluated:,} evaluated"
     is_partial = dataset.evaluated not in (None, dataset.held_out)
     return _count(dataset.held_out) + (f" ({dataset.evaluated:,} evaluated)" if is_partial else "")
 
@@ -67,6 +71,10 @@ def _training_size(stage: Stage, dataset: StageDataset) -> str:
     if dataset.examples is not None:
         objective = OBJECTIVES.get(stage.objective or "")
         return f"{dataset.examples:,} {'pairs' if objective and objective.uses_pairs else 'examples'}"
+    if dataset.sequences_read is not None and dataset.sequences:
+        return (
+            f"{dataset.sequences_read:,} sequences ({dataset.sequences_read / dataset.sequences:.3g} passes)"
+        )
     return _UNKNOWN if dataset.sequences is None else f"{dataset.sequences:,} sequences"
 
 

@@ -62,6 +62,8 @@ class StageDataset(_Entry):
     sequences: Count | None = None
     held_out: Count | None = None
     evaluated: Count | None = None
+    sequences_read: Count | None = None
+    """Of a corpus, which a run may read only in part."""
 
 
 class StageValidation(_Entry):

@@ -25,7 +25,7 @@ from moe_fragment.data.text_source import has_supervised_rows
 from moe_fragment.data.tokenizer import recorded_revisions, run_tokenizer
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.data import DataConfig, path_exists
-from moe_fragment.settings.epochs import count_passes, steps_for_epochs, total_steps
+from moe_fragment.settings.epochs import steps_for_epochs, total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.train.streams import recorded_commits
 
@@ -69,10 +69,6 @@ def preview(recipe: Recipe, clusters: Sequence[str] | None = None) -> dict[str, 
     steps = total_steps(recipe) or None
     if recipe.train.epochs and all("sequences" in domain for domain in domains):
         steps = steps_for_epochs(recipe, {domain["name"]: domain["sequences"] for domain in domains})
-    if steps and recipe.data.has_corpora and all("sequences" in domain for domain in domains):
-        passes = count_passes(recipe, {domain["name"]: domain["sequences"] for domain in domains}, steps)
-        for domain in domains:
-            domain["summary"] += f"; the run makes {passes[domain['name']]:.3g} passes over it"
     return {"steps": steps, "domains": domains}
 
 

@@ -57,6 +57,10 @@ def dry_run_report(path: Path, overrides: Sequence[str] = ()) -> dict[str, Any]:
     warnings = check_hub_weights(recipe)
     data = preview(recipe)
     outlook = resume_outlook(recipe, data)
+    if outlook.passes:
+        data["steps"] = outlook.resume_step + (outlook.steps_left or 0)
+        for domain in data["domains"]:
+            domain["summary"] += f"; {outlook.passes[domain['name']]}"
     job = with_lengths(job_from_recipe(recipe), recipe, find_sample(recipe))
     notes = recipe.deepspeed_notes(topology.names, job.model.hidden_size)
     if quantization := describe_quantization(job):

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from moe_fragment.catalog.restore import Policy, plan_restore
 from moe_fragment.catalog.run import list_run
 from moe_fragment.checkpoint.format import Manifest
+from moe_fragment.data.lane_pool import SourceLanes
 from moe_fragment.data.lane_state import LaneState, check_same_settings, load_data_state
 from moe_fragment.run_directory import MANIFEST, checkpoint_path, read_manifest, saved_steps
 from moe_fragment.schema import ConfigError, load_yaml
@@ -18,6 +19,7 @@ from moe_fragment.settings.epochs import DataRecord, check_resumable, files_chan
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.stage import describe_new_stage
 from moe_fragment.settings.strategies import SyncKind
+from moe_fragment.train.preflight.corpus_outlook import CorpusPositions
 
 
 @dataclass(frozen=True)
@@ -27,6 +29,8 @@ class Outlook:
     resume_step: int
     steps_left: int | None
     message: str = ""
+    passes: Mapping[str, str] = field(default_factory=dict)
+    """Says how often each corpus is read, if that is known."""
 
 
 def resume_outlook(recipe: Recipe, preview: Mapping[str, Any]) -> Outlook:
@@ -38,14 +42,18 @@ def resume_outlook(recipe: Recipe, preview: Mapping[str, Any]) -> Outlook:
     steps = preview["steps"]
     step = _resume_step(recipe)
     if not step:
-        return Outlook(0, steps, _describe_bucket(recipe))
+        passes = CorpusPositions.of(recipe, preview, ()).describe(recipe, steps) if steps else {}
+        return Outlook(0, steps, _describe_bucket(recipe), passes)
     _check_sync(recipe, step)
-    _check_corpora(recipe, step, preview)
+    saved = _saved_corpora(recipe, step, preview)
+    corpora = CorpusPositions.of(recipe, preview, saved) if saved else CorpusPositions()
     has_new_data = _has_new_data(recipe, preview)
     if steps is not None:
         _check_length(recipe, step, steps, has_new_data=has_new_data)
         if not has_new_data:  # failures add steps to the epochs, and early stopping removes some
-            steps = total_steps(recipe) or steps
+            steps = total_steps(recipe) or (
+                step + corpora.steps_to_finish(recipe) if corpora.lengths else steps
+            )
     left = None if steps is None else max(0, steps - step)
     if left == 0:
         message = f"Run {recipe.name} has finished at step {step:,}, so a launch trains nothing."
@@ -60,7 +68,7 @@ def resume_outlook(recipe: Recipe, preview: Mapping[str, Any]) -> Outlook:
             else ", but reading continues at the old position, so examples are skipped or repeated"
         )
         message += f" The data has changed{effect}. {describe_new_stage(recipe)}"
-    return Outlook(step, left, message)
+    return Outlook(step, left, message, {} if left is None else corpora.describe(recipe, left))
 
 
 def _resume_step(recipe: Recipe) -> int:
@@ -86,7 +94,7 @@ def _describe_bucket(recipe: Recipe) -> str:
 
 def _has_new_data(recipe: Recipe, preview: Mapping[str, Any]) -> bool:
     """Return whether the datasets on this machine differ from those of the run's last start."""
-    if recipe.data.has_corpora:  # `_check_corpora` refuses the changes that would matter.
+    if recipe.data.has_corpora:  # `_saved_corpora` refuses the changes that would matter.
         return False
     fingerprints = {domain["name"]: domain.get("fingerprint") for domain in preview["domains"]}
     for cluster in recipe.fleet().names:
@@ -131,14 +139,16 @@ def _check_length(recipe: Recipe, step: int, steps: int, *, has_new_data: bool) 
         )
 
 
-def _check_corpora(recipe: Recipe, step: int, preview: Mapping[str, Any]) -> None:
-    """Refuse a corpus that cannot continue from its saved position, as the ranks would."""
+def _saved_corpora(recipe: Recipe, step: int, preview: Mapping[str, Any]) -> list[SourceLanes]:
+    """Return the saved positions of the corpora. Refuse one that cannot continue from there, as the ranks would."""
     saved = _find_manifest(recipe, step)
     state = saved and load_data_state(saved[1].progress().data_state)
-    if isinstance(state, LaneState):
-        current = {domain["name"]: domain.get("settings") or {} for domain in preview["domains"]}
-        for source in state.ledger.lanes.sources:
-            check_same_settings(source.name, source.settings, current.get(source.name, {}))
+    if not isinstance(state, LaneState):
+        return []
+    current = {domain["name"]: domain.get("settings") or {} for domain in preview["domains"]}
+    for source in state.ledger.lanes.sources:
+        check_same_settings(source.name, source.settings, current.get(source.name, {}))
+    return state.ledger.lanes.sources
 
 
 def _check_sync(recipe: Recipe, step: int) -> None:

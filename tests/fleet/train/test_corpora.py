@@ -1,16 +1,21 @@
 """Fleets train on corpora like one process, resume exactly, and evaluate each corpus."""
 
+import json
 import math
+import re
 
 import pytest
 import torch
 
 from moe_fragment.data.batch import PADDING, Batch
 from moe_fragment.data.mixture import ClusterData
+from moe_fragment.export import export
 from moe_fragment.models.loss import micro_batch_losses
 from moe_fragment.models.router import reset_router_load, router_load, update_router_bias
 from moe_fragment.observe import RunLog
 from moe_fragment.train.model_builder import build_model
+from moe_fragment.train.preflight.data_preview import preview
+from moe_fragment.train.preflight.resume_outlook import resume_outlook
 from tests.data.corpora.layouts import lines, write
 from tests.data.corpora.reading import Fleet, documents
 from tests.train.runs import load, losses_of, recipe_for, run_on, state_of
@@ -106,3 +111,28 @@ def test_resume_is_exact(fleets, tmp_path, sync):
     fleets(2, 1).run(train, resumed)
     assert losses_of(tmp_path, resumed) == losses_of(tmp_path, recipe)
     torch.testing.assert_close(state_of(tmp_path, resumed, 8), state_of(tmp_path, recipe, 8), rtol=0, atol=0)
+
+
+@SLOW
+@pytest.mark.parametrize("length", [{"steps": 14}, {"epochs": 1}], ids=["steps", "epochs"])
+def test_dry_run_and_model_card_follow_a_changed_mixture(fleets, tmp_path, length):
+    recipe = corpus_recipe(tmp_path, 60, steps=6)
+    domains = recipe["data"]["domains"]
+    fleets(2, 1).run(train, recipe | {"data": recipe["data"] | {"domains": {"web": domains["web"]}}})
+    if "steps" in length:
+        domains["code"]["weight"] = 4
+    del recipe["train"]["steps"]
+    recipe["train"] |= length
+    outlook = resume_outlook(load(recipe), preview(load(recipe)))
+    assert ["so far" in outlook.passes[name] for name in ("web", "code")] == [True, False]
+    fleets(2, 1).run(train, recipe)
+    assert RunLog(tmp_path / "run").steps["step"].max() == 6 + outlook.steps_left
+    export(tmp_path / "run", tmp_path / "model")
+    card = (tmp_path / "model" / "README.md").read_text()
+    (stage,) = json.loads((tmp_path / "model" / "training_stages.json").read_text())
+    read = {dataset["name"]: dataset["sequences_read"] for dataset in stage["datasets"]}
+    if "steps" in length:
+        assert read == {"web": 6 * 5 + 8, "code": 8 * 4}
+    for name, count in read.items():
+        passes = re.search(r"makes (\S+) passes", outlook.passes[name])[1]
+        assert f"| {name} | {count} sequences ({passes} passes) |" in card
