@@ -125,7 +125,7 @@ def campaign(
             "all clusters train",
         )
         time.sleep(rng.expovariate(1 / gap_s))
-        # The launcher gives up on a cluster that fails six times in quick succession.
+        # The launcher waits for minutes if a cluster fails many times in quick succession.
         lately = [one.cluster for one in injected[-4:]]
         names = [name for name in run.setting.names if lately != [name] * 4]
         injected.append(inject(run, rng, next(deck), rng.choice(names)))

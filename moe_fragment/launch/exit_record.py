@@ -35,6 +35,8 @@ class ExitKind(StrEnum):
     ERROR = "error"
     OUT_OF_MEMORY = "out_of_memory"
     OUT_OF_MEMORY_IN_FIRST_STEP = "out_of_memory_in_first_step"
+    UNREACHABLE = "unreachable"
+    """ssh cannot connect to the cluster's host, or has lost the connection."""
     INTERRUPTED = "interrupted"
     """The cluster has lost a peer or its place in the fleet, which explains a failure that follows."""
     RETRYING = "retrying"
@@ -45,7 +47,7 @@ class ExitKind(StrEnum):
     """Stands for a record that cannot be parsed."""
 
 
-_ERRORS = (ExitKind.ERROR, ExitKind.OUT_OF_MEMORY, ExitKind.OUT_OF_MEMORY_IN_FIRST_STEP)
+_ERRORS = (ExitKind.ERROR, ExitKind.UNREACHABLE, ExitKind.OUT_OF_MEMORY, ExitKind.OUT_OF_MEMORY_IN_FIRST_STEP)
 
 
 @dataclass(frozen=True)

@@ -25,8 +25,9 @@ from moe_fragment.launch.address import start_coordinator
 from moe_fragment.launch.attach import COMPLETE, ENDING, STARTED, DetachInterrupt, follow
 from moe_fragment.launch.completion import ScriptAttempt, has_final_state, total_steps
 from moe_fragment.launch.hosts import gpu_environment, visible_gpus
+from moe_fragment.launch.late_sites import max_unreachable, overrides_to_start_without
 from moe_fragment.launch.monitor import RunMonitor
-from moe_fragment.launch.preflight import LaunchError, count_gpus, validate_recipe
+from moe_fragment.launch.preflight import LaunchError, UnreachableError, count_gpus, validate_recipe
 from moe_fragment.launch.processes import (
     Launcher,
     ShutdownHandler,
@@ -156,16 +157,16 @@ def _launch(
             progress.note(_start_message(config, topology))
         attempts = 0
         while attempts < _MAX_ATTEMPTS:
-            all_succeeded = _run_attempt(
-                recipe_path,
-                overrides,
-                config,
-                devices,
-                progress,
-                shutdown,
-                _failed_over_clusters(config),
-                relay,
-            )
+            optional = _failed_over_clusters(config)
+            try:
+                all_succeeded = _run_attempt(
+                    recipe_path, overrides, config, devices, progress, shutdown, optional, relay
+                )
+            except UnreachableError as error:
+                overrides = [*overrides, *overrides_to_start_without(config, optional, error)]
+                config = load_config(recipe_path, overrides)
+                report(f"cluster {error.cluster} is unreachable, so the run resumes without it")
+                continue
             if relay.is_requested:
                 raise DetachInterrupt(
                     f"another `moe-fragment launch` is taking over run {config.name} with a new topology, so this "
@@ -204,7 +205,7 @@ def _failed_over_clusters(config: FleetConfig) -> list[str]:
     """Return the clusters that the run no longer needs because their experts failed over to other clusters."""
     names = config.fleet().names
     known = {lost for name in names for lost in read_failed_over(config.run_directory / name)}
-    return [name for name in names if name in known]
+    return [name for name in names if name in known or name in config.placement.failed_over]
 
 
 def is_complete(recipe: FleetConfig) -> bool:
@@ -307,6 +308,7 @@ def _run_attempt(
         whether every cluster other than the `optional` ones succeeded, or the run has finished without it.
 
     Raises:
+        UnreachableError: training has not begun, because a cluster's host does not answer.
         LaunchError: too few clusters remain, or a cluster cannot start.
         KeyboardInterrupt: the run was interrupted. Clusters that were training have saved a checkpoint.
     """
@@ -343,6 +345,7 @@ def _run_attempt(
             start_cluster,
             config.min_clusters,
             optional=optional,
+            max_unreachable=max_unreachable(config, optional),
             needs_all=config.mode.needs_all_clusters and config.fabric.failover_after_s is None,
             is_waiting=lambda name: config.fabric.failover_after_s is None and is_waiting(run / name),
             frozen_s=config.fabric.heartbeat_timeout_s,
@@ -410,6 +413,8 @@ def _run_attempt(
         stop(launchers)
         if coordinator is not None:
             coordinator.close()
+    if failed is not None and failed.is_unreachable and not has_begun:
+        raise UnreachableError(failed.failure_report(), failed.cluster)
     if failed is not None:
         raise LaunchError(failed.failure_report())
     return not unsuccessful or has_final_state(config, unsuccessful)

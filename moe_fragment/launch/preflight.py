@@ -33,6 +33,14 @@ class LaunchError(RuntimeError):
     """A launched process failed. The message names the process and quotes the end of its log."""
 
 
+class UnreachableError(LaunchError):
+    """ssh cannot connect to the host of `cluster`, or has lost the connection."""
+
+    def __init__(self, message: str, cluster: str) -> None:
+        super().__init__(message)
+        self.cluster = cluster
+
+
 def validate_recipe(
     recipe: Path,
     overrides: Sequence[str],

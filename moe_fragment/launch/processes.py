@@ -199,6 +199,11 @@ class Launcher:
         _, _, since = self._read_log().rpartition(PHASES[-1])
         return any(record.kind is ExitKind.RETRYING for record in parse_records(since, self.attempt))
 
+    @property
+    def is_unreachable(self) -> bool:
+        """Whether the attempt has ended because ssh could not reach the cluster's host."""
+        return any(record.kind is ExitKind.UNREACHABLE for record in self.exit_records())
+
     def failure_report(self) -> str:
         """Describe how the cluster failed. Quote the end of its log if the exit records are missing or damaged."""
         cause = self._known_cause()

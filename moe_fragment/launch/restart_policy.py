@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 
 from moe_fragment.launch.completion import ScriptAttempt
 from moe_fragment.launch.exit_record import ExitKind
@@ -12,7 +13,10 @@ from moe_fragment.launch.processes import Launcher
 
 _FIRST_WAIT_S = 1.0
 _MAX_STARTS = 6
-"""Maximum number of consecutive starts of one cluster. The delay doubles with each restart."""
+"""After so many failures in a row, a run that cannot continue without the cluster ends, unless it is unreachable."""
+_MAX_UNREACHABLE_WAIT_S = 30.0
+_MAX_WAIT_S = 900.0
+"""Much longer, because a cluster that rejoins and fails again holds up the others each time."""
 _STEADY_S = 30.0
 """A cluster's restart count is reset once it has trained for this many seconds."""
 _POLL_S = 2.0
@@ -20,14 +24,39 @@ BAD_INPUT = 2
 """Exit code for invalid input, which a restart would not fix."""
 
 
+@dataclass
+class _Backoff:
+    """The consecutive failures of one cluster. The delay doubles with each."""
+
+    failures: int = 0
+    is_unreachable: bool = False
+    delay_s: float = 0.0
+    due_s: float | None = None
+    """When the cluster is started again. None while it runs, and infinite if a restart cannot help."""
+
+    @property
+    def is_exhausted(self) -> bool:
+        return self.due_s == math.inf or (self.failures >= _MAX_STARTS and not self.is_unreachable)
+
+    def add_failure(self, *, is_unreachable: bool) -> None:
+        if is_unreachable != self.is_unreachable:
+            self.failures = 0
+        self.is_unreachable = is_unreachable
+        limit_s = _MAX_UNREACHABLE_WAIT_S if is_unreachable else _MAX_WAIT_S
+        self.delay_s = min(2 * self.delay_s, limit_s) if self.failures else _FIRST_WAIT_S
+        self.failures += 1
+        self.due_s = time.monotonic() + self.delay_s
+
+
 class RestartPolicy:
-    """Restarts failed clusters with exponential backoff while enough other clusters keep training.
+    """Restarts failed clusters with capped exponential backoff for as long as enough other clusters keep training.
 
     Args:
         launchers: the launcher of each cluster. A restarted cluster's entry is replaced in place.
         start_cluster: starts the cluster with the given name.
         min_clusters: the number of clusters that must keep running. Pass 0 if `launchers` is only part of the fleet.
         optional: clusters that may fail to start without ending the run.
+        max_unreachable: how many further clusters may be unreachable at the start.
         needs_all: whether training needs every cluster, as a cross-cluster pipeline does. If so, the run ends when a
             cluster reaches its restart limit.
         is_waiting: returns whether the named cluster has paused to wait for a failed cluster. If so, the run ends
@@ -45,6 +74,7 @@ class RestartPolicy:
         min_clusters: int,
         *,
         optional: Collection[str] = (),
+        max_unreachable: int = 0,
         needs_all: bool = False,
         is_waiting: Callable[[str], bool] = lambda _: False,
         frozen_s: float,
@@ -56,6 +86,9 @@ class RestartPolicy:
         self._min_clusters = min_clusters
         self._report = report
         self._optional = optional
+        self._max_unreachable = max_unreachable
+        self._late: set[str] = set()
+        """The clusters that were unreachable at the start."""
         self._frozen_s = frozen_s
         self._needs_all = needs_all
         self._is_waiting = is_waiting
@@ -65,8 +98,7 @@ class RestartPolicy:
         self._trained: set[str] = set()
         self._frozen_since: dict[int, float] = {}
         self._polled_at_s = 0.0
-        self._starts: dict[str, int] = {}
-        self._due_s: dict[str, float] = {}
+        self._backoffs: dict[str, _Backoff] = {}
         self._trains_since_s: dict[int, float] = {}
         """When each launcher, keyed by PID, was first seen training."""
 
@@ -100,18 +132,22 @@ class RestartPolicy:
         for launcher in self._failed:
             is_broken = self._script is not None and self._script.failed_in_first_step(launcher)
             # A restarted cluster has already shown that the recipe fits.
-            if launcher.cluster not in self._starts:
+            if launcher.cluster not in self._backoffs:
                 kinds = {record.kind for record in launcher.exit_records()}
                 is_broken |= ExitKind.OUT_OF_MEMORY_IN_FIRST_STEP in kinds
             can_start = (self._has_trained(launcher) and not is_broken) or launcher.cluster in self._optional
-            if not can_start or len(running) < self._min_clusters:
+            if not (can_start or self._may_be_late(launcher)) or len(running) < self._min_clusters:
                 return self._failed[0]  # the root cause; later failures may follow from it
-        for launcher in self._failed:
-            self._restart(self._launchers.index(launcher), launcher)
-        given_up = [launcher for launcher in self._failed if self._starts[launcher.cluster] == _MAX_STARTS]
-        return next(
-            (launcher for launcher in given_up if not running or self._is_required(launcher.cluster)), None
-        )
+        given_up = [
+            launcher for launcher in self._failed if not self._restart(launcher, is_alone=not running)
+        ]
+        return next(iter(given_up), None)
+
+    def _may_be_late(self, launcher: Launcher) -> bool:
+        """Return whether the fleet starts without a cluster that has not trained yet, whatever its later failures."""
+        if len(self._late) < self._max_unreachable and launcher.is_unreachable:
+            self._late.add(launcher.cluster)
+        return launcher.cluster in self._late
 
     def _is_required(self, name: str) -> bool:
         running = (launcher for launcher in self._launchers if launcher.process.poll() is None)
@@ -144,40 +180,54 @@ class RestartPolicy:
                 )
                 launcher.kill()
 
-    def _restart(self, index: int, launcher: Launcher) -> None:
+    def _restart(self, launcher: Launcher, *, is_alone: bool) -> bool:
+        """Start a failed cluster if its delay has elapsed. Return False if the run must end because of it."""
         name = launcher.cluster
-        outcome = "the run cannot continue" if self._is_required(name) else "the others continue"
-        if name not in self._due_s:
-            now_s = time.monotonic()
-            if now_s - self._trains_since_s.get(launcher.process.pid, now_s) > _STEADY_S:
-                self._starts[name] = 0
-            starts = self._starts.get(name, 0) + 1
-            self._starts[name] = starts
-            cause = f"{launcher.cause().message}; its log is {launcher.log}"
-            if launcher.process.poll() == BAD_INPUT and not launcher.is_disk_full():
-                self._starts[name] = _MAX_STARTS
-                self._due_s[name] = math.inf
-                self._report(f"cluster {name} cannot rejoin, and {outcome} without it: {cause}")
-                return
-            wait_s = _FIRST_WAIT_S * 2 ** (starts - 1)
-            self._due_s[name] = time.monotonic() + wait_s
-            if starts == _MAX_STARTS:
-                self._report(f"cluster {name} has failed {starts} times, and {outcome} without it: {cause}")
-            elif starts < _MAX_STARTS:
-                self._report(f"cluster {name} restarts in {wait_s:g} s: {cause}")
-        if self._starts[name] < _MAX_STARTS and time.monotonic() >= self._due_s[name]:
-            try:
-                self._launchers[index] = self._start_cluster(name)
-            except OSError as error:  # its log cannot be written, perhaps because the disk is full
-                self._starts[name] += 1
-                self._due_s[name] = time.monotonic() + _FIRST_WAIT_S * 2 ** (self._starts[name] - 1)
-                if self._starts[name] == _MAX_STARTS:
-                    self._report(
-                        f"giving up on cluster {name}, which cannot be restarted ({error}); {outcome} without it. "
-                        f"Fix the cause and launch the run again"
-                    )
-                else:
-                    action = "wait for" if self._is_required(name) else "continue without"
-                    self._report(f"cluster {name} cannot be started now ({error}); the others {action} it")
+        backoff = self._backoffs.setdefault(name, _Backoff())
+        is_needed = is_alone or self._is_required(name)
+        if backoff.due_s is None:
+            self._record_failure(launcher, backoff, is_needed=is_needed)
+        assert backoff.due_s is not None
+        if is_needed and backoff.is_exhausted:
+            return False
+        if time.monotonic() < backoff.due_s:
+            return True
+        try:
+            self._launchers[self._launchers.index(launcher)] = self._start_cluster(name)
+        except OSError as error:  # its log cannot be written, perhaps because the disk is full
+            backoff.add_failure(is_unreachable=False)
+            if is_needed and backoff.is_exhausted:
+                self._report(
+                    f"giving up on cluster {name}, which cannot be restarted ({error}); {self._outcome(name)} without "
+                    "it. Fix the cause and launch the run again"
+                )
             else:
-                del self._due_s[name]
+                action = "wait for" if self._is_required(name) else "continue without"
+                self._report(f"cluster {name} cannot be started now ({error}); the others {action} it")
+        else:
+            backoff.due_s = None
+        return True
+
+    def _record_failure(self, launcher: Launcher, backoff: _Backoff, *, is_needed: bool) -> None:
+        name = launcher.cluster
+        now_s = time.monotonic()
+        if now_s - self._trains_since_s.pop(launcher.process.pid, now_s) > _STEADY_S:
+            backoff.failures = 0
+        backoff.add_failure(is_unreachable=launcher.is_unreachable)
+        cause = f"{launcher.cause().message}; its log is {launcher.log}"
+        if launcher.process.poll() == BAD_INPUT and not launcher.is_disk_full():
+            backoff.due_s = math.inf
+            self._report(f"cluster {name} cannot rejoin, and {self._outcome(name)} without it: {cause}")
+        elif is_needed and backoff.is_exhausted:
+            self._report(
+                f"cluster {name} has failed {backoff.failures} times, and {self._outcome(name)} without it: {cause}"
+            )
+        elif not backoff.is_unreachable or backoff.failures < _MAX_STARTS:
+            self._report(f"cluster {name} restarts in {backoff.delay_s:g} s: {cause}")
+        elif backoff.failures == _MAX_STARTS:
+            self._report(
+                f"cluster {name} is unreachable, and is tried every {backoff.delay_s:g} s until it answers: {cause}"
+            )
+
+    def _outcome(self, name: str) -> str:
+        return "the run cannot continue" if self._is_required(name) else "the others continue"

@@ -72,7 +72,8 @@ class SshServer:
             f"ListenAddress 127.0.0.1\nHostKey {home}/host\nAuthorizedKeysFile {home}/user.pub\n"
             f"PidFile none\nStrictModes no\nUsePAM no\nPasswordAuthentication no\nPermitRootLogin yes\n"
         )
-        (home / "client").write_text(
+        self._client = home / "client"
+        self._client.write_text(
             f"Host *-2\n Port {ports[1]}\n"
             f"Host *\n HostName 127.0.0.1\n Port {ports[0]}\n IdentityFile {home}/user\n IdentitiesOnly yes\n"
             f" UserKnownHostsFile {home}/known\n StrictHostKeyChecking accept-new\n"
@@ -89,6 +90,17 @@ class SshServer:
             self.hosts = [psutil.Popen([*command, "-p", str(port)], stderr=log) for port in ports]
         until(lambda: (home / "log").read_text().count("listening") == 2, 10.0, (home / "log").read_text)
         self._listeners = [[host, *host.children(recursive=True)][-1] for host in self.hosts]
+
+    @contextlib.contextmanager
+    def unreachable(self) -> Iterator[None]:
+        """Break all connections, and refuse new ones inside the block."""
+        reachable = self._client.read_text()
+        self._client.write_text(f"Host *\n Port {free_port()}\n{reachable}")
+        self.hang_up()
+        try:
+            yield
+        finally:
+            self._client.write_text(reachable)
 
     def hang_up(self) -> None:
         """Break all connections."""

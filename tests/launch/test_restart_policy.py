@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from moe_fragment.launch import restart_policy
+from moe_fragment.launch.exit_record import ExitKind
 from moe_fragment.launch.processes import Launcher, stop
 from moe_fragment.launch.restart_policy import RestartPolicy
 from tests.launch.fake_ranks import reports
@@ -23,7 +26,7 @@ def test_each_failure_is_reported_with_its_cause_and_log(
     monkeypatch.setattr(restart_policy, "_MAX_STARTS", 3)
     log = tmp_path / "log"
     messages = list[str]()
-    ends = iter((f"{reports('no room on the disk')}exit(1)", "exit(1)"))
+    ends = iter((f"{reports('no room on the disk')}exit(1)", "exit(1)", "import time; time.sleep(60)"))
     launchers = [
         start(log, "print('INFO ' * 99, 'phase: taking the first step', sep='\\n'); exit(247)"),
         start(tmp_path / "other", "import time; time.sleep(60)"),
@@ -43,7 +46,7 @@ def test_each_failure_is_reported_with_its_cause_and_log(
     assert messages == [
         f"cluster ada restarts in 0.01 s: its rank 0 was killed (SIGKILL); its log is {log}",
         f"cluster ada restarts in 0.02 s: no room on the disk; its log is {log}",
-        f"cluster ada has failed 3 times, and the others continue without it: it ended with code 1; its log is {log}",
+        f"cluster ada restarts in 0.04 s: it ended with code 1; its log is {log}",
     ]
 
 
@@ -169,7 +172,7 @@ def test_cluster_that_cannot_rejoin_does_not_stop_the_run(
 
 
 @pytest.mark.parametrize("chain", [False, True])
-def test_giving_up_is_reported_and_ends_a_cross_cluster_pipeline(
+def test_only_a_cross_cluster_pipeline_gives_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, chain: bool
 ) -> None:
     monkeypatch.setattr(restart_policy, "_FIRST_WAIT_S", 0.0)
@@ -188,5 +191,49 @@ def test_giving_up_is_reported_and_ends_a_cross_cluster_pipeline(
     with keep_handlers():
         stop(launchers)
     assert failed is (launchers[0] if chain else None)
-    assert messages[-1].startswith("giving up on cluster ada")
+    assert messages[-1].startswith(
+        "giving up on cluster ada" if chain else "cluster ada cannot be started now"
+    )
     assert ("the run cannot continue" in messages[-1]) == chain
+
+
+@pytest.mark.parametrize(
+    ("kind", "needs_all", "delays"),
+    [
+        (ExitKind.UNREACHABLE, False, [1, 2, 4, 8, 16, *[30] * 7]),
+        (ExitKind.UNREACHABLE, True, [1, 2, 4, 8, 16, *[30] * 7]),
+        (ExitKind.ERROR, False, [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 900, 900]),
+    ],
+)
+def test_restarts_go_on_with_a_capped_delay(tmp_path, monkeypatch, kind, needs_all, delays) -> None:
+    clock = SimpleNamespace(now_s=0.0)
+    monkeypatch.setattr(restart_policy, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    monkeypatch.setattr(restart_policy, "_POLL_S", math.inf)
+    failure = f"{reports('it is down', kind)}exit(1)"
+    launchers = [
+        start(tmp_path / "log", f"print('phase: taking the first step', flush=True)\n{failure}"),
+        start(tmp_path / "other", "import time; time.sleep(60)"),
+    ]
+    messages = []
+    policy = RestartPolicy(
+        launchers,
+        lambda _: start(tmp_path / "log", failure),
+        1,
+        needs_all=needs_all,
+        frozen_s=60.0,
+        report=messages.append,
+    )
+    waited = []
+    for _ in delays:
+        failed = launchers[0]
+        failed.process.wait()
+        failed_at_s = clock.now_s
+        while policy.poll() is None and launchers[0] is failed:
+            clock.now_s += 1
+        waited.append(clock.now_s - failed_at_s)
+    with keep_handlers():
+        stop(launchers)
+    assert waited == delays
+    if kind is ExitKind.UNREACHABLE:
+        assert len(messages) == 6
+        assert "is unreachable, and is tried every 30 s until it answers: it is down" in messages[-1]

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import IO, Any, Self
 
-from moe_fragment.launch.preflight import LaunchError
+from moe_fragment.launch.preflight import LaunchError, UnreachableError
 from moe_fragment.launch.remote.ssh import host_of, python_command
 from moe_fragment.topology import Cluster
 from moe_fragment.topology.remote_launch import Start
@@ -65,14 +65,14 @@ class AgentConnection:
         self.send(json.dumps(request).encode() + b"\n")
         if not any(line.endswith(READY) for line in iter(lambda: self.stdout.readline(1 << 16), b"")):
             code = self._process.wait()
-            python = ""
-            if code != _UNREACHABLE:
-                python = (
-                    "; check that moe_fragment is installed on that host for "
-                    f"`{(cluster.start or Start()).python}` (start.python in the topology)"
-                )
+            problem = (
+                f"cluster {cluster.name} cannot be started on {self._host}: {self._failure_reason(code)}"
+            )
+            if code == _UNREACHABLE:
+                raise UnreachableError(problem, cluster.name)
             raise LaunchError(
-                f"cluster {cluster.name} cannot be started on {self._host}: {self._failure_reason(code)}{python}"
+                f"{problem}; check that moe_fragment is installed on that host for "
+                f"`{(cluster.start or Start()).python}` (start.python in the topology)"
             )
         threading.Thread(target=self._send_heartbeats, name="beat", daemon=True).start()
 
@@ -96,7 +96,8 @@ class AgentConnection:
         """Wait for the remote process and return its exit code. Raise `LaunchError` if the ssh connection was lost."""
         code = self._process.wait()
         if code in (_UNREACHABLE, -9):
-            raise LaunchError(f"the connection to {self._host} is gone: {self._failure_reason(code)}")
+            problem = f"the connection to {self._host} is gone: {self._failure_reason(code)}"
+            raise UnreachableError(problem, self._cluster.name)
         return code
 
     def _failure_reason(self, code: int) -> str:

@@ -18,9 +18,9 @@ from pathlib import Path
 
 from moe_fragment.coordination.secret import raw_secret
 from moe_fragment.coordination.tls_socket import TLS
-from moe_fragment.launch.exit_record import ATTEMPT, ExitRecord, report_error
+from moe_fragment.launch.exit_record import ATTEMPT, ExitKind, ExitRecord, report_error
 from moe_fragment.launch.parent_watch import LAUNCH_PID, exit_with_parent
-from moe_fragment.launch.preflight import LaunchError
+from moe_fragment.launch.preflight import LaunchError, UnreachableError
 from moe_fragment.launch.remote.agent import END, LEAVE, LOG, RUN
 from moe_fragment.launch.remote.connection import AgentConnection, forward_output
 from moe_fragment.launch.remote.file_sync import inventory, log_files, receive, write, write_token
@@ -70,7 +70,8 @@ def main(arguments: Sequence[str]) -> int:
     try:
         return supervise(load_config(Path(config), overrides), cluster, coordinator)
     except (LaunchError, ConfigError) as error:
-        report_error(ExitRecord(str(error)))
+        kind = ExitKind.UNREACHABLE if isinstance(error, UnreachableError) else ExitKind.ERROR
+        report_error(ExitRecord(str(error), kind))
         return 1
 
 
