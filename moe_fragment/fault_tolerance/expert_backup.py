@@ -2,12 +2,14 @@
 
 After each checkpoint, a background thread sends these experts over a separate, rate-limited connection. The partner
 stores the newest backup as a partial checkpoint in `copies/CLUSTER` of its run directory, where the catalog lists it.
-Weights are exact, and optimizer moments are stored in bf16.
+Weights are exact, and optimizer moments are stored in bf16. The backup of an absent cluster may be the last copy of
+its experts, so its holder passes it on in the same way.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import re
 import secrets
@@ -61,6 +63,22 @@ def _source_hash(backups: Path) -> bytes:
     return source if re.fullmatch(rb"[0-9a-f]{32}", source) else b"none"
 
 
+def _newest_backup(backups: Path) -> Checkpoint | None:
+    try:
+        return Checkpoint(checkpoint_path(backups, max(saved_steps(backups))))
+    except (OSError, ValueError):
+        return None
+
+
+def _version(manifest: Manifest) -> list[int]:
+    """Return a key that orders one cluster's checkpoints. After a rollback, a lower step is the newer one."""
+    return [manifest.identity.number if manifest.identity else 0, manifest.step]
+
+
+def _to_message(data: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8)
+
+
 class ExpertBackup:
     """Sends this cluster's expert backups and stores those of other clusters. Runs on the cluster's rank 0.
 
@@ -70,6 +88,8 @@ class ExpertBackup:
     def __init__(self, directory: Path, clusters: Sequence[str], rates: Mapping[int, float]) -> None:
         self._directory, self._clusters, self._rates = directory, clusters, rates
         self._changed = threading.Condition()
+        self._storing = threading.Lock()
+        """Two partners may send the backup of the same cluster."""
         self._saved: Path | None = None
         self._mailbox: Mailbox | None = None
         self._sessions: list[threading.Thread] = []
@@ -112,45 +132,59 @@ class ExpertBackup:
             for partner in partners
         ]
         with contextlib.suppress(ExchangeError):  # the next rendezvous reconnects
+            versions = {
+                name: _version(backup.manifest) for name, backup in self._stored(self._clusters).items()
+            }
             for partner in partners:
                 source = _source_hash(_directory(self._directory, self._clusters[partner]))
-                mailbox.send(partner, torch.frombuffer(bytearray(source), dtype=torch.uint8))
-            kept, *_ = [mailbox.receive(partner).numpy().tobytes() for partner in partners]
+                mailbox.send(partner, _to_message(json.dumps([source.decode(), versions]).encode()))
+            inventory, *_ = [mailbox.receive(partner).numpy().tobytes() for partner in partners]
             for thread in receiving:
                 thread.start()
-            self._send(mailbox, partners[0], kept)
+            self._send(mailbox, partners[0], *json.loads(inventory))
         for thread in receiving:
             if thread.ident is not None:
                 thread.join()
         mailbox.close()
 
-    def _send(self, mailbox: Mailbox, partner: int, kept: bytes) -> None:
+    def _stored(self, clusters: Iterable[str]) -> dict[str, Checkpoint]:
+        """Return the backups of these clusters that this one stores."""
+        backups = {name: _newest_backup(_directory(self._directory, name)) for name in clusters}
+        return {name: backup for name, backup in backups.items() if backup is not None}
+
+    def _send(self, mailbox: Mailbox, partner: int, kept: str, versions: dict[str, list[int]]) -> None:
         """Send `partner` an expert backup after each new checkpoint.
 
-        `kept` is the hash of the checkpoint whose backup the partner already stores.
+        `kept` is the hash of the checkpoint whose backup the partner already stores, and `versions` describes all its
+        backups.
         """
         sent: Path | None = None
         while (path := self._wait_for_checkpoint(mailbox, sent)) is not None:
             sent = path
             try:
                 checkpoint = Checkpoint(path)
-                if checkpoint.digest.encode() == kept:
-                    continue
-                names = unreplicated_parameters(checkpoint.manifest)
                 checkpoint.open_files()  # so that retention may delete them meanwhile
             except CheckpointError:
                 continue  # superseded by a newer checkpoint
-            if not names:
-                return  # all of this cluster's experts are replicated
-            began_s, size = time.monotonic(), 0
-            try:
-                for message in serialize_checkpoint(checkpoint, names, buffers=False, half_moments=True):
-                    mailbox.send(partner, message)
-                    size += len(message)
-                    self._throttle(mailbox, began_s + size / self._rates[partner])
-            except CheckpointError as error:  # the partner keeps the previous backup
-                log.warning("could not back up this cluster's experts: %s", error)
-            mailbox.send(partner, END_OF_STREAM)
+            absent = [name for name in checkpoint.manifest.absent if name != self._clusters[partner]]
+            for name, backup in self._stored(absent).items():
+                if _version(backup.manifest) > versions.get(name, []):
+                    versions[name] = _version(backup.manifest)
+                    self._transfer(mailbox, partner, backup, [*backup.manifest.sizes])
+            if checkpoint.digest != kept and (names := unreplicated_parameters(checkpoint.manifest)):
+                self._transfer(mailbox, partner, checkpoint, names)
+
+    def _transfer(self, mailbox: Mailbox, partner: int, checkpoint: Checkpoint, names: Sequence[str]) -> None:
+        began_s = time.monotonic()
+        size = 0
+        try:
+            for message in serialize_checkpoint(checkpoint, names, buffers=False, half_moments=True):
+                mailbox.send(partner, message)
+                size += len(message)
+                self._throttle(mailbox, began_s + size / self._rates[partner])
+        except CheckpointError as error:  # the partner keeps the previous backup
+            log.warning("could not back up the experts of cluster %s: %s", checkpoint.manifest.cluster, error)
+        mailbox.send(partner, END_OF_STREAM)
 
     def _wait_for_checkpoint(self, mailbox: Mailbox, sent: Path | None) -> Path | None:
         """Wait for a checkpoint newer than `sent` and return its path.
@@ -179,17 +213,27 @@ class ExpertBackup:
                     while len(message := mailbox.receive(partner)):
                         inbox.take(message)
                 if inbox.files:
-                    store_copy(directory, inbox.manifest(), inbox.files)
-                    with contextlib.suppress(
-                        OSError
-                    ):  # without this file, the same backup is only sent again
-                        (directory / _SOURCE).write_text(inbox.header["source"])
+                    with self._storing:
+                        self._store(inbox)
         except ExchangeError:
             pass
         except (ConfigError, OSError, ValueError, KeyError) as error:
             log.warning("could not store the expert backup of cluster %s: %s", name, error)
             mailbox.hang_up(partner, f"the expert backup could not be stored: {error}")
         shutil.rmtree(incoming, ignore_errors=True)
+
+    def _store(self, inbox: Inbox) -> None:
+        """Keep a complete backup. One that was passed on never replaces a newer one."""
+        manifest = inbox.manifest()
+        if manifest.cluster not in self._clusters:
+            raise ValueError(f"it belongs to the unknown cluster {manifest.cluster!r}")
+        directory = _directory(self._directory, manifest.cluster)
+        stored = _newest_backup(directory)
+        if manifest.cluster != inbox.name and stored and _version(stored.manifest) >= _version(manifest):
+            return
+        store_copy(directory, manifest, inbox.files, inbox.directory)
+        with contextlib.suppress(OSError):  # without this file, the same backup is only sent again
+            (directory / _SOURCE).write_text(inbox.header["source"])
 
 
 def unreplicated_parameters(manifest: Manifest) -> list[str]:
@@ -210,15 +254,17 @@ def held_only_by(placement: Placement, clusters: Collection[str], names: Iterabl
     ]
 
 
-def store_copy(directory: Path, manifest: Manifest, files: Sequence[dict[str, Any]]) -> None:
-    """Turn the files received in `directory/arriving` into the checkpoint that replaces those in `directory`.
+def store_copy(
+    directory: Path, manifest: Manifest, files: Sequence[dict[str, Any]], received: Path | None = None
+) -> None:
+    """Turn the files in the folder `received` into the checkpoint that replaces those in `directory`.
 
-    `files` holds their manifest entries.
+    `files` holds their manifest entries. The default folder is `directory/arriving`.
     """
     partial = partial_path(directory, manifest.step)
     shutil.rmtree(partial, ignore_errors=True)
-    partial.parent.mkdir(exist_ok=True)
-    (directory / ARRIVING).rename(partial)
+    partial.parent.mkdir(parents=True, exist_ok=True)
+    (received or directory / ARRIVING).rename(partial)
     seal(directory, manifest, files)
     parts = describe_manifest(manifest.to_json(), partial).parts
     for copy in [*list_folder(partial.parent, Kind.BACKUP, manifest.cluster, "")]:
