@@ -16,6 +16,7 @@ from moe_fragment.catalog.best_warnings import (
     mismatch_warnings,
     newest_step_warnings,
 )
+from moe_fragment.catalog.lost_experts import describe_loss, lost_clusters
 from moe_fragment.catalog.ownership import check_ownership
 from moe_fragment.catalog.pieces import Catalog, Piece
 from moe_fragment.catalog.restore import Plan, Policy, describe_damage, plan_restore
@@ -129,6 +130,8 @@ class StoredRun:
                 f"{self.directory}: no checkpoints found for {', '.join(plan.state.unconfirmed)}, and the other "
                 f"clusters hold only part of the model. {self.advice}"
             )
+        if lost := lost_clusters(self.catalog, plan.state):
+            raise CheckpointError(f"{self.directory}: {describe_loss(lost)}")
         return plan
 
 

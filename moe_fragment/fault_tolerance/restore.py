@@ -16,6 +16,7 @@ import torch
 
 from moe_fragment.catalog.assignment import Fleet
 from moe_fragment.catalog.disk import SET_ASIDE
+from moe_fragment.catalog.lost_experts import describe_loss, lost_clusters
 from moe_fragment.catalog.parts import layout_of
 from moe_fragment.catalog.pieces import Catalog, Piece
 from moe_fragment.catalog.restore import Plan, RestoreError
@@ -23,7 +24,7 @@ from moe_fragment.checkpoint.canonical_state import WEIGHT, restore
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.checkpoint.progress import Progress
-from moe_fragment.fabric import FleetError
+from moe_fragment.fabric import FleetConfigError, FleetError
 from moe_fragment.fault_tolerance.donors import initial_piece
 from moe_fragment.fault_tolerance.fleet_catalog import FleetCatalog
 from moe_fragment.fault_tolerance.peer_restore import PeerRestore
@@ -142,6 +143,17 @@ class Restorer:
         """Verify this rank's share of a piece. Not collective."""
         Checkpoint(path).verify(self._fabric.local_rank, self._fabric.local_ranks)
 
+    def _supply_initial_experts(self, plan: Plan) -> None:
+        """Provide the experts of which `plan` has no copy, if this cluster holds any. Collective over the cluster."""
+        assert plan.state is not None
+        assignment = plan.assignments.get(self._name)
+        if assignment is None or not assignment.initial:
+            return
+        lost = lost_clusters(self._catalog.catalog, plan.state, [self._name])
+        if refused := [name for name in lost if name not in self._config.placement.reset_experts]:
+            raise FleetConfigError(describe_loss(refused))
+        self._save_initial_weights()
+
     def _save_initial_weights(self) -> None:
         """Write the initial weights to a temporary checkpoint, as a source of experts. Collective over the cluster."""
         with self._loading():
@@ -175,10 +187,7 @@ class Restorer:
         assert plan.state is not None
         assignment = plan.assignments.get(self._name)
         if any(other.initial for other in plan.assignments.values()):
-            is_needed = assignment is not None and assignment.initial
-            gather_or_raise(
-                self._fabric, "initial weights", self._save_initial_weights if is_needed else lambda: None
-            )
+            gather_or_raise(self._fabric, "initial weights", self._supply_initial_experts, plan)
         if not all(other.is_direct for other in plan.assignments.values()):
             restore = PeerRestore(self._config, self._checkpointer, plan, self._opened, change)
             if message := restore.run():

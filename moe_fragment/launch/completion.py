@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 
+from moe_fragment.catalog.lost_experts import lost_clusters
 from moe_fragment.catalog.restore import plan_restore
 from moe_fragment.catalog.run import list_run
 from moe_fragment.launch.processes import Launcher
@@ -52,12 +53,13 @@ def has_final_state(config: FleetConfig, failed: Iterable[str]) -> bool:
     """Return whether an export would choose the run's last step, and the `failed` clusters were absent from it."""
     directories = [config.run_directory / name for name in config.fleet().names]
     try:
-        state = plan_restore(list_run(directories, with_remote=True)).state
+        catalog = list_run(directories, with_remote=True)
+        state = plan_restore(catalog).state
     except CheckpointError:
         return False
     if state is None or state.lacking or not set(failed) <= set(state.trunk.absent):
         return False
-    return state.step == total_steps(config) and state.trunk.is_synced
+    return state.step == total_steps(config) and state.trunk.is_synced and not lost_clusters(catalog, state)
 
 
 class ScriptAttempt:

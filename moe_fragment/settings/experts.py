@@ -41,6 +41,9 @@ class PlacementConfig(RecipeSection):
     remove them from the topology. `launch` does this by itself."""
     retire_from_backup: list[str] = Field(default_factory=list)
     """Names of dead clusters that were removed from the topology. Their experts may come from an older backup."""
+    reset_experts: list[str] = Field(default_factory=list)
+    """Names of clusters whose pinned experts start again from their initial weights if no copy of them is left.
+    Otherwise, such a cluster cannot start."""
 
     @property
     def failed_over(self) -> list[str]:

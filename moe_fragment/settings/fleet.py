@@ -48,7 +48,7 @@ class FleetConfig(FleetSections):
     _site_specific: ClassVar[dict[str, Any]] = {
         **dict.fromkeys(("out", "script", "script_args"), True),
         "train": {"tensorboard", "trackers"},
-        "placement": {"adopted"},
+        "placement": {"adopted", "reset_experts"},
         "fabric": {"through", "start_timeout_s"},
     }
 

@@ -52,6 +52,7 @@ def check_sections(config: FleetSections, topology: Topology) -> None:
     if config.remote_storage_path is not None:
         others = {"out": str(config.run_directory), "fabric.object_store": config.object_store_path}
         check_no_overlap(config.remote_storage_path, others)
+    check_cluster_names("placement.reset_experts", config.placement.reset_experts, topology)
     check_retirement(config.placement, topology, config.fixed_clusters_reason)
 
 
