@@ -28,6 +28,7 @@ from moe_fragment.run_directory import (
 from moe_fragment.schema import load_json, load_yaml
 from moe_fragment.settings.spelling import to_standard
 from moe_fragment.status.cluster import ClusterTail
+from moe_fragment.status.health import describe_health
 from moe_fragment.status.samples import latest_samples
 from moe_fragment.status.sources import RUNNING, DirectorySource, RemoteSource, Source
 
@@ -43,6 +44,9 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
     * `loss`, `tokens_per_s`, and `evaluation` with its `step` and `loss`.
     * `samples`: the latest generated answers, each with the fields of `observe.samples.Sample`.
     * `evaluations`: the same for all evaluations so far, oldest first.
+    * `sources`: the latest validation loss of each corpus. `mfu`: the recent mean, from 0 to 1.
+    * `experts`: their `total` in all layers, and how many were `dead` or `overloaded` in the last 20 steps.
+    * `backups`: for each cluster, the `step`, `holder` and `age_s` of its newest expert backup.
     * `best`: the `step` that `export --step best` would choose, with its `metric`, its `value` and `unconfirmed`.
     * `early_stop`: the `step` at which early stopping ends the run, and a `message`.
     * `untrained`: the number of planned `samples` that a finished run has not trained on, and a `message`.
@@ -143,6 +147,7 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
         "untrained": untrained
         and {"samples": untrained["fields"].get("samples"), "message": untrained["message"]},
         **checkpoints,
+        **describe_health(present, schema, evaluated[max(evaluated)] if evaluated else {}, catalog, now),
         "remote_storage": remote,
         "clusters": [describe(name) for name in schema.clusters],
     }
@@ -156,6 +161,10 @@ _EMPTY: dict[str, Any] = {
         ("loss", "tokens_per_s", "evaluation", "untrained", "checkpoint", "problem", "remote_storage")
     ),
     "best": None,
+    "experts": None,
+    "mfu": None,
+    "sources": {},
+    "backups": {},
     "early_stop": None,
     "evaluations": [],
     "restorable": [],

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from moe_fragment.prose import join_names
+from moe_fragment.status.health import render_health
 from moe_fragment.status.samples import render_samples
 from moe_fragment.units import format_duration
 
@@ -51,6 +52,7 @@ def _facts(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     yield "loss", loss
     for number, line in enumerate(_history(status.get("evaluations", []))):
         yield "" if number else "validation loss", line
+    yield from render_health(status)
     if stop := status.get("early_stop"):
         yield "end", stop["message"]
     if untrained := status.get("untrained"):

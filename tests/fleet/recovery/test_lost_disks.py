@@ -11,6 +11,7 @@ from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.format import Checkpoint
 from moe_fragment.export import export
 from moe_fragment.run_directory import CheckpointError, checkpoint_path, saved_steps
+from moe_fragment.status import fleet_status, render_status
 from tests.backups import latest_backup
 from tests.fleet.commands import Command, address_of, no_leaked_processes, start_cluster
 from tests.fleet.launch.test_launch import losses, write
@@ -56,6 +57,8 @@ def test_backup_of_an_absent_cluster_outlives_its_holder(tmp_path):
             weights(latest_backup(run / "cyd", "ada"), expected), expected, rtol=0, atol=0
         )
         wait_for(survivor, lambda: latest_backup(run / "cyd", "bob"))
+        assert fleet_status(run)["backups"]["ada"]["step"] == backup.manifest.step
+        assert f"ada: step {backup.manifest.step} on " in render_status(fleet_status(run))
         lose_disk(tmp_path, "bob")
         replacements = []
         for name in ("ada", "bob"):
