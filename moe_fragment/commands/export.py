@@ -73,6 +73,8 @@ def export(
 ) -> None:
     """Write a model or an adapter, and show how to serve it.
 
+    Checkpoints on the remote clusters of a `launch` are collected first.
+
     \b
       moe-fragment export runs/demo --out exports/demo --dtype auto
       moe-fragment export runs/finetune --out exports/adapter --adapter
@@ -83,7 +85,9 @@ def export(
 
         from moe_fragment.export import export as write
         from moe_fragment.export import summary
+        from moe_fragment.launch.remote.collect import collect_for_export
 
+    collect_for_export(run, choice if isinstance(choice, int) else None)
     dtypes: dict[Dtype, torch.dtype | Literal["auto"]] = {
         Dtype.auto: "auto",
         Dtype.fp32: torch.float32,

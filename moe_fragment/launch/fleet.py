@@ -62,7 +62,7 @@ from moe_fragment.topology import Topology
 from moe_fragment.units import format_duration
 
 _POLL_S = 0.5
-_LAUNCHED_CONFIG = ".launched.yaml"
+LAUNCHED_CONFIG = ".launched.yaml"
 """File in the run directory that holds the config of the current launch."""
 _MAX_ATTEMPTS = 3
 """Maximum number of times the fleet is started if it keeps losing a cluster during the final steps."""
@@ -94,7 +94,7 @@ def launch(
             "write its job with `moe-fragment jobs`"
         )
     run = config.run_directory
-    is_change = bool(check_cluster_list(config)) and not config.is_in(run / _LAUNCHED_CONFIG)
+    is_change = bool(check_cluster_list(config)) and not config.is_in(run / LAUNCHED_CONFIG)
     complete = is_complete(config)
     if config.object_store_path is not None and not complete:
         check_store(config.object_store_path)
@@ -105,7 +105,7 @@ def launch(
             _launch(recipe_path, overrides, config, quiet=quiet, accepted=accepted)
             complete = True
         except LockHeldError:
-            if not config.is_in(run / _LAUNCHED_CONFIG):
+            if not config.is_in(run / LAUNCHED_CONFIG):
                 raise
             complete = follow(config, quiet=quiet)
     remote = [cluster.name for cluster in config.fleet().clusters if not cluster.is_local]
@@ -140,7 +140,7 @@ def _launch(
         stack.callback(lock.release)
         relay = ChangeRelay(run)
         shutdown.on_signal = lambda: lock.set_status(ENDING)
-        (run / _LAUNCHED_CONFIG).write_text(config.dump(), encoding="utf-8")
+        (run / LAUNCHED_CONFIG).write_text(config.dump(), encoding="utf-8")
         for name in topology.names:
             make_directory(run / name)
         lock.set_status(STARTED)

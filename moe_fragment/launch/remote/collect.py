@@ -14,15 +14,18 @@ from moe_fragment.catalog.best import find_best
 from moe_fragment.catalog.disk import list_directory
 from moe_fragment.catalog.pieces import Catalog
 from moe_fragment.catalog.restore import Plan, Policy, RestoreError, plan_restore
-from moe_fragment.catalog.run import LISTING
+from moe_fragment.catalog.run import LISTING, list_run
+from moe_fragment.catalog.states import State
 from moe_fragment.catalog.warnings import later_step_warnings, stale_warnings
+from moe_fragment.launch.fleet import LAUNCHED_CONFIG
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.remote.agent import COPY, LOG
 from moe_fragment.launch.remote.connection import AgentConnection
 from moe_fragment.launch.remote.file_sync import all_files, inventory, receive, write, write_token
 from moe_fragment.observe.run_warnings import run_warnings
-from moe_fragment.run_directory import make_directory
+from moe_fragment.run_directory import CheckpointError, make_directory
 from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.recipe import load_config
 from moe_fragment.topology import Cluster
 
 
@@ -89,6 +92,32 @@ def collect(config: FleetConfig, *, step: int | None = None, quiet: bool = False
         "clusters": [*connections],
         "warnings": warnings,
     }
+
+
+def collect_for_export(run: Path, step: int | None) -> None:
+    """Collect a step, by default the newest, if this machine has launched the run and lacks a part of that step.
+
+    Raises:
+        LaunchError: a cluster that is needed is unreachable.
+    """
+    if not (run / LAUNCHED_CONFIG).is_file():
+        return
+    directories = sorted(run.glob("*/"))
+    reported = _find_state(list_run(directories, with_remote=True), step)
+    local = _find_state(list_run(directories), step)
+    if reported is None or (
+        local and local.step == reported.step and not (local.missing and local.unconfirmed)
+    ):
+        return
+    config = load_config(run / LAUNCHED_CONFIG, [])
+    if config.run_directory.resolve() == run.resolve() and not config.fleet().is_local:  # It may have moved.
+        collect(config, step=step)
+
+
+def _find_state(catalog: Catalog, step: int | None) -> State | None:
+    with contextlib.suppress(CheckpointError):
+        return plan_restore(catalog, policy=Policy(step=step)).state
+    return None
 
 
 def _plan(catalog: Catalog, step: int | None) -> tuple[Plan, list[str]]:

@@ -120,6 +120,22 @@ def test_ssh_cluster_matches_local_and_results_are_collected(
 
 
 @pytest.mark.timeout(180)
+def test_export_collects_what_it_lacks(home: Path, ssh_server: SshServer) -> None:  # noqa: F811
+    file = recipe(home, "uncollected", by_ssh(home))
+
+    def run(*words: object) -> Command:
+        command = Command(home, "moe-fragment", *words, "--json", PATH=ssh_server.path)
+        assert command.wait() == 0, command.output
+        return command
+
+    for steps in (STEPS, STEPS + 2):
+        run("launch", file, f"train.steps={steps}")
+        assert run("export", "uncollected", "--out", f"model-{steps}").json["step"] == steps
+    with ssh_server.unreachable():
+        assert run("export", "uncollected", "--out", "model-again").json["step"] == STEPS + 2
+
+
+@pytest.mark.timeout(180)
 def test_the_best_step_is_collected_with_the_last(home: Path, ssh_server: SshServer) -> None:  # noqa: F811
     """The learning rate keeps rising past its useful range, so the loss is lowest in the first steps."""
     options = {"eval_every": 1, "checkpoint_every": 100, "learning_rate": 3.0, "warmup_steps": 29}
