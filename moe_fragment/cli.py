@@ -20,6 +20,7 @@ from moe_fragment.commands import (
     shipped_or_file,
 )
 from moe_fragment.commands.collect import collect
+from moe_fragment.commands.cooldown import cooldown
 from moe_fragment.commands.diagnose import diagnose
 from moe_fragment.commands.doctor import doctor
 from moe_fragment.commands.export import export
@@ -222,7 +223,7 @@ def report(
 
 
 _COMMANDS: tuple[Callable[..., None], ...] = (
-    *(demo, init, doctor, prepare, launch, plan, profile, sweep, status, report, diagnose),
+    *(demo, init, doctor, prepare, launch, cooldown, plan, profile, sweep, status, report, diagnose),
     *(place, export, notebooks, coordinator, join, jobs, collect),
 )
 for _command in _COMMANDS:

@@ -77,5 +77,6 @@ def _describe(fields: Mapping[str, Any]) -> Contents:
         "evaluation": fields.get("evaluation"),
         "best": validation.get("best"),
         "best_steps": validation.get("best_steps", ()),
+        "milestones": fields.get("milestones", ()),
     }
     return _CONTENTS.validate_python(summary)

@@ -66,6 +66,8 @@ class Contents:
     """The best evaluation up to this step."""
     best_steps: tuple[int, ...] = ()
     """The best step to keep, followed by those that take its place if it proves incomplete."""
+    milestones: tuple[int, ...] = ()
+    """The steps that `train.keep_milestones` retains."""
 
     @property
     def participants(self) -> list[str]:

@@ -9,6 +9,7 @@ A cluster deletes only from its own locations, and may not see the others. It ke
    rollbacks gave up stay regardless.
 5. Its newest healthy checkpoint, and what the newest healthy step needs of it, if the later ones have diverged.
 6. What it contributes to the best complete step, and to the steps that its newest checkpoint names as `best_steps`.
+7. What it contributes to the steps that its newest checkpoint names as `milestones`.
 """
 
 from __future__ import annotations
@@ -117,7 +118,8 @@ def _kept_checkpoints(current: list[Piece], policy: Retention) -> Iterator[Piece
     yield from newest_first[: policy.keep]
     yield from in_place[: policy.keep]
     yield from [piece for piece in newest_first if not piece.divergence][:1]
-    for step in (policy.confirmed, *policy.pending, policy.identity.rollback_step or -1):
+    milestones = newest_first[0].milestones if newest_first else ()
+    for step in (policy.confirmed, *policy.pending, policy.identity.rollback_step or -1, *milestones):
         yield from [piece for piece in newest_first if piece.step <= step][:1]
     for name in in_place[0].absent if in_place else ():
         # The absent cluster may have died before it had saved the last of these steps.

@@ -23,6 +23,7 @@ from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.compatibility import check_compatible
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError, Manifest, save
 from moe_fragment.checkpoint.health import EXPLODED, CheckpointHealth, LossTrend, find_exploded, judge_state
+from moe_fragment.checkpoint.milestones import add_milestone
 from moe_fragment.checkpoint.progress import Progress
 from moe_fragment.checkpoint.rank_file import Tensors
 from moe_fragment.checkpoint.retention import ProtectedSteps
@@ -43,9 +44,11 @@ log = logging.getLogger(__name__)
 
 
 class Checkpointer:
-    """Writes and loads the checkpoints in a cluster's run directory, and retains the newest `keep` of them."""
+    """Writes and loads the checkpoints in a cluster's run directory, and retains the newest `keep` and `milestones`."""
 
-    def __init__(self, directory: Path, fabric: Fabric, state: TrainState, *, keep: int) -> None:
+    def __init__(
+        self, directory: Path, fabric: Fabric, state: TrainState, *, keep: int, milestones: int = 0
+    ) -> None:
         self.directory = directory
         self.fabric = fabric
         self.state = state
@@ -65,6 +68,7 @@ class Checkpointer:
         self._user_loaders: dict[str, Callable[[Stateful], int]] = {}
         self._name = fabric.names[fabric.cluster]
         self._keep = keep
+        self._milestones = milestones
         self.loss_trend = LossTrend(self._name)
         self.saved_health = CheckpointHealth()
         """The health of the last checkpoint. For a background save, it is valid once that is complete."""
@@ -132,6 +136,8 @@ class Checkpointer:
         common = self.protected.common
         if self.fabric.local_rank == 0 and common and common < progress.step and self._is_fleet_complete:
             delete_first_saves(self.directory)  # the fleet has committed a checkpoint
+        if scheduled:  # All clusters then record the same steps.
+            progress.milestones = add_milestone(progress.milestones, progress.step, self._milestones)
         manifest, tensors = self._collect(progress)
         manifest = replace(manifest, saved_alone=alone)
         write = partial(

@@ -172,6 +172,10 @@ class Manifest:
     """See `Progress.validation`. The key is omitted before the run's first evaluation."""
     vocabulary: VocabularyRecord | None = None
     """Identifies the tokenizer's vocabulary. The key is omitted if that is unknown."""
+    milestones: list[int] = field(default_factory=list)
+    """See `Progress.milestones`. The key is omitted if there are none."""
+    recent_steps: dict[str, Any] = field(default_factory=dict)
+    """See `Progress.recent_steps`. The key is omitted unless spikes are skipped."""
 
     def progress(self) -> Progress:
         """Return a copy of the training progress that this checkpoint recorded."""
@@ -181,6 +185,8 @@ class Manifest:
         progress = Progress(self.step, self.consumed, *copies)
         progress.data_state = copy.deepcopy(self.data_state) or self._convert_positions(merged_by)
         progress.validation = copy.deepcopy(self.validation)
+        progress.milestones = [*self.milestones]
+        progress.recent_steps = copy.deepcopy(self.recent_steps)
         return progress
 
     def _convert_positions(self, merged_by: dict[str, int]) -> dict[str, Any]:
@@ -249,6 +255,8 @@ _OPTIONAL_KEYS = (
     "evaluation",
     "validation",
     "vocabulary",
+    "milestones",
+    "recent_steps",
 )
 _FIELDS = TypeAdapter(Manifest)
 

@@ -32,6 +32,10 @@ class Progress:
     """Which samples the weights were trained on, as the JSON of a `DataState`."""
     validation: dict[str, Any] = field(default_factory=dict)
     """The best evaluation so far and the state of early stopping, as the JSON of a `ValidationRecord`."""
+    milestones: list[int] = field(default_factory=list)
+    """The saved steps that `train.keep_milestones` retains, oldest first."""
+    recent_steps: dict[str, Any] = field(default_factory=dict)
+    """The history of the `SpikeCheck`."""
 
     @property
     def last_step(self) -> int:

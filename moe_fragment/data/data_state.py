@@ -226,7 +226,9 @@ class DataState:
             count = sum(self.planned.values()) - sum(ledger.read.values())
             count -= sum(self.missed.values()) if not self.divisions else 0
             causes += [(count, "did not fit into the fixed number of steps while clusters were absent")]
-        causes.append((sum(ledger.skipped.values()), "were in steps with a non-finite loss or gradient"))
+        causes.append(
+            (sum(ledger.skipped.values()), "were in steps with a spike, or a non-finite loss or gradient")
+        )
         return self._describe_causes(causes, planned)
 
     @staticmethod

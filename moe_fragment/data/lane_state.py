@@ -150,7 +150,9 @@ class LaneState(DataState):
 
     def describe_untrained(self) -> tuple[int, str] | None:
         ledger = self.ledger
-        causes = [(sum(ledger.skipped.values()), "were in steps with a non-finite loss or gradient")]
+        causes = [
+            (sum(ledger.skipped.values()), "were in steps with a spike, or a non-finite loss or gradient")
+        ]
         read = sum(ledger.read.values())
         if ledger.end is None:
             planned = sum(self.planned.values())

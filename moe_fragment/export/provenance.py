@@ -33,6 +33,7 @@ _RECIPE_FIELDS = {
         "learning_rate",
         "schedule",
         "warmup_steps",
+        "decay_steps",
         "weight_decay",
         *OBJECTIVE_FIELDS,
     ),

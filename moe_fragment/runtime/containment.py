@@ -91,8 +91,9 @@ class Containment:
             FleetError: this cluster must restart, or too many steps were skipped.
             ClusterDroppedError: this cluster is dropped.
         """
-        self._skipped_in_a_row = 0 if report.outcome == OK or is_idle else self._skipped_in_a_row + 1
-        if self._skipped_in_a_row:
+        is_usable = report.outcome == OK or report.is_spike  # The spike check limits its own skips.
+        self._skipped_in_a_row = 0 if is_usable or is_idle else self._skipped_in_a_row + 1
+        if self._skipped_in_a_row or report.is_spike:
             self._hooks.log_event(STEP_SKIPPED, f"step {self._progress.step} was skipped: {report.reason}")
         elif not is_idle:
             self._saver.checkpointer.loss_trend.record(report.loss)

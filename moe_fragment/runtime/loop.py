@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from typing import Any
 
+from moe_fragment.catalog.parts import short_hash
 from moe_fragment.checkpoint.checkpointer import Checkpointer
 from moe_fragment.checkpoint.format import CheckpointError
 from moe_fragment.checkpoint.progress import Progress
@@ -36,6 +37,7 @@ from moe_fragment.runtime.run_length import RunLength
 from moe_fragment.runtime.save_tracker import SaveTracker
 from moe_fragment.runtime.saver import Saver
 from moe_fragment.runtime.setup import build_replica_policy
+from moe_fragment.runtime.spike_check import SpikeCheck
 from moe_fragment.runtime.start_reporter import StartReporter
 from moe_fragment.runtime.step import BatchSource, Step
 from moe_fragment.runtime.step_recorder import StepRecorder
@@ -84,8 +86,18 @@ class TrainLoop:
         self.data = RunData(context, progress, balancer, length, data)
         self.assignment = executor.sync.assign_data(self.data)
 
+        train = self._config.train
+        if train.skip_spikes and self._config.sync.is_gradient:
+            data_facts = {
+                key: value for key, value in self._config.facts().items() if key.startswith("recipe data")
+            }
+            executor.spike_check = SpikeCheck(progress, short_hash(data_facts))
         self.checkpointer = Checkpointer(
-            context.directory, self._fabric, state, keep=self._config.train.keep_checkpoints
+            context.directory,
+            self._fabric,
+            state,
+            keep=train.keep_checkpoints,
+            milestones=train.keep_milestones,
         )
         self.uploads = Uploads(context, progress, watchdog)
         self._saves = SaveTracker(context, hooks, self.checkpointer, backup, self.uploads)

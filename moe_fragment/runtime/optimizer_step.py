@@ -25,6 +25,7 @@ from moe_fragment.fabric.ballot import flatten, unflatten
 from moe_fragment.models.load_balancing import RouterBalance
 from moe_fragment.models.loss import Batch
 from moe_fragment.models.loss.terms import ROUTER_TERMS
+from moe_fragment.runtime.spike_check import SpikeCheck
 from moe_fragment.runtime.traffic_budget import TrafficBudget, TrafficReport
 from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.sync.cluster_health import find_exclusions
@@ -70,6 +71,8 @@ class StepReport:
     router_losses: Mapping[str, float] = field(default_factory=dict, hash=False)
     """The terms that were added to `cluster_loss` for the backward pass, by name. In a cross-cluster pipeline, they
     cover this cluster's layers."""
+    is_spike: bool = False
+    """Whether the step was skipped although it was finite, because of `train.skip_spikes`."""
 
     def plus(self, sync_s: float, clock: WaitClock) -> StepReport:
         """Return a copy of this report with the time spent in outer steps added.
@@ -111,6 +114,11 @@ class StepVote:
     def terms(self) -> float:
         """The number of tokens or samples in the voters' losses."""
         return sum(ballot.terms for ballot in self.ballots.values())
+
+    @property
+    def loss(self) -> float:
+        """The voters' mean loss."""
+        return sum(ballot.loss for ballot in self.ballots.values()) / self.terms if self.terms else math.nan
 
 
 @dataclass(frozen=True)
@@ -167,6 +175,7 @@ class StepExecutor:
         self.expected_tokens = max(1, expected_tokens)
         self.budget: TrafficBudget | None = None
         """The limit on cross-cluster dispatch traffic, or None if there is no limit."""
+        self.spike_check: SpikeCheck | None = None
         self.is_in_step = False
         """Whether a step has begun, and has neither been applied nor been aborted."""
         self._clip_norm = clip_norm
@@ -305,6 +314,10 @@ class StepExecutor:
         """
         scale = self.sync.gradient_scale(vote.ballots, self.expected_tokens)
         outcome, reason = self._decide(vote, scale)
+        spike = ""
+        if outcome == OK and self.spike_check is not None:
+            spike = self.spike_check.examine(vote.loss, scale.norm, vote.terms, vote.contributors)
+            outcome = SKIPPED if spike else OK
         if outcome == OK:
             self.sync.scale_and_clip(gradients.flats, scale, self._clip_norm)
             self.shards.set_gradients(gradients.flats)
@@ -318,7 +331,7 @@ class StepExecutor:
         if outcome == FAILED:
             self.statistics.drain()
         self.is_in_step = False
-        return self._report(vote, outcome, reason, scale.norm)
+        return replace(self._report(vote, outcome, spike or reason, scale.norm), is_spike=bool(spike))
 
     def _decide(self, vote: StepVote, scale: GradientScale) -> tuple[int, str]:
         """Return the step's outcome, and the reason unless it is `OK`. Record the result in the cluster's health."""
@@ -347,7 +360,7 @@ class StepExecutor:
         health = {cluster: ballot.health for cluster, ballot in vote.ballots.items()}
         return StepReport(
             outcome=outcome,
-            loss=sum(ballot.loss for ballot in ballots) / vote.terms if vote.terms else math.nan,
+            loss=vote.loss,
             tokens=int(sum(ballot.tokens for ballot in ballots)),
             grad_norm=grad_norm,
             cluster_tokens=int(own.tokens),

@@ -13,11 +13,15 @@ _UNHASHED_DEFAULTS = {
     "recipe model.adapter": None,
     "recipe model.expert_quantization": "none",
     "recipe sync.requantize": None,
+    "recipe train.branch": None,
+    "recipe train.decay_steps": None,
     "recipe train.early_stopping_patience": None,
     "recipe train.keep_best_checkpoint": True,
+    "recipe train.keep_milestones": 0,
     "recipe train.objective": None,
     **{f"recipe train.{name}": TrainConfig.model_fields[name].default for name in OBJECTIVE_FIELDS},
     "recipe train.sample_tokens": 0,
+    "recipe train.skip_spikes": False,
 }
 """Settings that the fingerprints of earlier releases lack. At these values, they are left out of the hash."""
 

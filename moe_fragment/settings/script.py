@@ -18,11 +18,12 @@ _REASONS = {
     ),
     "the script sets up the optimizer, the learning rate schedule and gradient clipping": (
         "train.optimizer train.learning_rate train.min_learning_rate train.warmup_steps train.schedule train.betas "
-        "train.muon_momentum train.eps train.weight_decay train.max_grad_norm"
+        "train.decay_steps train.muon_momentum train.eps train.weight_decay train.max_grad_norm"
     ),
 }
 _TRAINER_FEATURES = {
     "train.replay": None,
+    "train.branch": None,
     "train.profile_only": False,
     "train.sample_tokens": 0,
 }

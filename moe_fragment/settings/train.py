@@ -16,6 +16,8 @@ from moe_fragment.settings.spelling import RecipeSection
 OptimizerName = Literal["adamw", "muon"]
 MUON_MOMENTUM = 0.95
 DPO_BETA = 0.1
+DECAY_DIVISOR = 5
+"""By default, the schedule `wsd` decays during the last fifth of a run."""
 SAMPLE_PROMPTS = 4
 """The number of held-out prompts that `train.sample_tokens` answers."""
 
@@ -86,6 +88,15 @@ class ReplayConfig(RecipeSection):
         return self.elsewhere
 
 
+class BranchConfig(Section):
+    """The `train.branch` section: start from the weights, optimizer state and data position of another run."""
+
+    run: str = Field(pattern=NAME)
+    """Name of the other run. At every site, its directory must be inside this recipe's `out` directory."""
+    step: Count
+    """Step of its checkpoint."""
+
+
 class TrainConfig(RecipeSection):
     """The `train` section: run length, batch size, optimizer, checkpoints and trackers."""
 
@@ -119,8 +130,11 @@ class TrainConfig(RecipeSection):
     """Learning rate at the end of the schedule."""
     warmup_steps: int = Field(default=0, ge=0)
     """Steps of linear warm-up."""
-    schedule: Literal["cosine", "linear", "constant"] = "cosine"
-    """Shape of the decay from `learning_rate` to `min_learning_rate` over the run."""
+    schedule: Literal["cosine", "linear", "constant", "wsd"] = "cosine"
+    """Shape of the decay from `learning_rate` to `min_learning_rate` over the run. `wsd` (warm-up, stable, decay) is
+    constant until the last `decay_steps`, and then linear, so the run's length can change until then."""
+    decay_steps: Count | None = None
+    """Steps of the final decay with schedule `wsd`. Default: a fifth of the run."""
     betas: tuple[float, float] = (0.9, 0.95)
     """AdamW's beta1 and beta2."""
     muon_momentum: float = Field(default=MUON_MOMENTUM, ge=0, lt=1)
@@ -152,6 +166,8 @@ class TrainConfig(RecipeSection):
     keep_checkpoints: Count = 2
     """Number of checkpoints to retain, besides those that a resume may need. The default leaves a spare, because a
     crash can damage the newest."""
+    keep_milestones: int = Field(default=0, ge=0)
+    """Number of older checkpoints to retain as well, at distances that grow with their age."""
     keep_best_checkpoint: bool = True
     """Save each step whose validation loss is the lowest so far, and keep the best one for `export --step best`."""
     resume_step: int | None = Field(default=None, ge=1)
@@ -163,12 +179,17 @@ class TrainConfig(RecipeSection):
     max_skipped_steps: Count = 10
     """Number of consecutive steps that may be skipped for NaN or infinite values before the run stops. A cluster that
     takes its steps without its peers leaves instead."""
+    skip_spikes: bool = False
+    """Skip a step whose loss or gradient norm is far above those of the last 128. With local steps, the clusters
+    have no common gradient, and nothing is skipped."""
     seed: int = Field(default=0, ge=0, lt=2**31)
     """Seed for dropout and other randomness during training."""
     only_measure: bool = False
     """Profile clusters and links instead of training. `moe-fragment profile` sets this."""
     replay: ReplayConfig | None = None
     """Replay one step of another run and stop. `moe-fragment diagnose --replay` sets this."""
+    branch: BranchConfig | None = None
+    """Start from a checkpoint of another run. `moe-fragment cooldown` sets this."""
     trackers: TrackersConfig = TrackersConfig()
     """External services that receive each cluster's metrics."""
     tensorboard: bool = False
@@ -258,6 +279,11 @@ class TrainConfig(RecipeSection):
             raise FieldError(
                 "min_learning_rate",
                 f"expected at most learning_rate = {self.learning_rate}, got {self.min_learning_rate}",
+            )
+        if self.decay_steps is not None and self.schedule != "wsd":
+            raise FieldError(
+                "decay_steps",
+                f"has no effect with schedule {self.schedule}; remove it, or set train.schedule: wsd",
             )
         if self.muon_momentum != MUON_MOMENTUM and self.optimizer != "muon":
             raise FieldError(

@@ -59,7 +59,14 @@ def learning_rate_warning(directory: Path, train: TrainConfig, step: int) -> str
         return None
     changed = [
         f"train.{field} was {getattr(before, field)} and is {getattr(train, field)}"
-        for field in ("steps", "schedule", "learning_rate", "min_learning_rate", "warmup_steps")
+        for field in (
+            "steps",
+            "schedule",
+            "learning_rate",
+            "min_learning_rate",
+            "warmup_steps",
+            "decay_steps",
+        )
         if getattr(before, field) != getattr(train, field)
     ]
     changes = ", ".join(changed)

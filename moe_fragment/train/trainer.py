@@ -21,6 +21,7 @@ from moe_fragment import (
 from moe_fragment.launch.startup_phases import announce_phase
 from moe_fragment.optim.lr_schedule import learning_rate
 from moe_fragment.train.batches import RecipeBatches
+from moe_fragment.train.branching import BranchCheck, link_checkpoints
 from moe_fragment.train.corpus_batches import CorpusBatches
 from moe_fragment.train.data_agreement import (
     agree_on_data,
@@ -35,7 +36,7 @@ from moe_fragment.train.losses import recipe_objective
 from moe_fragment.train.memory_recovery import MemoryRecovery, running_model
 from moe_fragment.train.model_builder import answer_end_id, check_model
 from moe_fragment.train.preflight.profiling import profile
-from moe_fragment.train.replay import link_checkpoints, replay
+from moe_fragment.train.replay import replay
 from moe_fragment.train.resume_checks import ScheduleCheck
 from moe_fragment.train.sampling import SampleGenerator
 from moe_fragment.train.streams import StreamState
@@ -84,7 +85,7 @@ class RecipeTrainer:
         )
         self._samples = SampleGenerator(recipe, self.data)
         batches: Any
-        callbacks: list[Callback] = [ScheduleCheck(recipe)]
+        callbacks: list[Callback] = [BranchCheck(recipe), ScheduleCheck(recipe)]
         if recipe.data.has_corpora:
             batches = CorpusBatches(recipe, self.data, fleet)
             callbacks.append(batches)

@@ -29,7 +29,7 @@ def test_warm_up_peak_and_end() -> None:
     assert rates(5, schedule="constant", min_learning_rate=0.5) == [1.0] * 5
 
 
-@pytest.mark.parametrize("schedule", ["cosine", "linear", "constant"])
+@pytest.mark.parametrize("schedule", ["cosine", "linear", "constant", "wsd"])
 @pytest.mark.parametrize(("steps", "warmup"), [(1, 0), (2, 0), (1, 1), (3, 3), (3, 9)])
 def test_short_runs(schedule: str, steps: int, warmup: int) -> None:
     actual = rates(steps, warmup_steps=warmup, schedule=schedule)
@@ -55,3 +55,19 @@ def test_rises_then_falls(steps: int, warmup: int, low: float, schedule: str) ->
 
 def test_schedule_is_independent_of_gradient_accumulation() -> None:
     assert rates(9, accumulation=1) == rates(9, accumulation=4)
+
+
+def test_warm_up_stable_decay() -> None:
+    assert rates(10, warmup_steps=2, schedule="wsd") == [0.5, *[1.0] * 7, 0.5, 0.0]
+    assert rates(6, schedule="wsd", decay_steps=4, min_learning_rate=0.2) == pytest.approx(
+        [1, 1, 0.8, 0.6, 0.4, 0.2]
+    )
+
+
+@given(step=st.integers(4, 400), longer=st.integers(0, 400))
+def test_stable_phase_does_not_depend_on_the_length(step: int, longer: int) -> None:
+    """A run can be extended without a jump, and a default cool-down from `step` equals the run of that length."""
+    decay_steps = -(-step // 4)
+    planned = rates(step + decay_steps, warmup_steps=3, schedule="wsd")
+    assert planned[:step] == rates(step + decay_steps + longer, warmup_steps=3, schedule="wsd")[:step]
+    assert planned == rates(step + decay_steps, warmup_steps=3, schedule="wsd", decay_steps=decay_steps)

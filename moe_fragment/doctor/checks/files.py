@@ -103,6 +103,7 @@ def disk(context: CheckContext) -> Iterator[Finding]:
         most = train.keep_checkpoints + 1
         if context.config.script or context.config.sync.traits.has_local_steps:
             most = max(most, 4)  # older ones stay until the other clusters are known to have saved
+        most += train.keep_milestones
         if train.best_checkpoints:
             saves += train.steps // train.eval_every
             most += train.best_checkpoints
@@ -113,7 +114,8 @@ def disk(context: CheckContext) -> Iterator[Finding]:
         yield error(
             f"the disk of {existing} has {format_size(free)} free, but the retained checkpoints need "
             f"{format_size(needed)} more",
-            "make room, set `out` to a larger disk, or lower train.keep_checkpoints",
+            "make room, set `out` to a larger disk, or lower train.keep_checkpoints"
+            + (" or train.keep_milestones" if train.keep_milestones else ""),
         )
     elif free < _MIN_FREE_BYTES:
         yield warning(f"the disk of {existing} has only {format_size(free)} free", "make room, or set `out`")

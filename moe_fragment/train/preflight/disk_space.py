@@ -33,7 +33,7 @@ def estimate_machine_bytes(recipe: Recipe) -> dict[str, dict[str, float]]:
     job = job_from_recipe(recipe.model_copy(update={"train": train}))
     needs = estimate_requirements(recipe, names, job)
     has_pinned_experts = any(candidate_of(recipe, job).pinned)
-    checkpoints = train.keep_checkpoints + train.best_checkpoints + _EXTRA_CHECKPOINTS
+    checkpoints = train.keep_checkpoints + train.keep_milestones + train.best_checkpoints + _EXTRA_CHECKPOINTS
     download_bytes = _download_bytes(recipe.model.pretrained, job.published_format)
     sizes = {}
     for name in names:

@@ -1,0 +1,92 @@
+"""A cool-down branches from a kept step, and equals a run that was planned with that length."""
+
+import json
+import shutil
+import signal
+
+import pytest
+import torch
+import yaml
+
+from moe_fragment.observe import RunLog
+from moe_fragment.run_directory import saved_steps
+from tests.fleet.commands import Command
+from tests.fleet.launch.test_launch import losses
+from tests.fleet.recovery.test_cluster_loss import home, wait_for  # noqa: F401 (fixture)
+from tests.fleet.train.test_corpora import corpus_recipe
+from tests.train.runs import state_of
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+
+
+def write(folder, **train):
+    recipe = corpus_recipe(folder, 3000, sizes=(1, 1), steps=100_000, checkpoint_every=4, optimizer="muon")
+    recipe["train"] |= {
+        "schedule": "wsd",
+        "warmup_steps": 3,
+        "keep_milestones": 6,
+        "skip_spikes": True,
+        **train,
+    }
+    (folder / "recipe.yaml").write_text(yaml.safe_dump(recipe))
+    return recipe
+
+
+def run(folder, *words, exit_code=0):
+    command = Command(folder, "moe-fragment", *words)
+    assert command.wait() == exit_code, command.output
+    return command
+
+
+def rates(folder):
+    steps = RunLog(folder).steps
+    return steps.groupby("step")["learning_rate"].first().to_dict()
+
+
+def test_branch_equals_the_planned_run_while_the_original_goes_on(home):  # noqa: F811
+    recipe = write(home, keep_milestones=10_000, checkpoint_every=40)
+    original = Command(home, "moe-fragment", "launch", "recipe.yaml")
+    wait_for(original, lambda: len(losses(home, "run").get("bob", [])) > 125)
+    run(home, "cooldown", "recipe.yaml", "--step", 40)
+    assert original.process.poll() is None
+    original.process.send_signal(signal.SIGINT)
+    assert original.wait() == 130
+    run(home, "launch", "recipe.yaml", "name=planned", "train.steps=50")
+    branch, planned = (state_of(home, recipe | {"name": name}, 50) for name in ("run-cooldown-40", "planned"))
+    torch.testing.assert_close(branch, planned, rtol=0, atol=0)
+    peak = recipe["train"]["learning_rate"]
+    assert [*rates(home / "run-cooldown-40").values()] == pytest.approx(
+        [peak * left / 10 for left in range(9, -1, -1)]
+    )
+    run(home, "export", "run-cooldown-40", "--out", "model")
+    assert json.loads((home / "model" / "training_stages.json").read_text())[-1]["step"] == 50
+
+
+def test_cooldown_from_now_stops_the_run_which_can_still_go_on(home):  # noqa: F811
+    write(home, schedule="cosine")
+    original = Command(home, "moe-fragment", "launch", "recipe.yaml", "train.learning_rate=0.004")
+    wait_for(original, lambda: len(losses(home, "run").get("bob", [])) > 80)
+    assert "train.typo" in run(home, "cooldown", "recipe.yaml", "train.typo=1", exit_code=2).output
+    assert original.process.poll() is None
+    run(home, "cooldown", "recipe.yaml", "--steps", 4, "data.domains.code.weight=4")
+    assert original.wait() != 0
+    last, rate = [*rates(home / "run").items()][-1]
+    cooled = rates(home / f"run-cooldown-{last}")
+    assert cooled == pytest.approx({last + step: rate * (1 - step / 4) for step in range(1, 5)})
+    kept = saved_steps(home / "run" / "ada")
+    assert kept == saved_steps(home / "run" / "bob")
+    assert 7 <= len(kept) <= 10
+    assert kept[0] < last - 4 * len(kept), "the distances grow"
+    run(home, "export", "run", "--step", kept[0], "--out", "early")
+    run(home, "launch", "recipe.yaml", f"train.steps={last + 2}")
+
+
+def test_branch_never_starts_from_another_step(home):  # noqa: F811
+    write(home, steps=20)
+    run(home, "launch", "recipe.yaml")
+    assert "restorable steps: 4, 8" in run(home, "cooldown", "recipe.yaml", "--step", 7, exit_code=2).output
+    assert "has already cooled down" in run(home, "cooldown", "recipe.yaml", exit_code=2).output
+    path = run(home, "cooldown", "recipe.yaml", "--step", 8, "--write-only", "--json").json["recipe"]
+    for name in ("ada", "bob"):
+        shutil.rmtree(home / "run" / name / "checkpoints" / "step-00000008")
+    assert "step 8 of run run is not on the clusters' disks" in run(home, "launch", path, exit_code=1).output
