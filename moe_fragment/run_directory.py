@@ -21,6 +21,8 @@ from typing import Any
 from moe_fragment.observe.layout import RunLogError, Schema
 from moe_fragment.schema import ConfigError
 
+LAUNCHED_CONFIG = ".launched.yaml"
+"""The file beside the clusters' directories that holds the config of the latest launch."""
 MANIFEST = "manifest.json"
 VERSION = 1
 """Version of the checkpoint format."""

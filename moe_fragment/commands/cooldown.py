@@ -60,8 +60,8 @@ def cooldown(
       moe-fragment cooldown my-run --step 20000 data.domains.books.weight=5
     """
     from moe_fragment.launch import attach
-    from moe_fragment.launch.cooldown import load_trained_recipe, plan_cooldown, write_cooldown
     from moe_fragment.run_directory import lock_holder
+    from moe_fragment.starter.cooldown import load_trained_recipe, plan_cooldown, write_cooldown
 
     overrides = overrides or []
     parent = load_trained_recipe(recipe, overrides)

@@ -44,6 +44,7 @@ from moe_fragment.observe.follow import is_waiting
 from moe_fragment.prose import join_names
 from moe_fragment.remote_storage.record import is_uploaded
 from moe_fragment.run_directory import (
+    LAUNCHED_CONFIG,
     LockHeldError,
     RunLock,
     is_final_checkpoint,
@@ -62,8 +63,6 @@ from moe_fragment.topology import Topology
 from moe_fragment.units import format_duration
 
 _POLL_S = 0.5
-LAUNCHED_CONFIG = ".launched.yaml"
-"""File in the run directory that holds the config of the current launch."""
 _MAX_ATTEMPTS = 3
 """Maximum number of times the fleet is started if it keeps losing a cluster during the final steps."""
 

@@ -17,13 +17,12 @@ from moe_fragment.catalog.restore import Plan, Policy, RestoreError, plan_restor
 from moe_fragment.catalog.run import LISTING, list_run
 from moe_fragment.catalog.states import State
 from moe_fragment.catalog.warnings import later_step_warnings, stale_warnings
-from moe_fragment.launch.fleet import LAUNCHED_CONFIG
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.remote.agent import COPY, LOG
 from moe_fragment.launch.remote.connection import AgentConnection
 from moe_fragment.launch.remote.file_sync import all_files, inventory, receive, write, write_token
 from moe_fragment.observe.run_warnings import run_warnings
-from moe_fragment.run_directory import CheckpointError, make_directory
+from moe_fragment.run_directory import LAUNCHED_CONFIG, CheckpointError, make_directory
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import load_config
 from moe_fragment.topology import Cluster

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from moe_fragment.catalog.restore import Policy, plan_restore
 from moe_fragment.catalog.run import list_run
-from moe_fragment.launch.fleet import LAUNCHED_CONFIG
 from moe_fragment.optim.lr_schedule import learning_rate
+from moe_fragment.run_directory import LAUNCHED_CONFIG
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.epochs import total_steps
 from moe_fragment.settings.recipe import Recipe
