@@ -7,6 +7,9 @@ of at most 1e-6. On processors with larger rounding error, it may be twice that 
 up to 3e-6. The reference is fp64, because the fleet's experts round differently from those of transformers in
 backward. Where that cap applies, the reference is the fp32 process.
 
+The error of a tensor with very few values, such as a query norm, is a poor sample of that rounding. For these, the
+largest relative error of the single process in any layer counts.
+
 With a single token, a router's gradient is proportional to the difference of two numbers, so its rounding error does
 not average out, and one sample says little about another. Its tolerance is always 3e-6. Over 60 such gradients, the
 median error was 2.4e-7 for both the fleet and one process, and the largest errors were 1.1e-6 and 1.0e-6.
@@ -45,6 +48,7 @@ GRADIENT_TOLERANCE = 1e-6
 ROUNDING_CAP = 3e-6
 ROUNDING_FACTOR = 2.0
 NO_GRADIENT = 1e-6
+FEW_VALUES = 16
 ROUTER = re.compile(r"\.gate\.weight$")
 SCORING = re.compile(r"\.self_attn\.[qk]_")
 """Query and key parameters. If a token attends only to itself, their gradients are noise and may be zero."""
@@ -157,7 +161,8 @@ def worst_gradient(
         expected = baseline[name].double()
         norm, distance = float(expected.norm()), float((actual[name].double() - expected).norm())
         rounding = ROUNDING_FACTOR * float((exact[name] - expected).norm())
-        allowed = max(GRADIENT_TOLERANCE * norm, min(rounding, ROUNDING_CAP * norm))
+        pooled = ROUNDING_FACTOR * norm * rounding_in_any_layer(name, baseline, exact)
+        allowed = max(GRADIENT_TOLERANCE * norm, min(max(rounding, pooled), ROUNDING_CAP * norm))
         if single_token and ROUTER.search(name):
             allowed = ROUNDING_CAP * norm
         if not norm or float(exact[name].norm()) <= NO_GRADIENT * norm:
@@ -168,6 +173,19 @@ def worst_gradient(
             distance = float((actual[name].double() - exact[name]).norm())
         errors.append(Error(distance / allowed, distance / norm, name))
     return max(errors)
+
+
+def rounding_in_any_layer(name: str, baseline: Pieces, exact: Pieces) -> float:
+    """Return the single process's largest relative error for a tiny parameter in any layer, or 0 for other ones."""
+    if baseline[name].numel() > FEW_VALUES:
+        return 0.0
+    kind = re.sub(r"\d+", "", name, count=1)
+    errors = [
+        float((exact[other] - gradient.double()).norm() / exact[other].norm())
+        for other, gradient in baseline.items()
+        if re.sub(r"\d+", "", other, count=1) == kind and exact[other].norm() > NO_GRADIENT * gradient.norm()
+    ]
+    return max(errors, default=0.0)
 
 
 def merged(histories: list[list[History]], step: int, what: str) -> Pieces:
