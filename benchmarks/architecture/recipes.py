@@ -36,6 +36,8 @@ def write_recipe(
         "data.domains.train.source": "files",  # The simulation reads sequences by their index.
         "train.steps": STEPS,
         "train.global_batch_size": BATCH,
+        "train.schedule": "linear",
+        "train.skip_spikes": False,
         "train.eval_every": 0,
         "train.sample_tokens": 0,
     }

@@ -60,12 +60,13 @@ class Site:
         ]
         self._optimizer = MuonAdamW(groups, momentum=train.muon_momentum, betas=train.betas, eps=train.eps)
 
-    def backward(self, batch: Any) -> None:
-        """Compute the clipped gradients of the batch's mean loss."""
+    def backward(self, batch: Any) -> tuple[float, float]:
+        """Compute the clipped gradients of the batch's mean loss. Return that loss, and the norm before clipping."""
         self.model.zero_grad()
         losses = micro_batch_losses(self.model, batch)
         (losses.total / losses.tokens).backward()
-        torch.nn.utils.clip_grad_norm_(self.model.parameters(), self._train.max_grad_norm)
+        norm = torch.nn.utils.clip_grad_norm_(self.model.parameters(), self._train.max_grad_norm)
+        return float(losses.cross_entropy.detach()) / losses.tokens, float(norm)
 
     def swap_gradients(self, others: list[torch.Tensor | None]) -> list[torch.Tensor | None]:
         """Replace the gradients with `others`, and return them."""
@@ -159,11 +160,12 @@ def simulate(recipe: Recipe, method: Method, num_sites: int) -> float:
             site.update(step)
         if method.every and ((step + 1) % method.every == 0 or step + 1 == train.steps):
             outer_steps.step()
-    return _held_out_loss(sites[0].model, data)
+    return held_out_loss(sites[0].model, data)
 
 
 @torch.no_grad()
-def _held_out_loss(model: Any, data: ClusterData) -> float:
+def held_out_loss(model: Any, data: ClusterData) -> float:
+    """Return the mean cross-entropy of the held-out text."""
     model.eval()
     total = 0.0
     tokens = 0
