@@ -69,6 +69,7 @@ nav:
       - how-to/networks.md
       - how-to/security.md
       - how-to/failures.md
+      - how-to/long-runs.md
       - how-to/remote-storage.md
       - how-to/change-clusters.md
       - how-to/plan.md

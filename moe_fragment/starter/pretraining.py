@@ -68,7 +68,7 @@ def with_workload(
     fields = written_fields(recipe)
     if recipe.data.has_corpora and not request.sets("train.steps"):
         fields["train"].pop("steps", None)
-    fields["train"] |= {"epochs": epochs, "weight_decay": _WEIGHT_DECAY, "schedule": "linear"}
+    fields["train"] |= {"epochs": epochs, "weight_decay": _WEIGHT_DECAY, "schedule": "wsd"}
     recipe = request.build(fields)
     length = mean_length(recipe, sample)
     # `train.epochs` would last until the corpus with the smallest share is read, however often that repeats the others.
@@ -151,7 +151,7 @@ def reasons(recipe: Recipe) -> dict[str, str]:
         "train.global_batch_size": f"sequences per step; grows with the compute ({scaling.SOURCE})",
         "train.learning_rate": rate,
         "train.warmup_steps": f"5% of the run, but at most 2,000 steps ({scaling.SOURCE})",
-        "train.schedule": "a linear decay to zero beats a cosine to a tenth (arXiv:2502.15938)",
+        "train.schedule": "constant until the last fifth, so you can extend the run or cool it down early",
         "train.weight_decay": f"usual for pre-training ({scaling.SOURCE})",
         "train.sample_tokens": "length of the sample continuations at each evaluation; 0 for none",
     }

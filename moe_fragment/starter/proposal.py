@@ -22,6 +22,7 @@ from moe_fragment.starter import pretraining
 from moe_fragment.starter.alternatives import (
     Alternative,
 )
+from moe_fragment.starter.long_run import with_safeguards
 from moe_fragment.starter.objective import (
     planned_learning_rate,
 )
@@ -110,6 +111,9 @@ def complete(
         recipe = with_evaluation(recipe, request, row, sample, steps)
     else:
         recipe = with_samples(recipe, request)
+    if is_pretraining:
+        recipe, safeguards = with_safeguards(recipe, request, row.job, steps)
+        reasons |= safeguards
     row = row.with_job(**checkpoint_fields(recipe))
     if _can_start_with_any_cluster(recipe, row) and not request.sets(*_START_FIELDS):
         start_timeout_s = min(_START_TIMEOUT_S, recipe.fabric.join_timeout_s)
