@@ -39,7 +39,7 @@ def test_small_model_gets_a_tokenizer_and_a_reason_for_each_value(run):
     assert len(load_tokenizer(recipe.data.tokenizer).encode(" the expert tokens")) == 3
     assert recipe.train.optimizer == "muon"
     assert 1e-3 < recipe.train.learning_rate < 1e-2
-    assert (recipe.train.weight_decay, recipe.train.epochs, recipe.train.schedule) == (0.1, 4, "linear")
+    assert (recipe.train.weight_decay, recipe.train.epochs, recipe.train.schedule) == (0.1, 4, "wsd")
     assert recipe.train.warmup_steps == pytest.approx(0.05 * written["steps"], abs=1)
     assert "as you asked" not in Path("new/recipe.yaml").read_text()
     assert any("a smaller model reaches a lower loss" in warning for warning in written["warnings"])
@@ -219,7 +219,7 @@ def test_continued_pretraining_reads_the_text_once_with_weight_decay(run):
     run("init", "short", *options, "model.lora=null")
     run("init", "long", *options, "model.lora=null", LONG)
     short, long = Recipe.load("short").train, Recipe.load("long").train
-    assert (short.epochs, short.weight_decay, short.schedule) == (1, 0.1, "linear")
+    assert (short.epochs, short.weight_decay, short.schedule) == (1, 0.1, "wsd")
     assert 1e-5 <= short.learning_rate < long.learning_rate < 1e-4
 
 

@@ -145,7 +145,8 @@ def test_survivors_continue_and_lost_cluster_rejoins(
     assert healed["fields"]["experts_step"] % 5 == 0 < healed["fields"]["experts_step"]
     log = (home / "lost" / lost / "launcher.log").read_text()
     assert keeper or f"{newest}/rank-00000.safetensors: damaged" in log
-    assert (f"(backup on cluster {keeper})" in healed["message"]) == bool(keeper)
+    # The keeper may have passed the backup on to the third cluster.
+    assert any(f"(backup on cluster {name})" in healed["message"] for name in (keeper, "cyd")) == bool(keeper)
     saved = [Checkpoint(checkpoint_path(path, common()[-1])) for path in directories]
     read = [checkpoint.manifest.consumed_by for checkpoint in saved]
     assert all(one == read[0] for one in read)
