@@ -11,6 +11,7 @@ from typing import Any
 from moe_fragment.catalog.best import find_best
 from moe_fragment.catalog.early_stop import EarlyStop
 from moe_fragment.catalog.evaluation import Evaluation
+from moe_fragment.catalog.lost_experts import describe_loss, lost_clusters
 from moe_fragment.catalog.pieces import Catalog
 from moe_fragment.catalog.restore import newest_healthy_state, plan_restore, restorable_states
 from moe_fragment.catalog.states import State
@@ -199,7 +200,13 @@ def _describe_checkpoints(catalog: Catalog, now: float) -> dict[str, Any]:
     ]
     safe = chosen and newest_healthy_state(catalog, chosen)
     unhealthy = _unhealthy(catalog, safe.step if safe else 0)
-    return {"checkpoint": safe and describe(safe), "restorable": restorable, "unhealthy": unhealthy}
+    lost = lost_clusters(catalog, chosen) if chosen and not chosen.unconfirmed else []
+    return {
+        "checkpoint": safe and describe(safe),
+        "problem": describe_loss(lost) if lost else None,
+        "restorable": restorable,
+        "unhealthy": unhealthy,
+    }
 
 
 def _describe_best(catalog: Catalog, directories: Sequence[Path]) -> dict[str, Any] | None:

@@ -71,14 +71,23 @@ def is_too_stale(view: View, state: State) -> bool:
 def check_agreement(view: View, plan: Plan) -> None:
     """Check that `status` and `export` name the step of a resume that sees the same storage."""
     resumed = plan.state.step if plan.state else 0
-    checkpoint = _describe_checkpoints(view.catalog, 0.0)["checkpoint"]
+    status = _describe_checkpoints(view.catalog, 0.0)
+    checkpoint = status["checkpoint"]
     reported = checkpoint["step"] if checkpoint else 0
+    has_lost_experts = bool(checkpoint and status["problem"])
+    if has_lost_experts:
+        trunk = view.world.truth(_plan_as_reader(view).state.trunk).trunk
+        stored = latest_saves(view.intact, trunk)
+        assert view.world.recipe.trained - stored.keys(), "disagreement: stored experts are called lost"
+        view.world.counts["lost experts"] += 1
     try:
         exported = StoredRun(Path("run"), view.catalog, advice="")._plan(None).state.step
     except CheckpointError:
-        assert not checkpoint or checkpoint["unconfirmed"], "disagreement: export refuses a confirmed step"
+        is_explained = not checkpoint or checkpoint["unconfirmed"] or has_lost_experts
+        assert is_explained, "disagreement: export refuses a confirmed step"
         view.world.counts["refused export"] += 1
     else:
+        assert not has_lost_experts, "disagreement: export accepts lost experts"
         assert exported == reported, f"disagreement: status names {reported}, and export {exported}"
     is_stale_cluster_away = plan.state and plan.state.stale.keys() - plan.assignments.keys()
     if reported != resumed and is_stale_cluster_away and (plan.rollback or _plan_as_reader(view).rollback):

@@ -95,6 +95,7 @@ def test_experts_are_reset_only_on_request(tmp_path):
         assert command.wait() == 130, command.output
         with pytest.raises(CheckpointError, match="trained experts of cluster bob are stored nowhere"):
             export(run, tmp_path / "model")
+        assert "cluster bob are stored nowhere" in render_status(fleet_status(run))
         steps = f"train.steps={saved_steps(run / 'ada')[-1] + 3}"
         refused = Command(tmp_path, "moe-fragment", "launch", recipe, masked, steps)
         assert refused.wait() != 0
