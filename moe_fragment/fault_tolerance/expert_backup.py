@@ -3,7 +3,7 @@
 After each checkpoint, a background thread sends these experts over a separate, rate-limited connection. The partner
 stores the newest backup as a partial checkpoint in `copies/CLUSTER` of its run directory, where the catalog lists it.
 Weights are exact, and optimizer moments are stored in bf16. The backup of an absent cluster may be the last copy of
-its experts, so its holder passes it on in the same way.
+its experts, so its holder passes it on in the same way. At the end of a run, the last backup is sent at full speed.
 """
 
 from __future__ import annotations
@@ -11,12 +11,13 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import math
 import re
 import secrets
 import shutil
 import threading
 import time
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from moe_fragment.catalog.disk import BACKUPS, list_folder
 from moe_fragment.catalog.manifests import describe_manifest
 from moe_fragment.catalog.pieces import Kind
 from moe_fragment.catalog.retention import is_replaced_by
+from moe_fragment.catalog.run import publish_listing
 from moe_fragment.checkpoint.format import (
     Checkpoint,
     CheckpointError,
@@ -47,6 +49,11 @@ log = logging.getLogger(__name__)
 ARRIVING = "arriving"
 _SOURCE = "source"
 """Name of the file that holds the hash of the checkpoint from which a backup was made."""
+_LAST = torch.zeros(1, dtype=torch.uint8)
+"""Sent once after a cluster's last backup, and once more when it has stored the last backups of its partners."""
+_POLL_S = 0.2
+_BYTES_PER_PARAMETER = 8
+"""A weight in fp32, and the two moments of AdamW in bf16."""
 
 
 def _directory(directory: Path, cluster: str) -> Path:
@@ -63,9 +70,9 @@ def _source_hash(backups: Path) -> bytes:
     return source if re.fullmatch(rb"[0-9a-f]{32}", source) else b"none"
 
 
-def _newest_backup(backups: Path) -> Checkpoint | None:
+def _newest_checkpoint(directory: Path) -> Checkpoint | None:
     try:
-        return Checkpoint(checkpoint_path(backups, max(saved_steps(backups))))
+        return Checkpoint(checkpoint_path(directory, max(saved_steps(directory))))
     except (OSError, ValueError):
         return None
 
@@ -83,6 +90,9 @@ class ExpertBackup:
     """Sends this cluster's expert backups and stores those of other clusters. Runs on the cluster's rank 0.
 
     `rates` maps a destination cluster's index to the bandwidth limit for backups, in bytes per second.
+
+    Attributes:
+        present: returns the indices of the clusters in the fleet. Set it before the first call of `saved`.
     """
 
     def __init__(self, directory: Path, clusters: Sequence[str], rates: Mapping[int, float]) -> None:
@@ -93,12 +103,27 @@ class ExpertBackup:
         self._saved: Path | None = None
         self._mailbox: Mailbox | None = None
         self._sessions: list[threading.Thread] = []
+        self.present: Callable[[], Collection[int]] = lambda: range(len(clusters))
+        self._is_finishing = False
+        self._deadline_s = 0.0
+        self._patience_s = 0.0
+        self._active_at_s = 0.0
+        """When the latest message was sent or received."""
 
     def saved(self, checkpoint: Path) -> None:
         """Schedule a backup of a newly saved checkpoint."""
         with self._changed:
             self._saved = checkpoint
             self._changed.notify_all()
+
+    @property
+    def size_bytes(self) -> int:
+        """The approximate size of this cluster's newest backup, or 0 if it has none."""
+        checkpoint = _newest_checkpoint(self._directory)
+        if checkpoint is None:
+            return 0
+        manifest = checkpoint.manifest
+        return _BYTES_PER_PARAMETER * sum(manifest.sizes[name] for name in unreplicated_parameters(manifest))
 
     def meet(self, mailbox: Mailbox | None, partners: Sequence[int] = ()) -> None:
         """Restart backup transfers after the clusters have reconnected.
@@ -120,11 +145,29 @@ class ExpertBackup:
             self._sessions.append(session)
             session.start()
 
+    def finish(self, patience_s: float, limit_s: float = math.inf) -> None:
+        """Announce that no checkpoint follows, and lift the bandwidth limit. The partners must call this too.
+
+        `close` then waits for the last backups, for at most `limit_s`, or until nothing has moved for `patience_s`.
+        """
+        with self._changed:
+            self._is_finishing = True
+            self._patience_s = patience_s
+            self._active_at_s = time.monotonic()
+            self._deadline_s = self._active_at_s + limit_s
+            self._changed.notify_all()
+
     def close(self) -> None:
-        """Stop all transfers. A backup in transit is dropped, and the previous one is kept."""
+        """Stop all transfers. Without `finish`, a backup in transit is dropped, and the previous one is kept."""
+        for session in self._sessions:
+            while session.is_alive() and time.monotonic() < self._wait_until_s():
+                session.join(_POLL_S)
         self.meet(None)
         for session in self._sessions:
             session.join()
+
+    def _wait_until_s(self) -> float:
+        return min(self._deadline_s, self._active_at_s + self._patience_s)
 
     def _exchange(self, mailbox: Mailbox, partners: Sequence[int]) -> None:
         receiving = [
@@ -142,14 +185,21 @@ class ExpertBackup:
             for thread in receiving:
                 thread.start()
             self._send(mailbox, partners[0], *json.loads(inventory))
+        if self._is_finishing:
+            _send_last(mailbox, partners)
         for thread in receiving:
             if thread.ident is not None:
                 thread.join()
+        if self._is_finishing:  # A machine may be switched off as soon as its cluster exits.
+            _send_last(mailbox, partners)
+            for partner in partners:
+                with contextlib.suppress(ExchangeError):
+                    mailbox.receive(partner)
         mailbox.close()
 
     def _stored(self, clusters: Iterable[str]) -> dict[str, Checkpoint]:
         """Return the backups of these clusters that this one stores."""
-        backups = {name: _newest_backup(_directory(self._directory, name)) for name in clusters}
+        backups = {name: _newest_checkpoint(_directory(self._directory, name)) for name in clusters}
         return {name: backup for name, backup in backups.items() if backup is not None}
 
     def _send(self, mailbox: Mailbox, partner: int, kept: str, versions: dict[str, list[int]]) -> None:
@@ -166,7 +216,8 @@ class ExpertBackup:
                 checkpoint.open_files()  # so that retention may delete them meanwhile
             except CheckpointError:
                 continue  # superseded by a newer checkpoint
-            absent = [name for name in checkpoint.manifest.absent if name != self._clusters[partner]]
+            present = self.present()
+            absent = [name for index, name in enumerate(self._clusters) if index not in present]
             for name, backup in self._stored(absent).items():
                 if _version(backup.manifest) > versions.get(name, []):
                     versions[name] = _version(backup.manifest)
@@ -181,6 +232,7 @@ class ExpertBackup:
             for message in serialize_checkpoint(checkpoint, names, buffers=False, half_moments=True):
                 mailbox.send(partner, message)
                 size += len(message)
+                self._active_at_s = time.monotonic()
                 self._throttle(mailbox, began_s + size / self._rates[partner])
         except CheckpointError as error:  # the partner keeps the previous backup
             log.warning("could not back up the experts of cluster %s: %s", checkpoint.manifest.cluster, error)
@@ -189,20 +241,23 @@ class ExpertBackup:
     def _wait_for_checkpoint(self, mailbox: Mailbox, sent: Path | None) -> Path | None:
         """Wait for a checkpoint newer than `sent` and return its path.
 
-        Return None if the connection `mailbox` is replaced first, which happens when the clusters reconnect.
+        Return None if there will be none, or if the clusters reconnect first, which replaces `mailbox`.
         """
         with self._changed:
-            self._changed.wait_for(lambda: self._mailbox is not mailbox or self._saved != sent)
-            return self._saved if self._mailbox is mailbox else None
+            self._changed.wait_for(
+                lambda: self._mailbox is not mailbox or self._saved != sent or self._is_finishing
+            )
+            return self._saved if self._mailbox is mailbox and self._saved != sent else None
 
     def _throttle(self, mailbox: Mailbox, until_s: float) -> None:
         with self._changed:
             self._changed.wait_for(
-                lambda: self._mailbox is not mailbox, timeout=max(0.0, until_s - time.monotonic())
+                lambda: self._mailbox is not mailbox or self._is_finishing,
+                timeout=max(0.0, until_s - time.monotonic()),
             )
 
     def _receive(self, mailbox: Mailbox, partner: int) -> None:
-        """Store the backups that `partner` sends until the connection closes."""
+        """Store the backups that `partner` sends until its last one, or until the connection closes."""
         name = self._clusters[partner]
         directory = _directory(self._directory, name)
         incoming = directory / ARRIVING
@@ -211,7 +266,10 @@ class ExpertBackup:
                 shutil.rmtree(incoming, ignore_errors=True)
                 with contextlib.closing(Inbox(incoming, name)) as inbox:
                     while len(message := mailbox.receive(partner)):
+                        if len(message) == len(_LAST):
+                            return
                         inbox.take(message)
+                        self._active_at_s = time.monotonic()
                 if inbox.files:
                     with self._storing:
                         self._store(inbox)
@@ -228,12 +286,19 @@ class ExpertBackup:
         if manifest.cluster not in self._clusters:
             raise ValueError(f"it belongs to the unknown cluster {manifest.cluster!r}")
         directory = _directory(self._directory, manifest.cluster)
-        stored = _newest_backup(directory)
+        stored = _newest_checkpoint(directory)
         if manifest.cluster != inbox.name and stored and _version(stored.manifest) >= _version(manifest):
             return
         store_copy(directory, manifest, inbox.files, inbox.directory)
         with contextlib.suppress(OSError):  # without this file, the same backup is only sent again
             (directory / _SOURCE).write_text(inbox.header["source"])
+        publish_listing(self._directory)
+
+
+def _send_last(mailbox: Mailbox, partners: Sequence[int]) -> None:
+    for partner in partners:
+        with contextlib.suppress(ExchangeError):
+            mailbox.send(partner, _LAST)
 
 
 def unreplicated_parameters(manifest: Manifest) -> list[str]:

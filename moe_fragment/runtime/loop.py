@@ -185,6 +185,7 @@ class TrainLoop:
         try:
             yield from self.policy.run(self._remaining_steps)
             self._watchdog.peers = []  # from here on, a rank that exits has not failed
+            self._saves.finish_backups()
         except TrainingStopped:
             self._is_running = False
             raise

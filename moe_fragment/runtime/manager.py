@@ -126,6 +126,7 @@ class FleetManager:
         self.config = config.with_failover(self.fabric.failed_over)
         self._cleanup.callback(self.fabric.close)
         if self._backup is not None:
+            self._backup.present = lambda: self.fabric.present
             self._cleanup.callback(self._backup.close)
         self._model = RankModel(self.fabric, self._hooks, self.directory)
         self._inference = Inference(self.fabric, self.device)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import sys
 import time
 
@@ -15,8 +16,11 @@ from moe_fragment.run_directory import checkpoint_path
 from moe_fragment.runtime.context import RunContext
 from moe_fragment.runtime.hooks import HookDispatcher
 from moe_fragment.runtime.remote_storage import Uploads
+from moe_fragment.units import format_size
 
 log = logging.getLogger(__name__)
+
+_NOTABLE_BACKUP_BYTES = 1e9
 
 
 class SaveTracker:
@@ -89,6 +93,16 @@ class SaveTracker:
         """Start copying the unreplicated experts in the checkpoint of `step` to another cluster, if backups are on."""
         if self._backup is not None:
             self._backup.saved(checkpoint_path(self._directory, step))
+
+    def finish_backups(self, limit_s: float = math.inf) -> None:
+        """Let the cluster exchange its last backups before it exits. Call this only if the whole fleet stops."""
+        config = self._config
+        if self._backup is None or config.remote_storage_path is not None or config.saves_independently:
+            return
+        self._backup.finish(config.fabric.join_timeout_s, limit_s)
+        if limit_s == math.inf and (size := self._backup.size_bytes) > _NOTABLE_BACKUP_BYTES:
+            message = f"sends the last backup of its experts ({format_size(size)}) before it exits"
+            self._hooks.log_event("last_backup", message)
 
     def _log(self, step: int, write_s: float) -> None:
         self._hooks.log_event(

@@ -22,6 +22,8 @@ from moe_fragment.runtime.wait_interrupter import WaitInterrupter
 
 _SYNC_WAIT_FRACTION = 0.5
 """The part of `fabric.quorum_timeout` for which an interrupted cluster may train on to reach an outer step."""
+_BACKUP_WAIT_FRACTION = 0.5
+"""The part of the shortest grace period for which a stopped fleet waits for its last expert backups."""
 
 
 class TrainingStopped(SystemExit):
@@ -47,6 +49,7 @@ class StopControl:
         self._rank = context.rank
         self._directory = context.directory
         self._fabric = context.fabric
+        self._grace_period_s = min(cluster.grace_period_s for cluster in context.topology.clusters)
         self._progress = progress
         self._hooks = hooks
         self._sync = saver.checkpointer.state.sync
@@ -87,6 +90,7 @@ class StopControl:
         if self.is_requested() and not (can_train and self._postpone_interrupt()):
             self._sync.catch_up.before_stop(step, self._config.fabric.max_retries)
             self._saver.save_once(scheduled=self._sync.lockstep)
+            self._saver.tracker.finish_backups(_BACKUP_WAIT_FRACTION * self._grace_period_s)
             message = f"stopped after step {step}, as requested"
             if self._sync_deadline_s is not None and self._progress.merged_by != self._progress.consumed_by:
                 message += (
