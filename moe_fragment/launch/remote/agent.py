@@ -37,8 +37,17 @@ from moe_fragment.launch.processes import (
     stop_on_signals,
 )
 from moe_fragment.launch.remote.connection import READY
-from moe_fragment.launch.remote.file_sync import Sender, has_token, inventory, log_files, result_files
+from moe_fragment.launch.remote.file_sync import (
+    Chunk,
+    Sender,
+    has_token,
+    inventory,
+    log_files,
+    result_files,
+    write,
+)
 from moe_fragment.launch.remote.slurm import run_jobs
+from moe_fragment.observe.layout import SCHEMA_FILE
 from moe_fragment.run_directory import RunLock, make_directory
 from moe_fragment.schema import ConfigError, parse_yaml
 from moe_fragment.settings.fleet import FleetConfig
@@ -54,6 +63,8 @@ LEAVE = b"leave\n"
 END = b"end\n"
 """Commands on stdin: checkpoint and leave the fleet, or exit immediately."""
 LOG = "launcher.log"
+LOST_LOG = Chunk(".lost", 0, 0)
+"""Asks the launcher for its copy of the run log. It also ends the chunks with which the launcher answers."""
 _HEARTBEAT_TIMEOUT_S = 60.0
 _COORDINATOR_TIMEOUT_S = 15.0
 """A remote coordinator exits after this long without a launcher heartbeat; short, to free its port for a restart."""
@@ -82,6 +93,8 @@ def run_cluster(request: dict[str, Any], output: IO[bytes]) -> None:
     ended = threading.Event()
     streamer = None
     if not has_token(directory, request["token"]):
+        if request.get("has_run_log") and not (directory / SCHEMA_FILE).exists():
+            _restore_run_log(directory, output)
         earlier = inventory(directory, lambda _: [log] if (log := directory / LOG).is_file() else [])
         sender = Sender(directory, log_files, {**request["held"], LOG: (0, ""), **earlier})
         streamer = threading.Thread(target=_stream_files, args=(sender, output, ended), name="feed")
@@ -99,6 +112,19 @@ def run_cluster(request: dict[str, Any], output: IO[bytes]) -> None:
         ended.set()
         if streamer is not None:
             streamer.join()
+
+
+def _restore_run_log(directory: Path, output: IO[bytes]) -> None:
+    """Fetch the log that this cluster has lost with its disk. A new one would overwrite the launcher's copy."""
+    output.write(LOST_LOG.encode())
+    output.flush()
+    while (chunk := Chunk.decode(_read_line())) != LOST_LOG:
+        data = bytearray()
+        while len(data) < chunk.size:
+            if not (received := os.read(0, chunk.size - len(data))):
+                raise RuntimeError("the launcher has disconnected")
+            data += received
+        write(directory, chunk, bytes(data))
 
 
 def _use_credentials(request: dict[str, Any]) -> None:

@@ -58,6 +58,8 @@ class AgentConnection:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._stdin = self._process.stdin.fileno()
+        self._sending = threading.RLock()
+        """Keeps heartbeats out of a long message."""
         self.stdout: IO[bytes] = self._process.stdout
         """The agent's standard output."""
         self._listener = threading.Thread(target=self._read_stderr, name="stderr", daemon=True)
@@ -88,7 +90,7 @@ class AgentConnection:
 
     def send(self, data: bytes) -> None:
         """Write to the agent's stdin. Safe to call from a signal handler."""
-        with contextlib.suppress(OSError):  # the agent has exited
+        with self._sending, contextlib.suppress(OSError):  # the agent has exited
             while data:
                 data = data[os.write(self._stdin, data) :]
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import asdict, dataclass
 from pathlib import Path, PurePosixPath
 from typing import IO
 
-from moe_fragment.observe.layout import METRICS_FILE
+from moe_fragment.observe.layout import METRICS_FILE, SCHEMA_FILE
 from moe_fragment.run_directory import MANIFEST, make_directory
 from moe_fragment.schema import ConfigError
 
@@ -25,6 +26,7 @@ _HEAD_BYTES = 1 << 12
 _TOKEN = ".launch"
 _CONTROL_FILES = ("notice", "again")
 """Files through which a cluster and its local launcher communicate. They are not copied."""
+_RUN_LOG = re.compile(r"schema\.json|(metrics|evaluations|events|samples)\.jsonl|\w+(-\d+)?\.bin")
 Inventory = Mapping[str, tuple[int, str]]
 """Maps each file's relative path to its size and a digest of its last bytes."""
 
@@ -73,6 +75,15 @@ def log_files(directory: Path) -> list[Path]:
     return _in_order(
         path for path in directory.glob("[!.]*") if path.name not in _CONTROL_FILES and path.is_file()
     )
+
+
+def run_log_files(directory: Path) -> list[Path]:
+    """List the files of the run log. The schema comes last, because a log without it counts as missing."""
+    return sorted((path for path in directory.glob("*") if _RUN_LOG.fullmatch(path.name)), key=_writing_order)
+
+
+def _writing_order(path: Path) -> tuple[bool, Path]:
+    return path.name == SCHEMA_FILE, path
 
 
 def all_files(directory: Path) -> list[Path]:

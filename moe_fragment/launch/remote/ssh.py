@@ -9,8 +9,14 @@ import sys
 from moe_fragment.topology import Cluster
 from moe_fragment.topology.remote_launch import Start
 
-_OPTIONS = ("-T", "-o", "BatchMode=yes", "-o", "ServerAliveInterval=5", "-o", "ServerAliveCountMax=3")
-"""Never prompt for a password, and disconnect from a host that has not responded for 15 s."""
+_OPTIONS = (
+    "-T",
+    *("-o", "BatchMode=yes"),
+    *("-o", "ConnectTimeout=30"),
+    *("-o", "ServerAliveInterval=5"),
+    *("-o", "ServerAliveCountMax=3"),
+)
+"""Never prompt for a password. Give up on a host that does not answer for 30 s, or for 15 s once connected."""
 
 
 def host_of(cluster: Cluster) -> str | None:

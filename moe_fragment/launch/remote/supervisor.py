@@ -21,9 +21,18 @@ from moe_fragment.coordination.tls_socket import TLS
 from moe_fragment.launch.exit_record import ATTEMPT, ExitKind, ExitRecord, report_error
 from moe_fragment.launch.parent_watch import LAUNCH_PID, exit_with_parent
 from moe_fragment.launch.preflight import LaunchError, UnreachableError
-from moe_fragment.launch.remote.agent import END, LEAVE, LOG, RUN
+from moe_fragment.launch.remote.agent import END, LEAVE, LOG, LOST_LOG, RUN
 from moe_fragment.launch.remote.connection import AgentConnection, forward_output
-from moe_fragment.launch.remote.file_sync import inventory, log_files, receive, write, write_token
+from moe_fragment.launch.remote.file_sync import (
+    Sender,
+    inventory,
+    log_files,
+    receive,
+    run_log_files,
+    write,
+    write_token,
+)
+from moe_fragment.observe.layout import SCHEMA_FILE
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import load_config
@@ -49,6 +58,7 @@ def supervise(config: FleetConfig, cluster: str, coordinator: str) -> int:
         "token": write_token(directory),
         "notice_s": spec.grace_period_s,
         "held": inventory(directory, log_files),
+        "has_run_log": (directory / SCHEMA_FILE).exists() and config.remote_storage_path is None,
     }
     with AgentConnection(spec, request, forward_output) as connection:
         signal.signal(signal.SIGINT, lambda *_: connection.send(LEAVE))
@@ -57,9 +67,17 @@ def supervise(config: FleetConfig, cluster: str, coordinator: str) -> int:
             chunk, data = received
             if chunk.file == LOG:
                 forward_output(data)
+            elif chunk == LOST_LOG:
+                _send_run_log(directory, connection)
             else:
                 write(directory, chunk, data)
         return connection.wait()
+
+
+def _send_run_log(directory: Path, connection: AgentConnection) -> None:
+    for chunk, data in Sender(directory, run_log_files, {}).new_chunks():
+        connection.send(chunk.encode() + data)
+    connection.send(LOST_LOG.encode())
 
 
 def main(arguments: Sequence[str]) -> int:
