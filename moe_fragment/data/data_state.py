@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from pydantic import TypeAdapter
@@ -19,6 +19,16 @@ from moe_fragment.data.sample_pool import SamplePool, SharedOrder, count_samples
 from moe_fragment.data.site_local import SITE_LOCAL, SiteLocalData
 from moe_fragment.data.sources import DividedSource, MixedSource, RestorableSource
 from moe_fragment.schema import ConfigError
+
+
+@dataclass
+class BatchSkip:
+    """A request of `train.skip_batches`, which takes effect before step `first`."""
+
+    first: int
+    last: int
+    samples: int | None = None
+    """The number of samples that were skipped. None until the run has reached them."""
 
 
 @dataclass
@@ -53,6 +63,7 @@ class DataState:
     missed: dict[str, int] = field(default_factory=dict)
     """Each cluster's number of site-local samples in a mixture that the run has passed over."""
     async_plan: AsyncPlan | None = None
+    skips: list[BatchSkip] = field(default_factory=list)
 
     @staticmethod
     def from_json(fields: Mapping[str, Any]) -> DataState:
@@ -71,6 +82,7 @@ class DataState:
             "ledger": vars(ledger) | parts,
             "local": self.local and vars(self.local),
             "async_plan": self.async_plan and vars(self.async_plan),
+            "skips": [*map(asdict, self.skips)],
         }
 
     @staticmethod
@@ -165,6 +177,39 @@ class DataState:
         self.planned_steps = steps
         self.batch_size = batch_size
 
+    def add_planned(self, shares: Mapping[str, int]) -> None:
+        """Add one batch to the samples that the run would have read without failures."""
+        for name, share in shares.items():
+            self.planned[name] = self.planned.get(name, 0) + share
+
+    def request_skip(self, first: int, last: int, step: int) -> None:
+        """Record that the batches of these steps are to be skipped, unless that is known. `step` steps are complete.
+
+        Raises:
+            ConfigError: the run has already trained on the first of them.
+        """
+        if any((skip.first, skip.last) == (first, last) for skip in self.skips):
+            return
+        if first <= step:
+            raise ConfigError(
+                f"train.skip_batches: the run is at step {step:,}, so it has already trained on batch {first:,}; "
+                f"roll back with `moe-fragment rollback RECIPE --skip {first}-{last}`"
+            )
+        done = [skip for skip in self.skips if skip.samples is not None]
+        self.skips = [*done, BatchSkip(first, last)]
+
+    def apply_skips(self, step: int, shares: Mapping[str, int]) -> bool:
+        """Skip the batches that are due after `step` completed steps, and return whether there were any."""
+        due = [skip for skip in self.skips if skip.samples is None and skip.first == step + 1]
+        for skip in due:
+            skip.samples = 0
+            for _ in range(skip.first, skip.last + 1):
+                if not (samples := self.ledger.skip_batch(shares)):
+                    break
+                skip.samples += samples
+                self.add_planned(shares)
+        return bool(due)
+
     def update(self, step: int, *, can_end: bool = True) -> None:
         """Recompute `last_step` and `full_steps` after `step` completed steps.
 
@@ -226,10 +271,15 @@ class DataState:
             count = sum(self.planned.values()) - sum(ledger.read.values())
             count -= sum(self.missed.values()) if not self.divisions else 0
             causes += [(count, "did not fit into the fixed number of steps while clusters were absent")]
-        causes.append(
-            (sum(ledger.skipped.values()), "were in steps with a spike, or a non-finite loss or gradient")
-        )
-        return self._describe_causes(causes, planned)
+        return self._describe_causes([*causes, *self._skipped_causes()], planned)
+
+    def _skipped_causes(self) -> list[tuple[int, str]]:
+        requested = [
+            (skip.samples or 0, f"were skipped on request, in batches {skip.first:,} to {skip.last:,}")
+            for skip in self.skips
+        ]
+        others = sum(self.ledger.skipped.values()) - sum(count for count, _ in requested)
+        return [(others, "were in steps with a spike, or a non-finite loss or gradient"), *requested]
 
     @staticmethod
     def _describe_causes(causes: Sequence[tuple[int, str]], planned: int) -> tuple[int, str] | None:

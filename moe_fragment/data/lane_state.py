@@ -150,9 +150,7 @@ class LaneState(DataState):
 
     def describe_untrained(self) -> tuple[int, str] | None:
         ledger = self.ledger
-        causes = [
-            (sum(ledger.skipped.values()), "were in steps with a spike, or a non-finite loss or gradient")
-        ]
+        causes = self._skipped_causes()
         read = sum(ledger.read.values())
         if ledger.end is None:
             planned = sum(self.planned.values())

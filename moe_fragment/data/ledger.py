@@ -84,7 +84,7 @@ class DataLedger:
     captured: dict[str, int] = field(default_factory=dict)
     """The last merged training step of each part of the weights that is synchronized separately."""
     skipped: dict[str, int] = field(default_factory=dict)
-    """Each cluster's number of samples that were given up, because their gradients were not finite."""
+    """Each cluster's number of samples that were given up: in skipped steps, or at the user's request."""
     end: int | None = None
     """The run lasts until the samples below this index are assigned. None for a fixed number of steps."""
     remaining_at_end: int | None = None
@@ -172,6 +172,20 @@ class DataLedger:
                 self.read[name] = self.read.get(name, 0) + count
                 self._take(name, count - samples.site_local, samples.site_local)
 
+    def skip_batch(self, shares: Mapping[str, int]) -> int:
+        """Give up the samples that a step with these shares would read next, and return their number."""
+        saved_shares = self.shares
+        saved_pending = self.pending
+        before = sum(self.skipped.values())
+        self.shares = dict(shares)
+        self.pending = {}
+        if self.end is None or self.remaining_steps > 1:  # The step that is about to run needs a batch.
+            self.record_step(0)
+            self.give_up_pending()
+        self.shares = saved_shares
+        self.pending = saved_pending
+        return sum(self.skipped.values()) - before
+
     def record_reports(self, reports: Iterable[Sequence[float]]) -> None:
         """Adopt what each cluster's reader has found out about the data. Only corpora have such reports."""
 
@@ -253,7 +267,7 @@ class DataLedger:
         return zlib.crc32(repr((sorted(self.read.items()), self.next_step())).encode())
 
     def give_up(self, cluster: str, samples: int) -> None:
-        """Count samples that a cluster has read in steps with non-finite gradients, and that are not read again."""
+        """Count samples that a cluster has been given, and that the model is not trained on."""
         if samples:
             self.skipped[cluster] = self.skipped.get(cluster, 0) + samples
 

@@ -64,9 +64,13 @@ class RunData:
         self.length.start(state)
 
     def count_step(self, state: DataState) -> None:
-        planned = self.nominal if self.length.finishes_data else self.shares(None)
-        for name, share in planned.items():
-            state.planned[name] = state.planned.get(name, 0) + share
+        state.add_planned(self.nominal if self.length.finishes_data else self.shares(None))
+
+    def skip_batches(self, state: DataState) -> bool:
+        is_due = state.apply_skips(self.progress.step, self.nominal)
+        if is_due:
+            self.length.report_skip(state.skips[-1])
+        return is_due
 
     def update_length(self, state: DataState, *, can_end: bool) -> None:
         self.length.update(state, can_end=can_end)

@@ -173,6 +173,10 @@ class TrainLoop:
         self.stops.start(cleanup)
         if self.progress.step:
             self._saves.back_up(self.progress.step)
+        if config.train.skip_batches is not None and self.progress.step == config.train.resume_step:
+            self.save_requested = (
+                True  # A restart without the override then finds the request in a checkpoint.
+            )
 
     def steps(self) -> Iterator[Step]:
         """Yield each remaining training step for the caller to run.

@@ -8,7 +8,7 @@ from dataclasses import replace
 from moe_fragment.catalog.early_stop import EarlyStop
 from moe_fragment.catalog.validation_record import ValidationRecord
 from moe_fragment.checkpoint.progress import Progress
-from moe_fragment.data.data_state import DataState
+from moe_fragment.data.data_state import BatchSkip, DataState
 from moe_fragment.data.lane_state import LaneState, load_data_state
 from moe_fragment.observe.layout import RUN_LENGTH, UNTRAINED
 from moe_fragment.run_directory import read_total_steps, write_total_steps
@@ -18,6 +18,7 @@ from moe_fragment.schema import ConfigError, load_json
 from moe_fragment.settings.stage import describe_new_stage
 
 EARLY_STOPPED = "early_stopped"
+BATCHES_SKIPPED = "batches_skipped"
 _ESTIMATE_TOLERANCE = 0.02
 """The length of a run on corpora is an estimate, whose smaller changes are not logged."""
 
@@ -62,6 +63,8 @@ class RunLength:
         train = self._config.train
         state = load_data_state(progress.data_state)
         state.check_source(self._source)
+        if train.skip_batches is not None:
+            state.request_skip(*train.skip_batches, progress.step)
         reached = (
             state.count_full_steps(progress.step, train.global_batch_size)
             if self.finishes_data
@@ -95,6 +98,12 @@ class RunLength:
         # A run that an earlier release has finished must not continue for the samples that it had missed.
         is_closed = self._progress.step == train.steps and state.ledger.end is None
         state.plan(train.steps, train.global_batch_size, finishes_data=self.finishes_data and not is_closed)
+        if train.skip_batches is not None:
+            if self._source is None:
+                raise ConfigError(
+                    "train.skip_batches: has no effect unless FleetManager.prepare() is given data="
+                )
+            state.request_skip(*train.skip_batches, self._progress.step)
         record = ValidationRecord.from_json(self._progress.validation)
         if record.stop_step and not record.has_stopped(self._patience):
             self._progress.validation = replace(record, stop_step=0).to_json()
@@ -134,6 +143,11 @@ class RunLength:
         else:
             message = f"the run ends at step {state.last_step:,} again"
         self._hooks.log_event(RUN_LENGTH, message, last_step=state.last_step)
+
+    def report_skip(self, skip: BatchSkip) -> None:
+        """Log that the batches of `train.skip_batches` have been passed over."""
+        message = f"skipped the batches of steps {skip.first:,} to {skip.last:,} ({skip.samples:,} samples)"
+        self._hooks.log_event(BATCHES_SKIPPED, message, samples=skip.samples)
 
     def report_untrained(self, state: DataState) -> None:
         """Log how many of the planned samples the final model has not been trained on, if any."""

@@ -21,6 +21,7 @@ _UNHASHED_DEFAULTS = {
     "recipe train.objective": None,
     **{f"recipe train.{name}": TrainConfig.model_fields[name].default for name in OBJECTIVE_FIELDS},
     "recipe train.sample_tokens": 0,
+    "recipe train.skip_batches": None,
     "recipe train.skip_spikes": False,
 }
 """Settings that the fingerprints of earlier releases lack. At these values, they are left out of the hash."""

@@ -218,6 +218,7 @@ RULES = (
         reason=_NEEDS_LOCKSTEP,
         advice="remove it, and set fixed train.shares if the clusters differ in speed",
     ),
+    Rule(refuses=(options.SKIPPED_BATCHES,), given=_ASYNCHRONOUS, reason=_NEEDS_LOCKSTEP),
     Rule(
         refuses=(options.AUTOMATIC_FAILOVER,),
         given=_ASYNCHRONOUS,

@@ -149,6 +149,7 @@ AUTOMATIC_FAILOVER = Option(
 STALENESS_LIMIT = Option("expert staleness limit", "fabric.max_expert_staleness", "100", _is_given)
 BATCH_BALANCING = _choice("batch balancing", "train.shares", "auto")
 CONSTANT_BATCH = Option("constant global batch", "train.keep_global_batch_size", "true")
+SKIPPED_BATCHES = Option("skipped batches", "train.skip_batches", "[2,3]", _is_given)
 
 SYNC_KINDS = (GRADIENT_SYNC, LOCAL_STEPS)
 """Every configuration has exactly one of these options; the first is the default."""

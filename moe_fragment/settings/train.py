@@ -173,6 +173,9 @@ class TrainConfig(RecipeSection):
     resume_step: int | None = Field(default=None, ge=1)
     """Roll back to this step, one of those that `moe-fragment status` lists, and set newer checkpoints aside. A restart
     with the same settings continues from there instead of rolling back again. Default: the newest step."""
+    skip_batches: tuple[Count, Count] | None = None
+    """Pass over the batches of these steps, `[first, last]`, and count them as untrained. Step `first` gets the batch
+    that follows them. Checkpoints record this. `moe-fragment rollback --skip` sets it."""
     remote_storage: str | None = Field(default=None, min_length=1)
     """Upload checkpoints and logs to the folder `name` below this `s3://bucket/prefix`, absolute path or fsspec URL,
     and resume from there if a disk is lost. They are encrypted if the fleet's secret is provided."""
@@ -279,6 +282,10 @@ class TrainConfig(RecipeSection):
             raise FieldError(
                 "min_learning_rate",
                 f"expected at most learning_rate = {self.learning_rate}, got {self.min_learning_rate}",
+            )
+        if self.skip_batches is not None and self.skip_batches[0] > self.skip_batches[1]:
+            raise FieldError(
+                "skip_batches", f"expected [first, last] in this order, got {[*self.skip_batches]}"
             )
         if self.decay_steps is not None and self.schedule != "wsd":
             raise FieldError(

@@ -60,6 +60,9 @@ class DataPlan(Protocol):
     def count_step(self, state: DataState) -> None:
         """Add one step to the samples that the run would have read without failures."""
 
+    def skip_batches(self, state: DataState) -> bool:
+        """Pass over the batches that the user has excluded at this step, and return whether there were any."""
+
     def update_length(self, state: DataState, *, can_end: bool) -> None:
         """Recompute the run's last step. For `can_end`, see `DataState.update`."""
 
@@ -122,6 +125,8 @@ class DataAssignment(ABC):
 
     def before_step(self) -> None:
         """Update the shares for the next step. Call this again after the step's rendezvous."""
+        if self._plan.skip_batches(self.state):
+            self._publish(is_merged=False)
         if self._lockstep:
             self._divide(self._fabric.contributing)
         self._step_counts = self.state.ledger.next_counts()
@@ -229,7 +234,7 @@ class DataAssignment(ABC):
         """Copy the state to the progress, which any later checkpoint saves."""
         progress = self._progress
         state = self.state
-        if progress.step or self._has_positions_at_start:
+        if progress.step or state.skips or self._has_positions_at_start:
             progress.consumed_by = {name: state.ledger.read.get(name, 0) for name in self._plan.nominal}
             progress.consumed = progress.consumed_by[self._name]
             progress.merged_by = {
