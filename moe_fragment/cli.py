@@ -33,6 +33,8 @@ from moe_fragment.commands.place import place
 from moe_fragment.commands.plan.command import plan
 from moe_fragment.commands.prepare import prepare
 from moe_fragment.commands.profile import profile
+from moe_fragment.commands.retire import retire
+from moe_fragment.commands.rollback import rollback
 from moe_fragment.commands.script import ScriptCommand
 from moe_fragment.commands.status import status
 from moe_fragment.import_speedup import heavy_imports
@@ -223,7 +225,22 @@ def report(
 
 
 _COMMANDS: tuple[Callable[..., None], ...] = (
-    *(demo, init, doctor, prepare, launch, cooldown, plan, profile, sweep, status, report, diagnose),
+    *(
+        demo,
+        init,
+        doctor,
+        prepare,
+        launch,
+        cooldown,
+        rollback,
+        retire,
+        plan,
+        profile,
+        sweep,
+        status,
+        report,
+        diagnose,
+    ),
     *(place, export, notebooks, coordinator, join, jobs, collect),
 )
 for _command in _COMMANDS:

@@ -12,6 +12,9 @@ import typer
 
 from moe_fragment.shipped import Kind, shipped
 
+Detach = Annotated[
+    bool, typer.Option("--detach", help="Run in the background. Rerun without --detach to see progress.")
+]
 Json = Annotated[bool, typer.Option("--json", help="Print one JSON object on standard output.")]
 Overrides = Annotated[
     list[str] | None,
@@ -58,6 +61,14 @@ def run_directories(incomplete: str) -> list[str]:
     return [str(path) for path in sorted(Path("runs").glob("*/")) if str(path).startswith(incomplete)]
 
 
+LaunchedRecipe = Annotated[
+    Path,
+    typer.Argument(
+        metavar="RECIPE",
+        help="The run's YAML config, as it was passed to `moe-fragment launch`.",
+        autocompletion=shipped_or_file("recipe"),
+    ),
+]
 Run = Annotated[
     list[Path],
     typer.Argument(

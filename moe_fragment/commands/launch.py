@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from moe_fragment.commands import (
+    Detach,
     Json,
     Overrides,
     ParentPid,
@@ -60,9 +61,7 @@ def launch(
     dry_run: Annotated[
         bool, typer.Option("--dry-run", help="Validate the config and show what would be started.")
     ] = False,
-    detach: Annotated[
-        bool, typer.Option("--detach", help="Run in the background. Rerun without --detach to see progress.")
-    ] = False,
+    detach: Detach = False,
     stop: Annotated[
         bool, typer.Option("--stop", help="Tell a running launch to save a checkpoint and exit.")
     ] = False,

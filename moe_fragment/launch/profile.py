@@ -6,14 +6,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ruamel.yaml import YAML, YAMLError
+from ruamel.yaml import YAMLError
 
 from moe_fragment.launch.fleet import launch
+from moe_fragment.launch.recipe_files import topology_file, yaml_editor
 from moe_fragment.run_directory import read_profile
-from moe_fragment.schema import ConfigError, load_yaml
+from moe_fragment.schema import ConfigError
 from moe_fragment.settings.activation_checkpointing import Level
 from moe_fragment.settings.recipe import Recipe
-from moe_fragment.shipped import find
 from moe_fragment.topology import Cluster, Link, Topology
 from moe_fragment.topology.link import is_for_all
 from moe_fragment.topology.measurements import MeasuredCompute, MeasuredLink, MeasuredRate
@@ -35,7 +35,7 @@ def measure_fleet(path: Path, overrides: Sequence[str], *, quiet: bool) -> tuple
         _measured_cluster(cluster, results[cluster.name], recomputed) for cluster in topology.clusters
     )
     links = tuple(_measured_link(link, results[link.source]) for link in topology.links)
-    return topology.model_copy(update={"clusters": clusters, "links": links}), _topology_file(path, overrides)
+    return topology.model_copy(update={"clusters": clusters, "links": links}), topology_file(path, overrides)
 
 
 def _measured_cluster(cluster: Cluster, results: Mapping[str, Any], recomputed: Level) -> Cluster:
@@ -75,22 +75,9 @@ def _rounded(bytes_per_s: float) -> float:
     return float(f"{bytes_per_s * 8:.3g}") / 8
 
 
-def _topology_file(path: Path, overrides: Sequence[str]) -> Path:
-    """Return the file that defines the topology: a separate file, or the recipe itself."""
-    recipe = find(path, "recipe")
-    named, base = load_yaml(recipe).get("topology"), recipe.parent
-    for override in overrides:
-        field, _, value = override.partition("=")
-        if field == "topology":
-            named, base = value, Path()
-    return find(named, "topology", base) if isinstance(named, str) else recipe
-
-
 def write_into(path: Path, measured: Topology) -> None:
     """Write the measurements into a topology or recipe file, preserving its other content and comments."""
-    editor = YAML()
-    editor.preserve_quotes = True
-    editor.width = 120
+    editor = yaml_editor()
     try:
         data = editor.load(path.read_text(encoding="utf-8"))
         mapping = data if "clusters" in data else data["topology"]

@@ -30,7 +30,7 @@ from tests.warm.server import SETTLED
 SSHD, SLURMD = "/usr/sbin/sshd", "/usr/sbin/slurmd"
 NODES = {"node1": "10.99.0.1", "node2": "10.99.0.2"}
 """Addresses of the Slurm nodes in a private network namespace. Slurm does not accept 127.* addresses."""
-_ISOLATED = ("unshare", "--pid", "--kill-child", "--mount-proc", "bash", "-c", '"$@"; exit', "init")
+ISOLATED = ("unshare", "--pid", "--kill-child", "--mount-proc", "bash", "-c", '"$@"; exit', "init")
 """Command prefix for a simulated host. The shell is process 1 of the namespace, and reaps orphans."""
 
 
@@ -44,7 +44,7 @@ def setup() -> str:
 @functools.cache
 def can_isolate() -> bool:
     """Return whether this process may create PID and mount namespaces."""
-    return not subprocess.run([*_ISOLATED, "true"], capture_output=True, check=False).returncode
+    return not subprocess.run([*ISOLATED, "true"], capture_output=True, check=False).returncode
 
 
 def separate_site(hosts: Sequence[psutil.Process], home: Path) -> None:
@@ -85,7 +85,7 @@ class SshServer:
         if os.geteuid() == 0:
             Path("/run/sshd").mkdir(exist_ok=True)
         self.path = f"{home}/bin:{os.environ['PATH']}"
-        command = [*(_ISOLATED if can_isolate() else ()), SSHD, "-D", "-e", "-f", home / "server"]
+        command = [*(ISOLATED if can_isolate() else ()), SSHD, "-D", "-e", "-f", home / "server"]
         with (home / "log").open("ab") as log:
             self.hosts = [psutil.Popen([*command, "-p", str(port)], stderr=log) for port in ports]
         until(lambda: (home / "log").read_text().count("listening") == 2, 10.0, (home / "log").read_text)
@@ -190,7 +190,7 @@ def slurm(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPa
             subprocess.run(["ip", "-n", network, "address", "add", f"{address}/32", "dev", "lo"], check=True)
         for server in (["slurmctld"], *([SLURMD, "-N", node] for node in NODES)):
             with (home / f"{Path(server[0]).name}.log").open("ab") as log:
-                servers.append(psutil.Popen([*inside, *_ISOLATED, *server, "-D"], stdout=log, stderr=log))
+                servers.append(psutil.Popen([*inside, *ISOLATED, *server, "-D"], stdout=log, stderr=log))
             stack.callback(servers[-1].wait)
             stack.callback(servers[-1].kill)
 

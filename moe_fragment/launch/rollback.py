@@ -1,0 +1,63 @@
+"""Chooses the step and the overrides of `moe-fragment rollback`."""
+
+from __future__ import annotations
+
+import json
+
+from moe_fragment.catalog.lost_experts import describe_loss, lost_clusters
+from moe_fragment.catalog.pieces import Catalog
+from moe_fragment.catalog.restore import Policy, plan_restore, restorable_states
+from moe_fragment.catalog.run import list_run
+from moe_fragment.run_directory import LAUNCHED_CONFIG
+from moe_fragment.schema import ConfigError
+from moe_fragment.settings.fleet import FleetConfig
+from moe_fragment.settings.recipe import load_config
+
+
+def rollback_overrides(config: FleetConfig, step: int | None, skip: tuple[int, int] | None) -> list[str]:
+    """Return the overrides that resume a run from `step`, and skip the batches of the steps `skip`, both included.
+
+    By default, the run returns to its newest healthy step before those batches.
+
+    Raises:
+        ConfigError: there is no such step.
+    """
+    catalog = list_run([config.run_directory / name for name in config.fleet().names], with_remote=True)
+    if step is None:
+        assert skip is not None
+        step = _step_of_same_request(config, skip) or _newest_step_before(config, catalog, skip[0])
+    if skip is not None and step >= skip[0]:
+        raise ConfigError(f"--step: expected a step before the skipped batch {skip[0]:,}, got {step:,}")
+    if config.remote_storage_path is None:  # A bucket can have steps that no disk has.
+        _check_restorable(config, catalog, step)
+    return [f"train.resume_step={step}", *([f"train.skip_batches={json.dumps(skip)}"] if skip else [])]
+
+
+def _step_of_same_request(config: FleetConfig, skip: tuple[int, int]) -> int | None:
+    """Return the step of the latest launch if it had this request, so that repeating a command discards nothing."""
+    path = config.run_directory / LAUNCHED_CONFIG
+    launched = load_config(path, []).train if path.is_file() else config.train
+    return launched.resume_step if launched.skip_batches == skip else None
+
+
+def _newest_step_before(config: FleetConfig, catalog: Catalog, first: int) -> int:
+    newest = plan_restore(catalog).state
+    states = [
+        state
+        for state in restorable_states(catalog)
+        if newest is not None
+        and state.step
+        and newest.trunk.identity.includes(state.trunk.identity, state.step)
+    ]
+    usable = [state.step for state in states if not state.divergence and not lost_clusters(catalog, state)]
+    if earlier := [step for step in usable if step < first]:
+        return earlier[-1]
+    oldest = f"; the oldest is of step {usable[0]:,}" if usable else ""
+    raise ConfigError(f"{config.run_directory} has no healthy checkpoint before step {first:,}{oldest}")
+
+
+def _check_restorable(config: FleetConfig, catalog: Catalog, step: int) -> None:
+    state = plan_restore(catalog, policy=Policy(step=step)).state
+    assert state is not None
+    if lost := [name for name in lost_clusters(catalog, state) if name not in config.placement.reset_experts]:
+        raise ConfigError(f"step {step:,} cannot be restored: {describe_loss(lost)}")
