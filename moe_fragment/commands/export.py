@@ -150,7 +150,7 @@ def best_export_command(run: str | Path, *, saves_best: bool) -> str:
     from moe_fragment.catalog.best import current_branch, recorded_best
     from moe_fragment.catalog.run import list_run
 
-    catalog = list_run(sorted(Path(run).glob("*/")))
+    catalog = list_run(sorted(Path(run).glob("*/")), with_remote=True)
     branch = current_branch(catalog)
     best = recorded_best(catalog, branch)
     is_earlier = saves_best and best is not None and best.step < branch.last_step

@@ -144,7 +144,7 @@ def _print_outcome(recipe: Path, config: FleetConfig, overrides: list[str], outc
         print(f"{stop.message}. To train on, raise the patience")
     if retiring := join_names(config.placement.hand_over):
         print(f"next: remove {retiring} from the topology, and launch without placement.hand_over")
-    elif outcome["elsewhere"]:
+    elif outcome["elsewhere"] and config.script:
         print(f"next: moe-fragment collect {shlex.join([path_argument(recipe), *overrides])}")
     elif not config.script:
         print(f"next: {best_export_command(run, saves_best=config.train.saves_best)}")

@@ -139,3 +139,12 @@ def test_site_local_data_is_read_again_from_the_last_merge():
     run_steps(ledger, (3,))
     ledger.restart({"a": LocalSteps(3)})  # b was restored from a's checkpoint
     assert run_steps(ledger, (4,)) == {"a": [6, 7], "b": [2]}
+
+
+def test_skipping_keeps_pending_samples_and_the_last_batch():
+    ledger = shared(end=14)
+    ledger.record_step(1)
+    assert [ledger.skip_batch({"a": 2, "b": 1}) for _ in range(5)] == [3, 3, 3, 0, 0]
+    ledger.release("b")
+    assert ledger.next_indices() == {"a": [2, 12], "b": [13]}
+    assert ledger.skipped == {"a": 6, "b": 3}

@@ -61,6 +61,7 @@ def test_rollback_skips_batches_and_the_final_experts_outlive_a_disk(tmp_path):
         final = whole_state(run.final_checkpoints())
         with run.sites["east"].switched_off():
             run.sites["east"].replace_disk()
+        documented("export runs/new --out model")
         run.check_export(final)
 
 

@@ -27,6 +27,8 @@ class Campaign:
     def __init__(self, run, seed):
         self._run = run
         self.random = random.Random(seed)
+        self.restores = []
+        """For each lost disk: its cluster, when it was replaced, and the newest step of its experts elsewhere."""
 
     def _others_train(self, cluster, duration_s):
         until_s = time.monotonic() + duration_s
@@ -50,14 +52,7 @@ class Campaign:
             self._site(cluster).replace_disk()
             self._others_train(cluster, self.random.uniform(0, 20))
             recoverable = run.backup_step(cluster)
-        since_s = time.time()
-
-        def restored():
-            events = RunLog(run.directory).events.query("kind == 'healed'")
-            return events[(events["time"] > since_s) & (events["cluster"] == cluster)].to_dict("records")
-
-        (event, *_) = run.wait(restored, f"waiting for the restore of {cluster}")
-        assert event["fields"]["experts_step"] == recoverable > 0
+        self.restores.append((cluster, time.time(), recoverable))
 
     def killed_launcher(self, _):
         self._run.command.process.send_signal(self.random.choice([signal.SIGKILL, signal.SIGTERM]))
@@ -122,6 +117,10 @@ def test_run_survives_without_an_operator(tmp_path, count):
             run.sites["north"].replace_disk()
         run.check_export(expected)
     log = RunLog(run.directory)
+    restores = log.events.query("kind == 'healed'").sort_values("time").to_dict("records")
+    for cluster, replaced_s, recoverable in campaign.restores:
+        restore = next(each for each in restores if each["cluster"] == cluster and each["time"] > replaced_s)
+        assert restore["fields"]["experts_step"] == recoverable > 0
     assert not log.events["message"].str.contains("initial weights").any()
     losses = log.steps.query("tokens > 0").groupby("step")["loss"].mean()
     assert losses.tail(10).mean() < losses.iloc[0] / 2
