@@ -50,5 +50,5 @@ def test_later_batches_take_their_place(fleets, tmp_path, kind):
     for (cluster, step), loss in skipping.items():
         assert loss == pytest.approx(plain[cluster, step if step < 4 else step + 3], abs=1e-6)
     assert RunLog(tmp_path / "skipping").summary()["untrained_samples"] == 3 * BATCH
-    for message in fleet.run(refused, changed(recipe, "run", steps=12, skip_batches=[4, 6])):
-        assert "rollback RECIPE --skip 4-6" in message
+    for messages in fleet.run(refused, changed(recipe, "run", steps=12, skip_batches=[4, 6])):
+        assert all("rollback RECIPE --skip 4-6" in message for message in messages)
