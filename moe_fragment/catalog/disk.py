@@ -109,7 +109,8 @@ def _read(piece: Piece) -> Piece:
             if size_bytes != file["bytes"]:
                 damage = f"{path / file['name']}: the file has {size_bytes} bytes, expected {file['bytes']}"
                 return replace(piece, damage=damage)
-        return replace(piece, saved_at=(path / MANIFEST).stat().st_mtime)
+        total_bytes = sum(file["bytes"] for file in fields["files"])
+        return replace(piece, saved_at=(path / MANIFEST).stat().st_mtime, size_bytes=total_bytes)
     except FileNotFoundError as error:
         return replace(piece, damage=f"{error.filename}: missing from the checkpoint")
     except OSError as error:

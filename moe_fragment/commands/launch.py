@@ -136,10 +136,11 @@ def _print_outcome(recipe: Path, config: FleetConfig, overrides: list[str], outc
     """
     from moe_fragment.catalog.early_stop import EarlyStop
     from moe_fragment.observe.report import print_report
-    from moe_fragment.observe.report import report as summarise
+    from moe_fragment.observe.runlog import RunLog
+    from moe_fragment.status.report import summary_with_health
 
     run = outcome["run_dir"]
-    print_report({**summarise(run), "warnings": []})
+    print_report({**summary_with_health(RunLog(run)), "warnings": []})
     stop = EarlyStop.of_run(Path(run))
     if stop is not None:
         print(f"{stop.message}. To train on, raise the patience")

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 
 from tqdm import tqdm
 
+from moe_fragment.observe.expert_balance import ExpertBalance
 from moe_fragment.units import format_duration, format_size
 
 _EVERY_S = 30.0
@@ -19,6 +20,8 @@ _EVERY_S = 30.0
 _WINDOW = 200
 """The number of recent updates from which the time left is estimated."""
 _MIN_BAR_COLUMNS = 8
+_NOTABLE_DEAD_FRACTION = 0.1
+"""Fewer dead experts are common in a fine-tune, and would only displace the throughput."""
 _FORMAT = "{desc} {percentage:3.0f}%|{bar}| {n_fmt}/{total_fmt}, {remaining} left{postfix}"
 
 
@@ -69,6 +72,7 @@ class ProgressLine:
         wan_bytes: float,
         missing: Mapping[str, int] | None = None,
         exchange_every: int = 1,
+        experts: ExpertBalance | None = None,
     ) -> None:
         """Show training progress and the latest metrics.
 
@@ -81,12 +85,16 @@ class ProgressLine:
             missing: the first step that each absent cluster missed, by cluster name.
             exchange_every: interval, in steps, at which tokens are sent to other clusters. `tokens_per_s` and
                 `remote_fraction` are averages over this interval.
+            experts: the experts' recent load. It is shown if at least a tenth of them are dead.
         """
         self._steps = self._total() or self._steps
+        is_collapsed = experts is not None and experts.dead >= _NOTABLE_DEAD_FRACTION * experts.total
         figures = [
             *(f"without {name} since {first}" for name, first in (missing or {}).items()),
             # A cluster reads no data while it is catching up, for example.
-            *([f"loss {loss:.3f}", f"{tokens_per_s:,.0f} tok/s"] if tokens_per_s else ["reads no data"]),
+            f"loss {loss:.3f}" if tokens_per_s else "reads no data",
+            *([f"{experts.dead:,} of {experts.total:,} experts dead"] if experts and is_collapsed else []),
+            *([f"{tokens_per_s:,.0f} tok/s"] if tokens_per_s else []),
             f"{format_size(wan_bytes)}/step",
             f"{remote_fraction:.0%} remote"
             + (f" by 1 step in {exchange_every}" if exchange_every > 1 else ""),

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import math
-import struct
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from pathlib import Path
 from types import NoneType
 from typing import Any
 
+from moe_fragment.observe.expert_balance import BALANCE_STEPS, ExpertBalance, expert_balance
 from moe_fragment.observe.layout import (
     ABSENT,
     EVALUATIONS_FILE,
@@ -22,10 +22,10 @@ from moe_fragment.observe.layout import (
     LOSS_METRIC,
     METRICS_FILE,
     REPLICAS,
-    SCHEMA_FILE,
     UPLOADED,
     WAITING,
 )
+from moe_fragment.observe.recent_records import recent_records
 from moe_fragment.observe.samples import SAMPLES
 
 _TAIL_BYTES = 1 << 16
@@ -69,6 +69,8 @@ class FleetStatus:
     """Clusters absent from this step, each with the first step it was seen to miss."""
     exchange_every: int = 1
     """Steps between cross-cluster dispatches. Throughput and remote fraction are averaged over this period."""
+    experts: ExpertBalance | None = None
+    """The dead and overloaded experts of recent steps, if that is known."""
 
 
 class Follower:
@@ -92,6 +94,8 @@ class Follower:
         self._missing: dict[str, int] = {}
         self._evaluated: dict[int, str] = {}
         """For each evaluation step, the cluster whose log entry was reported; used to suppress duplicates."""
+        self._balance: ExpertBalance | None = None
+        self._balance_step = 0
 
     def latest_status(self, lost: Collection[str] = ()) -> FleetStatus | None:
         """Return the metrics of the latest step that all running clusters have logged, or None if there is none yet.
@@ -122,6 +126,11 @@ class Follower:
             for name in ("remote_pairs", "local_pairs")
         )
         took_s = (sum(row.get("step_s") or 0.0 for row in rows) for rows in period)
+        if step != self._balance_step and (
+            self._balance is None or not 0 < step - self._balance_step < BALANCE_STEPS // 2
+        ):
+            self._balance = expert_balance({self._clusters[name]: step for name in complete})
+            self._balance_step = step
         return FleetStatus(
             step=step,
             loss=sum(_loss_sum(row) for row in last) / max(sum(row["tokens"] for row in last), 1),
@@ -133,6 +142,7 @@ class Follower:
             time=max(row["time"] for row in last),
             missing=self._missing,
             exchange_every=every,
+            experts=self._balance,
         )
 
     def _read(self) -> None:
@@ -268,23 +278,5 @@ def _sent_bytes(directory: Path, step: int, steps: int) -> float:
 
     Only the end of the log is read, so `step` must be recent.
     """
-    try:
-        schema = json.loads((directory / SCHEMA_FILE).read_text(encoding="utf-8"))
-        (name,) = (name for name in schema["records"] if str(name).startswith("wan"))
-        size = schema["records"][name]["bytes"]
-        if size <= 0 or size % 8:
-            return 0
-        with (directory / name).open("rb") as file:
-            records = file.seek(0, 2) // size
-            first = max(0, records - steps - _TAIL_BYTES // size)
-            file.seek(first * size)
-            data = file.read((records - first) * size)
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
-        return 0
-    # A record is the step number followed by (sent, received) pairs. The last record of a step wins.
-    sent: dict[int, int] = {}
-    for start in range(0, len(data) - size + 1, size):
-        record = struct.unpack_from(f"<{size // 8}q", data, start)
-        if step - steps < record[0] <= step:
-            sent[record[0]] = sum(record[1::2])
-    return sum(sent.values()) / max(1, len(sent))
+    records = recent_records(directory, "wan", step, steps)  # Each consists of (sent, received) pairs.
+    return sum(sum(record[::2]) for record in records) / max(1, len(records))

@@ -34,7 +34,14 @@ def render(summary: Mapping[str, Any]) -> RenderableType:
 
     If the run emulated its network links, the affected numbers are labelled as emulated.
     """
-    builders = (tables.overview, tables.absences, tables.interruptions, tables.time_breakdown, tables.stages)
+    builders = (
+        tables.overview,
+        tables.health,
+        tables.absences,
+        tables.interruptions,
+        tables.time_breakdown,
+        tables.stages,
+    )
     built = [table(summary) for table in builders]
     parts: list[RenderableType] = [_to_rich(table) for table in built if table.rows]
     if missing := tables.missing(summary):

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from moe_fragment.observe.health_rows import health_rows
 from moe_fragment.prose import join_names
 from moe_fragment.units import format_duration, format_size
 
@@ -84,6 +85,19 @@ def overview(summary: Mapping[str, Any]) -> TextTable:
         ("events", str(summary["events"])),
     ]
     return TextTable(caption=f"Run {summary['run']}{emulated}", headings=(), rows=tuple(rows))
+
+
+def health(summary: Mapping[str, Any]) -> TextTable:
+    """Build the table of the run's present health. It has rows only for a `status.report.summary_with_health`."""
+    found = summary.get("health")
+    if not found:
+        return TextTable(headings=(), rows=())
+    return TextTable(
+        caption=f"Health at step {found['step']:,}",
+        headings=(),
+        rows=tuple((label, "".join(filter(str.isprintable, text))) for label, text in health_rows(found)),
+        text_columns=2,
+    )
 
 
 def time_breakdown(summary: Mapping[str, Any]) -> TextTable:

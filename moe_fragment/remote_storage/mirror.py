@@ -41,7 +41,7 @@ class Mirror:
     Args:
         wanted: selects files by their name within a cluster's directory.
         parent: where the run directory is created. Default: a private directory that lasts until this process exits.
-        tail_bytes: if given, only the parts that cover so many bytes at the end of each `.jsonl` file are downloaded.
+        tail_bytes: if given, only the parts that cover so many bytes at the end of each log are downloaded.
     """
 
     def __init__(
@@ -84,11 +84,14 @@ class Mirror:
 
     def _download_file(self, index: ClusterIndex, name: str) -> None:
         parts, path = index.files[name], self.directory / index.cluster / name
-        if self._tail_bytes is not None and path.suffix == ".jsonl":
+        offset = 0
+        if self._tail_bytes is not None and path.suffix in (".jsonl", ".bin"):
             first, size = len(parts), 0
             while first and size < self._tail_bytes:
                 first -= 1
                 size += parts[first].size_bytes
+            if path.suffix == ".bin":  # Records are found by their position.
+                offset = sum(part.size_bytes for part in parts[:first])
             parts = parts[first:]
         if self._present.get(path) != parts:
-            download_file(self.bucket, index.cluster, parts, path, self._present.setdefault(path, []))
+            download_file(self.bucket, index.cluster, parts, path, self._present.setdefault(path, []), offset)

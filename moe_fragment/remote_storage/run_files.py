@@ -91,9 +91,14 @@ class RunFileUploader:
 
 
 def download_file(
-    bucket: Bucket, cluster: str, parts: Sequence[LogPart], path: Path, present: list[LogPart]
+    bucket: Bucket,
+    cluster: str,
+    parts: Sequence[LogPart],
+    path: Path,
+    present: list[LogPart],
+    offset: int = 0,
 ) -> None:
-    """Make the file at `path` consist of `parts`.
+    """Make the file at `path` consist of `parts`, after a hole of `offset` bytes.
 
     `present` lists the parts that the file has. It is kept up to date, also if a part is damaged. A log that has grown
     is never shortened meanwhile, so that it can be followed.
@@ -103,7 +108,7 @@ def download_file(
     path.parent.mkdir(parents=True, exist_ok=True)
     path.touch()
     with path.open("r+b") as file:
-        file.seek(sum(part.size_bytes for part in present))
+        file.seek(offset + sum(part.size_bytes for part in present))
         missing = parts[len(present) :]
         contents = in_parallel(lambda part: bucket.read(log_part(cluster, part), part.size_bytes), missing)
         for part, content in zip(missing, contents, strict=True):

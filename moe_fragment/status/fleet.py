@@ -28,10 +28,13 @@ from moe_fragment.run_directory import (
 )
 from moe_fragment.schema import load_json, load_yaml
 from moe_fragment.settings.spelling import to_standard
+from moe_fragment.status.backups import describe_backups, newest_backups
 from moe_fragment.status.cluster import ClusterTail
+from moe_fragment.status.cost import estimate_cost
 from moe_fragment.status.health import describe_health
 from moe_fragment.status.samples import latest_samples
 from moe_fragment.status.sources import RUNNING, DirectorySource, RemoteSource, Source
+from moe_fragment.topology import Topology
 
 
 def fleet_status(run: str | Path) -> dict[str, Any]:
@@ -45,9 +48,12 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
     * `loss`, `tokens_per_s`, and `evaluation` with its `step` and `loss`.
     * `samples`: the latest generated answers, each with the fields of `observe.samples.Sample`.
     * `evaluations`: the same for all evaluations so far, oldest first.
-    * `sources`: the latest validation loss of each corpus. `mfu`: the recent mean, from 0 to 1.
+    * `sources`: the latest validation loss of each corpus. `mfu`: the fleet's recent value, from 0 to 1.
     * `experts`: their `total` in all layers, and how many were `dead` or `overloaded` in the last 20 steps.
-    * `backups`: for each cluster, the `step`, `holder` and `age_s` of its newest expert backup.
+    * `backups`: by cluster, the `step`, `holder`, `holder_absent`, `age_s` and `steps_behind` of its newest expert
+      backup, or None if it needs one and has none.
+    * `cost_left`: the `usd` that the present clusters cost until the end, as `rent_usd` and `traffic_usd`. The rent of
+      the clusters in `catalogue_priced` is the lowest listed one, and that of those in `unpriced` is left out.
     * `best`: the `step` that `export --step best` would choose, with its `metric`, its `value` and `unconfirmed`.
     * `early_stop`: the `step` at which early stopping ends the run, and a `message`.
     * `untrained`: the number of planned `samples` that a finished run has not trained on, and a `message`.
@@ -65,10 +71,15 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
         ValueError: the run cannot be read.
     """
     address = remote_address(run)
-    source: Source = DirectorySource(Path(run)) if address is None else RemoteSource(address)
+    return describe_source(DirectorySource(Path(run)) if address is None else RemoteSource(address))
+
+
+def describe_source(source: Source) -> dict[str, Any]:
+    """Return `fleet_status` of a run that has been opened."""
+    is_remote = isinstance(source, RemoteSource)
     logs = {path.name: ClusterTail(path) for path in source.directories if (path / SCHEMA_FILE).exists()}
     if not logs:
-        if address is None and lock_holder(Path(run)) is not None:
+        if not is_remote and lock_holder(Path(source.location)) is not None:
             return _EMPTY | {"run": source.name, "location": source.location, "state": "starting"}
         raise RunLogError(f"{source.location}: holds no run log; the run has not started, or is elsewhere")
     now = time.time()
@@ -108,6 +119,29 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
     evaluated = {step: row for log in (*present, newest) for step, row in log.evaluations().items()}
     evaluations = [{"step": step, "loss": row.get("loss")} for step, row in sorted(evaluated.items())]
     untrained = newest.untrained()
+    topology = _topology(newest.directory)
+    time_left_s = 0.0 if is_finished else None
+    cost_left = None
+    if step_s and total and not is_finished:
+        steps_left = max(0, total - step)
+        time_left_s = step_s * steps_left
+        if topology is not None:
+            cost_left = estimate_cost(
+                present,
+                topology,
+                newest_backups(catalog, absent),
+                _remote_storage_setting(recipe),
+                steps=steps_left,
+                step_s=step_s,
+            )
+    backups = describe_backups(
+        catalog,
+        schema.clusters,
+        {name: log.step for name, log in logs.items()},
+        absent,
+        now,
+        has_separate_disks=topology is not None and not topology.is_local,
+    )
 
     def describe(name: str) -> dict[str, Any]:
         log, own = logs.get(name), states.get(name, state)
@@ -128,7 +162,7 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
 
     remote = source.remote_storage()
     if remote is not None:
-        remote["checkpoint"] = checkpoint if address else _aged(remote["checkpoint"], now, [])
+        remote["checkpoint"] = checkpoint if is_remote else _aged(remote["checkpoint"], now, [])
     return _EMPTY | {
         "run": source.name,
         "location": source.location,
@@ -137,7 +171,8 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
         "step": step,
         "step_age_s": _age_s(newest.last.get("time"), now),
         "total_steps": total,
-        "time_left_s": 0.0 if is_finished else step_s * max(0, total - step) if step_s and total else None,
+        "time_left_s": time_left_s,
+        "cost_left": cost_left,
         "loss": _loss(present, step),
         "tokens_per_s": sum(log.tokens_per_s or 0.0 for log in present) or None,
         "samples": latest_samples(log.directory for log in logs.values()),
@@ -148,7 +183,8 @@ def fleet_status(run: str | Path) -> dict[str, Any]:
         "untrained": untrained
         and {"samples": untrained["fields"].get("samples"), "message": untrained["message"]},
         **checkpoints,
-        **describe_health(present, schema, evaluated[max(evaluated)] if evaluated else {}, catalog, now),
+        **describe_health(present, evaluated[max(evaluated)] if evaluated else {}),
+        "backups": backups,
         "remote_storage": remote,
         "clusters": [describe(name) for name in schema.clusters],
     }
@@ -162,6 +198,7 @@ _EMPTY: dict[str, Any] = {
         ("loss", "tokens_per_s", "evaluation", "untrained", "checkpoint", "problem", "remote_storage")
     ),
     "best": None,
+    "cost_left": None,
     "experts": None,
     "mfu": None,
     "sources": {},
@@ -258,6 +295,19 @@ def _recipe(directory: Path) -> dict[str, Any]:
         return to_standard(load_yaml(directory / "recipe.yaml"))
     except ValueError:
         return {}
+
+
+def _topology(directory: Path) -> Topology | None:
+    try:
+        return Topology.load(directory / "topology.yaml")
+    except ValueError:
+        return None
+
+
+def _remote_storage_setting(recipe: Mapping[str, Any]) -> str | None:
+    train = recipe.get("train")
+    address = train.get("remote_storage") if isinstance(train, dict) else None
+    return address if isinstance(address, str) else None
 
 
 def _total_steps(directory: Path, recipe: Mapping[str, Any]) -> int | None:

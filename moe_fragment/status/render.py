@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from moe_fragment.observe.health_rows import backup_rows, remaining_rows, training_rows
 from moe_fragment.prose import join_names
-from moe_fragment.status.health import render_health
 from moe_fragment.status.samples import render_samples
 from moe_fragment.units import format_duration
 
@@ -52,7 +52,7 @@ def _facts(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     yield "loss", loss
     for number, line in enumerate(_history(status.get("evaluations", []))):
         yield "" if number else "validation loss", line
-    yield from render_health(status)
+    yield from training_rows(status)
     if stop := status.get("early_stop"):
         yield "end", stop["message"]
     if untrained := status.get("untrained"):
@@ -60,15 +60,14 @@ def _facts(status: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if status["tokens_per_s"]:
         suffix = " (emulated links)" if status["emulated"] else ""
         yield "throughput", f"{status['tokens_per_s']:,.0f} tokens/s{suffix}"
-    if status["time_left_s"]:
-        suffix = "" if status["state"] == "training" else ", once training continues"
-        yield "time left", f"about {format_duration(max(1, round(status['time_left_s'])))}{suffix}"
+    yield from remaining_rows(status)
     if remote is None or remote["address"] != status["location"]:
         yield "safe checkpoint", _checkpoint(status["checkpoint"])
     if remote is not None:
         label = "safe checkpoint" if remote["address"] == status["location"] else "uploaded"
         protection = "" if remote["encrypted"] else " (NOT ENCRYPTED)"
         yield label, f"{_checkpoint(remote['checkpoint'])}, in {remote['address']}{protection}"
+    yield from backup_rows(status)
     if (best := status.get("best")) and len(status["evaluations"]) != 1:
         doubt = f" (not confirmed for {join_names(names)})" if (names := best["unconfirmed"]) else ""
         yield (

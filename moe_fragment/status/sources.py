@@ -22,7 +22,15 @@ RUNNING = ("waiting", "training", "uploading", "starting")
 """The states of a cluster that has processes. The first that any cluster is in is the fleet's state."""
 _SILENT_S, _SILENT_STEPS = 60.0, 10
 """A copied log counts as stopped once it has not grown for this many seconds and this many steps."""
-_FILES = ("schema.json", "recipe.yaml", "data.json", "total_steps", EARLY_STOP_FILE)
+_FILES = (
+    "schema.json",
+    "recipe.yaml",
+    "topology.yaml",
+    "placement.json",
+    "data.json",
+    "total_steps",
+    EARLY_STOP_FILE,
+)
 
 
 class Source(Protocol):
@@ -46,15 +54,15 @@ class Source(Protocol):
 
 
 class DirectorySource:
-    """A run directory, or one cluster's directory."""
+    """A run directory or one cluster's directory, and any `others` of the same run."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, *others: Path) -> None:
         if not path.is_dir():
             raise RunLogError(f"{path}: no such run directory")
         is_cluster = (path / SCHEMA_FILE).exists()
         self._run = path.resolve().parent if is_cluster else path.resolve()
         self.name, self.location = self._run.name, str(path)
-        self.directories = [path.resolve()] if is_cluster else sorted(path.glob("*/"))
+        self.directories = [directory for each in (path, *others) for directory in _cluster_directories(each)]
         self.knows_processes = any(map(has_lock_file, (self._run, *self.directories)))
 
     def state(self, log: ClusterTail, now: float) -> str:
@@ -94,7 +102,7 @@ class RemoteSource:
 
     def __init__(self, address: str) -> None:
         bucket = open_run(address)
-        mirror = Mirror(bucket, lambda name: name in _FILES or name.endswith(".jsonl"), tail_bytes=TAIL_BYTES)
+        mirror = Mirror(bucket, _is_read, tail_bytes=TAIL_BYTES)
         mirror.update()
         self.name, self.location, self._is_encrypted = bucket.run, bucket.address, bucket.is_encrypted
         self.directories = [mirror.directory / name for name in mirror.indexes]
@@ -116,3 +124,12 @@ class RemoteSource:
 
     def remote_storage(self) -> dict[str, Any] | None:
         return {"address": self.location, "encrypted": self._is_encrypted}
+
+
+def _cluster_directories(path: Path) -> list[Path]:
+    return [path.resolve()] if (path / SCHEMA_FILE).exists() else sorted(path.glob("*/"))
+
+
+def _is_read(name: str) -> bool:
+    """Return whether `status` needs a file of a cluster's directory."""
+    return name in _FILES or name.endswith(".jsonl") or name.startswith(("load.", "wan.", "wan-"))

@@ -9,6 +9,7 @@ from typing import Any
 
 from moe_fragment.launch.progress import ProgressLine
 from moe_fragment.observe import SYNC_POISONED, RunWriter
+from moe_fragment.observe.expert_balance import BALANCE_STEPS, ExpertBalance, expert_balance
 from moe_fragment.observe.layout import (
     EVALUATIONS_FILE,
     EVENTS_FILE,
@@ -45,6 +46,7 @@ class LogWriter:
         self._sync_every = sync_every
         self._sent_bytes: list[float] = []
         """The bytes sent in each recent step. These steps span both an exchange interval and a sync interval."""
+        self._balance: ExpertBalance | None = None
 
     def check(self, files: Sequence[str], *, layers: int, experts: int) -> None:
         """Check that this run can continue the existing log, if there is one. Writes nothing.
@@ -201,6 +203,8 @@ class LogWriter:
                 self._trackers.step(step, scalars, metrics.wan_bytes)
         if self._progress is not None:
             self._sent_bytes = [*self._sent_bytes, metrics.sent_bytes][-max(every, self._sync_every) :]
+            if step % BALANCE_STEPS == 0:
+                self._balance = expert_balance({self._directory: step})
             reports, period = zip(*self._period, strict=True)
             self._progress.show(
                 step,
@@ -211,6 +215,7 @@ class LogWriter:
                 wan_bytes=sum(self._sent_bytes) / len(self._sent_bytes),
                 exchange_every=every,
                 missing=self._missing,
+                experts=self._balance,
             )
 
     def close(self) -> None:

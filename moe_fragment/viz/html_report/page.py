@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
 
 import jinja2
@@ -16,6 +17,7 @@ from moe_fragment.observe import tables
 from moe_fragment.observe.samples import read_samples
 from moe_fragment.remote_storage.run_log import RemoteRunLog
 from moe_fragment.schema import dump_yaml
+from moe_fragment.status.report import summary_with_health
 from moe_fragment.units import format_duration
 from moe_fragment.viz.errors import ViewError
 from moe_fragment.viz.html_report import facts, figures
@@ -58,7 +60,7 @@ def write_page(run: str | Path | Sequence[str | Path], target: str | Path | None
 
 def render(run: Run) -> str:
     """Render the report as HTML. Raise RunLogError if the run is unreadable or has not completed a step."""
-    summary = run.log.summary()
+    summary = summary_with_health(run.log)
     samples = read_samples(run.log.directories)
     environment = jinja2.Environment(
         loader=jinja2.PackageLoader("moe_fragment.viz.html_report", "."),
@@ -73,6 +75,8 @@ def render(run: Run) -> str:
         when=facts.time_range(run),
         took=format_duration(summary["elapsed_s"]) if summary["elapsed_s"] else "",
         tiles=facts.tiles(summary),
+        health=tables.health(summary),
+        written=f"{datetime.now(UTC):%d %B %Y, %H:%M} UTC".lstrip("0"),
         setup=facts.setup(run),
         fleet=facts.fleet(run, summary),
         recipe=dump_yaml(run.standard_recipe, unicode=True) if run.standard_recipe else "",

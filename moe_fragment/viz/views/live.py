@@ -1,4 +1,4 @@
-"""A live notebook dashboard of a run's loss, step time, throughput, traffic, events and samples."""
+"""A live notebook dashboard of a run's health, loss, step time, throughput, traffic, events and samples."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ from moe_fragment.viz.figures import progress as figures
 from moe_fragment.viz.figures.outages import mark_outages, outage_spans
 from moe_fragment.viz.views.base import View
 from moe_fragment.viz.views.controls import SMOOTHING, dropdown, follow_button
+from moe_fragment.viz.views.health import HealthPanel
 from moe_fragment.viz.views.samples import SamplePanel
 
 _INACTIVE_S = 60.0
@@ -41,6 +42,7 @@ class LiveView(View):
 
     def __init__(self, run: str | Path | Sequence[str | Path]) -> None:
         self.run = RunTracker(run)
+        self.health = HealthPanel()
         self.samples = SamplePanel()
         problem = ""
         try:
@@ -62,7 +64,8 @@ class LiveView(View):
                 "clusters": self._clusters,
             }
         )
-        self.children = (*self.children, self.samples)
+        *header, drawing = self.children
+        self.children = (*header, self.health, drawing, self.samples)
         if problem:
             self.show_message(problem)
         elif self.run.run is None:
@@ -120,6 +123,7 @@ class LiveView(View):
             return False
         changed = self.run.refresh()
         if self.run.run is not None:
+            self.health.update(self.run.run.log, throttle=self._follower is not None)
             self.samples.update(self.run.run.log.directories)
         return changed
 
