@@ -109,8 +109,7 @@ def _read(piece: Piece) -> Piece:
             if size_bytes != file["bytes"]:
                 damage = f"{path / file['name']}: the file has {size_bytes} bytes, expected {file['bytes']}"
                 return replace(piece, damage=damage)
-        total_bytes = sum(file["bytes"] for file in fields["files"])
-        return replace(piece, saved_at=(path / MANIFEST).stat().st_mtime, size_bytes=total_bytes)
+        return replace(piece, saved_at=(path / MANIFEST).stat().st_mtime)
     except FileNotFoundError as error:
         return replace(piece, damage=f"{error.filename}: missing from the checkpoint")
     except OSError as error:

@@ -88,8 +88,6 @@ class Piece(Contents):
     """The hash of the manifest, which identifies the content."""
     saved_at: float = 0.0
     """Unix time at which the piece was written."""
-    size_bytes: int = 0
-    """The size of a piece on a disk; 0 if it is not known."""
     is_set_aside: bool = False
     """Whether a start has moved the piece out of the way. It can be restored all the same."""
     is_final: bool = False

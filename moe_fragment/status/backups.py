@@ -8,12 +8,6 @@ from typing import Any
 from moe_fragment.catalog.pieces import Catalog, Kind, Piece
 
 
-def newest_backups(catalog: Catalog, absent: Collection[str]) -> dict[str, Piece]:
-    """Return each cluster's newest backup on the current history. Of two copies, one on a present cluster is chosen."""
-    pieces = sorted(_current(catalog, Kind.BACKUP), key=lambda piece: (piece.step, piece.host not in absent))
-    return {piece.cluster: piece for piece in pieces}
-
-
 def describe_backups(
     catalog: Catalog,
     clusters: Sequence[str],
@@ -25,18 +19,21 @@ def describe_backups(
 ) -> dict[str, Any]:
     """Return the key `backups` of `fleet_status`. `last_steps` has the last step that each cluster has trained.
 
+    Of two copies of a backup, one on a present cluster is chosen.
     A cluster without a backup is listed if it needs one, unless the backup may be in a directory that is not here.
     """
-    backups = newest_backups(catalog, absent)
-    is_complete = all(catalog.is_known(name) or name in absent for name in clusters)
-    sole_holders = _sole_holders(catalog) if is_complete and (backups or has_separate_disks) else ()
+    present = set(clusters) - set(absent)
+    pieces = sorted(_current(catalog, Kind.BACKUP), key=lambda piece: (piece.step, piece.host in present))
+    backups = {piece.cluster: piece for piece in pieces}
+    is_complete = all(map(catalog.is_known, present))
+    sole_holders = _sole_holders(catalog, clusters) if is_complete and (backups or has_separate_disks) else ()
 
     def describe(piece: Piece) -> dict[str, Any]:
         last_step = last_steps.get(piece.cluster)
         return {
             "step": piece.step,
             "holder": piece.host,
-            "holder_absent": piece.host in absent,
+            "holder_absent": piece.host not in present,
             "age_s": max(0.0, now - piece.saved_at),
             "steps_behind": None if last_step is None else max(0, last_step - piece.step),
         }
@@ -56,10 +53,10 @@ def _current(catalog: Catalog, kind: Kind) -> list[Piece]:
     ]
 
 
-def _sole_holders(catalog: Catalog) -> list[str]:
+def _sole_holders(catalog: Catalog, clusters: Collection[str]) -> list[str]:
     """Return the clusters whose newest checkpoint has trained parts that no other cluster's has."""
     pieces = sorted(_current(catalog, Kind.DISK), key=lambda piece: piece.step)
-    held = {piece.cluster: piece.parts for piece in pieces}
+    held = {piece.cluster: piece.parts for piece in pieces if piece.cluster in clusters}
     seen = 0
     replicated = 0
     for parts in held.values():

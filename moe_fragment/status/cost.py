@@ -3,28 +3,26 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from statistics import median
 from typing import TYPE_CHECKING, Any
 
-from moe_fragment.catalog.pieces import Piece
 from moe_fragment.observe.layout import UPLOADED, Schema
 from moe_fragment.observe.recent_records import recent_records
-from moe_fragment.status.cluster import ClusterTail, Row
+from moe_fragment.status.cluster import ClusterTail
 from moe_fragment.topology import MeasuredCompute, Topology
 
 if TYPE_CHECKING:
     from moe_fragment.planning.fleet import Fleet
 
-_TRAFFIC_STEPS = 1000
-"""Traffic is averaged over so many steps, because the steps between two syncs may send nothing."""
-_RECENT_SAVES = 5
+_TRAFFIC_STEPS = 4000
+"""Traffic is averaged over so many steps, because the steps between two syncs or backups may send nothing."""
+_RECENT_UPLOADS = 5
 
 
 def estimate_cost(
     logs: Sequence[ClusterTail],
     topology: Topology,
-    backups: Mapping[str, Piece],
     remote_storage: str | None,
     *,
     steps: int,
@@ -35,7 +33,6 @@ def estimate_cost(
     Args:
         logs: the clusters to pay for.
         topology: the run's topology.
-        backups: each cluster's newest expert backup.
         remote_storage: the address to which checkpoints are uploaded.
         steps: the number of steps that remain.
         step_s: the wall-clock time of a step.
@@ -44,9 +41,7 @@ def estimate_cost(
         fleet = _priced_fleet(topology, remote_storage)
         indices = [topology.names.index(log.directory.name) for log in logs]
         usd_per_step = sum(
-            _training_usd(log, fleet, index)
-            + _backup_usd(log, fleet, index, backups.get(log.directory.name), step_s)
-            + _upload_usd(log, fleet, index)
+            _link_usd(log, fleet, index) + _upload_usd(log, fleet, index)
             for log, index in zip(logs, indices, strict=True)
         )
     except ValueError:  # The topology is being replaced, or the planner rejects it.
@@ -78,55 +73,31 @@ def _priced_fleet(topology: Topology, remote_storage: str | None) -> Fleet:
     return with_uploads(fleet, topology, remote_storage)
 
 
-def _link_usd_per_byte(fleet: Fleet, source: int, target: str) -> float:
-    index = next((index for index, site in enumerate(fleet.sites) if site.name == target), source)
-    return 0.0 if index == source else fleet.paths[source, index].usd_per_gb / 1e9
-
-
-def _training_usd(log: ClusterTail, fleet: Fleet, index: int) -> float:
-    """Return the mean price of what a cluster sends in a step. A recovery's traffic does not recur, and is left out."""
-    schema = Schema.read(log.directory)
+def _link_usd(log: ClusterTail, fleet: Fleet, index: int) -> float:
+    """Return the mean price of what a cluster sends to the others in a step, including expert backups."""
     records = recent_records(log.directory, "wan", log.step, _TRAFFIC_STEPS)
     if not records:
         return 0.0
+    schema = Schema.read(log.directory)
+    usd_per_gb = {
+        fleet.sites[target].name: path.usd_per_gb
+        for (source, target), path in fleet.paths.items()
+        if source == index
+    }
     sent = [*map(sum, zip(*records, strict=True))][::2]
     routes = itertools.product(schema.clusters, schema.channels)
-    usd = sum(
-        size_bytes * _link_usd_per_byte(fleet, index, peer)
-        for (peer, channel), size_bytes in zip(routes, sent, strict=True)
-        if channel != "heal"
-    )
+    usd = sum(size / 1e9 * usd_per_gb.get(peer, 0.0) for (peer, _), size in zip(routes, sent, strict=True))
     return float(usd / len(records))
-
-
-def _backup_usd(log: ClusterTail, fleet: Fleet, index: int, backup: Piece | None, step_s: float) -> float:
-    """Return the price per step of a cluster's expert backups. The saves during a transfer get no backup."""
-    saves = _events(log, "checkpoint")
-    if backup is None or not saves:
-        return 0.0
-    saved_at = {event["step"]: event["time"] for event in saves}
-    transfer_s = backup.saved_at - saved_at.get(backup.step, backup.saved_at)
-    steps = max(_steps_between(saves), transfer_s / step_s)
-    return backup.size_bytes * _link_usd_per_byte(fleet, index, backup.host) / steps
 
 
 def _upload_usd(log: ClusterTail, fleet: Fleet, index: int) -> float:
     """Return the price per step of a cluster's checkpoint uploads."""
     path = fleet.sites[index].to_bucket
-    uploads = _events(log, UPLOADED)
+    uploads = [event for event in log.events if event["kind"] == UPLOADED]
     fields = uploads[-1].get("fields") if uploads else None
     size_bytes = fields.get("size_bytes") if isinstance(fields, dict) else None
     if path is None or not isinstance(size_bytes, int):
         return 0.0
-    return size_bytes * path.usd_per_gb / 1e9 / _steps_between(uploads)
-
-
-def _events(log: ClusterTail, kind: str) -> list[Row]:
-    return [event for event in log.events if event["kind"] == kind]
-
-
-def _steps_between(events: Sequence[Row]) -> float:
-    """Return the typical distance between the latest of these events."""
-    steps = [0, *(event["step"] for event in events)][-_RECENT_SAVES - 1 :]
+    steps = [0, *(event["step"] for event in uploads)][-_RECENT_UPLOADS - 1 :]
     distances = [later - earlier for earlier, later in itertools.pairwise(steps) if later > earlier]
-    return float(median(distances or [max(1, steps[-1])]))
+    return size_bytes / 1e9 * path.usd_per_gb / median(distances) if distances else 0.0

@@ -28,7 +28,7 @@ from moe_fragment.run_directory import (
 )
 from moe_fragment.schema import load_json, load_yaml
 from moe_fragment.settings.spelling import to_standard
-from moe_fragment.status.backups import describe_backups, newest_backups
+from moe_fragment.status.backups import describe_backups
 from moe_fragment.status.cluster import ClusterTail
 from moe_fragment.status.cost import estimate_cost
 from moe_fragment.status.health import describe_health
@@ -127,12 +127,7 @@ def describe_source(source: Source) -> dict[str, Any]:
         time_left_s = step_s * steps_left
         if topology is not None:
             cost_left = estimate_cost(
-                present,
-                topology,
-                newest_backups(catalog, absent),
-                _remote_storage_setting(recipe),
-                steps=steps_left,
-                step_s=step_s,
+                present, topology, _remote_storage_setting(recipe), steps=steps_left, step_s=step_s
             )
     backups = describe_backups(
         catalog,

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from moe_fragment.observe import RunLog
+from moe_fragment.observe.expert_balance import ExpertBalance
 from moe_fragment.observe.follow import FleetStatus, Follower
 from tests.observe.test_run_log import CLUSTERS, open_writer, write_step
 
@@ -36,6 +37,7 @@ def test_latest_step_is_common_to_all_clusters(tmp_path: Path) -> None:
         remote_fraction=0.25,
         wan_bytes=wan,
         time=status.time,
+        experts=ExpertBalance(total=8, dead=0, overloaded=0),
     )
     assert status.time == pytest.approx(time.time(), abs=60)
 

@@ -40,7 +40,7 @@ _CHANNEL_LABELS = {
     "dispatch": "token dispatch",
     "combine": "token combine",
     "trunk": "trunk sync",
-    "heal": "state for rejoining clusters (heal)",
+    "heal": "expert backups and state for rejoining clusters (heal)",
 }
 TIMES = {"compute": "compute_s", "local wait": "local_wait_s", "WAN wait": "wan_wait_s"}
 """The logged metric behind each component of the step time breakdown."""

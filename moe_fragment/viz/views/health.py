@@ -5,6 +5,7 @@ from __future__ import annotations
 import html
 import math
 import time
+from datetime import UTC, datetime
 
 import ipywidgets as widgets
 
@@ -16,6 +17,8 @@ from moe_fragment.viz.views.notices import notice
 
 _EVERY_S = 5.0
 """The shortest interval between two updates of a view that follows a run. Each one lists the run's checkpoints."""
+_TABLE = "margin-bottom: 1em; line-height: 1.5"
+_CAPTION = "caption-side: top; text-align: left; white-space: nowrap; font-weight: 600"
 _CELL = "padding: 0 1.5em 0 0; text-align: left; vertical-align: top; font-weight: 400"
 
 
@@ -33,13 +36,19 @@ class HealthPanel(widgets.HTML):
             return
         self._updated_s = time.monotonic()
         try:
-            rows = health_rows(read_health(log))
+            health = read_health(log)
         except ValueError as error:  # The figures do not depend on it.
             self.value = notice(f"the run's health is unknown: {error}")
+            return
+        if health["step"] is None:  # A launcher has cleared the logs, and is starting again.
             return
         cells = "".join(
             f'<tr><th scope="row" style="{_CELL}; white-space: nowrap; opacity: .7">{label}</th>'
             f'<td style="{_CELL}">{html.escape(visible(text))}</td></tr>'
-            for label, text in rows
+            for label, text in health_rows(health)
         )
-        self.value = f'<table class="tex2jax_ignore mathjax_ignore" style="line-height: 1.5">{cells}</table>'
+        caption = f"Health at step {health['step']:,}, as of {datetime.now(UTC):%H:%M:%S} UTC"
+        self.value = cells and (
+            f'<table class="tex2jax_ignore mathjax_ignore" style="{_TABLE}">'
+            f'<caption style="{_CAPTION}">{caption}</caption>{cells}</table>'
+        )
