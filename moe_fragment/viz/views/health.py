@@ -25,6 +25,8 @@ _CELL = "padding: 0 1.5em 0 0; text-align: left; vertical-align: top; font-weigh
 class HealthPanel(widgets.HTML):
     """Shows the loss per source, the experts' load, MFU, the time and money left, and the backups, as `status` does."""
 
+    value: str
+
     def __init__(self) -> None:
         super().__init__()
         self.add_class("moe-fragment-health")
