@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import threading
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -15,8 +14,6 @@ from moe_fragment.run_directory import has_lock_file
 
 LISTING = TypeAdapter(Listing)
 _PUBLISHED = "checkpoints.json"
-_PUBLISHING = threading.Lock()
-"""A checkpoint and a backup may be completed at once, by different threads."""
 
 
 def list_run(directories: Iterable[Path], *, with_remote: bool = False) -> Catalog:
@@ -39,7 +36,7 @@ def list_run(directories: Iterable[Path], *, with_remote: bool = False) -> Catal
 def publish_listing(directory: Path) -> None:
     """Write the listing of a cluster's run directory beside its logs. A full disk is ignored."""
     partial = directory / f".{_PUBLISHED}.partial"
-    with _PUBLISHING, contextlib.suppress(OSError):
+    with contextlib.suppress(OSError):
         partial.write_bytes(LISTING.dump_json(list_directory(directory)))
         partial.replace(directory / _PUBLISHED)
 
