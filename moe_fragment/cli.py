@@ -215,8 +215,9 @@ def report(
         return
     from moe_fragment.observe.report import print_report
     from moe_fragment.remote_storage.run_log import open_log
+    from moe_fragment.status.report import summary_with_health
 
-    summary = open_log(run).summary()
+    summary = summary_with_health(open_log(run))
     if as_json:
         print_json(summary)
         print_warnings(summary["warnings"])

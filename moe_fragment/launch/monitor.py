@@ -43,6 +43,7 @@ class RunMonitor:
                 wan_bytes=now.wan_bytes,
                 missing=now.missing,
                 exchange_every=now.exchange_every,
+                experts=now.experts,
             )
 
     def _lost(self, launchers: Sequence[Launcher]) -> list[str]:

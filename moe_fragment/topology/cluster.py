@@ -105,7 +105,7 @@ class Cluster(UnitSection):
     host_memory_bytes: Annotated[Count | None, size_as("host_memory")] = None
     """Planner only: host memory per rank; None if unspecified."""
     usd_per_hour: NonNegative | None = None
-    """Planner only: hourly price per rank. Defaults to the catalogue's lowest on-demand price."""
+    """For the planner and `status`: hourly price per rank. Defaults to the catalogue's lowest on-demand price."""
     interruptions_per_hour: NonNegative | None = None
     """Planner only: how often the cluster is preempted or fails; None for never."""
     recovery_s: Annotated[float | None, duration_as("recovery")] = None

@@ -39,7 +39,7 @@ class Link(UnitSection):
     """Planner only: the network type, set when ``bandwidth`` is a nominal rate. None means that ``bandwidth`` is the
     throughput achieved in practice."""
     usd_per_gb: NonNegative | None = None
-    """Planner only: egress price per 10^9 bytes; None if unspecified."""
+    """For the planner and `status`: egress price per 10^9 bytes; None if unspecified."""
     measured: MeasuredLink | None = None
     """Planner only: measured bandwidth and latency, as written by ``moe-fragment profile``."""
 

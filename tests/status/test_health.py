@@ -3,18 +3,20 @@
 import html
 import json
 import shutil
+import time
 from pathlib import Path
 
 import numpy as np
 import pytest
 import yaml
 
+from moe_fragment import cli
 from moe_fragment.catalog.run import publish_listing
 from moe_fragment.coordination import SECRET
+from moe_fragment.launch.monitor import RunMonitor
 from moe_fragment.launch.progress import ProgressLine
-from moe_fragment.observe import RunLog, print_report
+from moe_fragment.observe import RunLog
 from moe_fragment.observe.expert_balance import ExpertBalance, expert_balance
-from moe_fragment.observe.follow import Follower
 from moe_fragment.observe.layout import UPLOADED, Schema
 from moe_fragment.planning.catalogue import accelerators, find_accelerator
 from moe_fragment.planning.catalogue.links import INTERNET_USD_PER_GB
@@ -85,7 +87,7 @@ def status_text(run, capsys):
 
 
 def report_text(run, capsys):
-    print_report(summary_with_health(RunLog(run)))
+    cli.report([run])
     return capsys.readouterr().out
 
 
@@ -104,9 +106,9 @@ def live_text(run, capsys):
 
 
 def progress_text(run, capsys):
-    status = Follower(run, NAMES, since=0).latest_status()
-    figures = {"loss": status.loss, "tokens_per_s": status.tokens_per_s, "experts": status.experts}
-    ProgressLine(TOTAL_STEPS, "run").show(status.step, remote_fraction=0.5, wan_bytes=1, **figures)
+    monitor = RunMonitor(run, NAMES, ProgressLine(TOTAL_STEPS, "run"))
+    change_metrics(run, lambda _: {"time": time.time()})  # Steps before the monitor's start are not shown.
+    monitor.refresh([])
     return capsys.readouterr().err
 
 
