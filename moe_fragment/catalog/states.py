@@ -77,6 +77,16 @@ class State:
         return next((piece.divergence for piece in suspects if piece.divergence), "")
 
     @property
+    def ahead(self) -> dict[str, int]:
+        """The step of each cluster's experts, if only a backup of a later step is left of them."""
+        pieces = (source.piece for source in self.sources)
+        return {
+            piece.cluster: piece.step
+            for piece in pieces
+            if piece.kind is Kind.BACKUP and piece.step > self.step
+        }
+
+    @property
     def stale(self) -> dict[str, int]:
         """The step of each cluster's experts, if they are not from this step; 0 for initial weights."""
         stale = {

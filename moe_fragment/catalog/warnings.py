@@ -9,7 +9,7 @@ from moe_fragment.prose import join_names
 
 
 def stale_warnings(state: State) -> list[str]:
-    """Return a warning for each cluster whose experts are older than the trunk."""
+    """Return a warning for each cluster whose experts are older or newer than the trunk."""
     unit = "layers" if state.trunk.is_pipeline else "experts"
     warnings = []
     for cluster, step in state.stale.items():
@@ -20,6 +20,11 @@ def stale_warnings(state: State) -> list[str]:
                 f"The {unit} of cluster {cluster} {origin}, {state.step - step:,} steps older than the rest of the "
                 f"model, because {cluster} {cause} step {state.step:,}."
             )
+    for cluster, step in state.ahead.items():
+        warnings.append(
+            f"The {unit} of cluster {cluster} are from a backup of step {step:,}, {step - state.step:,} steps newer "
+            f"than the rest of the model, because its checkpoint of step {state.step:,} is not here."
+        )
     return warnings
 
 

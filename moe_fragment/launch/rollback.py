@@ -8,6 +8,7 @@ from moe_fragment.catalog.lost_experts import describe_loss, lost_clusters
 from moe_fragment.catalog.pieces import Catalog
 from moe_fragment.catalog.restore import Policy, plan_restore, restorable_states
 from moe_fragment.catalog.run import list_run
+from moe_fragment.prose import join_names
 from moe_fragment.run_directory import LAUNCHED_CONFIG
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.fleet import FleetConfig
@@ -49,7 +50,11 @@ def _newest_step_before(config: FleetConfig, catalog: Catalog, first: int) -> in
         and state.step
         and newest.trunk.identity.includes(state.trunk.identity, state.step)
     ]
-    usable = [state.step for state in states if not state.divergence and not lost_clusters(catalog, state)]
+    usable = [
+        state.step
+        for state in states
+        if not (state.divergence or state.ahead or lost_clusters(catalog, state))
+    ]
     if earlier := [step for step in usable if step < first]:
         return earlier[-1]
     oldest = f"; the oldest is of step {usable[0]:,}" if usable else ""
@@ -61,3 +66,8 @@ def _check_restorable(config: FleetConfig, catalog: Catalog, step: int) -> None:
     assert state is not None
     if lost := [name for name in lost_clusters(catalog, state) if name not in config.placement.reset_experts]:
         raise ConfigError(f"step {step:,} cannot be restored: {describe_loss(lost)}")
+    if state.ahead:
+        raise ConfigError(
+            f"step {step:,} cannot be restored: cluster {join_names(state.ahead)} has lost it, and only later experts "
+            f"are left. To mix those with that step, launch the run with train.resume_step={step}"
+        )
