@@ -22,8 +22,7 @@ def with_safeguards(
         return recipe, {}
     if recipe.sync.is_gradient:
         recipe = request.update(recipe, "train", skip_spikes=True)
-    needs = estimate_requirements(recipe, recipe.fleet().names, job)
-    checkpoint_bytes = max(each["checkpoint"] for each in needs.values())
+    checkpoint_bytes = _largest_checkpoint_bytes(recipe, job)
     if count := min(_MAX_MILESTONES, int(_MILESTONE_BUDGET_BYTES // checkpoint_bytes)):
         recipe = request.update(recipe, "train", keep_milestones=count)
     size = format_size(recipe.train.keep_milestones * checkpoint_bytes)
@@ -31,3 +30,16 @@ def with_safeguards(
         "train.skip_spikes": "a step with a far higher loss or gradient norm than the recent ones is not applied",
         "train.keep_milestones": f"older checkpoints to return to; they take up to {size} per cluster",
     }
+
+
+def describe_milestones(recipe: Recipe, job: Job) -> str:
+    """Say how much disk space the milestones take, or nothing if the recipe keeps none."""
+    if not (count := recipe.train.keep_milestones):
+        return ""
+    size = format_size(count * _largest_checkpoint_bytes(recipe, job))
+    return f"{count} older checkpoint{'s' * (count > 1)} as milestones, in up to {size} of disk space per cluster"
+
+
+def _largest_checkpoint_bytes(recipe: Recipe, job: Job) -> float:
+    needs = estimate_requirements(recipe, recipe.fleet().names, job)
+    return max(each["checkpoint"] for each in needs.values())

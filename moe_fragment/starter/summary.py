@@ -28,8 +28,10 @@ from moe_fragment.prose import join_names
 from moe_fragment.starter.alternatives import Alternative
 from moe_fragment.starter.datasets import describe_corpora
 from moe_fragment.starter.evaluation_cost import dispatch_s, generated_token_s
+from moe_fragment.starter.long_run import describe_milestones
 from moe_fragment.starter.proposal import Proposal, count_steps
 from moe_fragment.starter.request import LAYOUT_SECTIONS
+from moe_fragment.starter.site_loss import bucket_advice, site_loss_lines
 from moe_fragment.starter.validation import evaluated_sequences, predicted_fraction
 from moe_fragment.starter.workload import truncated_fraction
 from moe_fragment.train.preflight.review import describe_single_cluster
@@ -126,6 +128,9 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
     yield f"samples {_describe_samples(proposal, row)}"
     if traffic := describe_checkpoint_traffic(row, is_timed=not proposal.unknown_speeds):
         yield f"saves   {traffic}"
+    if milestones := describe_milestones(proposal.recipe, row.job):
+        yield f"keeps   {milestones}"
+    yield from site_loss_lines(proposal)
     if proposal.unknown_speeds:
         yield f"time    not predicted: the speed of {join_names(proposal.unknown_speeds)} is unknown"
     elif figures["time_s"] is not None:
@@ -252,6 +257,7 @@ def summary_notes(proposal: Proposal) -> Iterator[str]:
     if better and not proposal.unknown_speeds:
         yield f"{better[0].lower()}{better[1:]}, so run init again with only that cluster"
     yield from proposal.notes
+    yield from bucket_advice(proposal)
     for name, corpus in proposal.sample.corpora.items() if proposal.sample else ():
         yield from (f"dataset {name}: {note}" for note in corpus.notes)
     is_text = proposal.sample is not None and not proposal.sample.is_examples

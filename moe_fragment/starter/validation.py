@@ -8,7 +8,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from moe_fragment.data.lengths import LengthSample
 from moe_fragment.planning.cost_model.checkpoint_traffic import economic_interval_s
@@ -31,6 +31,9 @@ _UNPLANNED_SAMPLE_TOKENS = 32
 _EVALUATIONS = (10, 6, 4, 3, 2)
 _ENOUGH_EVALUATIONS = 3
 """With fewer, there is hardly a choice of a best checkpoint."""
+_LONG_RUN_INTERVAL_S = 3600.0
+_LONG_RUN_BUDGET = 0.01
+"""A long run evaluates about hourly, as far as that takes at most this part of its time."""
 _SEQUENCES = (64, 32, 16, 8)
 _SAMPLE_TOKENS = (128, 64, 32, 16, 8)
 _ENOUGH_TOKENS = 64
@@ -68,15 +71,34 @@ def with_evaluation(
     times = _relative_times(recipe, row, steps, held_out, schedules)
     fitting = [schedule for schedule in schedules if times[schedule] <= _BUDGET]
     chosen = max(fitting, key=lambda schedule: _usefulness(schedule, steps, held_out), default=schedules[-1])
+    if chosen.eval_every and not request.sets("train.eval_every"):
+        chosen = _for_long_run(chosen, recipe, row, steps, times[chosen])
     if chosen.eval_sequences < min(recipe.data.eval_sequences, held_out):
         recipe = request.update(recipe, "data", eval_sequences=chosen.eval_sequences)
     fields = {"eval_every": chosen.eval_every, "sample_tokens": chosen.sample_tokens}
     return request.update(recipe, "train", **{name: value for name, value in fields.items() if value})
 
 
+def _for_long_run(
+    schedule: _Schedule, recipe: Recipe, row: PlanRow, steps: int, relative_time: float
+) -> _Schedule:
+    """Return `schedule` with more evaluations, if hours would pass between them."""
+    interval_s = max(_LONG_RUN_INTERVAL_S, _shortest_interval_s(recipe, row))
+    affordable = schedule.count_evaluations(steps) * _LONG_RUN_BUDGET / relative_time
+    interval = max(_MIN_INTERVAL, interval_s / row.prediction.step_s, steps / affordable)
+    unit = 5 * 10 ** max(0, math.floor(math.log10(interval)) - 1)  # A round number is easier to read.
+    rounded = recipe.sync.every * math.ceil(unit * math.ceil(interval / unit) / recipe.sync.every)
+    return replace(schedule, eval_every=min(schedule.eval_every, rounded))
+
+
+def _shortest_interval_s(recipe: Recipe, row: PlanRow) -> float:
+    """Each evaluation may save a best step, which is uploaded like any checkpoint."""
+    return economic_interval_s(row.job, row.fleet, row.candidate) if recipe.train.saves_best else 0.0
+
+
 def _affordable_evaluations(recipe: Recipe, row: PlanRow, steps: int) -> list[int]:
-    """Return the numbers of evaluations to try. Each may save a best step, which is uploaded like any checkpoint."""
-    interval_s = economic_interval_s(row.job, row.fleet, row.candidate) if recipe.train.saves_best else 0.0
+    """Return the numbers of evaluations to try."""
+    interval_s = _shortest_interval_s(recipe, row)
     run_s = steps * row.prediction.step_s
     return [count for count in _EVALUATIONS if count <= _ENOUGH_EVALUATIONS or count * interval_s <= run_s]
 

@@ -67,6 +67,54 @@ def test_model_that_no_site_holds_gets_few_latent_layers_and_its_alternatives(ru
     run("launch", "new", "--dry-run")
 
 
+def summary(out):
+    return dict(line.split(maxsplit=1) for line in out.splitlines() if line)
+
+
+@slow
+def test_run_of_weeks_keeps_milestones_and_is_told_what_a_lost_site_costs(run):
+    out = run(*NEW, "--size=60B", four_sites("25 Gbit/s"), LONG).out
+    lines = summary(out)
+    train = Recipe.load("new").train
+    days = int(re.match(r"about (\d+) d", lines["time"])[1])
+    assert days >= 14
+    assert 1 <= 24 * days * train.eval_every / train.steps <= 3, "hours between evaluations"
+    assert re.search(r"about [01]% of the run", lines["eval"])
+    count, size_gb = map(int, re.match(r"(\d+) older .* up to (\d+) GB of disk", lines["keeps"]).groups())
+    assert count == train.keep_milestones >= 4
+    assert count * 8 * 60 / 4 < size_gb <= 1000, "a site holds a quarter of the weights and momenta, in fp32"
+    assert "the others continue" in lines["outage"]
+    assert 10 < int(re.search(r"up to (\d+) min of training", lines["disk"])[1]) < 30
+    assert "milestones" in lines["disk"]
+    assert "add to init --bucket URL" in out
+    needed, fix = re.match(
+        r"3 of the 4 sites would not hold .*\((\S+ GB) of .* with (.*)", lines["retire"]
+    ).groups()
+    sites = json.loads(Path("sites.yaml").read_text())
+    Path("three.yaml").write_text(json.dumps(sites | {"clusters": sites["clusters"][1:]}))
+    three = ("launch", "new", "--dry-run", "topology=three.yaml")
+    assert f"a rank needs {needed}" in run(*three).err
+    assert "a rank needs" not in run(*three, *fix.split()).err
+
+
+@slow
+@pytest.mark.parametrize(
+    ("option", "disk", "outage", "advises_bucket"),
+    [
+        (BUCKET, "since their last upload", "the others continue", False),
+        ("fabric.backup_bandwidth_fraction=0", "they have no backup", "the others save and wait", True),
+    ],
+)
+def test_cost_of_a_lost_disk_follows_the_copies(run, option, disk, outage, advises_bucket):
+    pinned = ("placement.policy=even", "experts.exchange=tokens", "data.tokenizer=bytes")
+    out = run(*NEW, "--size=200M", four_sites("25 Gbit/s"), LONG, *pinned, option).out
+    lines = summary(out)
+    assert disk in lines["disk"]
+    assert outage in lines["outage"]
+    assert lines["retire"].startswith("3 of the 4 sites would hold")
+    assert ("--bucket URL" in out) == advises_bucket
+
+
 @slow
 @pytest.mark.parametrize(
     ("override", "expected"),
@@ -129,7 +177,8 @@ def test_slow_link_names_a_smaller_replicated_model(run):
 @pytest.mark.parametrize("fleet", ["direct", "bucket"])
 def test_model_that_fits_every_site_keeps_all_its_experts(run, fleet):
     clouds = ("--cluster=aws:us-west-2:8xH100", "--cluster=gcp:us-central1:8xH100", BUCKET)
-    run(*NEW, "--size=7B", *(clouds if fleet == "bucket" else [four_sites("10 Gbit/s")]), LONG)
+    out = run(*NEW, "--size=7B", *(clouds if fleet == "bucket" else [four_sites("10 Gbit/s")]), LONG).out
+    assert not {"outage", "retire", "disk"} & summary(out).keys()
     recipe = Recipe.load("new")
     assert not {"decoder_sparse_step", "moe_latent_size"} & recipe.model.config.keys()
     assert recipe.placement.policy == "replicated"

@@ -13,7 +13,7 @@ from typing import Literal
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.cost_model.checkpoint_size import backup_bytes, checkpoint_bytes
 from moe_fragment.planning.cost_model.cluster_loss import backup_partner
-from moe_fragment.planning.fleet import Fleet
+from moe_fragment.planning.fleet import Fleet, Path
 from moe_fragment.planning.job import Job
 
 ASSUMED_INTERRUPTIONS_PER_HOUR = 1 / 24
@@ -69,17 +69,22 @@ def _backups(job: Job, fleet: Fleet, candidate: Candidate) -> list[Transfer]:
         path = fleet.paths[index, backup_partner(index, clusters)]
         if path.usd_per_gb:
             size = backup_bytes(job, fleet, candidate, index)
-            limit = job.backup_bandwidth_fraction * (path.nominal_bytes_per_s or path.bytes_per_s)
             backup = Transfer(
                 kind="backup",
                 source=site.name,
                 size_bytes=size,
                 usd=path.usd_per_gb * size / 1e9,
-                duration_s=size / min(limit, path.bytes_per_s),
+                duration_s=backup_duration_s(job, path, size),
                 link_s=size / path.bytes_per_s,
             )
             backups.append(backup)
     return backups
+
+
+def backup_duration_s(job: Job, path: Path, size_bytes: float) -> float:
+    """Return the time that an expert backup takes within its bandwidth limit. The job must have backups."""
+    limit = job.backup_bandwidth_fraction * (path.nominal_bytes_per_s or path.bytes_per_s)
+    return size_bytes / min(limit, path.bytes_per_s)
 
 
 def economic_interval_s(job: Job, fleet: Fleet, candidate: Candidate) -> float:

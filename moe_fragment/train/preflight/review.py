@@ -10,7 +10,7 @@ import contextlib
 import copy
 import math
 import shlex
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -93,13 +93,8 @@ def review_recipe(recipe: Recipe, job: Job) -> Review:
     is_fatal = any(used.states > site.memory_bytes for site, used in usage)
     fields = written_fields(recipe)
 
-    for changed in _small_changes(recipe, current):
-        with contextlib.suppress(ValueError):
-            trial = Recipe.from_dict(copy.deepcopy(changed))
-            if not find_problems(trial, predict_recipe(trial, job, fleet)):
-                return Review(
-                    problems, is_fatal, "To fix this, add:", tuple(overrides_between(fields, changed))
-                )
+    if fix := small_fix(recipe, job, fleet, current, lambda trial, row: not find_problems(trial, row)):
+        return Review(problems, is_fatal, "To fix this, add:", fix)
 
     job = job.model_copy(update={"batch": max(job.batch, sum(recipe.fleet().sizes))})
     try:
@@ -121,6 +116,21 @@ def review_recipe(recipe: Recipe, job: Job) -> Review:
     if planned.row.job.expert_format != current.job.expert_format:
         advice += f"; {describe_quantization(planned.row.job)}"
     return Review(problems, is_fatal, f"{advice}), add:", tuple(overrides_between(fields, planned.fields)))
+
+
+def small_fix(
+    recipe: Recipe, job: Job, fleet: Fleet, row: PlanRow, accepts: Callable[[Recipe, PlanRow], bool]
+) -> tuple[str, ...]:
+    """Return the first overrides that keep the mode of training and give an accepted plan, or none.
+
+    `row` is the prediction for `recipe`.
+    """
+    for changed in _small_changes(recipe, row):
+        with contextlib.suppress(ValueError):
+            trial = Recipe.from_dict(copy.deepcopy(changed))
+            if accepts(trial, predict_recipe(trial, job, fleet)):
+                return tuple(overrides_between(written_fields(recipe), changed))
+    return ()
 
 
 def _plan_for_longest(recipe: Recipe, job: Job, fleet: Fleet) -> PlannedRecipe:
