@@ -118,6 +118,10 @@ class SourceLanes:
     lanes: list[Lane]
     weights: dict[str, float] = field(default_factory=dict)
     """The sampling weight in each cluster that trains on the source. Empty if the recipe no longer has it."""
+    width: int = 0
+    """The tokens of a sequence. 0 in checkpoints of earlier releases, which have `initial_width`."""
+    initial_width: int = 0
+    """The width for which the source was cut into lanes."""
 
     @property
     def length(self) -> int:
