@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Mapping
 from typing import Any
@@ -17,6 +18,9 @@ _IGNORED_FIELDS = re.compile(
 
 _LEGACY_DEFAULTS = {"n_group": 1, "topk_group": 1, "decoder_sparse_step": 1}
 """Implied values of the FragmentMoe configuration fields that older checkpoints lack."""
+
+_POSITION_LIMIT = "max_position_embeddings"
+_CONTEXT_FIELDS = (_POSITION_LIMIT, "rope_parameters")
 
 
 def check_compatible(
@@ -52,8 +56,16 @@ def check_compatible(
                 f"{checkpoint.path}: belongs to a different model: {name} has {saved or 'no'} elements in the "
                 f"checkpoint, {current or 'none'} in this run; restore the model settings or use a new run name"
             )
-    if differs := config_mismatch(manifest.model, model):
+    if differs := resume_mismatch(manifest.model, model):
         raise CheckpointError(f"{checkpoint.path}: {differs}; restore that setting or use a new run name")
+
+
+def resume_mismatch(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str:
+    """Like `config_mismatch`, but a run may raise its position limit, and change its rotary embedding with that."""
+    if (current.get(_POSITION_LIMIT) or 0) > (saved.get(_POSITION_LIMIT) or math.inf):
+        saved = {field: value for field, value in saved.items() if field not in _CONTEXT_FIELDS}
+        current = {field: value for field, value in current.items() if field not in _CONTEXT_FIELDS}
+    return config_mismatch(saved, current)
 
 
 def config_mismatch(saved: Mapping[str, Any], current: Mapping[str, Any]) -> str:

@@ -10,6 +10,7 @@ from pydantic import TypeAdapter
 
 from moe_fragment.data.data_state import DataState
 from moe_fragment.data.lane_pool import LaneKey, LanePool, SourceLanes, unpack_reports
+from moe_fragment.data.lane_resizing import Resizing
 from moe_fragment.data.ledger import DataLedger, PendingStep
 from moe_fragment.data.sample_pool import Interval, count_samples
 from moe_fragment.schema import ConfigError
@@ -128,6 +129,8 @@ class LaneState(DataState):
     def attach(self, source: Any, shares: Mapping[str, int], step: int, *, finishes_data: bool) -> None:
         self.check_source(source)
         configured = source.new_pool()
+        for each in configured.sources:
+            self._resize(each)
         sources: dict[str, SourceLanes] = {
             each.name: replace(each, weights={}) for each in self.ledger.lanes.sources
         }
@@ -139,6 +142,23 @@ class LaneState(DataState):
         self.ledger.lanes.deal()
         self.partitions = [*shares]
         self.fingerprint = source.fingerprint
+
+    def _resize(self, configured: SourceLanes) -> None:
+        """Convert the saved and pending samples of a source to the configured sequence length."""
+        sources = self.ledger.lanes.sources
+        number = next((number for number, each in enumerate(sources) if each.name == configured.name), None)
+        if number is None or sources[number].width == configured.width:
+            return
+        resizing = Resizing(sources[number], configured)
+        sources[number] = resizing.source()
+        for step in (step for steps in self.ledger.pending.values() for step in steps):
+            step.intervals[:] = [
+                part
+                for interval in step.intervals
+                for part in (
+                    resizing.samples(interval) if LaneKey.of(interval[0]).source == number else [interval]
+                )
+            ]
 
     def plan(self, steps: int, batch_size: int, *, finishes_data: bool) -> None:
         self.ledger.end = 0 if finishes_data else None
@@ -187,8 +207,13 @@ def load_data_state(fields: Mapping[str, Any]) -> DataState:
 def check_same_settings(name: str, saved: Mapping[str, str], current: Mapping[str, str]) -> None:
     """Raise `ConfigError` if a source that a run has begun to read would now give other sequences."""
     for key, value in current.items():
-        if saved.get(key, value) != value:
-            raise ConfigError(
-                f"data.domains.{name}: {key} changed since the run began, so resuming would repeat or skip text. Undo "
-                "the change, and list new files as another dataset. A renamed dataset is read from its beginning"
+        if saved.get(key, value) == value:
+            continue
+        advice = "Undo the change, and list new files as another dataset. A renamed dataset is read from its beginning"
+        if key == "data.sequence_length":
+            advice = (
+                "To continue with another length, set data.initial_sequence_length to the run's first one"
             )
+        raise ConfigError(
+            f"data.domains.{name}: {key} changed since the run began, so resuming would repeat or skip text. {advice}"
+        )

@@ -225,6 +225,9 @@ class DataConfig(Section):
     document boundaries. Default off: one example per sequence."""
     sequence_length: Count = 256
     """Number of predicted tokens per sequence (one more is read). Longer examples are truncated."""
+    initial_sequence_length: Count | None = None
+    """The `sequence_length` with which the run began. With it, corpora continue from their positions after that length
+    has changed. `cooldown` sets it."""
     eval_fraction: Annotated[float, Field(gt=0, lt=1)] = 0.05
     """Fraction of each domain that is held out for evaluation, unless it has `eval_files` or a validation split. A
     corpus holds out documents by a hash of their content, and other domains their end."""
@@ -290,6 +293,11 @@ class DataConfig(Section):
         if self.packing:
             raise FieldError("packing", "preference pairs cannot be packed; remove this field")
         return self
+
+    @property
+    def lane_sequence_length(self) -> int:
+        """The sequence length for which corpora are cut into lanes. It never changes during a run."""
+        return self.initial_sequence_length or self.sequence_length
 
     @property
     def has_corpora(self) -> bool:

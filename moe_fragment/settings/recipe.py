@@ -174,7 +174,10 @@ class Recipe(FleetConfig):
     def facts(self) -> dict[str, Any]:
         """Return the settings that must be equal on all clusters. Naming the default objective changes nothing."""
         is_default = self.objective == default_objective(has_pairs=self.data.has_pairs)
-        return super().facts() | {"recipe train.objective": None if is_default else self.objective.name}
+        facts = super().facts() | {"recipe train.objective": None if is_default else self.objective.name}
+        if self.data.initial_sequence_length is None:  # The records of stored runs lack this key.
+            del facts["recipe data.initial_sequence_length"]
+        return facts
 
     @property
     def fixed_clusters_reason(self) -> str:

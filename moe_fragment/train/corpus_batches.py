@@ -23,13 +23,17 @@ _REPORTS_PER_STEP = 64
 
 def new_pool(data: ClusterData, epochs: float | None) -> LanePool:
     """Return the lanes of a run that has not read anything."""
+    width = data.config.sequence_length + 1
+    initial_width = data.config.lane_sequence_length + 1
     sources = []
     for name in data.domains:
         corpus = data.records[name].corpus
         assert corpus is not None
         lanes = [Lane(length=length, is_exact=corpus.is_exact) for length in corpus.lengths]
         weights = {cluster: row[name] for cluster, row in data.split.mixtures.items() if row[name]}
-        sources.append(SourceLanes(name, corpus.settings, lanes, weights))
+        sources.append(
+            SourceLanes(name, corpus.settings, lanes, weights, width=width, initial_width=initial_width)
+        )
     return LanePool(sources, is_weighted=not data.config.mixes_by_size, epochs=epochs or None)
 
 

@@ -60,13 +60,15 @@ class Corpus:
             "the list of files or a file's size": [[file.name, file.size_bytes] for file in train],
             "`text_column`": self.files.options.text_column,
             "data.tokenizer": [tokenizer_fingerprint(tokenizer), *encoder.bos],
-            "data.sequence_length": config.sequence_length,
+            "data.sequence_length": config.lane_sequence_length,
             "data.seed": config.seed,
             "the held-out text (data.eval_fraction or eval_files)": self.files.validation == []
             and config.eval_fraction,
         }
         hashes = {key: stable_hash(value) for key, value in settings.items()}
-        key = stable_hash(_SURVEY_VERSION, hashes, train, self.files.validation, config.eval_sequences)
+        key = stable_hash(
+            _SURVEY_VERSION, hashes, train, self.files.validation, config.eval_sequences, self.width
+        )
         self.survey = _cached(config, key, lambda: survey_source(self.files, config, tokenizer, encoder))
         self.settings = StreamSettings(
             files=self.files,

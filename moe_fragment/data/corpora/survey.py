@@ -140,7 +140,7 @@ def survey_source(
     """
     width = config.sequence_length + 1
     formats = _check_formats(source)
-    lanes = cut_lanes(source, width)
+    lanes = cut_lanes(source, config.lane_sequence_length + 1)
     threshold = 0 if source.validation else int(config.eval_fraction * HASH_RANGE)
     search = _HeldOutSearch(threshold, config)
     samples = _sample_lanes(search.run(source, source.train), source.train, lanes)

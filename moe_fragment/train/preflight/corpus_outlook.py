@@ -30,7 +30,7 @@ class CorpusPositions:
             source = sources.get(name)
             if source is None and "sequences" not in domain:
                 return CorpusPositions()
-            lengths[name] = source.length if source else domain["sequences"]
+            lengths[name] = _resized_length(recipe, source) if source else domain["sequences"]
             passes[name] = source.assigned / source.length if source else 0.0
         return CorpusPositions(lengths, passes)
 
@@ -54,3 +54,9 @@ class CorpusPositions:
             so_far = f", {done:.3g} of them so far" if done else ""
             descriptions[name] = f"the run makes {total:.3g} passes over it{so_far}"
         return descriptions
+
+
+def _resized_length(recipe: Recipe, source: SourceLanes) -> int:
+    """Return the number of sequences of the recipe's length in a saved source."""
+    saved_width = source.width or recipe.data.lane_sequence_length + 1
+    return math.ceil(source.length * saved_width / (recipe.data.sequence_length + 1))

@@ -63,7 +63,7 @@ def _probe_model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
     refused: list[str] = []
     try:
         with heavy_imports():
-            from moe_fragment.checkpoint.compatibility import config_mismatch
+            from moe_fragment.checkpoint.compatibility import resume_mismatch
             from moe_fragment.data.shared_cache import cache_folder
             from moe_fragment.train.model_builder import check_model, configuration_of
             from moe_fragment.train.preflight.data_lengths import find_sample, sampled_job
@@ -83,7 +83,7 @@ def _probe_model(recipe: Recipe, clusters: Sequence[str]) -> dict[str, Any]:
     refused = refused or data_errors(recipe, clusters)
     mismatches = []
     for run, manifest in _manifests(recipe, clusters):
-        differs = config_mismatch(manifest["model"], configuration_of(recipe).to_dict())
+        differs = resume_mismatch(manifest["model"], configuration_of(recipe).to_dict())
         if manifest["cluster"] != run.name:
             mismatches.append(
                 f"{run}: its checkpoints were written by cluster {manifest['cluster']}, not {run.name}"

@@ -1,6 +1,7 @@
 """Readers mix a sorted corpus, resume exactly, fetch little more than their share, and lose nothing to a bad file."""
 
 import errno
+import json
 import os
 import re
 import tracemalloc
@@ -88,11 +89,60 @@ def test_changed_weights_sources_and_clusters_repeat_nothing(tmp_path):
     assert count_documents(sequences) == sum(expected.values(), Counter())
 
 
+def places(sequences, width):
+    """Return each token by its lane and its offset in that lane. The sequences must be of the first epoch."""
+    return [
+        ((lane, position * width + index), token)
+        for _, _, lane, position, tokens in sequences
+        for index, token in enumerate(tokens)
+    ]
+
+
+@pytest.mark.parametrize(("length", "is_counted"), [(1000, False), (1000, True), (99, False)])
+def test_another_sequence_length_repeats_nothing_and_skips_little(tmp_path, monkeypatch, length, is_counted):
+    monkeypatch.setattr(survey, "_COUNTED_TOKENS", 10**9 if is_counted else 0)
+    write_shards(tmp_path / "web", "web", 4, 300, ending="jsonl")
+    first = config_for(tmp_path, web=tmp_path / "web", sequence_length=127)
+    expected = dict(places(Fleet(first, SHARES, epochs=1).finish(), 128))
+    fleet = Fleet(first, SHARES, epochs=1, every=20)
+    before = [each for _ in range(40) for each in fleet.step()]
+    unmerged = [each for _ in range(19) for each in fleet.step()]
+    state = json.loads(fleet.saved())
+    (source,) = state["ledger"]["lanes"]["sources"]
+    del source["width"], source["initial_width"]  # Earlier releases did not record these.
+    changed = first.model_copy(update={"sequence_length": length, "initial_sequence_length": 127})
+    fleet = Fleet(changed, SHARES, epochs=1, state=json.dumps(state))
+    fleet.ledger.release("bob")
+    before += [each for each in unmerged if each[0] == "ada"]
+    after = fleet.step()
+    after += Fleet(changed, SHARES, epochs=1, state=fleet.saved()).finish()
+    read = places(before, 128) + places(after, length + 1)
+    assert len(dict(read)) == len(read)
+    assert dict(read).items() <= expected.items()
+    lanes = len(source["lanes"])
+    assert lanes > 4
+    lost = sum(len(each[-1]) for each in unmerged if each[0] == "bob")
+    assert len(expected) - len(read) < lanes * (length + 1) + lost
+
+
+def test_another_sequence_length_continues_in_a_later_epoch(tmp_path):
+    expected = write_shards(tmp_path / "web", "web", 2, 150)
+    first = config_for(tmp_path, web=tmp_path / "web", sequence_length=127)
+    fleet = Fleet(first, SHARES, epochs=1.5)
+    fleet.finish()
+    changed = first.model_copy(update={"sequence_length": 500, "initial_sequence_length": 127})
+    fleet = Fleet(changed, SHARES, epochs=2, state=fleet.saved())
+    rest = sum(len(tokens) for *_, tokens in fleet.finish())
+    whole = Fleet(changed, SHARES, epochs=3, state=fleet.saved()).finish()
+    assert count_documents(whole) == expected
+    assert 0.48 < rest / sum(len(tokens) for *_, tokens in whole) <= 0.5
+
+
 def test_changed_files_are_refused(tmp_path):
     write_shards(tmp_path / "web", "web", 2, 100)
     state = Fleet(config_for(tmp_path, web=tmp_path / "web"), SHARES).saved()
     with pytest.raises(
-        ConfigError, match="data.domains.web: data.sequence_length changed since the run began"
+        ConfigError, match="data.domains.web: data.sequence_length changed.*set data.initial_sequence_length"
     ):
         Fleet(config_for(tmp_path, web=tmp_path / "web", sequence_length=63), SHARES, state=state)
     write_shards(tmp_path / "web", "web", 3, 100)
