@@ -1,5 +1,6 @@
 """`init --data` takes several corpora from anywhere, and reports what the run will read."""
 
+import json
 import re
 from collections import Counter
 
@@ -12,6 +13,7 @@ from moe_fragment.commands.init import write_pretraining
 from moe_fragment.coordination.object_store.s3_files import S3Files
 from moe_fragment.data.corpora import survey
 from moe_fragment.data.corpora.storage import bytes_read
+from moe_fragment.settings.epochs import check_resumable
 from moe_fragment.starter.data_option import parse_data
 from moe_fragment.train.data_preparation import prepare_data
 from moe_fragment.train.preflight.data_preview import preview
@@ -64,6 +66,28 @@ def test_both_datasets_are_read_once_per_epoch_without_weights(tmp_path):
     fleet = Fleet(recipe.data, {"solo": recipe.train.global_batch_size}, epochs=1)
     assert count_documents(fleet.finish()) == expected
     assert fleet.ledger.lanes.steps == pytest.approx(outcome.estimates["steps"], rel=0.01)
+
+
+@pytest.mark.parametrize("length", [[], ["train.epochs=1"]], ids=["steps", "epochs"])
+def test_weights_change_from_9_to_1_to_equal_without_repeats(tmp_path, length):
+    expected = write_text(tmp_path / "web", 400) + write_text(tmp_path / "code", 400)
+    before, outcome = initialize(tmp_path, f"{tmp_path}/web:9", f"{tmp_path}/code:1", overrides=length)
+    assert bool(before.train.epochs) == bool(length)
+    after = Recipe.load(outcome.written[0], ["data.domains.web.weight=1"])
+    check_resumable(after.with_steps(1000), outcome.written[0].parent, 10)
+    state = None
+    sequences = []
+    for recipe, web_share in ((before, 0.9), (after, 0.5)):
+        fleet = Fleet(recipe.data, {"solo": 10}, epochs=recipe.train.epochs, state=state)
+        read = [each for _ in range(20) for each in fleet.step()]
+        assert Counter(source for _, source, *_ in read)["web"] == 200 * web_share
+        sequences += read
+        state = fleet.saved()
+    assert len({tuple(tokens) for *_, tokens in sequences}) == 400
+    domains = {name: {"source": "corpus", "files": str(tmp_path / name)} for name in ("web", "code")}
+    unweighted = Recipe.load(outcome.written[0], [f"data.domains={json.dumps(domains)}"])
+    sequences += Fleet(unweighted.data, {"solo": 64}, epochs=1, state=state).finish()
+    assert count_documents(sequences) == expected
 
 
 def test_bucket_prefix(tmp_path, monkeypatch):
