@@ -230,6 +230,7 @@ def write_finetune(
     sources = parse_data(str(_bundled_data()) if data is None else data)
     _report("sampling the data and planning")
     with heavy_imports():
+        from moe_fragment.starter.annealing import annealing_notes
         from moe_fragment.starter.datasets import with_datasets
         from moe_fragment.starter.finetune import propose
         from moe_fragment.starter.hardware import find_hardware
@@ -260,6 +261,7 @@ def write_finetune(
         notes = (
             stage.notes(directory) if model else [f"no --model given: the recipe fine-tunes {DEFAULT_MODEL}"]
         )
+        notes += annealing_notes(stage, proposal, has_given_step=step is not None)
         return _write_proposal(directory, request, proposal, notes, warnings)
 
 

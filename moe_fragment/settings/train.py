@@ -92,7 +92,7 @@ class BranchConfig(Section):
     """The `train.branch` section: start from the weights, optimizer state and data position of another run."""
 
     run: str = Field(pattern=NAME)
-    """Name of the other run. At every site, its directory must be inside this recipe's `out` directory."""
+    """Name of the other run. Each site finds it in this recipe's `out` directory, or else in `train.remote_storage`."""
     step: Count
     """Step of its checkpoint."""
 

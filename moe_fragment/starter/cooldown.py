@@ -2,56 +2,40 @@
 
 from __future__ import annotations
 
-import json
 import math
-from collections.abc import Sequence
 from pathlib import Path
 
 from moe_fragment.catalog.restore import Policy, plan_restore
-from moe_fragment.catalog.run import list_run
 from moe_fragment.optim.lr_schedule import learning_rate
-from moe_fragment.run_directory import LAUNCHED_CONFIG
+from moe_fragment.remote_storage.saved_secret import save_secret, saved_secret
+from moe_fragment.run_directory import make_directory
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.epochs import total_steps
 from moe_fragment.settings.recipe import Recipe
 from moe_fragment.settings.train import DECAY_DIVISOR
+from moe_fragment.starter.longer_context import with_context
+from moe_fragment.starter.trained_run import TrainedRun
 
 
-def load_trained_recipe(path: Path, overrides: Sequence[str]) -> Recipe:
-    """Return the settings with which the run to cool down was last launched."""
-    return Recipe.load(*_trained_source(path, overrides))
-
-
-def _trained_source(path: Path, overrides: Sequence[str]) -> tuple[Path, list[str]]:
-    """Return a file and its overrides. Of the given overrides, only those that locate the run apply to it."""
-    locating = [each for each in overrides if each.partition("=")[0] in ("name", "out")]
-    launched = Recipe.load(path, locating).run_directory / LAUNCHED_CONFIG
-    return (launched if launched.is_file() else path), locating
-
-
-def plan_cooldown(path: Path, overrides: Sequence[str], step: int | None, steps: int | None) -> Recipe:
+def plan_cooldown(run: TrainedRun, step: int | None, steps: int | None) -> Recipe:
     """Return the recipe of a cool-down. Its learning rate starts where that of the run is.
 
     Args:
-        path: the recipe of the run.
         step: the step to start from; by default, the newest.
         steps: the length of the cool-down; by default, as in a run that was planned to end there.
 
     Raises:
         ConfigError: the run has no such checkpoint, or an override is invalid.
     """
-    parent = load_trained_recipe(path, overrides)
-    step = _find_step(parent, step)
+    parent = run.recipe.name
+    train = run.trained.train
+    step = _find_step(run, step)
     steps = steps or math.ceil(step / (DECAY_DIVISOR - 1))
-    train = parent.train.model_copy(update={"steps": total_steps(parent) or step})
-    rate = learning_rate(train, step - 1)
-    if rate <= train.min_learning_rate < train.learning_rate:
-        raise ConfigError(
-            f"run {parent.name} has already cooled down at step {step:,}; choose an earlier --step"
-        )
-    name = f"{parent.name}-cooldown-{step}"
+    if has_cooled_down(run, step):
+        raise ConfigError(f"run {parent} has already cooled down at step {step:,}; choose an earlier --step")
+    rate = rate_at(run, step)
     fields = {
-        "train.branch": {"run": parent.name, "step": step},
+        "train.branch": {"run": parent, "step": step},
         "train.steps": step + steps,
         "train.epochs": None,
         "train.resume_step": None,
@@ -62,9 +46,20 @@ def plan_cooldown(path: Path, overrides: Sequence[str], step: int | None, steps:
         "train.learning_rate": rate,
         "train.min_learning_rate": min(rate, train.min_learning_rate),
     }
-    changes = [f"{field}={json.dumps(value)}" for field, value in fields.items()]
-    source, _ = _trained_source(path, overrides)
-    return Recipe.load(source, [*changes, *overrides, f"name={json.dumps(name)}"])
+    name = f"{parent}-cooldown-{step}"
+    return with_context(run.trained, lambda changes: run.load_branch(name, {**fields, **changes}))
+
+
+def rate_at(run: TrainedRun, step: int) -> float:
+    """Return the learning rate with which a run has trained `step`, counted from 1."""
+    train = run.trained.train.model_copy(update={"steps": total_steps(run.trained) or step})
+    return learning_rate(train, step - 1)
+
+
+def has_cooled_down(run: TrainedRun, step: int) -> bool:
+    """Return whether a run's learning rate has decayed completely at `step`."""
+    train = run.trained.train
+    return rate_at(run, step) <= train.min_learning_rate < train.learning_rate
 
 
 def write_cooldown(recipe: Recipe) -> Path:
@@ -81,13 +76,24 @@ def write_cooldown(recipe: Recipe) -> Path:
             f"{recipe.run_directory} is another cool-down from step {step:,}. To continue it, launch {target}. To "
             "start over, move that directory away at every site"
         )
+    make_directory(target.parent)
     target.write_text(recipe.dump(), encoding="utf-8")
+    _inherit_secret(recipe, recipe.train.branch.run)
     return target
 
 
-def _find_step(recipe: Recipe, step: int | None) -> int:
-    catalog = list_run([recipe.run_directory / name for name in recipe.fleet().names], with_remote=True)
-    state = plan_restore(catalog, policy=Policy(step=step)).state if catalog.pieces else None
+def _inherit_secret(recipe: Recipe, parent: str) -> None:
+    """`jobs --submit` would choose a new secret, with which the branch could not read the original run's bucket."""
+    address = recipe.remote_storage_path
+    if address is None or saved_secret(address):
+        return
+    if secret := saved_secret(f"{address.rpartition('/')[0]}/{parent}"):
+        save_secret(address, secret)
+
+
+def _find_step(run: TrainedRun, step: int | None) -> int:
+    state = plan_restore(run.catalog, policy=Policy(step=step)).state if run.catalog.pieces else None
     if state is None or not state.step:
-        raise ConfigError(f"{recipe.run_directory} has no checkpoint to cool down from")
+        nor_bucket = f", nor has {address}" if (address := run.recipe.remote_storage_path) else ""
+        raise ConfigError(f"{run.recipe.run_directory} has no checkpoint to cool down from{nor_bucket}")
     return state.step

@@ -98,12 +98,12 @@ def _open_corpora(request: Request, options: Sequence[DataOption], *, is_require
             if request.model is None or is_required:
                 raise
             raise _NotCorporaError(str(error)) from None
-    if not is_required and any(map(_has_one_document, sources)):
+    if not is_required and any(map(has_one_document, sources)):
         raise _NotCorporaError("no whole document can be held out")
     return sources
 
 
-def _has_one_document(source: SourceFiles) -> bool:
+def has_one_document(source: SourceFiles) -> bool:
     """Return whether a source without a validation split is one short text, or copies of it."""
     if source.validation:
         return False

@@ -1,6 +1,7 @@
 """Starts a run from the full state of another one, for `train.branch` and `train.replay`.
 
-Each cluster hard-links its own checkpoints, so this takes no time or space, and the other run may go on.
+Each cluster hard-links its own checkpoints, so this takes no time or space, and the other run may go on. A cluster
+whose disk lacks the step of a branch downloads it from the other run's folder in `train.remote_storage`.
 """
 
 from __future__ import annotations
@@ -8,13 +9,15 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import torch.distributed as dist
 
-from moe_fragment import Callback, ConfigError, Recipe, World
+from moe_fragment import Callback, ConfigError, FleetError, Recipe, World
 from moe_fragment.catalog.disk import BACKUPS
+from moe_fragment.remote_storage.branch_download import BranchDownload
+from moe_fragment.remote_storage.bucket import OutageError, RemoteStorageError
 from moe_fragment.run_directory import (
     checkpoint_path,
     final_path,
@@ -35,8 +38,8 @@ class BranchCheck(Callback):
         branch = self._branch
         if branch is not None and (resumed_step or 0) < branch.step:
             raise ConfigError(
-                f"train.branch: step {branch.step} of run {branch.run} is not on the clusters' disks; choose one that "
-                "`moe-fragment status` lists, and raise train.keep_milestones to keep more"
+                f"train.branch: step {branch.step} of run {branch.run} is not on the clusters' disks or in their "
+                "bucket; choose one that `moe-fragment status` lists, and raise train.keep_milestones to keep more"
             )
 
 
@@ -62,6 +65,38 @@ def link_checkpoints(recipe: Recipe, world: World) -> None:
         field = "train.replay.run" if train.replay else "train.branch.run"
         raise ConfigError(f"{field}: cannot link or copy the checkpoints of {source} ({error})") from None
     dist.barrier()
+
+
+def download_settings(recipe: Recipe, world: World) -> None:
+    """Get what says how to build a branch's model, if its step must be downloaded. Collective over the cluster."""
+    _download(recipe, world, BranchDownload.fetch_settings)
+
+
+def download_checkpoint(recipe: Recipe, world: World) -> None:
+    """Download the step of a branch if this cluster's disk lacks it. Collective over the cluster."""
+    _download(recipe, world, BranchDownload.fetch_checkpoint)
+
+
+def _download(recipe: Recipe, world: World, fetch: Callable[[BranchDownload], None]) -> None:
+    branch = recipe.train.branch
+    address = recipe.remote_storage_path
+    if branch is None or address is None:
+        return
+    errors: list[Exception | None] = [None]
+    if world.local_rank == 0:
+        origin = f"{address.rpartition('/')[0]}/{branch.run}"
+        directory = recipe.run_directory / world.cluster
+        problem = f"train.branch: step {branch.step} cannot be downloaded from {origin}"
+        try:
+            if download := BranchDownload.find(origin, branch.step, directory, recipe.fabric.join_timeout_s):
+                fetch(download)
+        except OutageError as error:
+            errors = [FleetError(f"{problem}: {error}")]
+        except (RemoteStorageError, OSError) as error:
+            errors = [ConfigError(f"{problem}: {error}")]
+    dist.broadcast_object_list(errors, src=0)
+    if errors[0] is not None:
+        raise errors[0]
 
 
 def _newest_up_to(directory: Path, last_step: int) -> Iterator[tuple[Path, int]]:

@@ -21,7 +21,7 @@ from moe_fragment import (
 from moe_fragment.launch.startup_phases import announce_phase
 from moe_fragment.optim.lr_schedule import learning_rate
 from moe_fragment.train.batches import RecipeBatches
-from moe_fragment.train.branching import BranchCheck, link_checkpoints
+from moe_fragment.train.branching import BranchCheck, download_checkpoint, download_settings, link_checkpoints
 from moe_fragment.train.corpus_batches import CorpusBatches
 from moe_fragment.train.data_agreement import (
     agree_on_data,
@@ -49,12 +49,16 @@ class RecipeTrainer:
         self.recipe = recipe
         self._objective = recipe_objective(recipe)
         link_checkpoints(recipe, world)
+        download_settings(recipe, world)
         check_model(recipe, recipe.fleet())
         tokenizer = recipe_tokenizer(recipe)
         self.fleet = FleetManager(recipe, world, facts=joining_facts(recipe, tokenizer))
         announce_phase("loading the data")
         try:
-            with self.fleet.local_work(loading=True):  # Peers wait while this cluster tokenizes.
+            with self.fleet.local_work(
+                loading=True
+            ):  # Peers wait while this cluster downloads and tokenizes.
+                download_checkpoint(recipe, world)
                 self.data = open_data(recipe, world.cluster, tokenizer=tokenizer)
         except BaseException:
             self.fleet.close()

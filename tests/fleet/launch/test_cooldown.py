@@ -1,6 +1,8 @@
 """A cool-down branches from a kept step, and equals a run that was planned with that length."""
 
 import json
+import re
+import shlex
 import shutil
 import signal
 
@@ -8,8 +10,15 @@ import pytest
 import torch
 import yaml
 
+from moe_fragment import Recipe
+from moe_fragment.catalog.restore import restorable_states
 from moe_fragment.observe import RunLog
+from moe_fragment.remote_storage.bucket import Bucket
+from moe_fragment.remote_storage.listing import BucketLister
 from moe_fragment.run_directory import saved_steps
+from tests.data.corpora.layouts import lines
+from tests.data.corpora.layouts import write as write_file
+from tests.data.corpora.reading import documents
 from tests.fleet.commands import Command
 from tests.fleet.launch.test_launch import losses
 from tests.fleet.recovery.test_cluster_loss import home, wait_for  # noqa: F401 (fixture)
@@ -90,3 +99,82 @@ def test_branch_never_starts_from_another_step(home):  # noqa: F811
     for name in ("ada", "bob"):
         shutil.rmtree(home / "run" / name / "checkpoints" / "step-00000008")
     assert "step 8 of run run is not on the clusters' disks" in run(home, "launch", path, exit_code=1).output
+
+
+def exported(folder, name):
+    """Return the configuration of a run's export, and the passes over each corpus."""
+    run(folder, "export", f"runs/{name}", "--out", name + "-model")
+    model = folder / f"{name}-model"
+    datasets = json.loads((model / "training_stages.json").read_text())[-1]["datasets"]
+    passes = {each["name"]: each["sequences_read"] / each["sequences"] for each in datasets}
+    return json.loads((model / "config.json").read_text()), passes
+
+
+def test_run_of_init_cools_down_on_new_text_and_with_a_longer_context(home):  # noqa: F811
+    for name in ("web", "books"):
+        write_file(home / name / "text.jsonl", lines({"text": text} for text in documents(name, 100)))
+    settings = (
+        "train.steps=10",
+        "train.checkpoint_every=4",
+        "train.keep_checkpoints=3",
+        "train.sample_tokens=0",
+    )
+    data = ("--data=web", "data.tokenizer=bytes", "data.sequence_length=64", f"data.cache_dir={home}/cache")
+    run(home, "init", "new", "--size=2M", "--cluster=cpu", *data, *settings)
+    run(home, "launch", "new")
+    original = Recipe.load(home / "new")
+    batch = original.train.global_batch_size
+
+    output = run(home, "init", "next", "--model=runs/new", "--data=books", "--cluster=cpu").output
+    run(home, *shlex.split(re.search(r"to anneal the run .* run: moe-fragment (.*)", output)[1]))
+    assert rates(home / "runs" / "new-cooldown-8") == pytest.approx(
+        {9: original.train.learning_rate / 2, 10: 0}
+    )
+    _, passes = exported(home, "new-cooldown-8")
+    assert passes["train_2"] > 0
+
+    longer = ("data.sequence_length=256", "model.config.rope_parameters={rope_theta: 50000.0}")
+    run(home, "cooldown", "new", "--step", 4, "--steps", 4, *longer)
+    steps = RunLog(home / "runs" / "new-cooldown-4").steps
+    assert steps.groupby("step")["tokens"].sum().to_dict() == dict.fromkeys(range(5, 9), batch * 64)
+    config, longer_passes = exported(home, "new-cooldown-4")
+    assert (config["max_position_embeddings"], config["rope_parameters"]["rope_theta"]) == (256, 50000)
+    assert longer_passes["train"] == pytest.approx(passes["train"], rel=0.1), (
+        "both have read eight steps of it"
+    )
+
+
+def test_branch_starts_from_a_step_that_only_the_bucket_has(home):  # noqa: F811
+    recipe = write(home, steps=20, remote_storage=f"file://{home}/bucket")
+    original = Command(
+        home, "moe-fragment", "launch", "recipe.yaml", "train.learning_rate=0.004", "train.steps=100000"
+    )
+    wait_for(original, lambda: len(losses(home, "run").get("bob", [])) > 30)
+    original.process.send_signal(signal.SIGINT)
+    assert original.wait() == 130
+    step = uploaded_steps(home / "bucket" / "run")[0]
+    run(home, "cooldown", "recipe.yaml", "--step", step, "--steps", 3)
+    name = f"run-cooldown-{step}"
+    expected = state_of(home, recipe | {"name": name}, step + 3)
+
+    def repeat(*words, lost):
+        for folder in (lost, home / name, home / "bucket" / name):
+            shutil.rmtree(folder)
+        run(home, "cooldown", *words, "--step", step, "--steps", 3)
+        torch.testing.assert_close(
+            state_of(home, recipe | {"name": name}, step + 3), expected, rtol=0, atol=0
+        )
+
+    repeat(home / "run", lost=home / "run" / "bob")
+    repeat("recipe.yaml", lost=home / "run")
+    shutil.rmtree(home / name)
+    address = f"file://{home}/bucket/run"
+    written = run(home, "cooldown", address, "--step", step, "--steps", 3, "--write-only", "--json").json[
+        "recipe"
+    ]
+    assert Recipe.load(written).train.learning_rate == 0.004
+
+
+def uploaded_steps(folder):
+    bucket = Bucket(str(folder))
+    return [state.step for state in restorable_states(BucketLister(bucket).catalog(bucket.read_indexes()))]
