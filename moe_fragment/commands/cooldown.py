@@ -62,7 +62,7 @@ def cooldown(
     \b
       moe-fragment cooldown my-run
       moe-fragment cooldown my-run --step 20000 data.domains.books.weight=5
-      moe-fragment cooldown s3://mine/my-run --step 20000 data.sequence_length=8192
+      moe-fragment cooldown s3://mine/my-run data.sequence_length=8192
     """
     from moe_fragment.launch import attach
     from moe_fragment.run_directory import lock_holder
