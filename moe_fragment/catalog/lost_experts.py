@@ -13,14 +13,14 @@ _CERTAIN_SAVES = 2
 
 
 def lost_clusters(catalog: Catalog, state: State, otherwise: Iterable[str] = ()) -> list[str]:
-    """Return the clusters that have saved their experts, of which `state` nevertheless has no copy.
+    """Return the clusters that must be assumed to have saved their experts, of which `state` has no copy.
 
     The clusters `otherwise` are examined if the state names no absent cluster with initial weights.
     """
     if state.trunk.is_pipeline:  # A pipeline rolls back as a whole.
         return []
     uncovered = [name for name, step in state.stale.items() if not step] or otherwise
-    return [name for name in uncovered if _count_saves(catalog, state, name) >= _CERTAIN_SAVES]
+    return [name for name in uncovered if _has_saved(catalog, state, name)]
 
 
 def describe_loss(clusters: Sequence[str]) -> str:
@@ -31,8 +31,25 @@ def describe_loss(clusters: Sequence[str]) -> str:
     )
 
 
+def _has_saved(catalog: Catalog, state: State, cluster: str) -> bool:
+    saves = _count_saves(catalog, state, cluster)
+    if saves >= _CERTAIN_SAVES:
+        return True
+    # After a rollback or another lost disk, one step may be all that is left of many saves.
+    return saves > 0 and not _is_first_save_unfinished(catalog, state, cluster)
+
+
+def _is_first_save_unfinished(catalog: Catalog, state: State, cluster: str) -> bool:
+    """Return whether a cluster's record shows no completed save. With a bucket, a disk is expected to be lost."""
+    if any(listing.in_bucket for listing in catalog.listings):
+        return True
+    first_starts = [start.id for start in state.trunk.identity.history[:1]]
+    records = (listing.first_saves for listing in catalog.listings if listing.cluster == cluster)
+    return any(record and record.start in first_starts and not any(record.steps) for record in records)
+
+
 def _count_saves(catalog: Catalog, state: State, cluster: str) -> int:
-    """Count the saved steps in which a cluster took part. Retention keeps the last two while it is absent."""
+    """Count the stored steps in which a cluster took part. Retention keeps the last two while it is absent."""
     identity = state.trunk.identity
     steps = {
         piece.step
