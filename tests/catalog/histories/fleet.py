@@ -177,21 +177,23 @@ class SimulatedFleet:
         shared = self.layout.held_by(set(self.layout.clusters) - {name})
         experts = {expert: value for expert, value in saved.experts.items() if expert not in shared}
         if experts:
-            disk = self.disks[host]
-            copy = self.world.write(
-                replace(saved, experts=experts, is_whole=False), piece.identity, host, kind
-            )
-            earlier = [
-                old
-                for old in disk.pieces
-                if old.kind is kind and old.cluster == name and not old.is_set_aside
-            ]
-            disk.remove(earlier)
-            disk.pieces += [
-                replace(old, is_set_aside=True) for old in earlier if not is_replaced_by(old, copy.parts)
-            ]
-            disk.pieces.append(copy)
+            copy = replace(saved, experts=experts, is_whole=False)
+            self.store_copy(self.world.write(copy, piece.identity, host, kind))
             self.world.note(kind.value, name, "on", host)
+
+    def store_copy(self, copy: Piece) -> None:
+        """Put a backup or handover in the place of the previous one on its host."""
+        disk = self.disks[copy.host]
+        earlier = [
+            old
+            for old in disk.pieces
+            if old.kind is copy.kind and old.cluster == copy.cluster and not old.is_set_aside
+        ]
+        disk.remove(earlier)
+        disk.pieces += [
+            replace(old, is_set_aside=True) for old in earlier if not is_replaced_by(old, copy.parts)
+        ]
+        disk.pieces.append(copy)
 
     def upload(self, name: str, *, completes: bool) -> None:
         process = self.running[name]

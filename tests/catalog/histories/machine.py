@@ -27,7 +27,10 @@ NAMES = ("ada", "bob", "cyd", "dan", "eve", "fay")
 
 def run_history(seed: int, counts: Counter[str], *, evaluates: bool = False) -> None:
     """Run one history, and add its events and outcomes to `counts`. A failure lists the events."""
-    machine = Machine(Random(seed), counts, evaluates=evaluates)
+    random = Random(seed)
+    world = World(draw_recipe(random), random, counts)
+    size = random.choice([2, 2, 2, 3, 3, 3, 4, 5, 6])
+    machine = Machine(SimulatedFleet(world, "user", NAMES[:size]), evaluates=evaluates)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(heartbeat, "time", machine.world.bucket.clock)
         patch.setattr(uploader, "time", machine.world.bucket.clock)
@@ -52,12 +55,11 @@ def draw_recipe(random: Random) -> Recipe:
 
 
 class Machine:
-    def __init__(self, random: Random, counts: Counter[str], *, evaluates: bool) -> None:
-        self.random = random
+    def __init__(self, fleet: SimulatedFleet, *, evaluates: bool = False) -> None:
+        self.fleet = fleet
+        self.world = fleet.world
+        self.random = fleet.world.random
         self._evaluates = evaluates
-        self.world = World(draw_recipe(random), random, counts)
-        size = random.choice([2, 2, 2, 3, 3, 3, 4, 5, 6])
-        self.fleet = SimulatedFleet(self.world, "user", NAMES[:size])
         self._all_storage = Observer("all storage")
         self._bucket = Observer("the bucket")
         self._best_in_all_storage = BestObserver("all storage")
@@ -66,7 +68,8 @@ class Machine:
         self._has_damaged = False
         self._has_resumed_first_save = False
         self._is_over = False
-        counts.update([f"{size} clusters", self.world.recipe.experts, f"keep {self.world.recipe.keep}"])
+        recipe = self.world.recipe
+        self.world.counts.update([f"{len(fleet.disks)} clusters", recipe.experts, f"keep {recipe.keep}"])
 
     def run(self) -> None:
         always = {self.lose_disk: 3, self.damage: 3, self.intrude: 2}
@@ -214,11 +217,7 @@ class Machine:
             self._start(present)
 
     def roll_back(self) -> None:
-        fleet = self.fleet
-        if states := restorable_states(fleet.view(fleet.layout.clusters).catalog):
-            step = self.random.choice(states).step
-            self.world.note("request", step)
-            fleet.policy = replace(fleet.policy, step=step, settings=f"request {next(self.world.serials)}")
+        if self._request_step(self.fleet.layout.clusters):
             self.start()
 
     def rejoin(self) -> None:
@@ -330,6 +329,16 @@ class Machine:
             raise AssertionError(f"mixed: {kind} is accepted")
         after = (self._everything().catalog, other.view(other.disks).catalog)
         assert after == before, "mixed: a refusal has changed the storage"
+
+    def _request_step(self, present: Sequence[str]) -> bool:
+        """Set `train.resume_step` to a step that `status` lists, and return whether there is one."""
+        fleet = self.fleet
+        states = restorable_states(fleet.view(present).catalog)
+        if states:
+            step = self.random.choice(states).step
+            self.world.note("request", step)
+            fleet.policy = replace(fleet.policy, step=step, settings=f"request {next(self.world.serials)}")
+        return bool(states)
 
     def _start(self, present: Sequence[str]) -> None:
         fleet = self.fleet

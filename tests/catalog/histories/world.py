@@ -17,8 +17,6 @@ from moe_fragment.placement import Placement
 from tests.catalog.histories.bucket import MemoryBucket
 from tests.catalog.histories.model import Layout, Rollback, Saved, Trunk, complete_trunks
 
-EXPERTS = range(6)
-
 
 @dataclass(frozen=True, kw_only=True)
 class Recipe:
@@ -31,16 +29,18 @@ class Recipe:
     saves_in_background: bool
     masks: bool
     max_staleness: int | None
+    num_experts: int = 6
 
     @property
     def trained(self) -> set[int]:
-        return set() if self.experts == "frozen" else set(EXPERTS)
+        return set() if self.experts == "frozen" else set(range(self.num_experts))
 
     def place(self, clusters: tuple[str, ...], failed_over: Collection[str] = ()) -> Layout:
         holders = [name for name in clusters if name not in failed_over]
         copies = {"paired": 2, "replicated": len(holders)}.get(self.experts, 1)
+        experts = range(self.num_experts)
         held = {
-            name: tuple(expert for expert in EXPERTS if (expert - index) % len(holders) < copies)
+            name: tuple(expert for expert in experts if (expert - index) % len(holders) < copies)
             for index, name in enumerate(holders)
         }
         return Layout(clusters, tuple(held.get(name, ()) for name in clusters))
@@ -153,7 +153,8 @@ class World:
 
 @cache
 def placement_of(layout: Layout) -> Placement:
-    return Placement(clusters=layout.clusters, num_experts=len(EXPERTS), layers={0: layout.experts})
+    num_experts = len(layout.held_by(layout.clusters))
+    return Placement(clusters=layout.clusters, num_experts=num_experts, layers={0: layout.experts})
 
 
 @cache
