@@ -27,15 +27,18 @@ _ROOT = Path(os.devnull)
 def replace_files(patch: pytest.MonkeyPatch, fleet: BackupFleet) -> None:
     """Let `expert_backup` use the fleet's disks in memory."""
 
-    def find_backup(folder: Path) -> SimpleNamespace | None:
+    def list_backups(folder: Path) -> dict[int, Piece]:
         host, _, owner = folder.parts[-3:]
-        for piece in fleet.disks[host].pieces:
-            if piece.kind is Kind.BACKUP and piece.cluster == owner and not piece.is_set_aside:
-                return _open(fleet, piece)
-        return None
+        return {
+            piece.step: piece
+            for piece in fleet.disks[host].pieces
+            if piece.kind is Kind.BACKUP and piece.cluster == owner and not piece.is_set_aside
+        }
 
+    # A piece stands for the path of a checkpoint.
+    patch.setattr(expert_backup, "saved_steps", lambda folder: sorted(list_backups(folder)))
+    patch.setattr(expert_backup, "checkpoint_path", lambda folder, step: list_backups(folder)[step])
     patch.setattr(expert_backup, "Checkpoint", lambda piece: _open(fleet, piece))
-    patch.setattr(expert_backup, "_newest_backup", find_backup)
     patch.setattr(expert_backup, "store_copy", lambda _, manifest, *__: fleet.store_copy(manifest.piece))
 
 
