@@ -227,14 +227,27 @@ def _is_unfinished(catalog: Catalog, trunk: Piece, cluster: str, best: Piece | N
     for listing in catalog.listings:
         if listing.cluster == cluster and listing.lost_step == trunk.step:
             return False
-    if not catalog.is_known(cluster) and not catalog.latest.includes(trunk.identity, trunk.step):
+    is_passed_over = not catalog.latest.includes(trunk.identity, trunk.step)
+    if is_passed_over and not catalog.is_known(cluster):
         return True  # a start that may have seen the cluster's disk has passed this step over
+    if is_passed_over and _has_saved_since(catalog, trunk):
+        return True  # retention may have deleted the earlier checkpoints of `cluster` since
     if trunk.is_pipeline:
         return best is not None or catalog.is_known(cluster)
     if best is None:  # it may have skipped this step, or deleted it for a later one
         own = (piece for piece in catalog.pieces if piece.cluster == cluster and piece.step > trunk.step)
         best = next((piece for piece in own if trunk.identity.includes(piece.identity, piece.step)), None)
     return best is not None and best.has_trunk and catalog.is_known(cluster)
+
+
+def _has_saved_since(catalog: Catalog, trunk: Piece) -> bool:
+    """Return whether the cluster that wrote `trunk` has trained and saved in a later start."""
+    return any(
+        piece.cluster == trunk.cluster
+        and piece.identity.number > trunk.identity.number
+        and piece.step > piece.identity.start.step
+        for piece in catalog.pieces
+    )
 
 
 def _version(piece: Piece) -> tuple[int, str, int, bool]:

@@ -84,7 +84,12 @@ def test_histories_with_backups(seeds: range) -> None:
     # What is tolerated must stay rare, or it could hide a fault.
     assert counts["known fault"] <= len(seeds) // 25
     assert counts["exempt: incomplete step gives way"] <= len(seeds) // 100
+    assert counts["exempt: older experts on an abandoned branch"] <= len(seeds) // 100
     assert counts["fall after unnoticed destruction"] <= len(seeds) // 100
+
+
+def test_unfinished_step_stays_abandoned_after_a_resume() -> None:
+    run_backup_history(425, Counter())
 
 
 @pytest.mark.xfail(raises=AbandonedBackupWins, strict=True, reason="the order of backups ignores the history")

@@ -181,6 +181,14 @@ def test_step_that_was_passed_over_does_not_return_when_a_disk_is_out_of_sight()
     assert plan_restore(catalog_of(*pieces, known=["ada"]), fleet_of("ada")).state.step == 12
 
 
+def test_unfinished_step_does_not_return_once_retention_has_deleted_the_step_before():
+    resumed = restarted(FIRST, 2)
+    catalog = catalog_of(piece("ada", 9), backup(2), *both(4, identity=resumed))
+    state = plan_restore(catalog).state
+    assert (state.step, state.stale) == (4, {})
+    assert plan_restore(catalog, policy=Policy(step=9)).state.stale == {"bob": 2}
+
+
 def test_initial_experts_move_to_another_cluster_only_if_their_owner_has_returned():
     catalog = catalog_of(piece("ada", 9, ["bob"]))
     swapped = fleet_of(needs={"ada": 2, "bob": 1}, layout="swapped")

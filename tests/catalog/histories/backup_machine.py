@@ -152,8 +152,22 @@ class BackupMachine(Machine):
         for name in names:
             self.fleet.save(name)
         self._observe()
+        if len(names) == len(self.fleet.layout.clusters):
+            self._check_newest_save_wins()
         if self.world.chance(0.5):
             self.transfer()
+
+    def _observe(self, *, is_destroyed: bool = False) -> None:
+        self._has_destroyed |= is_destroyed
+        self._all_storage.observe(self._everything(), is_destroyed=is_destroyed, head=self.fleet.trunk)
+
+    def _check_newest_save_wins(self) -> None:
+        """Check that only a complete step of another branch outranks one that all clusters have just saved."""
+        view = self._everything()
+        chosen = self.world.truth(plan_restore(view.catalog).state.trunk).trunk
+        if chosen is not self.fleet.trunk:
+            assert chosen in view.complete, f"mixed: the abandoned, incomplete step {chosen.step} is chosen"
+            self.world.note("later step of another branch wins")
 
     def _reset_if_advised(self, attempt: Callable[[], None]) -> None:
         """Start or rejoin. If trained experts are lost, the user may give them up as the message advises."""

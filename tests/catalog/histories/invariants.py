@@ -113,7 +113,8 @@ class Observer:
         self._destroyed: Trunk | None = None
         """The newest trunk that was restorable until a part of it was destroyed."""
 
-    def observe(self, view: View, *, is_destroyed: bool) -> None:
+    def observe(self, view: View, *, is_destroyed: bool, head: Trunk | None = None) -> None:
+        """With the trunk `head` of the latest fleet, branches that it does not continue may lose their older parts."""
         world = view.world
         before = self._promise
         now = _find_promise(view.verified())
@@ -130,6 +131,8 @@ class Observer:
             world.note("fall after destruction")
         elif is_given_up(before.trunk, world.rollbacks):
             world.note("fall after a rollback")
+        elif head is not None and not before.trunk.leads_to(head) and now and now.trunk is before.trunk:
+            world.note("exempt: older experts on an abandoned branch")
         elif self._is_fallback(before) or _is_due_to_hidden_damage(view, before):
             # Retention has relied on a newer step, because no cluster knew that a part of it was destroyed.
             world.note("fall after unnoticed destruction")
