@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from moe_fragment.catalog.pieces import Catalog
 from moe_fragment.catalog.states import State
@@ -21,6 +21,16 @@ def lost_clusters(catalog: Catalog, state: State, otherwise: Iterable[str] = ())
         return []
     uncovered = [name for name, step in state.stale.items() if not step] or otherwise
     return [name for name in uncovered if _has_saved(catalog, state, name)]
+
+
+def add_saved_step(
+    first_steps: Mapping[str, Sequence[int]], step: int, participants: Iterable[str]
+) -> dict[str, list[int]]:
+    """Return each cluster's first saved steps after a save of `step`. They outlast the checkpoints of those steps."""
+    steps = {name: [*saved] for name, saved in first_steps.items()}
+    for name in participants:
+        steps[name] = sorted({*steps.get(name, ()), step})[:_CERTAIN_SAVES]
+    return steps
 
 
 def describe_loss(clusters: Sequence[str]) -> str:
@@ -49,7 +59,7 @@ def _is_first_save_unfinished(catalog: Catalog, state: State, cluster: str) -> b
 
 
 def _count_saves(catalog: Catalog, state: State, cluster: str) -> int:
-    """Count the stored steps in which a cluster took part. Retention keeps the last two while it is absent."""
+    """Count the steps in which a cluster took part, among those that are stored or that the trunk has recorded."""
     identity = state.trunk.identity
     steps = {
         piece.step
@@ -58,4 +68,4 @@ def _count_saves(catalog: Catalog, state: State, cluster: str) -> int:
         and cluster in piece.participants
         and identity.includes(piece.identity, piece.step)
     }
-    return len(steps)
+    return len(steps.union(dict(state.trunk.first_saved_steps).get(cluster, ())))

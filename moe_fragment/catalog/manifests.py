@@ -78,5 +78,6 @@ def _describe(fields: Mapping[str, Any]) -> Contents:
         "best": validation.get("best"),
         "best_steps": validation.get("best_steps", ()),
         "milestones": fields.get("milestones", ()),
+        "first_saved_steps": [*fields.get("first_saved_steps", {}).items()],
     }
     return _CONTENTS.validate_python(summary)

@@ -68,6 +68,8 @@ class Contents:
     """The best step to keep, followed by those that take its place if it proves incomplete."""
     milestones: tuple[int, ...] = ()
     """The steps that `train.keep_milestones` retains."""
+    first_saved_steps: tuple[tuple[str, tuple[int, ...]], ...] = ()
+    """Clusters, each with the first saved steps in which it took part."""
 
     @property
     def participants(self) -> list[str]:

@@ -18,6 +18,7 @@ import torch
 from moe_fragment.catalog.evaluation import Evaluation
 from moe_fragment.catalog.first_saves import delete_first_saves
 from moe_fragment.catalog.identity import Identity
+from moe_fragment.catalog.lost_experts import add_saved_step
 from moe_fragment.checkpoint.background import BackgroundWriter
 from moe_fragment.checkpoint.canonical_state import WEIGHT
 from moe_fragment.checkpoint.compatibility import check_compatible
@@ -138,6 +139,10 @@ class Checkpointer:
             delete_first_saves(self.directory)  # the fleet has committed a checkpoint
         if scheduled:  # All clusters then record the same steps.
             progress.milestones = add_milestone(progress.milestones, progress.step, self._milestones)
+            participants = [self.fabric.names[cluster] for cluster in self.fabric.contributing]
+            progress.first_saved_steps = add_saved_step(
+                progress.first_saved_steps, progress.step, participants
+            )
         manifest, tensors = self._collect(progress)
         manifest = replace(manifest, saved_alone=alone)
         write = partial(

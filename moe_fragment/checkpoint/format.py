@@ -176,6 +176,8 @@ class Manifest:
     """See `Progress.milestones`. The key is omitted if there are none."""
     recent_steps: dict[str, Any] = field(default_factory=dict)
     """See `Progress.recent_steps`. The key is omitted unless spikes are skipped."""
+    first_saved_steps: dict[str, list[int]] = field(default_factory=dict)
+    """See `Progress.first_saved_steps`. The key is omitted in checkpoints of releases that did not record them."""
 
     def progress(self) -> Progress:
         """Return a copy of the training progress that this checkpoint recorded."""
@@ -187,6 +189,7 @@ class Manifest:
         progress.validation = copy.deepcopy(self.validation)
         progress.milestones = [*self.milestones]
         progress.recent_steps = copy.deepcopy(self.recent_steps)
+        progress.first_saved_steps = copy.deepcopy(self.first_saved_steps)
         return progress
 
     def _convert_positions(self, merged_by: dict[str, int]) -> dict[str, Any]:
@@ -257,6 +260,7 @@ _OPTIONAL_KEYS = (
     "vocabulary",
     "milestones",
     "recent_steps",
+    "first_saved_steps",
 )
 _FIELDS = TypeAdapter(Manifest)
 

@@ -36,6 +36,8 @@ class Progress:
     """The saved steps that `train.keep_milestones` retains, oldest first."""
     recent_steps: dict[str, Any] = field(default_factory=dict)
     """The history of the `SpikeCheck`."""
+    first_saved_steps: dict[str, list[int]] = field(default_factory=dict)
+    """Per cluster, the first saved steps in which it took part. They show that its experts were trained."""
 
     @property
     def last_step(self) -> int:

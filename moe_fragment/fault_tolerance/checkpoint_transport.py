@@ -57,6 +57,7 @@ def serialize_checkpoint(
     half_moments: bool = False,
     local: bool = False,
     share: tuple[int, int] = (0, 1),
+    notes: Mapping[str, Any] | None = None,
 ) -> Iterator[torch.Tensor]:
     """Yield the parameters `names` of a checkpoint as uint8 messages of bounded size, for an `Inbox`.
 
@@ -70,10 +71,11 @@ def serialize_checkpoint(
             locally trained weights. Otherwise, the fleet's last synced weights replace the local weights.
         share: (index, count). The data is divided into `count` equal streams, and stream `index` is yielded. Stream 0
             also carries the manifest and the buffers.
+        notes: further entries of `Inbox.header`.
     """
     manifest = checkpoint.manifest
     wanted = set(names)
-    header: dict[str, Any] = {"source": checkpoint.digest, "outer_as_weight": not local}
+    header: dict[str, Any] = {**(notes or {}), "source": checkpoint.digest, "outer_as_weight": not local}
     tensors: dict[str, torch.Tensor] = {}
     if not share[0]:
         fields: dict[str, Any] = manifest.to_json() | {"user_state": {}}

@@ -24,7 +24,8 @@ from typing import Any
 import torch
 
 from moe_fragment.catalog.disk import BACKUPS, list_folder
-from moe_fragment.catalog.manifests import describe_manifest
+from moe_fragment.catalog.identity import Identity
+from moe_fragment.catalog.manifests import IDENTITY, describe_manifest
 from moe_fragment.catalog.pieces import Kind
 from moe_fragment.catalog.retention import is_replaced_by
 from moe_fragment.catalog.run import publish_listing
@@ -55,6 +56,8 @@ _POLL_S = 0.2
 _BYTES_PER_PARAMETER = 8
 """A weight in fp32, and the two moments of AdamW in bf16."""
 
+Version = dict[str, Any]
+
 
 def _directory(directory: Path, cluster: str) -> Path:
     return directory / BACKUPS / cluster
@@ -77,9 +80,26 @@ def _newest_checkpoint(directory: Path) -> Checkpoint | None:
         return None
 
 
-def _version(manifest: Manifest) -> list[int]:
-    """Return a key that orders one cluster's checkpoints. After a rollback, a lower step is the newer one."""
-    return [manifest.identity.number if manifest.identity else 0, manifest.step]
+def _version(manifest: Manifest) -> Version:
+    """Return what `_rank` needs to know of a backup."""
+    return {
+        "identity": _to_json(manifest.identity or Identity()),
+        "step": manifest.step,
+        "is_asynchronous": manifest.sync.get("pushed") is not None,
+    }
+
+
+def _rank(version: Version, current: Identity) -> tuple[int, ...]:
+    """Return a key that orders the backups of one cluster. Those of abandoned histories rank lowest."""
+    identity = IDENTITY.validate_python(version["identity"])
+    step = version["step"]
+    if current.includes(identity, step) or (version["is_asynchronous"] and current.descends_from(identity)):
+        return 1, step
+    return 0, identity.number, step
+
+
+def _to_json(identity: Identity) -> dict[str, Any]:
+    return dict(IDENTITY.dump_python(identity, mode="json"))
 
 
 def _to_message(data: bytes) -> torch.Tensor:
@@ -101,6 +121,7 @@ class ExpertBackup:
         self._storing = threading.Lock()
         """Two partners may send the backup of the same cluster."""
         self._saved: Path | None = None
+        self._identity = Identity()
         self._mailbox: Mailbox | None = None
         self._sessions: list[threading.Thread] = []
         self.present: Callable[[], Collection[int]] = lambda: range(len(clusters))
@@ -110,9 +131,10 @@ class ExpertBackup:
         self._active_at_s = 0.0
         """When the latest message was sent or received."""
 
-    def saved(self, checkpoint: Path) -> None:
-        """Schedule a backup of a newly saved checkpoint."""
+    def saved(self, checkpoint: Path, identity: Identity) -> None:
+        """Schedule a backup of a newly saved or restored checkpoint. `identity` describes the current start."""
         with self._changed:
+            self._identity = identity
             self._saved = checkpoint
             self._changed.notify_all()
 
@@ -202,7 +224,7 @@ class ExpertBackup:
         backups = {name: _newest_checkpoint(_directory(self._directory, name)) for name in clusters}
         return {name: backup for name, backup in backups.items() if backup is not None}
 
-    def _send(self, mailbox: Mailbox, partner: int, kept: str, versions: dict[str, list[int]]) -> None:
+    def _send(self, mailbox: Mailbox, partner: int, kept: str, versions: dict[str, Version]) -> None:
         """Send `partner` an expert backup after each new checkpoint.
 
         `kept` is the hash of the checkpoint whose backup the partner already stores, and `versions` describes all its
@@ -216,11 +238,13 @@ class ExpertBackup:
                 checkpoint.open_files()  # so that retention may delete them meanwhile
             except CheckpointError:
                 continue  # superseded by a newer checkpoint
+            current = self._identity
             present = self.present()
             absent = [name for index, name in enumerate(self._clusters) if index not in present]
             for name, backup in self._stored(absent).items():
-                if _version(backup.manifest) > versions.get(name, []):
-                    versions[name] = _version(backup.manifest)
+                version = _version(backup.manifest)
+                if name not in versions or _rank(version, current) > _rank(versions[name], current):
+                    versions[name] = version
                     self._transfer(mailbox, partner, backup, [*backup.manifest.sizes])
             if checkpoint.digest != kept and (names := unreplicated_parameters(checkpoint.manifest)):
                 self._transfer(mailbox, partner, checkpoint, names)
@@ -228,8 +252,12 @@ class ExpertBackup:
     def _transfer(self, mailbox: Mailbox, partner: int, checkpoint: Checkpoint, names: Sequence[str]) -> None:
         began_s = time.monotonic()
         size = 0
+        # The partner may not have restored its state yet, and thus not know the current start.
+        notes = {"current": _to_json(self._identity)}
         try:
-            for message in serialize_checkpoint(checkpoint, names, buffers=False, half_moments=True):
+            for message in serialize_checkpoint(
+                checkpoint, names, buffers=False, half_moments=True, notes=notes
+            ):
                 mailbox.send(partner, message)
                 size += len(message)
                 self._active_at_s = time.monotonic()
@@ -281,14 +309,16 @@ class ExpertBackup:
         shutil.rmtree(incoming, ignore_errors=True)
 
     def _store(self, inbox: Inbox) -> None:
-        """Keep a complete backup. One that was passed on never replaces a newer one."""
+        """Keep a complete backup. One that was passed on never replaces one of a higher rank."""
         manifest = inbox.manifest()
         if manifest.cluster not in self._clusters:
             raise ValueError(f"it belongs to the unknown cluster {manifest.cluster!r}")
         directory = _directory(self._directory, manifest.cluster)
         stored = _newest_checkpoint(directory)
-        if manifest.cluster != inbox.name and stored and _version(stored.manifest) >= _version(manifest):
-            return
+        if manifest.cluster != inbox.name and stored is not None:
+            current = IDENTITY.validate_python(inbox.header["current"])
+            if _rank(_version(stored.manifest), current) >= _rank(_version(manifest), current):
+                return
         store_copy(directory, manifest, inbox.files, inbox.directory)
         with contextlib.suppress(OSError):  # without this file, the same backup is only sent again
             (directory / _SOURCE).write_text(inbox.header["source"])

@@ -92,7 +92,7 @@ class SaveTracker:
     def back_up(self, step: int) -> None:
         """Start copying the unreplicated experts in the checkpoint of `step` to another cluster, if backups are on."""
         if self._backup is not None:
-            self._backup.saved(checkpoint_path(self._directory, step))
+            self._backup.saved(checkpoint_path(self._directory, step), self._checkpointer.identity)
 
     def finish_backups(self, limit_s: float = math.inf) -> None:
         """Let the cluster exchange its last backups before it exits. Call this only if the whole fleet stops."""

@@ -17,7 +17,6 @@ from collections.abc import Callable
 import pytest
 
 from tests.catalog.histories import backup_faults
-from tests.catalog.histories.backup_invariants import AbandonedBackupWins, SavesAreForgotten
 from tests.catalog.histories.backup_machine import run_backup_history
 
 EVENTS = [
@@ -59,10 +58,7 @@ BATCH = 2_000
 def run_histories(seeds: range) -> Counter[str]:
     counts: Counter[str] = Counter()
     for seed in seeds:
-        try:
-            run_backup_history(seed, counts)
-        except (AbandonedBackupWins, SavesAreForgotten):
-            counts["known fault"] += 1
+        run_backup_history(seed, counts)
     return counts
 
 
@@ -82,7 +78,6 @@ def test_histories_with_backups(seeds: range) -> None:
     counts = run_histories(seeds)
     assert [name for name in (*EVENTS, *OUTCOMES) if not counts[name]] == []
     # What is tolerated must stay rare, or it could hide a fault.
-    assert counts["known fault"] <= len(seeds) // 25
     assert counts["exempt: incomplete step gives way"] <= len(seeds) // 100
     assert counts["exempt: older experts on an abandoned branch"] <= len(seeds) // 100
     assert counts["fall after unnoticed destruction"] <= len(seeds) // 100
@@ -92,7 +87,6 @@ def test_unfinished_step_stays_abandoned_after_a_resume() -> None:
     run_backup_history(425, Counter())
 
 
-@pytest.mark.xfail(raises=AbandonedBackupWins, strict=True, reason="the order of backups ignores the history")
 @pytest.mark.parametrize(
     "seed",
     [
@@ -105,7 +99,6 @@ def test_backup_is_passed_on_after_a_rollback(seed: int) -> None:
     run_backup_history(seed, Counter())
 
 
-@pytest.mark.xfail(raises=SavesAreForgotten, strict=True, reason="no manifest records who has saved before")
 def test_loss_is_noticed_without_any_step_that_the_cluster_took_part_in() -> None:
     run_backup_history(3278, Counter())
 

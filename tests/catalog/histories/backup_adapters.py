@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from moe_fragment.catalog.identity import Identity
 from moe_fragment.catalog.pieces import Catalog, Kind, Piece
 from moe_fragment.catalog.restore import Plan
 from moe_fragment.fault_tolerance import expert_backup
@@ -52,6 +53,7 @@ def _open(fleet: BackupFleet, piece: Piece) -> SimpleNamespace:
         identity=piece.identity,
         absent=fleet.absent,
         chain={},
+        sync={},
         placement=placement_of(saved.layout),
         sizes={f"model.layers.0.mlp.experts.down_proj#{expert}": 1 for expert in saved.experts},
     )
@@ -70,7 +72,7 @@ class MemoryBackup(expert_backup.ExpertBackup):
         self.queue: deque[tuple[Piece, set[int]]] = deque()
         """The pieces to send, each with the experts to take from it. The first is in transit."""
         self._fleet = fleet
-        self._holder_inventory: tuple[str, dict[str, list[int]]] = ("", {})
+        self._holder_inventory: tuple[str, dict[str, expert_backup.Version]] = ("", {})
         self._unsent: Piece | None = None
 
     def connect(self, holder: MemoryBackup) -> None:
@@ -80,7 +82,8 @@ class MemoryBackup(expert_backup.ExpertBackup):
         self.holder = holder
         self._holder_inventory = (kept, versions)
 
-    def saved(self, checkpoint: Piece) -> None:
+    def saved(self, checkpoint: Piece, identity: Identity) -> None:
+        self._identity = identity
         self._unsent = checkpoint
         self.advance()
 
@@ -91,7 +94,7 @@ class MemoryBackup(expert_backup.ExpertBackup):
 
     def receive(self, sender: str, backup: Piece) -> None:
         manifest = _open(self._fleet, backup).manifest
-        header = {"source": backup.digest}
+        header = {"source": backup.digest, "current": expert_backup._to_json(self._fleet.identity)}
         self._store(
             SimpleNamespace(name=sender, manifest=lambda: manifest, header=header, files=[], directory=None)
         )

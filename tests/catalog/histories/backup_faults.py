@@ -21,8 +21,8 @@ def backups_are_not_passed_on(patch: pytest.MonkeyPatch) -> None:
 
 
 def older_backup_outranks_a_newer_one(patch: pytest.MonkeyPatch) -> None:
-    version = expert_backup._version
-    patch.setattr(expert_backup, "_version", lambda *arguments: [-key for key in version(*arguments)])
+    rank = expert_backup._rank
+    patch.setattr(expert_backup, "_rank", lambda *arguments: [-key for key in rank(*arguments)])
 
 
 def retention_deletes_the_backups_of_absent_clusters(patch: pytest.MonkeyPatch) -> None:

@@ -81,7 +81,7 @@ class BackupFleet(SimulatedFleet):
         self.world.note(
             "passed-on backup" if is_passed_on else "backup", f"{backup.cluster}@{backup.step} to {host}"
         )
-        with self.audit.keeping_last_copies(self.trunk, "a backup", copy if is_passed_on else None):
+        with self.audit.keeping_last_copies(self.trunk, "a backup"):
             sender.holder.receive(name, backup)
         self.world.counts["declined backup"] += backup not in self.disks[host].pieces
         sender.advance()
@@ -92,7 +92,7 @@ class BackupFleet(SimulatedFleet):
 
     def _back_up(self, name: str) -> None:
         if checkpoints := self.disks[name].checkpoints:
-            self._backups[name].saved(checkpoints[max(checkpoints)])
+            self._backups[name].saved(checkpoints[max(checkpoints)], self.identity)
 
     def _settle(self, view: View, make_plan: Callable[[Catalog], Plan]) -> tuple[View, Plan]:
         """Return the plan of a resume or a rejoin, unless it would reset trained experts unasked."""
@@ -105,7 +105,7 @@ class BackupFleet(SimulatedFleet):
                 raise
         for name, assignment in plan.assignments.items():
             if assignment.initial and name not in self.reset_experts:
-                self.audit.check_initial_weights(view, self.world.truth(plan.state.trunk).trunk, name)
+                self.audit.check_initial_weights(self.world.truth(plan.state.trunk).trunk, name)
         return view, plan
 
     def _prune(self, name: str, keep: int | None, confirmed: int, pending: Collection[int]) -> None:

@@ -206,7 +206,7 @@ class BackupMachine(Machine):
         supplied = {expert for source in plan.state.sources for expert in world.truth(source.piece).experts}
         for name in saved.layout.clusters:
             if not saved.layout.held_by([name]) <= supplied:
-                audit.check_initial_weights(view, saved.trunk, name)
+                audit.check_initial_weights(saved.trunk, name)
 
 
 def _can_restore_all(view: View) -> bool:

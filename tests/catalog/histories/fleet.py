@@ -12,6 +12,7 @@ from moe_fragment.catalog.disk import DAMAGED, SET_ASIDE
 from moe_fragment.catalog.evaluation import Evaluation
 from moe_fragment.catalog.first_saves import FirstSaves
 from moe_fragment.catalog.identity import Identity
+from moe_fragment.catalog.lost_experts import add_saved_step
 from moe_fragment.catalog.ownership import check_newcomer
 from moe_fragment.catalog.parts import held_parts, layout_of
 from moe_fragment.catalog.pieces import Catalog, Kind, Piece
@@ -55,6 +56,7 @@ class SimulatedFleet:
         self._known_rollbacks: frozenset[Rollback] = frozenset()
         self._record = ValidationRecord()
         self._evaluation: Evaluation | None = None
+        self._first_saved_steps: dict[str, list[int]] = {}
 
     @property
     def absent(self) -> tuple[str, ...]:
@@ -159,6 +161,7 @@ class SimulatedFleet:
         step = self.trunk.step
         if scheduled:
             protected.confirm_idle(step)
+            self._first_saved_steps = add_saved_step(self._first_saved_steps, step, self.running)
         if protected.common and protected.common < step and not self.absent:
             disk.first_saves = None
         disk.pieces.append(self._write(name, process.experts, self.absent, self._evaluation))
@@ -235,8 +238,10 @@ class SimulatedFleet:
         self.trunk = Trunk(self.owner, self.base)
         self._record = ValidationRecord()
         self._evaluation = None
+        self._first_saved_steps = {}
         earlier = ()
         if plan.state is not None:
+            self._first_saved_steps = dict(plan.state.trunk.first_saved_steps)
             self._record = ValidationRecord(
                 best=plan.state.trunk.best, best_steps=plan.state.trunk.best_steps
             )
@@ -314,8 +319,13 @@ class SimulatedFleet:
             is_evaluated=evaluation is not None,
         )
         piece = self.world.write(saved, self.identity, name)
+        first_steps = tuple((cluster, tuple(steps)) for cluster, steps in self._first_saved_steps.items())
         return replace(
-            piece, evaluation=evaluation, best=self._record.best, best_steps=self._record.best_steps
+            piece,
+            evaluation=evaluation,
+            best=self._record.best,
+            best_steps=self._record.best_steps,
+            first_saved_steps=first_steps,
         )
 
     def _arrange(self, name: str, catalog: Catalog, chosen: Piece | None) -> None:
