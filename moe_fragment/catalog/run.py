@@ -23,15 +23,17 @@ def list_run(directories: Iterable[Path], *, with_remote: bool = False) -> Catal
     """Return the catalog of some clusters' run directories.
 
     A launcher has only the logs of a remote cluster. `with_remote` includes the checkpoints that such a cluster has
-    reported along with its logs. They cannot be read here.
+    reported along with its logs. They cannot be read here. The report of a retired cluster no longer counts.
     """
+    directories = [*directories]
+    copies = [directory for directory in directories if with_remote and not has_lock_file(directory)]
+    published = {directory: listing for directory in copies if (listing := _read_published(directory))}
+    retired = _retired_clusters(published.values())
     listings = []
     for directory in directories:
-        is_original = has_lock_file(directory)
-        published = _read_published(directory) if with_remote and not is_original else None
-        if published is not None:
-            listings.append(published)
-        elif is_original or (directory / "checkpoints").is_dir():
+        if directory in published and published[directory].cluster not in retired:
+            listings.append(published[directory])
+        elif has_lock_file(directory) or (directory / "checkpoints").is_dir():
             listings.append(list_directory(directory))
     return Catalog(tuple(listings), frozenset(listing.cluster for listing in listings))
 
@@ -42,6 +44,12 @@ def publish_listing(directory: Path) -> None:
     with _PUBLISHING, contextlib.suppress(OSError):
         partial.write_bytes(LISTING.dump_json(list_directory(directory)))
         partial.replace(directory / _PUBLISHED)
+
+
+def _retired_clusters(listings: Iterable[Listing]) -> set[str]:
+    pieces = (piece for listing in listings for piece in listing.pieces)
+    newest = max(pieces, key=lambda piece: (piece.identity.number, piece.topology_changes), default=None)
+    return set() if newest is None else {*newest.former} - {*newest.clusters}
 
 
 def _read_published(directory: Path) -> Listing | None:

@@ -62,7 +62,9 @@ def later_step_warnings(catalog: Catalog, plan: Plan, logged_step: int, advice: 
         return [*warnings, f"{omitted} left out: step {latest:,} was saved, but is not here. {advice}"]
     message = f"{omitted} left out."
     if newest.lacking:
-        message = f"{omitted} left out: cluster {join_names(newest.lacking)} lacks step {latest:,}. {advice}"
+        names = join_names(newest.lacking)
+        subject = f"cluster {names} lacks" if len(newest.lacking) == 1 else f"clusters {names} lack"
+        message = f"{omitted} left out: {subject} step {latest:,}. {advice}"
     elif newest.trunk.is_masked and newest.stale:
         message = f"{omitted} left out: the experts of cluster {join_names(newest.stale)} were masked."
     if newest.is_restorable:

@@ -17,7 +17,7 @@ def collect(
         Path,
         typer.Argument(
             metavar="RECIPE",
-            help="The run's YAML config, as it was passed to `moe-fragment launch`.",
+            help="The run's YAML config, as it was passed to `moe-fragment launch`, or its run directory.",
             autocompletion=shipped_or_file("recipe"),
         ),
     ],
@@ -38,9 +38,12 @@ def collect(
       moe-fragment collect recipe.yaml
     """
     from moe_fragment.launch.remote.collect import collect as start
+    from moe_fragment.run_directory import LAUNCHED_CONFIG
     from moe_fragment.settings.recipe import load_config
     from moe_fragment.units import format_size
 
+    if (recipe / LAUNCHED_CONFIG).is_file():
+        recipe = recipe / LAUNCHED_CONFIG
     config = load_config(recipe, with_script(overrides, script))
     outcome = start(config, step=step, quiet=quiet)
     if as_json:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from moe_fragment.commands import Json, Overrides, Quiet, print_json, shipped_or_file
+from moe_fragment.commands import Detach, Json, Overrides, Quiet, print_json, shipped_or_file
 from moe_fragment.commands.export import path_argument
 from moe_fragment.commands.launch import launch
 
@@ -52,6 +52,7 @@ def cooldown(
     ] = False,
     as_json: Json = False,
     quiet: Quiet = False,
+    detach: Detach = False,
 ) -> None:
     """Finish a model early by decaying its learning rate.
 
@@ -87,7 +88,7 @@ def cooldown(
     else:
         if not quiet:
             sys.stderr.write(f"wrote {path}; if the cool-down is interrupted, resume it with `{command}`\n")
-        launch(path, None, as_json, quiet)
+        launch(path, None, as_json, quiet, detach=detach)
 
 
 def _describe_batch(recipe: Recipe) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -26,7 +27,7 @@ from moe_fragment.checkpoint.consolidate import ConsolidatedModel
 from moe_fragment.checkpoint.format import Checkpoint, CheckpointError
 from moe_fragment.remote_storage.address import remote_address
 from moe_fragment.remote_storage.record import SyncRecord, find_uploaded_best
-from moe_fragment.run_directory import DamagedError
+from moe_fragment.run_directory import LAUNCHED_CONFIG, DamagedError
 
 T = TypeVar("T")
 StepChoice = int | Literal["best"] | None
@@ -57,11 +58,11 @@ class StoredRun:
             raise CheckpointError(
                 f"{run}: no checkpoints found; pass the run directory, which has one subdirectory per cluster"
             )
-        advice = (
-            "Run `moe-fragment collect`, or copy the run directories of all clusters into this directory."
-        )
+        recipe = shlex.quote(str(run)) if (run / LAUNCHED_CONFIG).is_file() else "RECIPE"
+        copying = "or copy the run directories of all clusters into this directory."
+        advice = f"Run `moe-fragment collect {recipe}`, {copying}"
         if record := next(filter(None, map(SyncRecord.read, directories)), None):
-            advice = f"Export from {record.address}, or copy the run directories of all clusters into this directory."
+            advice = f"Export from {record.address}, {copying}"
         return StoredRun(run, catalog, advice)
 
     def read(self, step: StepChoice, use: Callable[[Plan, dict[str, Checkpoint]], T]) -> T:

@@ -299,7 +299,9 @@ class Restorer:
         """
         for cluster, restored in self._peer_steps.items():
             name = self._clusters[cluster]
-            message = f"cluster {name} continues after step {step}; its experts {describe_age(restored)}"
+            message = (
+                f"cluster {name} continues after step {step}; its oldest experts {describe_age(restored)}"
+            )
             self._listener.log_event(PEER_RESTORED, message, step, cluster=name, experts_step=restored)
 
     def _log_events(self) -> None:

@@ -18,6 +18,11 @@ def max_unreachable(config: FleetConfig, failed_over: Collection[str]) -> int:
     return max(0, awaited - (config.fabric.min_clusters_to_start or awaited))
 
 
+def overrides_to_start_with(remaining: int) -> list[str]:
+    """Return the overrides with which a fleet starts as soon as that many clusters have arrived."""
+    return [f"fabric.min_clusters_to_start={remaining}", f"fabric.start_timeout={_START_TIMEOUT_S}s"]
+
+
 def overrides_to_start_without(
     config: FleetConfig, failed_over: Collection[str], error: UnreachableError
 ) -> list[str]:
@@ -29,7 +34,7 @@ def overrides_to_start_without(
     remaining = len(config.fleet().names) - len(failed_over) - max_unreachable(config, failed_over) - 1
     if remaining < config.min_clusters or config.mode.needs_all_clusters:
         raise LaunchError(str(error))
-    overrides = [f"fabric.min_clusters_to_start={remaining}", f"fabric.start_timeout={_START_TIMEOUT_S}s"]
+    overrides = overrides_to_start_with(remaining)
     # A host that has never answered is probably misspelled. With `resume_step`, other settings would roll back again.
     has_trained = (config.run_directory / error.cluster / METRICS_FILE).exists()
     if not has_trained or config.train.resume_step is not None:

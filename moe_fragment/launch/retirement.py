@@ -13,12 +13,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from moe_fragment.catalog.pieces import Catalog
+from moe_fragment.catalog.restore import newest_state
+from moe_fragment.catalog.states import find_states
 from moe_fragment.launch import attach
 from moe_fragment.launch.fleet import launch
 from moe_fragment.launch.preflight import LaunchError, UnreachableError, validate_recipe
 from moe_fragment.launch.recipe_files import topology_file, yaml_editor
 from moe_fragment.launch.remote.connection import AgentConnection
-from moe_fragment.run_directory import lock_holder, stored_clusters
+from moe_fragment.launch.remote.survey import survey_sites
+from moe_fragment.run_directory import lock_holder, saved_steps, stored_clusters
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.cluster_list import check_change
 from moe_fragment.settings.fleet import FleetConfig
@@ -65,13 +69,14 @@ def retire(request: Retirement, *, quiet: bool, report: Callable[[str], object])
     if _is_edited(request, config):
         return overrides
     if request.cluster not in config.fleet().names:
-        raise ConfigError(
-            f"unknown cluster {request.cluster!r}, expected one of {', '.join(config.fleet().names)}"
-        )
+        known = ", ".join(map(_describe_cluster, config.fleet().clusters))
+        raise ConfigError(f"unknown cluster {request.cluster!r}, expected one of {known}")
     if not any(stored_clusters(config.run_directory / name) for name in config.fleet().names):
         raise ConfigError(f"{config.run_directory} holds no run; edit the topology instead")
     with _edited_copies(request, config) as (copies, changed):
         _check_hosts(request, config, changed)
+        if request.from_backup:
+            _check_backup(request, changed)
         if request.hosts:
             _stop_and_hand_over(request, config, quiet=quiet)
         for path, copy in copies.items():
@@ -93,6 +98,11 @@ def _is_edited(request: Retirement, config: FleetConfig) -> bool:
 def _cluster(config: FleetConfig, name: str) -> Cluster:
     topology = config.fleet()
     return topology.clusters[topology.index(name)]
+
+
+def _describe_cluster(cluster: Cluster) -> str:
+    hosts = _ssh_hosts(cluster)
+    return f"{cluster.name} (on {hosts[0]})" if hosts else cluster.name
 
 
 def _ssh_hosts(cluster: Cluster) -> list[str]:
@@ -217,6 +227,24 @@ def _check_hosts(request: Retirement, config: FleetConfig, changed: FleetConfig)
                 _connect(cluster)
             except LaunchError as error:
                 raise LaunchError(f"{error}\nNothing has changed. That cluster must take part") from None
+
+
+def _check_backup(request: Retirement, changed: FleetConfig) -> None:
+    """Raise `ConfigError` if the hosts of the changed fleet certainly lack some experts."""
+    name = request.cluster
+    if changed.remote_storage_path is not None or (request.hosts and name in changed.placement.reset_experts):
+        return
+    listings, unreachable = survey_sites(changed)
+    known = frozenset(listing.cluster for listing in listings if listing.pieces)
+    state = newest_state(find_states(Catalog(tuple(listings), known)))
+    if unreachable or state is None or not state.missing:
+        return
+    collected = saved_steps(changed.run_directory / name)
+    copy = f", such as {changed.run_directory / name} with step {max(collected):,}," if collected else ""
+    raise ConfigError(
+        f"no other cluster has a backup of the experts of cluster {name}. Nothing has changed. Put a copy of its run "
+        f"directory{copy} on another host, and name that host with --replace-with"
+    )
 
 
 def _connect(cluster: Cluster) -> None:

@@ -8,6 +8,9 @@ from moe_fragment.catalog.lost_experts import describe_loss, lost_clusters
 from moe_fragment.catalog.pieces import Catalog
 from moe_fragment.catalog.restore import Policy, plan_restore, restorable_states
 from moe_fragment.catalog.run import list_run
+from moe_fragment.launch.late_sites import max_unreachable, overrides_to_start_with
+from moe_fragment.launch.preflight import LaunchError
+from moe_fragment.launch.remote.survey import survey_sites
 from moe_fragment.prose import join_names
 from moe_fragment.run_directory import LAUNCHED_CONFIG
 from moe_fragment.schema import ConfigError
@@ -22,8 +25,9 @@ def rollback_overrides(config: FleetConfig, step: int | None, skip: tuple[int, i
 
     Raises:
         ConfigError: there is no such step.
+        LaunchError: a cluster is unreachable, and the fleet would not start without it.
     """
-    catalog = list_run([config.run_directory / name for name in config.fleet().names], with_remote=True)
+    catalog = _current_catalog(config)
     if step is None:
         assert skip is not None
         step = _step_of_same_request(config, skip) or _newest_step_before(config, catalog, skip[0])
@@ -32,6 +36,25 @@ def rollback_overrides(config: FleetConfig, step: int | None, skip: tuple[int, i
     if config.remote_storage_path is None:  # A bucket can have steps that no disk has.
         _check_restorable(config, catalog, step)
     return [f"train.resume_step={step}", *([f"train.skip_batches={json.dumps(skip)}"] if skip else [])]
+
+
+def _current_catalog(config: FleetConfig) -> Catalog:
+    """List the sites. An unreachable one is assumed to hold what it has last reported."""
+    listings, unreachable = survey_sites(config)
+    failed_over = config.placement.failed_over
+    needed = [name for name in unreachable if name not in failed_over]
+    if len(needed) > max_unreachable(config, failed_over):
+        remaining = len(config.fleet().names) - len(failed_over) - len(needed)
+        advice = "Repeat the command once it answers."
+        if remaining >= config.min_clusters and not config.mode.needs_all_clusters:
+            overrides = " ".join(overrides_to_start_with(remaining))
+            advice += (
+                f" Or add {overrides} to go on without it. Its backup is of a later step, so its experts then depend "
+                "on its own disk until it returns."
+            )
+        raise LaunchError(f"{unreachable[needed[0]]}\nNothing has changed. {advice}")
+    listings += list_run([config.run_directory / name for name in unreachable], with_remote=True).listings
+    return Catalog(tuple(listings), frozenset(listing.cluster for listing in listings))
 
 
 def _step_of_same_request(config: FleetConfig, skip: tuple[int, int]) -> int | None:

@@ -267,10 +267,10 @@ def _unhealthy(catalog: Catalog, safe_step: int) -> list[dict[str, Any]]:
 
 
 def _is_remnant(state: State, chosen: State | None) -> bool:
-    """Return whether `state` is an earlier step of which some clusters have already deleted their parts."""
+    """Return whether `state` is an earlier step of which some clusters have deleted or lost their parts."""
     if chosen is None or state.step >= chosen.step:
         return False
-    return state.is_unfinished or bool(state.missing & ~chosen.missing)
+    return state.is_unfinished or bool(state.ahead) or bool(state.missing & ~chosen.missing)
 
 
 def _newest_step(catalog: Catalog, cluster: str) -> int | None:

@@ -73,4 +73,6 @@ def learning_rate_warning(directory: Path, train: TrainConfig, step: int) -> str
     warning = f"the learning rate resumes at {new_rate:.3g} instead of {old_rate:.3g} ({changes})"
     if new_rate < old_rate:
         return warning
+    if train.schedule == before.schedule == "wsd" and old_rate < before.learning_rate == train.learning_rate:
+        return f"{warning}; to avoid the jump, roll back to a step before the decay"
     return f"{warning}; lower train.learning_rate to reduce the jump, or use train.schedule: constant"

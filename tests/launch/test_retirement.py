@@ -2,10 +2,12 @@
 
 import pytest
 
+from moe_fragment.catalog.pieces import Kind
 from moe_fragment.launch import retirement
 from moe_fragment.launch.retirement import Retirement, retire
 from moe_fragment.observe import RunWriter
 from moe_fragment.schema import ConfigError
+from tests.catalog.builders import catalog_of, piece
 
 TOPOLOGY = """\
 clusters:
@@ -34,6 +36,7 @@ placement:
 def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(retirement, "_connect", lambda cluster: None)
+    monkeypatch.setattr(retirement, "survey_sites", lambda config: ([], {}))
     (tmp_path / "train.py").touch()
     (tmp_path / "fleet.yaml").write_text(f"topology: sites.yaml\n{SETTINGS}")
     (tmp_path / "sites.yaml").write_text(TOPOLOGY)
@@ -72,7 +75,7 @@ def test_cluster_disappears_from_every_field_and_comments_stay(project, is_inlin
 @pytest.mark.parametrize(
     ("cluster", "overrides", "hosts", "message"),
     [
-        ("dan", [], [], "unknown cluster 'dan', expected one of ada, bob, cyd"),
+        ("dan", [], [], "unknown cluster 'dan', expected one of ada, bob .on oregon., cyd"),
         ("bob", ["fabric.min_clusters=3"], [], "fabric.min_clusters"),
         ("bob", ["topology.coordinator=oregon:29400"], [], "command line"),
         ("bob", ["name=other"], [], "holds no run"),
@@ -86,3 +89,17 @@ def test_refusal_changes_no_file(project, cluster, overrides, hosts, message):
     with pytest.raises(ConfigError, match=message):
         run(project, cluster, *overrides, hosts=hosts)
     assert contents(project) == before
+
+
+@pytest.mark.parametrize("hosts", [(), ["gpu-7"]])
+def test_nothing_changes_without_a_backup(project, monkeypatch, hosts):
+    names = ("ada", "bob", "cyd")
+    pieces = [piece(name, 40, ["bob"], clusters=names) for name in ("ada", "cyd")]
+    monkeypatch.setattr(retirement, "survey_sites", lambda _: ([*catalog_of(*pieces).listings], {}))
+    before = contents(project)
+    with pytest.raises(ConfigError, match="no other cluster has a backup of the experts of cluster bob"):
+        run(project, "bob", from_backup=True, hosts=hosts)
+    assert contents(project) == before
+    pieces.append(piece("bob", 20, clusters=names, kind=Kind.BACKUP, host="ada"))
+    run(project, "bob", from_backup=True, hosts=hosts)
+    assert contents(project) != before

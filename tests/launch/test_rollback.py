@@ -16,7 +16,7 @@ AFTER_LOST_DISK = [piece("ada", 20), *both(60, 80), piece("bob", 80, kind=Kind.B
 @pytest.fixture
 def overrides(tmp_path, monkeypatch):
     def choose(pieces, step=None, skip=None):
-        monkeypatch.setattr(rollback, "list_run", lambda *_, **__: catalog_of(*pieces))
+        monkeypatch.setattr(rollback, "survey_sites", lambda _: ([*catalog_of(*pieces).listings], {}))
         return rollback.rollback_overrides(load(recipe_for(tmp_path)), step, skip)
 
     return choose

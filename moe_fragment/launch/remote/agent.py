@@ -56,9 +56,11 @@ from moe_fragment.topology import Cluster
 
 RUN = "run"
 COPY = "copy"
+LIST = "list"
 RANKS = "ranks"
 COORDINATE = "lead"
-"""Values of a request's `do` field: run a cluster, copy its results, run one host's ranks, or run the coordinator."""
+"""Values of a request's `do` field: run a cluster, copy its results, list its checkpoints, run one host's ranks, or run
+the coordinator."""
 LEAVE = b"leave\n"
 END = b"end\n"
 """Commands on stdin: checkpoint and leave the fleet, or exit immediately."""
@@ -135,14 +137,19 @@ def _use_credentials(request: dict[str, Any]) -> None:
         os.environ.setdefault(TLS, tls)
 
 
+def send_listing(request: dict[str, Any], output: IO[bytes]) -> None:
+    """Write the listing of a cluster's checkpoints to `output`."""
+    output.write(LISTING.dump_json(list_directory(Path(request["directory"]).expanduser())) + b"\n")
+    output.flush()
+
+
 def send_results(request: dict[str, Any], output: IO[bytes]) -> None:
     """Send a cluster's logs and some of its checkpoints to `output`, for `moe-fragment collect`.
 
     First write the directory's listing, then read the paths of the chosen pieces from stdin.
     """
     directory = Path(request["directory"]).expanduser()
-    output.write(LISTING.dump_json(list_directory(directory)) + b"\n")
-    output.flush()
+    send_listing(request, output)
     chosen = [*map(Path, json.loads(_read_line()))]
     is_shared = has_token(directory, request["token"])
     sender = Sender(
@@ -275,6 +282,7 @@ def main() -> None:
         {
             RUN: run_cluster,
             COPY: send_results,
+            LIST: send_listing,
             RANKS: run_node,
             COORDINATE: run_coordinator,
             None: lambda *_: None,

@@ -22,7 +22,7 @@ from moe_fragment.launch.remote.agent import COPY, LOG
 from moe_fragment.launch.remote.connection import AgentConnection
 from moe_fragment.launch.remote.file_sync import all_files, inventory, receive, write, write_token
 from moe_fragment.observe.run_warnings import run_warnings
-from moe_fragment.run_directory import LAUNCHED_CONFIG, CheckpointError, make_directory
+from moe_fragment.run_directory import LAUNCHED_CONFIG, CheckpointError, lock_holder, make_directory
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.recipe import load_config
 from moe_fragment.topology import Cluster
@@ -102,15 +102,22 @@ def collect_for_export(run: Path, step: int | None) -> None:
     if not (run / LAUNCHED_CONFIG).is_file():
         return
     directories = sorted(run.glob("*/"))
-    reported = _find_state(list_run(directories, with_remote=True), step)
+    remote_catalog = list_run(directories, with_remote=True)
+    reported = _find_state(remote_catalog, step)
     local = _find_state(list_run(directories), step)
-    if reported is None or (
-        local and local.step == reported.step and not (local.missing and local.unconfirmed)
-    ):
+    if reported is None and local is None and step is not None and remote_catalog.pieces:
+        plan_restore(remote_catalog, policy=Policy(step=step))  # The error lists the steps of the sites.
+    if reported is None or (local and _is_as_complete(local, reported)):
         return
     config = load_config(run / LAUNCHED_CONFIG, [])
     if config.run_directory.resolve() == run.resolve() and not config.fleet().is_local:  # It may have moved.
         collect(config, step=step)
+
+
+def _is_as_complete(local: State, reported: State) -> bool:
+    """Return whether the local copy of a step lacks nothing that the sites have, such as newer experts."""
+    has_older_experts = not local.stale.items() <= reported.stale.items()
+    return local.step == reported.step and not (local.missing and local.unconfirmed) and not has_older_experts
 
 
 def _find_state(catalog: Catalog, step: int | None) -> State | None:
@@ -140,10 +147,15 @@ def _connect(config: FleetConfig, cluster: Cluster) -> AgentConnection:
 
 def _download(connection: AgentConnection, directory: Path, bar: tqdm) -> int:
     """Write all files received from the agent into `directory`, and return the number of bytes received."""
-    has_log, size = (directory / LOG).exists(), 0  # keep a local log: it has the output of both sides
+    has_log = (directory / LOG).exists()  # A local log has the output of both sides.
+    is_mirrored = (
+        lock_holder(directory.parent) is not None
+    )  # A second writer would corrupt the launcher's copies.
+    size = 0
     while (received := receive(connection.stdout)) is not None:
         chunk, data = received
-        if chunk.file != LOG or not has_log:
+        is_log = "/" not in chunk.file
+        if not (is_log and is_mirrored) and not (chunk.file == LOG and has_log):
             write(directory, chunk, data)
         bar.update(len(data))
         size += len(data)

@@ -70,6 +70,8 @@ def test_sites_are_replaced_and_retired(tmp_path):
         run.set_idle(True)
         run.start()
         run.wait_for_backups()
+        run.sites.run("export", f"runs/{NAME}", "--out", "early")
+        run.sites.run("collect", f"runs/{NAME}")
         topology = tmp_path / NAME / "topology.yaml"
         before = topology.read_text()
         replace = documented("retire new east --replace-with gpu-7", east="ssh-2", **{"gpu-7": SPARE})
@@ -94,6 +96,7 @@ def test_sites_are_replaced_and_retired(tmp_path):
         run.sites["west"].switch_off()
         del run.hosts["ssh-4"]
         run.wait_for_steps()
+        assert "Nothing has changed" in run.sites.run("rollback", NAME, "--skip", "9000", exit_code=1).output
         assert "add --from-backup" in run.sites.run("retire", NAME, "ssh-4", exit_code=1).output
         take_over(run, documented("retire new east --from-backup", east="ssh-4"))
         run.wait_for_steps()
