@@ -20,10 +20,10 @@ import torch
 from filelock import FileLock
 
 from benchmarks.fleet import ROOT, answer, command_line, say, table
+from benchmarks.seeds import format_seeds
 from benchmarks.sites.intents import SCORED_EXAMPLES, IntentModel, IntentTask
 from benchmarks.sites.methods import EXACT, METHODS
 from benchmarks.sites.simulation import Simulation
-from moe_fragment.observe.paired_comparison import margin_of_error
 from moe_fragment.settings.train import TrainConfig
 
 RECORDED = ROOT / "notebooks" / "recorded" / "sites" / "screening.csv"
@@ -42,7 +42,8 @@ COLUMNS = {
     "change, points": "{accuracy_change}",
 }
 LEGEND = (
-    "  change  against exact training at its best learning rate, paired by seed, with a 95 % interval\n\n"
+    "  change  against exact training at its best learning rate, paired by seed: the mean with a 95 % interval,\n"
+    "          or the values of fewer than three seeds\n\n"
     f"methods:\n{chr(10).join(f'  {name}: {method}' for name, method in METHODS.items())}"
 )
 
@@ -122,12 +123,8 @@ def summarize(rows: pd.DataFrame) -> list[dict[str, Any]]:
 
 
 def _describe(changes: pd.Series) -> str:
-    """Format the mean of the seeds that have a partner, with its margin of error."""
-    paired = changes.dropna().tolist()
-    if not paired:
-        return ""
-    mean = f"{sum(paired) / len(paired):+.1f}"
-    return f"{mean} ± {margin_of_error(paired):.1f}" if len(paired) > 1 else mean
+    """Format the changes of the seeds that have a partner."""
+    return format_seeds(changes.dropna().tolist(), "+.1f")
 
 
 def main(argv: list[str] | None = None) -> None:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from benchmarks.seeds import format_seeds
 from benchmarks.sites.screen import RECORDED as SCREENING
 from benchmarks.task.run import RECORDED, markdown_table
 from moe_fragment.viz.data.sites import read_site_results
@@ -13,6 +14,14 @@ ROOT = RECORDED.parents[2]
 @pytest.mark.parametrize("study", sorted(path.parent.name for path in RECORDED.glob("*/table.csv")))
 def test_manual_shows_every_recorded_study(study):
     assert markdown_table(RECORDED / study) in (ROOT / "docs/benchmarks/task.md").read_text()
+
+
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [([], ""), ([1.0], "+1.0"), ([1.0, -2.0], "+1.0, -2.0"), ([1.0, 2.0, 3.0], "+2.0 ± 2.5")],
+)
+def test_an_interval_needs_three_seeds(values, expected):
+    assert format_seeds(values, "+.1f") == expected
 
 
 def test_readme_shows_the_main_study():

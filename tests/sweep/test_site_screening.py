@@ -122,4 +122,4 @@ def test_changes_are_paired_with_the_best_exact_learning_rate():
     ]
     rows = pd.DataFrame(results, columns=["method", "learning_rate", "seed", "loss"])
     summary = screen.summarize(rows.assign(split="test", steps=1, batch=4, sites=4, accuracy=0.5))[-1]
-    assert (summary["loss_change"], summary["accuracy_change"]) == ("+10.0 ± 0.0", "+0.0 ± 0.0")
+    assert (summary["loss_change"], summary["accuracy_change"]) == ("+10.0, +10.0", "+0.0, +0.0")

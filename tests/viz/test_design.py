@@ -49,7 +49,7 @@ def test_losses_count_on_seeds_that_only_the_dense_reference_has(tmp_path):
 
 def test_loss_differences_are_paired_by_seed(tmp_path):
     text = study.differences(pd.read_csv(write(tmp_path, RUNS) / "study.csv"))
-    assert "| few | -0.225 ± 0.953 | +0.075 ± 0.318 |" in text
+    assert "| few | -0.150, -0.300 | +0.050, +0.100 |" in text
     assert "| few, on four-sites | -0.100 | +0.100 |" in text
 
 
