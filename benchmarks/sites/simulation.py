@@ -1,16 +1,14 @@
 """Simulates in one process how several sites train replicated weights with AdamW.
 
-The codecs, the error feedback and the learning-rate schedule are the package's own. With the methods that a recipe can
-select, the losses equal those of a real fleet. The simulation has no failures, and takes no account of time.
+The codecs, the error feedback and the learning-rate schedule are the package's own. The losses equal those of a real
+fleet. The simulation has no failures, and takes no account of time.
 """
 
 from __future__ import annotations
 
-import copy
-import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import torch
 
@@ -51,21 +49,6 @@ class Method:
     """Whether the sum is compressed too, without error feedback, as `sync.requantize` does."""
     overlap: int = 0
     """The number of steps, at most `every`, until a sync takes effect. Each site keeps its progress in these steps."""
-    prediction: Literal["momentum", "local"] | None = None
-    """If set, the sum of gradients is applied one step late. Until then, each site trains on weights that anticipate
-    it: with a provisional optimizer step on its `local` gradient, or on the `momentum` alone."""
-    outer_exponent: float = 0.0
-    """The mean update is multiplied by the number of sites to this power."""
-    keeps_norm: bool = False
-    """Whether the mean update is lengthened to the root mean square of the norms of the sites' updates."""
-    growth_steps: int | None = None
-    """If set, the interval starts at one step, and grows by one after each such number of steps, up to `every`."""
-
-    def is_due(self, step: int, previous: int) -> bool:
-        """Return whether a sync starts after `step`, counted from 1, if the last one started after `previous`."""
-        assert self.every is not None
-        limit = math.inf if self.growth_steps is None else 1 + previous // self.growth_steps
-        return step - previous >= min(self.every, limit)
 
 
 class Channel:
@@ -110,12 +93,6 @@ class Replica:
         self._optimizer.param_groups[0]["lr"] = learning_rate(self._config, step)
         self._optimizer.step()
 
-    def preview(self, step: int, gradient: torch.Tensor) -> torch.Tensor:
-        """Return the weights that `step` would give, without taking it."""
-        replica = copy.deepcopy(self)
-        replica.step(step, gradient)
-        return replica.weights
-
 
 class _Sync(NamedTuple):
     """An outer step that has been computed, but not yet applied."""
@@ -144,12 +121,7 @@ class Simulation:
 
     def train(self) -> Iterator[list[float]]:
         """Take all steps, and yield each site's mean loss after each."""
-        if self._method.every is not None:
-            steps = self._take_local_steps()
-        elif self._method.prediction is not None:
-            steps = self._sum_gradients_late()
-        else:
-            steps = self._sum_gradients()
+        steps = self._sum_gradients() if self._method.every is None else self._take_local_steps()
         for results in steps:
             yield [result.loss / result.tokens for result in results]
 
@@ -163,22 +135,8 @@ class Simulation:
             replica.step(step, self._exchange(gradients, [1.0] * self._sites))
             yield results
 
-    def _sum_gradients_late(self) -> Iterator[list[Backward]]:
-        replica = Replica(self.weights, self._config)
-        self.weights = replica.weights
-        predicted = [self.weights.clone()] * self._sites
-        for step in range(self._config.steps):
-            results = [self._task.backward(predicted[site], step, site) for site in range(self._sites)]
-            if self._method.prediction == "local":
-                predicted = [replica.preview(step, result.gradient / result.tokens) for result in results]
-            else:
-                predicted = [replica.preview(step, torch.zeros_like(self.weights))] * self._sites
-            tokens = sum(result.tokens for result in results)
-            gradients = [result.gradient / tokens for result in results]
-            replica.step(step, self._exchange(gradients, [1.0] * self._sites))
-            yield results
-
     def _take_local_steps(self) -> Iterator[list[Backward]]:
+        assert self._method.every is not None
         replicas = [Replica(self.weights, self._config) for _ in range(self._sites)]
         tokens = [0] * self._sites
         previous = 0
@@ -194,9 +152,9 @@ class Simulation:
             if pending is not None and (pending.due == step or is_last):
                 self._apply(pending, replicas)
                 pending = None
-            is_due = self._method.is_due(step, previous)
+            is_due = step - previous >= self._method.every
             if pending is None and (is_due or is_last):
-                pending = self._start(step, replicas, tokens, is_due=is_due, is_last=is_last)
+                pending = self._start(step, replicas, tokens, is_last=is_last)
                 tokens = [0] * self._sites
                 previous = step
                 if pending.due == step:
@@ -205,7 +163,7 @@ class Simulation:
             yield results
 
     def _start(
-        self, step: int, replicas: Sequence[Replica], tokens: Sequence[int], *, is_due: bool, is_last: bool
+        self, step: int, replicas: Sequence[Replica], tokens: Sequence[int], *, is_last: bool
     ) -> _Sync:
         """Average the sites' updates. The last sync of a run is not compressed, and includes the residuals."""
         updates = [self.weights - replica.weights for replica in replicas]
@@ -216,13 +174,9 @@ class Simulation:
         else:
             mean = self._exchange(updates, shares)
         self._shares = shares
-        outer_rate = self._sites**self._method.outer_exponent if is_due else 1.0
-        if self._method.keeps_norm and is_due:
-            square = sum(share * update.norm() ** 2 for share, update in zip(shares, updates, strict=True))
-            outer_rate = float((square.sqrt() / mean.norm()).clamp(1, sum(x * x for x in shares) ** -0.5))
         return _Sync(
             due=step if is_last else step + self._method.overlap,
-            global_weights=self.weights - outer_rate * mean,
+            global_weights=self.weights - mean,
             captured=[replica.weights.clone() for replica in replicas],
         )
 

@@ -45,7 +45,7 @@ def trained(task, method, sites):
     [
         Method(every=1, overlap=1),
         Method(every=3, overlap=2, codec="sign"),
-        Method(every=4, overlap=1, codec="int4", growth_steps=3),
+        Method(every=4, overlap=1, codec="int4"),
     ],
 )
 def test_every_local_update_reaches_the_model_once(method):
@@ -55,11 +55,6 @@ def test_every_local_update_reaches_the_model_once(method):
 
 def test_overlap_does_not_change_a_single_site():
     torch.testing.assert_close(trained(Bowl(), Method(every=2, overlap=2), 1), trained(Bowl(), Method(), 1))
-
-
-def test_outer_exponent_scales_the_mean_update():
-    scaled = trained(Slope(), Method(every=1, outer_exponent=0.5), 4)
-    torch.testing.assert_close(scaled, 2 * trained(Slope(), Method(every=1), 4))
 
 
 @pytest.fixture
