@@ -11,6 +11,7 @@ import pandas as pd
 import pytest
 from rich.console import Console
 
+from benchmarks.seeds import MIN_SEEDS_FOR_INTERVAL, format_seeds
 from moe_fragment.observe.paired_comparison import PairedLoss, paired
 from moe_fragment.sweep import build_table, print_table
 from moe_fragment.sweep.render import as_json
@@ -61,7 +62,9 @@ def test_documented_100x_compression_matches_the_data(name: str) -> None:
     sent = table.groupby("run")["trunk_bytes"].mean()
     assert sent["exact"] >= 100 * sent["pursuit"]
     for found in paired(table).values():
-        assert str(found) in (DOCS / "benchmarks" / "sync.md").read_text()
+        values = found.by_seed.values()
+        expected = str(found) if len(values) >= MIN_SEEDS_FOR_INTERVAL else format_seeds(values, "+.2f")
+        assert expected in (DOCS / "benchmarks" / "sync.md").read_text()
 
 
 def test_documented_dispatch_losses_match_the_data() -> None:
