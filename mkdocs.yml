@@ -101,6 +101,8 @@ nav:
       - reference/data-formats.md
       - reference/corpora.md
       - reference/weight-formats.md
+      - reference/export.md
+      - reference/jobs.md
       - reference/generated/exports.md
       - reference/generated/cost-model.md
       - reference/generated/cli.md

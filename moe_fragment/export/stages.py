@@ -75,7 +75,7 @@ class StageValidation(_Entry):
 
 
 class Stage(_Entry):
-    """One run. docs/how-to/export.md describes the fields; all but `step` may be unknown."""
+    """One run. docs/reference/export.md describes the fields; all but `step` may be unknown."""
 
     step: Count = 0
     trainer: Text | None = None
