@@ -260,7 +260,7 @@ class Checkpointer:
             identity=self.identity,
             evaluation=evaluation if evaluation is not None and evaluation.step == progress.step else None,
             masked=state.masks_lost_experts and not self._is_fleet_complete,
-            peft={} if state.info.base else peft_configs(state.model),
+            peft={} if state.info.base else peft_configs(state.model, state.shapes),
         )
         tensors = rank_tensors(state.shards, state.sync, state.model, rank, first=state.saves_buffers)
         return manifest, tensors | user_tensors

@@ -143,7 +143,7 @@ class Manifest:
     base: BaseRecord | None = None
     """The pretrained base model; None when training from scratch and in checkpoints of release 0.1."""
     peft: dict[str, Any] = field(default_factory=dict)
-    """Configuration of each peft adapter that a user's script added, by adapter name. Export needs it."""
+    """Configuration of each peft adapter that a user's script trains or keeps active, by name. Export needs it."""
     frozen: FrozenRecord | None = None
     """Identifies the frozen weights of a script. The key is omitted for recipes, and by releases that had no record."""
     compute_dtype: str = ""

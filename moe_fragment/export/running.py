@@ -24,7 +24,7 @@ from moe_fragment.export.errors import BASE_OPTION
 from moe_fragment.export.provenance import RunFiles
 from moe_fragment.export.result import Exported
 from moe_fragment.export.writing import write_model
-from moe_fragment.models.peft_support import PEFT_PREFIX
+from moe_fragment.models.peft_support import PEFT_PREFIX, adapter_of, unused_adapters
 from moe_fragment.models.pretrained.loading import GENERATION
 from moe_fragment.models.save_guard import is_sharded
 
@@ -75,6 +75,10 @@ class ModelWriter:
     ) -> list[str]:
         """Return the frozen tensors to take from the live model. `difference` is None if there is no base to read."""
         tensors = {name: tensor for record in records for name, tensor in record.tensors.items()}
+        if self.peft_model is None:
+            # Only peft writes several adapters. An export would mistake their tensors for those of the trained one.
+            unused = unused_adapters(self.state.model, self.state.shapes)
+            tensors = {name: tensor for name, tensor in tensors.items() if adapter_of(name) not in unused}
         adapters = set(getattr(self.state.model, "peft_config", ()))
         names = {name for name in tensors if adapters.intersection(name.split("."))}
         if not self.is_adapter:

@@ -17,6 +17,7 @@ from moe_fragment.checkpoint.consolidate import ConsolidatedModel
 from moe_fragment.checkpoint.format import CheckpointError, Manifest
 from moe_fragment.models.lora import Adapter, Adapters, base_name
 from moe_fragment.models.pretrained.adapter import BASE_PRESERVING_INITS
+from moe_fragment.prose import join_names
 from moe_fragment.schema import ConfigError, load_yaml
 
 
@@ -59,7 +60,11 @@ def restore_adapters(model: Any, manifest: Manifest) -> Adapters:
 
     fields, *others = manifest.peft.values()
     if others or fields["peft_type"] != "LORA":
-        raise _unsupported("several adapters" if others else f"a {fields['peft_type']} adapter")
+        raise _unsupported(
+            f"several adapters ({join_names(manifest.peft)})"
+            if others
+            else f"a {fields['peft_type']} adapter"
+        )
     # If the frozen weights are recorded, they are compared with the base model, whatever has changed them.
     if manifest.frozen is None and fields["init_lora_weights"] not in BASE_PRESERVING_INITS:
         raise _unsupported(

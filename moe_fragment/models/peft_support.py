@@ -7,6 +7,8 @@ experts into shared matrices, which cannot be sharded, so they are refused. Reci
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 
@@ -14,6 +16,7 @@ from torch import nn
 
 PEFT_PREFIX = "base_model.model."
 """Prefix that a `PeftModel` adds to the parameter names of the model that it wraps."""
+_ADAPTER_NAME = re.compile(r"\.(?:lora_\w+|modules_to_save|trainable_tokens_\w+)\.([^.]+)")
 
 
 def unwrap_peft(model: Any) -> Any:
@@ -21,9 +24,44 @@ def unwrap_peft(model: Any) -> Any:
     return model.get_base_model() if hasattr(model, "get_base_model") else model
 
 
-def peft_configs(model: Any) -> dict[str, Any]:
-    """Return the JSON-serializable configuration of each peft adapter of a model, by adapter name."""
-    configs = {name: config.to_dict() for name, config in getattr(model, "peft_config", {}).items()}
+def adapter_of(name: str) -> str | None:
+    """Return the LoRA adapter to which the parameter `name` belongs, if any."""
+    match = _ADAPTER_NAME.search(name)
+    return None if match is None else match[1]
+
+
+def unused_adapters(model: Any, trained: Iterable[str]) -> set[str]:
+    """Return the LoRA adapters that are neither trained nor active, such as the copy `ref` that TRL adds.
+
+    `trained` names the optimizer's parameters. `requires_grad` cannot tell them, because peft changes it whenever a
+    script activates another adapter.
+    """
+    configs = getattr(model, "peft_config", {})
+    if len(configs) < 2:
+        return set()
+    from peft.tuners.tuners_utils import BaseTunerLayer
+
+    used = {adapter_of(name) for name in trained}
+    for module in model.modules():
+        if isinstance(module, BaseTunerLayer):
+            used.update(module.active_adapters)
+    copied = {path for name in configs.keys() & used for path in configs[name].modules_to_save or ()}
+    # Even an inactive adapter changes the model if it repeats layers, or wraps modules that no other adapter copies.
+    return {
+        name
+        for name, config in configs.items()
+        if name not in used
+        and config.peft_type == "LORA"
+        and not config.layer_replication
+        and copied.issuperset(config.modules_to_save or ())
+    }
+
+
+def peft_configs(model: Any, trained: Iterable[str] = ()) -> dict[str, Any]:
+    """Return the JSON-serializable configuration of each peft adapter by name, except for the `unused_adapters`."""
+    unused = unused_adapters(model, trained)
+    adapters = getattr(model, "peft_config", {})
+    configs = {name: config.to_dict() for name, config in adapters.items() if name not in unused}
     text = json.dumps(configs, default=lambda value: sorted(value) if isinstance(value, set) else str(value))
     return dict(json.loads(text))
 

@@ -47,7 +47,7 @@ def train(model, buffers=()):
         steps={},
         shapes={name: list(value.shape) for name, value in trained.items()},
         sync={"ended": False, "again": False},
-        peft=peft_configs(inner),
+        peft=peft_configs(inner, trained),
     )
     tensors = {f"weight|{name}|0": value.flatten() for name, value in trained.items()}
     for name in buffers:
@@ -109,6 +109,28 @@ def test_merged_model_and_adapter_match_the_peft_model(options):
     assert_close(logits(load_plain(OUT)), expected)
     export(RUN, "adapter", adapter=True)
     assert_close(logits(peft.PeftModel.from_pretrained(load_plain(BASE), "adapter")), expected)
+
+
+def test_inactive_frozen_adapter_is_left_out():
+    model = peft.get_peft_model(load_plain(publish(BASE)), lora())
+    model.add_adapter("ref", lora(r=4, target_modules=["q_proj", "o_proj"], init_lora_weights=False))
+    expected = train(model)
+    export(RUN, OUT)
+    assert_close(logits(load_plain(OUT)), expected)
+    export(RUN, "adapter", adapter=True)
+    assert_close(logits(peft.PeftModel.from_pretrained(load_plain(BASE), "adapter")), expected)
+
+
+@pytest.mark.parametrize(("is_active", "is_trained"), [(True, False), (False, True)])
+def test_second_adapter_that_matters_is_refused(is_active, is_trained):
+    model = peft.get_peft_model(load_plain(publish(BASE)), lora())
+    model.add_adapter("other", lora(init_lora_weights=False))
+    if is_active:
+        model.base_model.set_adapter(["default", "other"])
+    model.set_requires_grad("other", is_trained)
+    train(model)
+    with pytest.raises(ConfigError, match=r"several adapters \(default and other\)"):
+        export(RUN, OUT)
 
 
 @pytest.mark.parametrize("options", [{"modules_to_save": ["lm_head"]}, {"bias": "all"}])

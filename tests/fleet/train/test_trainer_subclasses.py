@@ -4,13 +4,14 @@ import contextlib
 import random
 from collections import Counter
 from itertools import chain
+from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import torch
 from datasets import Dataset
-from peft import LoraConfig
+from peft import LoraConfig, PeftModel, get_peft_model
 from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, Trainer, TrainingArguments
 from trl import (
@@ -28,6 +29,7 @@ from trl import (
 from trl.trainer.utils import RepeatSampler
 
 from moe_fragment import ConfigError, RankInfo, RunLog
+from moe_fragment.export import export
 from moe_fragment.fabric import FAILED
 from moe_fragment.integrations.rollouts import Rollouts
 from tests.fleet.finetuning import save_base
@@ -44,6 +46,7 @@ from tests.fleet.train.trainers import (
     create,
     joined,
 )
+from tests.train.published import load_plain, logits
 
 PROMPTS = [f"prompt {letter}" for letter in "abcdefghijklm"]
 slow = pytest.mark.slow
@@ -278,7 +281,7 @@ def test_epoch_has_the_length_of_the_sampler(fleets, base, tmp_path):
     assert fleets(*SIZES).run(train_subclass, HalfTheRows, base, tmp_path) == [[2, 2], [2]]
 
 
-def preference_trainer(kind, base, home, fleet=None):
+def preference_trainer(kind, base, home, fleet=None, *, continues_adapter=False):
     rng = random.Random(0)
     answers = [" " + "".join(rng.choices("xyz", k=rng.randint(2, 8))) for _ in range(24)]
     arguments = {**TRL_ARGUMENTS, "per_device_train_batch_size": 2, "train_sampling_strategy": "sequential"}
@@ -289,6 +292,10 @@ def preference_trainer(kind, base, home, fleet=None):
         rows = {"prompt": PROMPTS[:12], "completion": answers[:12], "label": [True, True, False] * 4}
         config = KTOConfig(str(home / "output"), undesirable_weight=2.0, **arguments)
     lora = LoraConfig(task_type="CAUSAL_LM", target_modules=["q_proj", "v_proj"])
+    if continues_adapter:
+        lora.init_lora_weights = False
+        base = get_peft_model(load_plain(Path(base)), lora)
+        lora = None
     trainer_class = DPOTrainer if kind == "dpo" else KTOTrainer
     trainer = create(
         trainer_class, fleet, base, None, config, train_dataset=Dataset.from_dict(rows), peft_config=lora
@@ -313,6 +320,27 @@ def test_dpo_matches_plain_trl_with_unequal_shares_and_counts_tokens(fleets, bas
         assert_same_history(history, reference.state.log_history)
     per_epoch = sum(len(row["chosen_ids"]) + len(row["rejected_ids"]) for row in reference.train_dataset)
     assert RunLog(tmp_path / "run").summary()["tokens"] == 3 * per_epoch
+
+
+def continue_adapter(rank, base, home):
+    with joined(rank, home, {}) as fleet:
+        trainer = preference_trainer("dpo", base, home, fleet, continues_adapter=True)
+        assert trainer.model.peft_config.keys() == {"default", "ref"}
+        trainer.train()
+        fleet.save_model(home / "merged", merge=True)
+        with fleet.inference():
+            return logits(trainer.model)
+
+
+@slow
+def test_adapter_that_dpo_continues_is_exported_without_its_reference(fleets, base, tmp_path):
+    expected = fleets(*SIZES).run(continue_adapter, base, tmp_path)[0][0]
+    export(tmp_path / "run", tmp_path / "exported")
+    export(tmp_path / "run", tmp_path / "adapter", adapter=True)
+    torch.testing.assert_close(logits(load_plain(tmp_path / "merged")), expected)
+    torch.testing.assert_close(logits(load_plain(tmp_path / "exported")), expected)
+    adapted = PeftModel.from_pretrained(load_plain(Path(base)), tmp_path / "adapter")
+    torch.testing.assert_close(logits(adapted), expected)
 
 
 @slow
