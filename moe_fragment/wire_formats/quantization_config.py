@@ -40,7 +40,7 @@ def check_quantization(config: Mapping[str, Any]) -> None:
         method += f" {variant}"
     raise ValueError(
         f"the model is quantized with {method}, but only FP8, MXFP4, NVFP4 and compressed-tensors INT4 are "
-        "supported; use the unquantized release"
+        "supported; use the unquantized release. With LoRA, model.expert_quantization=int4 keeps its experts in 4 bits"
     )
 
 

@@ -83,7 +83,7 @@ def test_mxfp4_matches_transformers_and_reads_only_requested_experts(tmp_path: P
 @pytest.mark.parametrize(
     ("config", "suffix", "message"),
     [
-        ({"quant_method": "gptq"}, "_scale", "quantized with gptq, .* use the unquantized release"),
+        ({"quant_method": "gptq"}, "_scale", "with gptq, .* unquantized release.*expert_quantization=int4"),
         (COMPRESSED | {"format": "int-quantized"}, "_scale", "compressed-tensors int-quantized"),
         (BLOCK_FP8, "_other", "weight_scale_inv is missing"),
         (BLOCK_FP8 | {"weight_block_size": [8, 8]}, "_scale_inv", "contradicts quantization_config"),
