@@ -5,6 +5,7 @@ The user's overrides are applied after each of these, so they both inform and wi
 
 from __future__ import annotations
 
+import itertools
 from dataclasses import replace
 from typing import Any
 
@@ -136,8 +137,12 @@ def plan(
     scope = replace(
         scope_of(recipe), survives_cluster_loss=survives_cluster_loss, sync=request.given_sync(recipe)
     )
-    for length in lengths:
-        planner = VariantPlanner(request, with_length(length), sample, fleet, scope)
+    scopes = [scope]
+    if scope.pipelines and recipe.model.pretrained and recipe.train.sample_tokens:
+        # The user has asked for samples, which a pipeline cannot generate.
+        scopes.insert(0, replace(scope, pipelines=False))
+    for length, allowed in itertools.product(lengths, scopes):
+        planner = VariantPlanner(request, with_length(length), sample, fleet, allowed)
         if (chosen := planner.choose()) is not None:
             return _plan_variant(planner, chosen, fleet)
     raise ConfigError(_describe_misfit(planner, fleet))

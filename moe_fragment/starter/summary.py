@@ -204,7 +204,12 @@ def _describe_evaluation(proposal: Proposal, row: PlanRow, sample: LengthSample)
 def _describe_samples(proposal: Proposal, row: PlanRow) -> str:
     recipe = proposal.recipe
     if not can_generate(recipe):
-        return "none, because a pipeline cannot generate"
+        reason = "none, because a pipeline cannot generate"
+        if not proposal.is_planned or not recipe.model.pretrained:
+            return reason
+        if recipe.train.sample_tokens:
+            return f"{reason}, and no other layout fits"
+        return f"{reason}; to prefer a layout that can, add to init train.sample_tokens=32"
     if tokens := recipe.train.sample_tokens:
         if proposal.sample is not None and not proposal.sample.is_examples:
             return f"continuations of held-out text by up to {tokens:,} tokens, at each evaluation"

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from moe_fragment import Recipe
-from tests.starter.workspace import BUCKET, GRANITE, QWEN, TINY, write_chats
+from moe_fragment.train.sampling import can_generate
+from tests.starter.workspace import BUCKET, FLEETS, GRANITE, QWEN, TINY, write_chats
 
 INIT = ("init", "tune", "--data=chats.jsonl", "--model")
 
@@ -45,3 +46,14 @@ def test_samples_are_left_out_where_a_token_takes_seconds(run):
     token_s = float(re.search(r"samples none; .* each token would take about ([\d.]+) s", out)[1])
     assert token_s == pytest.approx(48 * 1.5 * 0.06, rel=0.1)
     assert predicted_percent(out) <= 5
+
+
+@pytest.mark.slow
+def test_asking_for_samples_avoids_a_pipeline(run):
+    write_chats(Path("chats.jsonl"), rows=20_000, longest=1500)
+    out = run(*INIT, QWEN, *FLEETS["two-clouds"]).out
+    assert Recipe.load("tune").stages > 1
+    override = re.search(r"samples none, because a pipeline cannot generate; .* add to init (\S+)", out)[1]
+    out = run("init", "sampled", "--data=chats.jsonl", "--model", QWEN, *FLEETS["two-clouds"], override).out
+    assert can_generate(Recipe.load("sampled"))
+    assert "samples answers of up to 32 tokens" in out
