@@ -116,6 +116,7 @@ def _dimensions(model: Any, experts: Sequence[ExpertLayer]) -> dict[str, Any]:
     layers, routed, ends = _count(model, experts)
     sparse = [layers.pop(layer.index) for layer in experts]
     dense = list(layers.values())
+    largest = _largest_trunk_weight(model, experts)
     vocab_size, hidden_size = embedding.shape
     fields: dict[str, Any] = {
         "hidden_size": hidden_size,
@@ -129,6 +130,7 @@ def _dimensions(model: Any, experts: Sequence[ExpertLayer]) -> dict[str, Any]:
             "sparse_layer": _mean(sparse),
             "expert": routed.total() // (len(experts) * num_experts) if experts else 0,
             "ends": ends,
+            "outsized_weight": largest if largest > max(_mean(dense), _mean(sparse)) else 0,
         },
     }
     if experts and experts[0].index < len(dense):
@@ -214,6 +216,13 @@ def _count(
         elif parameter is not embedding and parameter is not head:
             ends += parameter.numel()
     return layers, routed, ends
+
+
+def _largest_trunk_weight(model: Any, experts: Sequence[ExpertLayer]) -> int:
+    """Return the size of the largest parameter other than the routed experts, the embedding and the LM head."""
+    excluded = {id(weight) for layer in experts for _, weight in layer.stacked()}
+    excluded |= {id(model.get_input_embeddings().weight), id(model.get_output_embeddings().weight)}
+    return max(weight.numel() for weight in model.parameters() if id(weight) not in excluded)
 
 
 def _frozen_expert_weights(experts: Sequence[ExpertLayer]) -> int:

@@ -34,6 +34,9 @@ class ParameterCounts(Section):
     """Parameters per routed expert; 0 if there is none."""
     ends: Whole
     """Parameters outside the decoder layers, embedding and head, such as the final norm."""
+    outsized_weight: Whole = 0
+    """Parameters of the trunk's largest tensor other than the embedding and the head, if it exceeds an average layer;
+    otherwise 0. The other counts include it. An example is the n-gram table in one layer of Qwen3.8."""
 
 
 class Trainable(Section):

@@ -315,7 +315,7 @@ class _Rank:
             if stage.sparse
             else 0.0
         )
-        reading = LOADING_BYTES * max(stack, self.counts.embedding)
+        reading = LOADING_BYTES * max(stack, self.counts.embedding, self.counts.outsized_weight)
         if self.on_cpu:
             return frozen + max(weights + reading, 2 * weights)
         flat = self.candidate.zero in (1, 2) and frozen + 2 * weights > self.site.memory_bytes

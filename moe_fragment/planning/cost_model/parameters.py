@@ -32,6 +32,8 @@ class Parameters:
     one_sparse_layer: int
     """Parameters of one MoE layer, excluding routed experts; 0 if there is none."""
     last_norm: int
+    outsized_weight: int = 0
+    """Parameters of a single tensor that exceeds an average layer; 0 if there is none. The other counts include it."""
 
     @property
     def trunk(self) -> int:
@@ -88,6 +90,7 @@ class TrainableParameters:
     one_dense_layer: float
     one_sparse_layer: float
     matmul: float
+    outsized_weight: int = 0
 
     @property
     def total(self) -> int:
@@ -112,6 +115,7 @@ def count_trainable(shape: ModelShape, layers: range | None = None) -> Trainable
     dense = slice(layers.start - first_moe, layers.stop - end_moe)
     sparse = slice(shape.dense_layers + first_moe, shape.dense_layers + end_moe)
     head_matrix = given.head + (given.embedding if counts.is_tied else 0)
+    may_train_outsized = max(*given.layers, given.ends) >= counts.outsized_weight
     return TrainableParameters(
         trunk=sum(given.layers) + given.embedding + given.head + given.ends,
         experts=shape.num_experts * sum(given.expert),
@@ -123,6 +127,7 @@ def count_trainable(shape: ModelShape, layers: range | None = None) -> Trainable
         one_dense_layer=fmean(given.layers[dense] or (0,)),
         one_sparse_layer=fmean(given.layers[sparse] or (0,)),
         matmul=sum(given.layers) + shape.top_k * sum(given.expert) + head_matrix + given.ends,
+        outsized_weight=counts.outsized_weight if may_train_outsized else 0,
     )
 
 
@@ -187,6 +192,7 @@ def count(shape: ModelShape) -> Parameters:
         one_dense_layer=one_dense_layer if shape.dense_layers else 0,
         one_sparse_layer=one_sparse_layer if sparse else 0,
         last_norm=norm,
+        outsized_weight=shape.counted.outsized_weight if shape.counted else 0,
     )
 
 

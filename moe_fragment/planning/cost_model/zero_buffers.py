@@ -56,16 +56,18 @@ class ZeroBuffers:
         With expert parallelism, the experts are kept outside the DeepSpeed engine and are not counted.
         """
         ends = stage.end_parameters(counts, tied=not self.counts.head)
-        return stage.layer_parameters(counts, self.partitioned_experts) + ends
+        # Averages give a stage only its share of an outsized weight, but any stage may be the one that holds it.
+        other_layers = 1 - (stage.dense + stage.sparse) / self.job.model.num_layers
+        outsized = other_layers * counts.outsized_weight
+        return stage.layer_parameters(counts, self.partitioned_experts) + ends + outsized
 
     def largest_layer(self, counts: Parameters | TrainableParameters) -> float:
         """Return the largest number of parameters that ZeRO manages in any one layer.
 
         With expert parallelism, the experts are kept outside the DeepSpeed engine and are not counted.
         """
-        return max(
-            counts.one_dense_layer, counts.one_sparse_layer + self.partitioned_experts * counts.one_expert
-        )
+        sparse_layer = counts.one_sparse_layer + self.partitioned_experts * counts.one_expert
+        return max(counts.one_dense_layer, sparse_layer, counts.outsized_weight)
 
     def backward_workspace(self, stage: StageLayers, trained: TrainableParameters) -> float:
         """Return a micro-batch's temporary bytes for weight gradients, reduction buckets and gathered parameters."""
@@ -112,7 +114,8 @@ class ZeroBuffers:
         if not zero:
             return 0.0
         if self.has_bf16_optimizer:  # It converts one gradient at a time to fp32.
-            return 4.0 * max(size for size, _ in self.gradient_tensors(stage, trained))
+            sizes = (size for size, _ in self.gradient_tensors(stage, trained))
+            return 4.0 * max(*sizes, trained.outsized_weight)
         allocated, filled = self.bucket_bytes(shared)
         if zero == 3:
             return allocated

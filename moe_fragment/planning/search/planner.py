@@ -10,6 +10,7 @@ from typing import Literal, get_args
 
 from moe_fragment.planning.candidate import Candidate
 from moe_fragment.planning.candidate_rules import allows, allows_exchange
+from moe_fragment.planning.cost_model.activations import ITEM_BYTES
 from moe_fragment.planning.cost_model.memory import USABLE_SHARE
 from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.fleet import Fleet
@@ -297,6 +298,12 @@ def no_plan_message(job: Job, fleet: Fleet, search: Search) -> str:
     problem = f"{count(job.model).total / 1e9:.4g} billion parameters do not fit"
     if job.expert_format is not None:
         problem += f", even with model.expert_quantization={job.expert_quantization}"
+    outsized_bytes = count(job.model).outsized_weight * ITEM_BYTES[job.dtype]
+    if outsized_bytes > USABLE_SHARE * fullest.memory_bytes:
+        return (
+            f"{problem}: a single weight takes {outsized_bytes / 1e9:.4g} GB, and a rank must hold it whole, even "
+            f"under ZeRO-3. A rank of {fullest.name} has {fullest.memory_bytes / 1e9:.4g} GB (10% is reserved)"
+        )
     fits_device = used.total <= USABLE_SHARE * fullest.memory_bytes
     for memory, site in nearest:
         if fits_device and memory.host > (site.host_memory_bytes or math.inf):

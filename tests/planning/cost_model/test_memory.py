@@ -18,7 +18,7 @@ from moe_fragment.planning.cost_model.parameters import count
 from moe_fragment.planning.cost_model.zero_buffers import BUCKET
 from moe_fragment.planning.fleet import Site
 from moe_fragment.planning.job import Job
-from moe_fragment.planning.shape import ModelShape, from_transformers
+from moe_fragment.planning.shape import ModelShape, ParameterCounts, Trainable, from_transformers
 from moe_fragment.schema import FieldError
 from moe_fragment.settings.activation_checkpointing import Level
 
@@ -58,6 +58,18 @@ def single_cluster(shape: ModelShape, **changes: Any) -> tuple[Job, Candidate]:
 def rank_memory(shape: ModelShape, ranks: int = 8, **changes: Any) -> Memory:
     job, candidate = single_cluster(shape, **changes)
     return memory(job, site(ranks), candidate, experts_held=shape.num_experts, cluster=0)
+
+
+@pytest.mark.parametrize("layout", [{"zero": 3}, {"zero": 1, "stages": 8}], ids=["ZeRO-3", "pipeline"])
+def test_some_rank_holds_an_outsized_weight_whole(layout: dict[str, int]) -> None:
+    table = 50_000_000_000
+    layers = LLAMA_3_8B.num_layers
+    counted = ParameterCounts(
+        dense_layer=table // layers, sparse_layer=0, expert=0, ends=0, outsized_weight=table
+    )
+    adapters = Trainable(layers=(1000,) * layers, expert=(0,) * layers)
+    shape = LLAMA_3_8B.model_copy(update={"counted": counted, "trainable": adapters})
+    assert 2 * table < rank_memory(shape, **layout).total < 3 * table
 
 
 def test_llama_3_8b_parameter_count() -> None:
