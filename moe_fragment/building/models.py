@@ -11,6 +11,7 @@ from transformers import CONFIG_MAPPING, AutoModelForCausalLM, PreTrainedTokeniz
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
 from moe_fragment.models.activation_checkpointing import recompute_layers
 from moe_fragment.models.attention.decoder import attention_implementation
+from moe_fragment.models.build_failure import describe_missing_field
 from moe_fragment.models.materialize import Weights
 from moe_fragment.models.meta_init import DeferredInit, DeferredWeights
 from moe_fragment.models.packing import supports_documents
@@ -108,7 +109,8 @@ def build_meta_model(configuration: Any, attention: str) -> Any:
         reason = str(error).strip().partition("\n")[0].partition(". ")[0].removesuffix(".")
     try:
         plain = build("eager")
-    except Exception:
+    except Exception as error:
+        reason = describe_missing_field(configuration, error) or reason
         raise ConfigError(
             f"model.architecture: transformers cannot build {configuration.model_type} as a causal language model: "
             f"{reason}"

@@ -18,6 +18,7 @@ from transformers import AutoModelForCausalLM
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
 from moe_fragment.experts.frozen import PROJECTIONS
+from moe_fragment.models.build_failure import describe_missing_field
 from moe_fragment.models.moe_layers import TOP_K, ExpertLayer, expert_layers, top_k_of
 from moe_fragment.models.pretrained.config import causal_lm_config, native_model_type
 from moe_fragment.models.tracing.layers import trace_model
@@ -104,7 +105,7 @@ def _build(configuration: Any) -> Any:
     except Exception as error:  # Model code can raise any exception type.
         raise ConfigError(
             f"{configuration.model_type}: transformers cannot build a causal language model from this "
-            f"configuration: {_first_line(error)}"
+            f"configuration: {describe_missing_field(configuration, error) or _first_line(error)}"
         ) from None
 
 

@@ -67,6 +67,13 @@ class Conversions:
         converter = self.converter(pattern)
         return name if len(converter.target_patterns) == 1 and _stacks_experts(converter) else None
 
+    def runs_on_cpu(self, key: str) -> bool:
+        """Return whether the model uses the tensor `key`, and transformers insists on converting it on the CPU."""
+        name, pattern = self.target(key)
+        if pattern is None or name not in self.state:
+            return False
+        return bool(getattr(self.converter(pattern), "force_cpu", False))
+
     def converter(self, pattern: str | None) -> Any:
         """Return the `WeightConverter` that has the source `pattern`."""
         return next(rule for rule in self._converters if pattern in rule.source_patterns)

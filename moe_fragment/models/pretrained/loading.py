@@ -19,6 +19,7 @@ from transformers.utils import cached_file
 
 import moe_fragment.models.register  # noqa: F401 (registers the model type)
 from moe_fragment.models.attention.decoder import attention_implementation
+from moe_fragment.models.build_failure import describe_missing_field
 from moe_fragment.models.materialize import materialize
 from moe_fragment.models.pretrained.adapter import StoredAdapter
 from moe_fragment.models.pretrained.completeness import check_complete
@@ -42,6 +43,10 @@ from moe_fragment.settings.model import LoraLayout
 from moe_fragment.wire_formats.quantization_config import check_quantization, take_quantization
 
 GENERATION = "generation_config.json"
+
+
+class _MissingFieldError(Exception):
+    """A configuration leaves a field unset that its model needs."""
 
 
 class Pretrained:
@@ -86,7 +91,7 @@ class Pretrained:
             self.config = self._parse(self.config_json)
             """The transformers configuration of the model that is trained."""
             if self.overrides:
-                self._check_shapes_are_kept()
+                self._check_shapes_are_kept(content)
         except ConfigError:
             raise
         except Exception as error:  # each family validates its fields in its own way
@@ -182,8 +187,19 @@ class Pretrained:
         config.name_or_path = self.name
         return config
 
-    def _check_shapes_are_kept(self) -> None:
-        before, after = _shapes(self._original), _shapes(self.config)
+    def _check_shapes_are_kept(self, content: Json) -> None:
+        after = _shapes(self.config)
+        try:
+            before = _shapes(self._original)
+        except _MissingFieldError:
+            # The overrides supply the field. Only the weight files can show that its value is wrong.
+            supplied = {
+                field: value
+                for field, value in self.overrides.items()
+                if getattr(self._original, field, None) is None
+            }
+            self._original = self._parse(apply_overrides(content, supplied))
+            before = _shapes(self._original)
         if self.new_token_ids:
             before = self._grow_shapes(before)
         for name in before | after:
@@ -254,8 +270,13 @@ def _common_dtype(stored: Mapping[str, LazyTensor]) -> torch.dtype:
 
 
 def _shapes(config: Any) -> dict[str, list[int]]:
-    with torch.device("meta"):
-        model = AutoModelForCausalLM.from_config(deepcopy(config), attn_implementation="eager")
+    try:
+        with torch.device("meta"):
+            model = AutoModelForCausalLM.from_config(deepcopy(config), attn_implementation="eager")
+    except TypeError as error:
+        if problem := describe_missing_field(config, error):
+            raise _MissingFieldError(problem) from None
+        raise
     return {name: list(tensor.shape) for name, tensor in model.state_dict().items()}
 
 

@@ -247,7 +247,17 @@ class StoredWeights:
                 first = as_stored(self.tensors[keys[name]])
                 if _are_copies(first, as_stored(self.tensors[keys[source]])):
                     del keys[name]
-        shapes |= {name: self._meta_tensor(key).shape for name, key in keys.items()}
+        # Transformers copies the result of some conversions to the CPU, which fails for a meta tensor. It therefore
+        # gets their results, such as the n-gram table of Qwen3.8, whose shards are concatenated.
+        converted: dict[str, list[str]] = defaultdict(list)
+        for name, key in keys.items():
+            if conversions.runs_on_cpu(key):
+                converted[conversions.target(key).name].append(key)
+            else:
+                shapes[name] = self._meta_tensor(key).shape
+        for target, parts in converted.items():
+            results = conversions.convert(target, parts, self._meta_tensor)
+            shapes |= {name: result.shape for name, result in results.items()}
         return {name: _Header(shape) for name, shape in shapes.items()}
 
     def _published_experts(self, name: str) -> PublishedExperts | None:

@@ -11,16 +11,19 @@ from transformers import AutoModelForCausalLM
 
 from benchmarks.models.fine_tune import TOLERANCE, fine_tune
 from benchmarks.models.published import publish, refusal
-from benchmarks.models.reference import compute_logits, relative_error
+from benchmarks.models.reference import compute_logits, load_model, relative_error
 from benchmarks.models.shrink import VISION_SIZES
 from benchmarks.weights.stored_formats import published_format
+from moe_fragment.building.models import build_meta_model
 from moe_fragment.export import export
 from moe_fragment.models.moe_layers import top_k_of
 from moe_fragment.models.pretrained.config import add_version_4_keys, apply_overrides, causal_lm_config
+from moe_fragment.models.pretrained.loading import Pretrained, load_weights
 from moe_fragment.models.shape import shape_of_dict
+from moe_fragment.schema import ConfigError
 from tests.export.test_tokens import follow_card
 from tests.fleet.harness import Fleets
-from tests.train.published import finetune
+from tests.train.published import edit_config, edit_tensors, finetune, tensors_of
 
 SIZES = {"vocab_size": 320, "hidden_size": 64, "intermediate_size": 32, "moe_intermediate_size": 32}
 LATENT = SIZES | {
@@ -96,6 +99,42 @@ MINIMAX_M3 = {
     },
 }
 """Only the multimodal class of transformers knows the names of its tensors."""
+QWEN_3_8 = {
+    "model_type": "qwen4_exp",
+    "tie_word_embeddings": False,
+    "text_config": SIZES
+    | {
+        "model_type": "qwen4_exp_text",
+        "num_hidden_layers": 2,
+        "layer_types": ["linear_attention", "linear_attention"],
+        "linear_num_key_heads": 2,
+        "linear_num_value_heads": 2,
+        "linear_key_head_dim": 8,
+        "linear_value_head_dim": 8,
+        "num_attention_heads": 2,
+        "num_key_value_heads": 2,
+        "num_experts": 4,
+        "num_experts_per_tok": 3,
+        "shared_expert_intermediate_size": 32,
+        "hc_lowrank": 8,
+        "eos_token_id": 257,
+        "ple_layer_ids": [2],
+        "ple_embed_dim": 64,
+        "ngram_vocab_size_base": 500,
+        "split_ngram_parts": 16,
+    },
+}
+"""One layer has an n-gram table, which is stored in shards."""
+HUNYUAN = SIZES | {
+    "model_type": "hunyuan",
+    "architectures": ["HunYuanMoEV1ForCausalLM"],
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+    "num_experts": 4,
+    "moe_topk": [3, 3],
+    "rope_scaling": {"type": "dynamic", "alpha": 1000.0, "factor": 1.0},
+}
+"""It lacks `head_dim`, without which transformers cannot build it."""
 MODELS = pytest.mark.parametrize(
     "content",
     [GEMMA_4, KIMI_K2, MISTRAL_SMALL_4, MINIMAX_M3],
@@ -130,6 +169,64 @@ def test_the_card_of_an_adapter_loads_it_onto_the_base(content: dict[str, Any], 
     export(tmp_path / "run", tmp_path / "adapter", adapter=True)
     loaded = follow_card(tmp_path / "adapter")["model"].float()
     assert relative_error(compute_logits(loaded), compute_logits(trained)) < TOLERANCE
+
+
+@pytest.mark.slow
+def test_a_table_that_is_stored_in_shards_is_loaded_and_exported(tmp_path: Path) -> None:
+    base, plain = publish(QWEN_3_8, "plain", tmp_path)
+    loaded = load_weights(str(base), attention="eager")
+    assert relative_error(compute_logits(loaded), compute_logits(load_model(plain))) < TOLERANCE
+    trained = finetune(tmp_path, base, freeze=["experts"])
+    export(tmp_path / "run", tmp_path / "out")
+    assert relative_error(compute_logits(load_model(tmp_path / "out")), compute_logits(trained)) < TOLERANCE
+
+    shard = next(key for key in tensors_of(base) if ".shard_11." in key)
+    edit_tensors(base, {shard: None})
+    with pytest.raises(ConfigError, match="ngram_embedding.* of shape"):
+        Pretrained(str(base)).open_weights()
+
+
+@pytest.mark.slow
+def test_init_refuses_a_weight_that_no_rank_can_hold(tmp_path: Path) -> None:
+    table = {"ngram_vocab_size_base": 20_000_000, "ple_embed_dim": 4096}
+    layers = {"num_hidden_layers": 48, "layer_types": ["linear_attention"] * 48}
+    content = QWEN_3_8 | {"text_config": QWEN_3_8["text_config"] | table | layers}
+    assert "a single weight takes 163.8 GB" in refusal("lab/model", content, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("content", "field"),
+    [
+        (HUNYUAN, "head_dim"),
+        (LATENT | {"model_type": "dots1", "first_k_dense_replace": 0}, "n_shared_experts"),
+    ],
+    ids=["hunyuan", "dots1"],
+)
+def test_a_missing_field_is_named(content: dict[str, Any], field: str, tmp_path: Path) -> None:
+    cause = f"lacks {field}, .* set model.config.{field}"
+    with pytest.raises(ConfigError, match=cause):
+        shape_of_dict(content)
+    with pytest.raises(ConfigError, match=cause):
+        build_meta_model(causal_lm_config(content), "sdpa")
+    (tmp_path / "config.json").write_text(json.dumps(content))
+    with pytest.raises(ConfigError, match=cause):
+        Pretrained(str(tmp_path), {"num_hidden_layers": 1})
+
+
+@pytest.mark.slow
+def test_an_override_supplies_a_missing_field(tmp_path: Path) -> None:
+    base, plain = publish(HUNYUAN | {"head_dim": 32}, "plain", tmp_path)
+    edit_config(base, "head_dim")
+    loaded = load_weights(str(base), attention="eager", overrides={"head_dim": 32})
+    assert relative_error(compute_logits(loaded), compute_logits(load_model(plain))) < TOLERANCE
+    trained = finetune(tmp_path, base, config={"head_dim": 32}, lora={"target_modules": ["o_proj"]})
+    export(tmp_path / "run", tmp_path / "out")
+    assert relative_error(compute_logits(load_model(tmp_path / "out")), compute_logits(trained)) < TOLERANCE
+
+    with pytest.raises(ConfigError, match="of shape .* expected"):
+        Pretrained(str(base), {"head_dim": 16}).open_weights()
+    with pytest.raises(ConfigError, match="changes the shape"):
+        Pretrained(str(base), {"head_dim": 32, "num_experts": 3})
 
 
 def test_the_keys_for_transformers_4_keep_a_derived_rotary_factor() -> None:
