@@ -18,6 +18,7 @@ from transformers import AutoModelForCausalLM
 
 import moe_fragment.models.register  # noqa: F401 (makes the model type known)
 from moe_fragment.experts.frozen import PROJECTIONS
+from moe_fragment.models.build_failure import describe_missing_field
 from moe_fragment.models.moe_layers import TOP_K, ExpertLayer, expert_layers, top_k_of
 from moe_fragment.models.pretrained.config import causal_lm_config, native_model_type
 from moe_fragment.models.tracing.layers import trace_model
@@ -104,7 +105,7 @@ def _build(configuration: Any) -> Any:
     except Exception as error:  # Model code can raise any exception type.
         raise ConfigError(
             f"{configuration.model_type}: transformers cannot build a causal language model from this "
-            f"configuration: {_first_line(error)}"
+            f"configuration: {describe_missing_field(configuration, error) or _first_line(error)}"
         ) from None
 
 
@@ -116,6 +117,7 @@ def _dimensions(model: Any, experts: Sequence[ExpertLayer]) -> dict[str, Any]:
     layers, routed, ends = _count(model, experts)
     sparse = [layers.pop(layer.index) for layer in experts]
     dense = list(layers.values())
+    largest = _largest_trunk_weight(model, experts)
     vocab_size, hidden_size = embedding.shape
     fields: dict[str, Any] = {
         "hidden_size": hidden_size,
@@ -129,6 +131,7 @@ def _dimensions(model: Any, experts: Sequence[ExpertLayer]) -> dict[str, Any]:
             "sparse_layer": _mean(sparse),
             "expert": routed.total() // (len(experts) * num_experts) if experts else 0,
             "ends": ends,
+            "outsized_weight": largest if largest > max(_mean(dense), _mean(sparse)) else 0,
         },
     }
     if experts and experts[0].index < len(dense):
@@ -214,6 +217,13 @@ def _count(
         elif parameter is not embedding and parameter is not head:
             ends += parameter.numel()
     return layers, routed, ends
+
+
+def _largest_trunk_weight(model: Any, experts: Sequence[ExpertLayer]) -> int:
+    """Return the size of the largest parameter other than the routed experts, the embedding and the LM head."""
+    excluded = {id(weight) for layer in experts for _, weight in layer.stacked()}
+    excluded |= {id(model.get_input_embeddings().weight), id(model.get_output_embeddings().weight)}
+    return max(weight.numel() for weight in model.parameters() if id(weight) not in excluded)
 
 
 def _frozen_expert_weights(experts: Sequence[ExpertLayer]) -> int:
