@@ -127,6 +127,15 @@ def has_custom_code(name: str, revision: str | None = None) -> bool:
     return isinstance(classes, list) or "AutoTokenizer" in classes
 
 
+def is_own_tokenizer(directory: Path) -> bool:
+    """Return whether a directory holds the byte tokenizer or one that `init` has trained."""
+    try:
+        config = json.loads((directory / "tokenizer_config.json").read_bytes())
+    except (OSError, ValueError):
+        return False
+    return config.get("bos_token") == BOS and config.get("pad_token") == PAD
+
+
 def _refuse_custom_code(name: str, revision: str | None, field: str) -> None:
     if has_custom_code(name, revision):
         raise ConfigError(

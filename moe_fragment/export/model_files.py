@@ -23,6 +23,7 @@ from moe_fragment.models.pretrained.config import Json, add_version_4_keys
 from moe_fragment.units import format_size
 
 StateDict = dict[str, torch.Tensor]
+HEAD = "lm_head.weight"
 _PATTERN = "model{suffix}.safetensors"
 _SHARD_SIZE = "50GB"
 """Maximum size of one weight file, the same as transformers' default."""
@@ -42,16 +43,26 @@ def by_layer(state: Mapping[str, torch.Tensor]) -> dict[str, StateDict]:
     return layers
 
 
-def save_by_layer(model: PreTrainedModel, read: Callable[[Sequence[str]], StateDict], out: Path) -> None:
+def save_by_layer(
+    model: PreTrainedModel,
+    read: Callable[[Sequence[str]], StateDict],
+    out: Path,
+    *,
+    stores_head: bool = False,
+) -> None:
     """Write the weight files that `save_pretrained` would write, one layer at a time.
 
     Args:
         model: A model on the meta device, which defines the stored dtypes.
         read: Takes the name prefixes of some decoder layers and returns their weights. The empty prefix stands for all
             tensors outside the decoder layers. Each prefix is requested once.
+        stores_head: Whether to write the head even if it is tied to the embedding.
     """
     left_out = {*model.all_tied_weights_keys, *(model._keys_to_ignore_on_save or ())}
     state = {name: tensor for name, tensor in model.state_dict().items() if name not in left_out}
+    embedding = model.all_tied_weights_keys.get(HEAD) if stores_head else None
+    if embedding is not None:
+        state[HEAD] = torch.empty_like(state[embedding])
     layers = by_layer(state)
     stored = revert_weight_conversion(model, state)
     parts = [[layer] for layer in layers]
@@ -62,6 +73,8 @@ def save_by_layer(model: PreTrainedModel, read: Callable[[Sequence[str]], StateD
 
     def convert(part: Sequence[str]) -> StateDict:
         values = {name: tensor.to(state[name].dtype) for name, tensor in read(part).items() if name in state}
+        if embedding in values:
+            values[HEAD] = values[embedding]
         return dict(revert_weight_conversion(model, values))
 
     write_weights(stored, map(convert, parts), out)

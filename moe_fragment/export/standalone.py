@@ -21,6 +21,7 @@ from moe_fragment.export.model_files import StateDict, by_layer, save_by_layer, 
 from moe_fragment.export.result import Exported
 from moe_fragment.export.rounding import Rounder, read_initial
 from moe_fragment.export.script_runs import MergedWeights
+from moe_fragment.export.serving.support import NEVER_TIED
 from moe_fragment.models.configuration import FragmentMoeConfig
 from moe_fragment.models.pretrained.config import remove_mtp_layers
 from moe_fragment.models.pretrained.loading import GENERATION
@@ -78,7 +79,7 @@ def write_standalone(
     def read(keys: Sequence[str]) -> StateDict:
         return convert({name: read_rounded(name) for key in keys for name in layers.get(key, ())})
 
-    save_by_layer(model, read, out)
+    save_by_layer(model, read, out, stores_head=config.model_type in NEVER_TIED)
     if not (out / GENERATION).exists():
         model.generation_config.save_pretrained(out)
     architecture = type(model).__name__

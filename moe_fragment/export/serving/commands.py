@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.data.tokenizer import has_custom_code
+from safetensors import safe_open
+
+from moe_fragment.data.tokenizer import has_custom_code, is_own_tokenizer
+from moe_fragment.export.model_files import HEAD
 from moe_fragment.export.result import Exported, Serving
-from moe_fragment.export.serving.layouts import FAMILIES, LLAMA_CPP, SERVERS, SGLANG, VLLM
+from moe_fragment.export.serving.layouts import LLAMA_CPP, SGLANG, VLLM
+from moe_fragment.export.serving.support import server_support
+from moe_fragment.export.serving.vllm_plugin import write_vllm_plugin
 from moe_fragment.models.pretrained.loading import GENERATION, Pretrained
 
 VLLM_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)
@@ -29,39 +34,48 @@ def adapter_directory(out: Path, server: str) -> Path:
 
 
 def serve_model(exported: Exported, base: Pretrained | None) -> list[Serving]:
-    """Return how each server runs a whole exported model."""
+    """Return how each server runs a whole exported model. Add vLLM's plugin to the export if it needs one."""
     out = exported.path
-    if exported.needs_remote_code:
-        return [Serving(server, note="no server implements FragmentMoe") for server in SERVERS]
-    config = _read_json(out / "config.json")
-    note = "" if config["model_type"] in FAMILIES else f"if it implements {exported.architecture}"
-    gguf = out / "model.gguf"
+    support = server_support(
+        _read_json(out / "config.json"),
+        exported.architecture,
+        has_head=_has_head(out),
+        has_own_tokenizer=is_own_tokenizer(out),
+    )
     # Unless told otherwise, vLLM casts fp32 weights to bf16, llama.cpp to fp16, and SGLang to either of them.
     lossy = exported.fidelity.lossy_casts
-    options = [*_trust_options(out), *(["--dtype", "float32"] if lossy else [])]
-    convert = _shell(
-        [*_CONVERT_MODEL, out, "--outfile", gguf, *(["--outtype", "f32"] if "float16" in lossy else [])]
-    )
-    llama_server = _shell(["llama-server", "--model", gguf, *_llama_cpp_stop_options(out, base)])
-    llama_cpp_note = note if base else "if its converter knows the architecture and the tokenizer"
-    servings = [
-        Serving(VLLM, [_shell(["vllm", "serve", out, *options])], note),
-        Serving(SGLANG, [_shell(["sglang", "serve", "--model-path", out, *options])], note),
-        Serving(LLAMA_CPP, [convert, llama_server], llama_cpp_note),
+
+    def options(server: str) -> Command:
+        needed = dict.fromkeys([*support[server].options, *_trust_options(out)])
+        return [*needed, *(["--dtype", "float32"] if lossy else [])]
+
+    gguf = out / "model.gguf"
+    commands: dict[str, list[Command]] = {
+        VLLM: [["vllm", "serve", out, *options(VLLM)]],
+        SGLANG: [["sglang", "serve", "--model-path", out, *options(SGLANG)]],
+        LLAMA_CPP: [
+            [*_CONVERT_MODEL, out, "--outfile", gguf, *(["--outtype", "f32"] if "float16" in lossy else [])],
+            ["llama-server", "--model", gguf, *_llama_cpp_stop_options(out, base)],
+        ],
+    }
+    if support[VLLM].needs_plugin:
+        commands[VLLM].insert(0, ["pip", "install", write_vllm_plugin(out)])
+    return [
+        Serving(
+            server,
+            [] if entry.obstacle else [*map(_shell, commands[server])],
+            entry.obstacle or entry.condition,
+        )
+        for server, entry in support.items()
     ]
-    unable = _servers_without_dense_layers(config)
-    reason = f"its {exported.architecture} does not support this pattern of dense and MoE layers"
-    return [Serving(entry.server, note=reason) if entry.server in unable else entry for entry in servings]
 
 
-def _servers_without_dense_layers(config: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the servers that would expect experts in a dense layer, as of vLLM 0.36.0 and SGLang 1.0.1."""
-    if config["model_type"] in ("qwen2_moe", "qwen3_moe"):
-        has_dense_layers = config.get("mlp_only_layers") or config.get("decoder_sparse_step", 1) > 1
-        return (SGLANG,) if has_dense_layers else ()
-    if config["model_type"] == "hy_v3" and "first_k_dense_replace" not in config:
-        return (VLLM, SGLANG)
-    return ()
+def _has_head(out: Path) -> bool:
+    for path in out.glob("*.safetensors"):
+        with safe_open(path, "pt") as file:
+            if HEAD in file.keys():  # noqa: SIM118 (not a mapping)
+                return True
+    return False
 
 
 def serve_adapter(server: str, out: Path, base: Pretrained, rank: int, keys: Iterable[str]) -> Serving:

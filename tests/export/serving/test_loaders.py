@@ -3,40 +3,17 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from collections.abc import Callable
 from functools import cache
-from pathlib import Path
 
 import pytest
 
 from moe_fragment.export.serving.commands import adapter_directory
 from moe_fragment.export.serving.layouts import SGLANG, VLLM
 from tests.export.serving.exports import cases, commands, export_both
+from tests.export.serving.loader_process import MARKS, run_loader
 
-PACKAGES = Path(os.environ.get("SERVER_LOADERS") or Path(sys.prefix, "server-loaders"))
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.timeout(600),
-    pytest.mark.xdist_group("server-loaders"),
-    pytest.mark.skipif(
-        not PACKAGES.is_dir(), reason="vLLM and SGLang are missing; run `make server-loaders`"
-    ),
-]
-_ENVIRONMENT = {
-    "PYTHONPATH": os.pathsep.join([str(Path(__file__).parents[3]), str(PACKAGES)]),
-    "CUDA_VISIBLE_DEVICES": "",
-    "OMP_NUM_THREADS": "1",
-    "VLLM_TARGET_DEVICE": "cpu",
-    # The servers must neither report usage nor look for this machine's address.
-    "HF_HUB_OFFLINE": "1",
-    "VLLM_NO_USAGE_STATS": "1",
-    "VLLM_HOST_IP": "127.0.0.1",
-    "SGLANG_HOST_IP": "127.0.0.1",
-    "GLOO_SOCKET_IFNAME": "lo",
-}
+pytestmark = MARKS
 Errors = Callable[[str], dict[str, str]]
 
 
@@ -58,12 +35,8 @@ def errors(tmp_path_factory: pytest.TempPathFactory) -> Errors:
         pairs["peft"] = [merged, [word.replace(directory, str(peft)) for word in adapted]]
         pairs["another adapter"] = [merged, pairs["qwen3_moe experts"][1]]
         (home / "commands.json").write_text(json.dumps(pairs))
-        module = f"tests.export.serving.loaders.run_{server.lower()}"
-        subprocess.run(
-            [sys.executable, "-m", module, home / "commands.json", home / "errors.json"],
-            env={**os.environ, **_ENVIRONMENT, "HOME": str(home)},
-            check=False,  # A failure is cached too, so that it is not repeated for every case.
-        )
+        # A failure is cached too, so that it is not repeated for every case.
+        run_loader(f"run_{server.lower()}", home, home / "commands.json", home / "errors.json")
         return json.loads((home / "errors.json").read_text()) if (home / "errors.json").exists() else {}
 
     return load_all

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 from unittest.mock import MagicMock, patch
 
@@ -13,6 +15,16 @@ from tests.export.serving.loaders.harness import MockPackages, Weights, compare_
 
 def load(command: list[str]) -> Weights:
     """Return the weights with which a `vllm serve` command would compute."""
+    with loaded_model(command, torch.float16) as (model, config, arguments):
+        weights = dict(model.named_parameters())
+        if arguments.lora_modules:
+            _merge_adapter(model, config, arguments.lora_modules[0])
+    return weights
+
+
+@contextmanager
+def loaded_model(command: list[str], dtype: torch.dtype) -> Iterator[tuple[Any, Any, Any]]:
+    """Provide the model that a `vllm serve` command loads, with vLLM's configuration and the parsed arguments."""
     from vllm import distributed
     from vllm.config import set_current_vllm_config
     from vllm.engine.arg_utils import AsyncEngineArgs
@@ -23,21 +35,18 @@ def load(command: list[str]) -> Weights:
     from vllm.utils.argparse_utils import FlexibleArgumentParser
     from vllm.utils.torch_utils import set_default_torch_dtype
 
-    options = ["--dtype", "float16", "--enforce-eager", "--language-model-only"]
+    options = ["--dtype", str(dtype).removeprefix("torch."), "--enforce-eager", "--language-model-only"]
     arguments = make_arg_parser(FlexibleArgumentParser()).parse_args([*command[2:], *options])
     arguments.model = arguments.model_tag
     config = AsyncEngineArgs.from_cli_args(arguments).create_engine_config()
     assert cached_tokenizer_from_config(config.model_config).encode("a")
-    with set_current_vllm_config(config), set_default_torch_dtype(torch.float16):
+    with set_current_vllm_config(config), set_default_torch_dtype(dtype):
         if not distributed.model_parallel_is_initialized():
             distributed.init_distributed_environment(1, 0, f"file://{sys.argv[2]}.store", 0, "gloo")
             distributed.initialize_model_parallel()
         model = initialize_model(config)
         get_model_loader(config.load_config).load_weights(model, config.model_config)
-        weights = dict(model.named_parameters())
-        if arguments.lora_modules:
-            _merge_adapter(model, config, arguments.lora_modules[0])
-    return weights
+        yield model, config, arguments
 
 
 def _merge_adapter(model: Any, config: Any, adapter: Any) -> None:
@@ -69,7 +78,9 @@ def _add(weight: torch.Tensor, a_slices: Any, b_slices: Any) -> None:
     weight += torch.cat(updates, dim=-2).view_as(weight)
 
 
-def main() -> None:
+@contextmanager
+def without_kernels() -> Iterator[None]:
+    """Let vLLM's CUDA build configure a model for the CPU."""
     sys.meta_path.insert(0, MockPackages("torchvision._meta_registrations", "xgrammar"))
     from vllm.model_executor.layers.fused_moe import unquantized_fused_moe_method as method
     from vllm.model_executor.models import registry
@@ -81,8 +92,9 @@ def main() -> None:
         patch.object(method, "select_unquantized_moe_backend", return_value=backend),
         patch.object(registry, "_run_in_subprocess", lambda function: function()),
     ):
-        compare_all(load)
+        yield
 
 
 if __name__ == "__main__":
-    main()
+    with without_kernels():
+        compare_all(load)
