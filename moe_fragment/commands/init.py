@@ -231,8 +231,7 @@ def write_finetune(
     _report("sampling the data and planning")
     with heavy_imports():
         from moe_fragment.starter.annealing import annealing_notes
-        from moe_fragment.starter.datasets import with_datasets
-        from moe_fragment.starter.finetune import propose
+        from moe_fragment.starter.finetune import propose_stage
         from moe_fragment.starter.hardware import find_hardware
         from moe_fragment.starter.request import Request
         from moe_fragment.starter.stage import open_stage
@@ -254,8 +253,7 @@ def write_finetune(
             bucket=bucket or stage.bucket,
             overrides=overrides,
         )
-        request = with_datasets(request, sources)
-        proposal = propose(request)
+        request, proposal = propose_stage(request, sources)
         stage.check_new_run(proposal.recipe)
         warnings = [*stage.source.warnings, *check_weights(proposal.recipe)]
         notes = (

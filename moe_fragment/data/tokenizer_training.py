@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerFast
 
+from moe_fragment.data.chat_format import CHAT_TEMPLATE, reserved_tokens
 from moe_fragment.data.corpora.documents import UNIT_BYTES
 from moe_fragment.data.corpora.probes import PROBE_BYTES, probe
 from moe_fragment.data.corpora.source_files import SourceFiles
@@ -28,11 +29,12 @@ _WORDS = r"[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\
 
 
 def train_tokenizer(data: DataConfig, vocab_size: int) -> PreTrainedTokenizerFast:
-    """Return a lossless tokenizer with up to `vocab_size` tokens. The result is deterministic.
+    """Return a lossless tokenizer with up to `vocab_size` tokens and a chat template. The result is deterministic.
 
     Raises:
         ConfigError: a dataset is unreadable, or holds no text.
     """
+    reserved = reserved_tokens(vocab_size)
     backend = Tokenizer(models.BPE())
     backend.pre_tokenizer = pre_tokenizers.Sequence(
         [
@@ -44,7 +46,7 @@ def train_tokenizer(data: DataConfig, vocab_size: int) -> PreTrainedTokenizerFas
     trainer = trainers.BpeTrainer(
         vocab_size=vocab_size,
         min_frequency=2,
-        special_tokens=[BOS, EOS, PAD],
+        special_tokens=[BOS, EOS, PAD, *reserved],
         initial_alphabet=pre_tokenizers.ByteLevel.alphabet(),
         max_token_length=_MAX_TOKEN_BYTES,
         show_progress=False,
@@ -56,6 +58,8 @@ def train_tokenizer(data: DataConfig, vocab_size: int) -> PreTrainedTokenizerFas
         bos_token=BOS,
         eos_token=EOS,
         pad_token=PAD,
+        extra_special_tokens=reserved,
+        chat_template=CHAT_TEMPLATE,
         split_special_tokens=True,
         clean_up_tokenization_spaces=False,
     )

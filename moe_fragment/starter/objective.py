@@ -10,6 +10,7 @@ from moe_fragment.planning.search.result import PlanRow
 from moe_fragment.schema import ConfigError
 from moe_fragment.settings.objectives import SFT
 from moe_fragment.settings.recipe import Recipe
+from moe_fragment.starter.own_model import OwnModel
 
 
 def preference_datasets(recipe: Recipe) -> list[str]:
@@ -27,15 +28,17 @@ def preference_datasets(recipe: Recipe) -> list[str]:
     return names
 
 
-def default_learning_rate(recipe: Recipe) -> float:
-    """Return the usual peak learning rate of the recipe's objective."""
+def default_learning_rate(recipe: Recipe, own_model: OwnModel | None = None) -> float:
+    """Return the usual peak learning rate of the recipe's objective, adapted to a model of our own."""
     objective = recipe.objective
-    return objective.full_learning_rate if recipe.model.lora is None else objective.lora_learning_rate
+    rate = objective.full_learning_rate if recipe.model.lora is None else objective.lora_learning_rate
+    return rate if own_model is None else own_model.rate_factor(recipe) * rate
 
 
-def planned_learning_rate(recipe: Recipe, row: PlanRow) -> float:
+def planned_learning_rate(recipe: Recipe, row: PlanRow, own_model: OwnModel | None = None) -> float:
     """Return the usual learning rate, adapted to the sync strategy of the plan `row`."""
-    return float(f"{learning_rate_factor(row.job, row.candidate) * default_learning_rate(recipe):.2g}")
+    rate = learning_rate_factor(row.job, row.candidate) * default_learning_rate(recipe, own_model)
+    return float(f"{rate:.2g}")
 
 
 def objective_fields(recipe: Recipe) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.search.fine_tuning import MEASURED_EVERY
 from moe_fragment.planning.search.recommend import (
     Recommendation,
+    Scope,
     best_single_cluster,
     describe_failure,
     describe_missing_hardware,
@@ -47,6 +48,10 @@ from moe_fragment.train.preflight.review import predict_recipe
 _DEFAULT_LENGTH = 1024
 
 
+class MisfitError(ConfigError):
+    """No plan fits in the memory of the fleet."""
+
+
 def default_fields(request: Request) -> dict[str, Any]:
     """Return the fields from which planning starts."""
     if request.sets("topology"):
@@ -55,6 +60,8 @@ def default_fields(request: Request) -> dict[str, Any]:
     weights: dict[str, Any] = {"pretrained": request.model, "lora": {"r": DEFAULT_RANK}}
     if request.model is None:
         weights = {}
+    elif request.trains_all_weights:
+        weights = {"pretrained": request.model}
     elif request.adapter is not None or request.sets("model.adapter"):
         weights = {"pretrained": request.model, "adapter": request.adapter}
     fields: dict[str, Any] = {
@@ -81,6 +88,8 @@ def default_fields(request: Request) -> dict[str, Any]:
             "weight_decay": 0,
         },
     }
+    if request.trains_all_weights and request.own_model and request.own_model.optimizer:
+        fields["train"]["optimizer"] = request.own_model.optimizer
     if request.bucket is not None:
         fields["train"]["remote_storage"] = request.bucket
     if topology.coordinator is None and any(cluster.is_on_platform for cluster in topology.clusters):
@@ -136,11 +145,19 @@ def plan(
     scope = replace(
         scope_of(recipe), survives_cluster_loss=survives_cluster_loss, sync=request.given_sync(recipe)
     )
+    if _keeps_experts_pinned(request, fleet, scope):
+        scope = replace(scope, placements="dispatch")
     for length in lengths:
         planner = VariantPlanner(request, with_length(length), sample, fleet, scope)
         if (chosen := planner.choose()) is not None:
             return _plan_variant(planner, chosen, fleet)
-    raise ConfigError(_describe_misfit(planner, fleet))
+    raise MisfitError(_describe_misfit(planner, fleet))
+
+
+def _keeps_experts_pinned(request: Request, fleet: Fleet, scope: Scope) -> bool:
+    """Return whether the model was trained with token dispatch, and this fleet can go on like that."""
+    is_pinned = request.own_model is not None and request.own_model.has_pinned_experts
+    return is_pinned and len(fleet.sites) > 1 and not scope.object_store and scope.sync is None
 
 
 def _with_replicated_adapters(recipe: Recipe, request: Request, sample: LengthSample, fleet: Fleet) -> Recipe:

@@ -15,6 +15,7 @@ from moe_fragment.schema import dump_yaml
 from moe_fragment.settings.data import CORPUS
 from moe_fragment.shipped import RECIPE_FILE
 from moe_fragment.starter.objective import default_learning_rate
+from moe_fragment.starter.own_model import OwnModel
 from moe_fragment.starter.proposal import Proposal
 from moe_fragment.starter.request import Request
 from moe_fragment.starter.workload import truncated_fraction
@@ -124,6 +125,8 @@ def recipe_files(request: Request, proposal: Proposal, data_path: str | None = N
     if data_path is not None and not request.sets("data.domains"):
         fields["data"]["domains"]["train"]["files"] = data_path
     reasons = {**_REASONS, **_specific_reasons(proposal), **proposal.reasons}
+    if request.own_model is not None:
+        reasons = {**reasons, **_own_model_reasons(request.own_model, proposal), **proposal.reasons}
     if strategy := request.implied_strategy:
         reasons[f"sync.strategy={strategy}"] = "not exact: your sync settings need local steps"
     if request.origin is not None:
@@ -138,6 +141,16 @@ def recipe_files(request: Request, proposal: Proposal, data_path: str | None = N
         del fields["model"]
     ordered = {name: fields[name] for name in _ORDER if name in fields} | fields
     return {RECIPE_FILE: _HEADING + "\n".join(_lines(ordered, find_reason)) + "\n", **files}
+
+
+def _own_model_reasons(model: OwnModel, proposal: Proposal) -> dict[str, str]:
+    reasons = {
+        "train.optimizer": "as in pre-training",
+        "model.lora.trainable_token_indices": "the chat tokens, which pre-training has not seen",
+    }
+    if model.rate_factor(proposal.recipe) > 1:
+        reasons["train.learning_rate"] = f"follows from the peak of pre-training, {model.peak_rate:g}"
+    return reasons
 
 
 def _specific_reasons(proposal: Proposal) -> dict[str, str]:

@@ -16,6 +16,7 @@ from moe_fragment.settings.sync import SyncConfig
 from moe_fragment.shipped import RECIPE_FILE
 from moe_fragment.starter.budget import Budget
 from moe_fragment.starter.hardware import Hardware
+from moe_fragment.starter.own_model import OwnModel
 from moe_fragment.train.preflight.planned_recipe import PLANNED_SECTIONS, written_fields
 
 LAYOUT_SECTIONS = tuple(section for section in PLANNED_SECTIONS if section != "sync")
@@ -47,6 +48,10 @@ class Request:
     size: float | None = None
     """The total parameters of a new model."""
     budget: Budget | None = None
+    own_model: OwnModel | None = None
+    """How `model` was pre-trained, if this package did that."""
+    trains_all_weights: bool = False
+    """Whether a pretrained model is fine-tuned without LoRA by default."""
 
     @property
     def domains(self) -> dict[str, dict[str, Any]]:

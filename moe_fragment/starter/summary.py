@@ -31,6 +31,7 @@ from moe_fragment.starter.evaluation_cost import dispatch_s, generated_token_s
 from moe_fragment.starter.long_run import describe_milestones
 from moe_fragment.starter.proposal import Proposal, count_steps
 from moe_fragment.starter.request import LAYOUT_SECTIONS
+from moe_fragment.starter.servers import describe_servers
 from moe_fragment.starter.site_loss import bucket_advice, site_loss_lines
 from moe_fragment.starter.validation import evaluated_sequences, predicted_fraction
 from moe_fragment.starter.workload import truncated_fraction
@@ -109,6 +110,7 @@ def summary_lines(proposal: Proposal) -> Iterator[str]:
     if proposal.recipe.model.pretrained is None:
         sizes = f"{format_count(figures['parameters'])} parameters, {format_count(figures['active_parameters'])} active"
         yield f"model   {', '.join(filter(None, [sizes, proposal.architecture]))}"
+        yield f"serves  {describe_servers(proposal.recipe)}"
     yield f"mode    {_describe_method(row)}, {row.placement} ({'exact' if figures['is_exact'] else 'not exact'})"
     if loss := _describe_loss(row.penalty):
         yield f"loss    {loss}"

@@ -117,7 +117,7 @@ class VariantPlanner:
     def final_plans(self, variant: Variant) -> tuple[PlanRow, ...]:
         """Like `plans`, from a wider search. Only a variant that needs pinning or a pipeline tries every placement."""
         rows = self.plans(variant)
-        if len(self._fleet.sites) == 1:
+        if len(self._fleet.sites) == 1 or self.scope.placements == "dispatch":
             return rows
         scope = replace(self.scope, placements="common" if rows[0].candidate.replicates_model else "all")
         self._plans[variant] = rank_plans(self.job(variant), self._fleet, scope)
@@ -162,6 +162,8 @@ class VariantPlanner:
 
     def _search(self, variant: Variant) -> tuple[PlanRow, ...]:
         job = self.job(variant)
+        if self.scope.placements == "dispatch":
+            return rank_plans(job, self._fleet, self.scope)
         # If a variant that syncs more per token is best with replicated experts, so is this one, provided that it fits.
         may_replicate = any(
             rows and rows[0].candidate.replicates_model and _syncs_at_least(rows[0].job, job)

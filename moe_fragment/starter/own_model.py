@@ -1,0 +1,54 @@
+"""Recognizes a model that this package has pre-trained, and derives the defaults of its next stage."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+
+from moe_fragment.export.stages import STAGES_FILE, parse_stages
+from moe_fragment.settings.objectives import SFT
+from moe_fragment.settings.recipe import Recipe
+
+_FULL_RATE_FRACTION = 0.1
+"""Of the peak rate of pre-training. Llama 2 fine-tunes at 0.07 to 0.13 of it (arXiv:2307.09288)."""
+_LORA_RATE_FRACTION = 1.0
+_OPTIMIZERS = ("adamw", "muon")
+
+
+@dataclass(frozen=True, kw_only=True)
+class OwnModel:
+    """How a model was pre-trained."""
+
+    optimizer: str | None
+    peak_rate: float | None
+    has_pinned_experts: bool
+    """Whether its latest stage dispatched tokens to the experts of other clusters."""
+
+    @staticmethod
+    def read(directory: str) -> OwnModel | None:
+        """Read the training stages of an export. Return None unless the first one trained it from scratch."""
+        try:
+            entries = json.loads(Path(directory, STAGES_FILE).read_bytes())
+        except (OSError, ValueError, RecursionError):
+            return None
+        stages, _ = parse_stages(entries if isinstance(entries, list) else [])
+        if not stages or stages[0].method != "from scratch":
+            return None
+        optimizer = stages[0].settings.get("train.optimizer")
+        rate = stages[0].settings.get("train.learning_rate")
+        latest = stages[-1]
+        is_spread = (latest.clusters or 1) > 1 and latest.settings.get("placement.policy") != "replicated"
+        return OwnModel(
+            optimizer=optimizer if optimizer in _OPTIMIZERS else None,
+            peak_rate=rate if isinstance(rate, float) and rate > 0 else None,
+            has_pinned_experts=is_spread and latest.settings.get("experts.exchange") == "tokens",
+        )
+
+    def rate_factor(self, recipe: Recipe) -> float:
+        """Return the factor on an objective's usual learning rate, which suits large published models."""
+        if self.peak_rate is None:
+            return 1.0
+        if recipe.model.lora is None:
+            return max(1.0, _FULL_RATE_FRACTION * self.peak_rate / SFT.full_learning_rate)
+        return max(1.0, _LORA_RATE_FRACTION * self.peak_rate / SFT.lora_learning_rate)
