@@ -14,6 +14,7 @@ from moe_fragment.planning.fleet import Fleet
 from moe_fragment.planning.search.fine_tuning import MEASURED_EVERY
 from moe_fragment.planning.search.recommend import (
     Recommendation,
+    Scope,
     best_single_cluster,
     describe_failure,
     describe_missing_hardware,
@@ -48,6 +49,10 @@ from moe_fragment.train.preflight.review import predict_recipe
 _DEFAULT_LENGTH = 1024
 
 
+class MisfitError(ConfigError):
+    """No plan fits in the memory of the fleet."""
+
+
 def default_fields(request: Request) -> dict[str, Any]:
     """Return the fields from which planning starts."""
     if request.sets("topology"):
@@ -56,6 +61,8 @@ def default_fields(request: Request) -> dict[str, Any]:
     weights: dict[str, Any] = {"pretrained": request.model, "lora": {"r": DEFAULT_RANK}}
     if request.model is None:
         weights = {}
+    elif request.trains_all_weights:
+        weights = {"pretrained": request.model}
     elif request.adapter is not None or request.sets("model.adapter"):
         weights = {"pretrained": request.model, "adapter": request.adapter}
     fields: dict[str, Any] = {
@@ -82,6 +89,8 @@ def default_fields(request: Request) -> dict[str, Any]:
             "weight_decay": 0,
         },
     }
+    if request.trains_all_weights and request.own_model and request.own_model.optimizer:
+        fields["train"]["optimizer"] = request.own_model.optimizer
     if request.bucket is not None:
         fields["train"]["remote_storage"] = request.bucket
     if topology.coordinator is None and any(cluster.is_on_platform for cluster in topology.clusters):
@@ -137,6 +146,8 @@ def plan(
     scope = replace(
         scope_of(recipe), survives_cluster_loss=survives_cluster_loss, sync=request.given_sync(recipe)
     )
+    if _keeps_experts_pinned(request, fleet, scope):
+        scope = replace(scope, placements="dispatch")
     scopes = [scope]
     if scope.pipelines and recipe.model.pretrained and recipe.train.sample_tokens:
         # The user has asked for samples, which a pipeline cannot generate.
@@ -145,7 +156,13 @@ def plan(
         planner = VariantPlanner(request, with_length(length), sample, fleet, allowed)
         if (chosen := planner.choose()) is not None:
             return _plan_variant(planner, chosen, fleet)
-    raise ConfigError(_describe_misfit(planner, fleet))
+    raise MisfitError(_describe_misfit(planner, fleet))
+
+
+def _keeps_experts_pinned(request: Request, fleet: Fleet, scope: Scope) -> bool:
+    """Return whether the model was trained with token dispatch, and this fleet can go on like that."""
+    is_pinned = request.own_model is not None and request.own_model.has_pinned_experts
+    return is_pinned and len(fleet.sites) > 1 and not scope.object_store and scope.sync is None
 
 
 def _with_replicated_adapters(recipe: Recipe, request: Request, sample: LengthSample, fleet: Fleet) -> Recipe:

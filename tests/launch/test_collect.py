@@ -1,7 +1,7 @@
 """An export fetches what the sites have and the launcher lacks, without disturbing a running launcher."""
 
 import io
-from contextlib import closing, nullcontext
+from contextlib import ExitStack
 from unittest.mock import Mock
 
 import pytest
@@ -48,8 +48,9 @@ def test_unknown_step_names_those_of_the_sites(fetches):
 def test_logs_have_one_writer(tmp_path, is_training):
     names = ("metrics.jsonl", "checkpoints/step-00000005/manifest.json")
     stream = io.BytesIO(b"".join(Chunk(name, 0, 1).encode() + b"x" for name in names))
-    lock = closing(RunLock(tmp_path)) if is_training else nullcontext()
-    with lock:
+    with ExitStack() as stack:
+        if is_training:
+            stack.callback(RunLock(tmp_path).release)
         collect._download(Mock(stdout=stream, wait=lambda: 0), tmp_path / "ada", Mock())
     assert [(tmp_path / "ada" / name).exists() for name in names] == [not is_training, True]
 
