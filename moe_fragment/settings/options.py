@@ -203,6 +203,7 @@ OPTIONS = (
     STALENESS_LIMIT,
     BATCH_BALANCING,
     CONSTANT_BATCH,
+    SKIPPED_BATCHES,
 )
 """All options, in the manual's order."""
 

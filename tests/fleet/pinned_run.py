@@ -23,7 +23,7 @@ from tests.backups import latest_backup
 from tests.data.corpora.layouts import lines, write
 from tests.data.corpora.reading import Fleet, documents
 from tests.fleet.commands import until
-from tests.fleet.sites import Sites, running_sites
+from tests.fleet.ssh_sites import Sites, running_sites
 from tests.warm import warm
 
 NAME = "new"

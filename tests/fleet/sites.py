@@ -1,140 +1,120 @@
-"""Sites that `launch` reaches over ssh. Each has its own server, processes and disk, and can fail as a whole."""
+"""Three sites on delayed links, each in network namespaces behind a default-deny firewall. Needs root and nftables.
+
+`ada` is behind NAT, `bob` is behind a mapped port, and `cyd` has a public address. `ada` and `bob` have the same
+private address, as containers do.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
+import math
 import os
-import shlex
 import shutil
-import signal
+import socket
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
+import threading
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
-import psutil
 import pytest
 
-from moe_fragment.launch.processes import free_port
-from tests.fleet.commands import BIN, Command, no_leaked_processes, until
-from tests.fleet.servers import ISOLATED, SSHD, can_isolate, setup
+from benchmarks.relay import INTERFACE, Hop, inside, network
+from moe_fragment.doctor.firewall import FirewallRule
+from moe_fragment.topology.address import split_address
+
+NAMES = ("ada", "bob", "cyd")
+PRIVATE = "172.17.0.2"
+_ALL_PROTOCOLS = 3  # ETH_P_ALL
+
+needs_sites = pytest.mark.skipif(
+    os.geteuid() != 0 or not all(map(shutil.which, ("ip", "nft"))) or not os.path.exists("/dev/net/tun"),
+    reason="needs root, iproute2, nftables and /dev/net/tun",
+)
 
 
-class Site:
-    """A machine whose logins start in `disk`, where `python3` has the package."""
+@dataclass
+class Sites:
+    edges: dict[str, str]
+    """The namespace that has each site's public address."""
+    hosts: dict[str, str]
+    """The namespace in which each cluster runs."""
+    public: dict[str, str]
 
-    def __init__(self, folder: Path, name: str, variables: Mapping[str, str]) -> None:
-        self.disk = folder / name
-        self.port = free_port()
-        self._variables = {"PATH": f"{BIN}:{os.environ['PATH']}", **variables}
-        self._log = folder / f"{name}.log"
-        self._config = folder / f"{name}.conf"
-        self._config.write_text(
-            f"ListenAddress 127.0.0.1:{self.port}\nHostKey {folder}/host\nAuthorizedKeysFile {folder}/user.pub\n"
-            "PidFile none\nStrictModes no\nUsePAM no\nPasswordAuthentication no\nPermitRootLogin yes\n"
-            f'ForceCommand cd {self.disk} && HOME={self.disk} exec sh -c "$SSH_ORIGINAL_COMMAND"\n'
-        )
-        self.replace_disk()
-        self.switch_on()
-
-    def replace_disk(self) -> None:
-        """Install an empty disk. The machine must be off."""
-        shutil.rmtree(self.disk, ignore_errors=True)
-        self.disk.mkdir()
-        exports = [f"export {name}={shlex.quote(value)}" for name, value in self._variables.items()]
-        (self.disk / ".bash_profile").write_text("\n".join([setup(), *exports]))
-
-    def switch_on(self) -> None:
-        with self._log.open("wb") as log:
-            self._machine = psutil.Popen([*ISOLATED, SSHD, "-D", "-e", "-f", self._config], stderr=log)
-        until(lambda: "listening" in self._log.read_text(), 10.0, self._log.read_text)
-        self._namespace = _namespace_of(self._machine.children()[0].pid)
-
-    def switch_off(self) -> None:
-        """End all processes without a warning."""
-        if self._machine.poll() is None:
-            self._machine.kill()
-            self._machine.wait()
-            until(lambda: not self._processes(), 30.0, lambda: f"still there: {self._processes()}")
+    def set_firewalls(self, rules: Sequence[FirewallRule]) -> None:
+        """Drop all inbound connections except those of `rules`. `ada` opens nothing; `cyd` has the coordinator."""
+        inbound, forwarded = ({name: [] for name in NAMES} for _ in range(2))
+        for rule in rules:
+            ports = range(rule.first_port, rule.last_port + 1)
+            if rule.forwarded_from:
+                for public, port in enumerate(ports, split_address(rule.forwarded_from)[1]):
+                    forwarded[rule.cluster].append(f"tcp dport {public} dnat ip to {PRIVATE}:{port}")
+            elif rule.cluster != "ada":
+                inbound[rule.cluster or "cyd"] += [f"tcp dport {port} accept" for port in ports]
+        for name, edge in self.edges.items():
+            allowed = [f'iifname != "{INTERFACE}" accept', "ct state established,related accept"]
+            chains = {
+                "filter hook input priority 0; policy drop": [*allowed, *inbound[name]],
+                "filter hook forward priority 0; policy drop": [*allowed, "ct status dnat accept"],
+                "nat hook prerouting priority -100": [
+                    f'iifname "{INTERFACE}" {to}' for to in forwarded[name]
+                ],
+                "nat hook postrouting priority 100": [f'oifname "{INTERFACE}" masquerade'],
+            }
+            lines = ["table inet firewall {"]
+            for number, (hook, statements) in enumerate(chains.items()):
+                lines += [f"chain chain{number} {{", f"type {hook};", *statements, "}"]
+            ruleset = "\n".join([*lines, "}", ""])
+            subprocess.run(
+                ["ip", "netns", "exec", edge, "nft", "-f", "-"], input=ruleset, text=True, check=True
+            )
 
     @contextlib.contextmanager
-    def switched_off(self) -> Iterator[None]:
-        self.switch_off()
-        yield
-        self.switch_on()
+    def capture(self) -> Iterator[bytearray]:
+        """Record the packets of all links. Each pair of sites includes `ada` or `bob`."""
+        packets, stopped = bytearray(), threading.Event()
 
-    @contextlib.contextmanager
-    def frozen(self) -> Iterator[None]:
-        """Suspend all processes. To its peers, the machine is silent, and its connections stay open."""
-        stopped: list[psutil.Process] = []
-        while running := [process for process in self._processes() if process not in stopped]:
-            stopped += running
-            _signal_all(running, signal.SIGSTOP)
+        def record(edge: str) -> None:
+            with inside(edge), socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as tap:
+                tap.setsockopt(socket.SOL_SOCKET, 33, 1 << 26)  # SO_RCVBUFFORCE
+                tap.bind((INTERFACE, _ALL_PROTOCOLS))
+                tap.settimeout(0.2)
+                while not stopped.is_set():
+                    with contextlib.suppress(TimeoutError):
+                        packets.extend(tap.recv(1 << 16))
+
+        threads = [threading.Thread(target=record, args=(self.edges[name],)) for name in NAMES[:2]]
+        for thread in threads:
+            thread.start()
         try:
-            yield
+            yield packets
         finally:
-            _signal_all(stopped, signal.SIGCONT)
-
-    def _processes(self) -> list[psutil.Process]:
-        found = []
-        psutil.process_iter.cache_clear()  # process IDs are reused
-        for process in psutil.process_iter():
-            with contextlib.suppress(psutil.Error, OSError):
-                if _namespace_of(process.pid) == self._namespace and process.status() != psutil.STATUS_ZOMBIE:
-                    found.append(process)
-        return found
-
-
-def _namespace_of(pid: int) -> str:
-    return os.readlink(f"/proc/{pid}/ns/pid")
-
-
-def _signal_all(processes: Sequence[psutil.Process], number: int) -> None:
-    for process in processes:
-        with contextlib.suppress(psutil.NoSuchProcess):
-            process.send_signal(number)
-
-
-class Sites(dict[str, Site]):
-    """The sites by their host names, and the launcher's directory `home`, from which ssh reaches them."""
-
-    def __init__(self, home: Path, names: Sequence[str], variables: Mapping[str, str]) -> None:
-        self.home = home
-        folder = home / "sites"
-        (folder / "bin").mkdir(parents=True)
-        Path("/run/sshd").mkdir(exist_ok=True)
-        for key in ("host", "user"):
-            subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", folder / key], check=True)
-        super().__init__({name: Site(folder, name, variables) for name in names})
-        (folder / "client").write_text(
-            "".join(f"Host {name}\n Port {site.port}\n" for name, site in self.items())
-            + f"Host *\n HostName 127.0.0.1\n Port {free_port()}\n IdentityFile {folder}/user\n IdentitiesOnly yes\n"
-            f" UserKnownHostsFile {folder}/known\n StrictHostKeyChecking accept-new\n"
-        )
-        wrapper = folder / "bin" / "ssh"
-        wrapper.write_text(f'#!/bin/sh\nexec {shutil.which("ssh")} -F {folder}/client "$@"\n')
-        wrapper.chmod(0o755)
-        self._path = f"{wrapper.parent}:{BIN}:{os.environ['PATH']}"
-
-    def start(self, *words: object) -> Command:
-        """Start a command of the package on the launcher's machine."""
-        return Command(self.home, "moe-fragment", *words, PATH=self._path)
-
-    def run(self, *words: object, exit_code: int = 0) -> Command:
-        """Run such a command to its end."""
-        command = self.start(*words)
-        assert command.wait(600) == exit_code, command.output
-        return command
+            stopped.set()
+            for thread in threads:
+                thread.join()
 
 
 @contextlib.contextmanager
-def running_sites(home: Path, names: Sequence[str], **variables: str) -> Iterator[Sites]:
-    """Switch on sites with these environment variables, and leave no process behind."""
-    if not os.access(SSHD, os.X_OK) or not can_isolate():
-        pytest.skip("needs an ssh server (Debian's openssh-server) and the right to create PID namespaces")
-    with no_leaked_processes(home):
-        sites = Sites(home, names, variables)
-        try:
-            yield sites
-        finally:
-            for site in sites.values():
-                site.switch_off()
+def three_sites(rtt_s: float = 0.04) -> Iterator[Sites]:
+    hops = dict.fromkeys(itertools.permutations(range(3), 2), Hop(math.inf, rtt_s / 2))
+    with network(3, hops) as wan, contextlib.ExitStack() as stack:
+        edges = dict(zip(NAMES, wan.namespaces, strict=True))
+        hosts = {**edges}
+        for name in NAMES[:2]:
+            edge, host = edges[name], f"{edges[name]}-inner"
+            hosts[name] = host
+            _ip(f"netns add {host}")
+            stack.callback(_ip, f"netns del {host}")
+            _ip(f"-n {edge} link add lan type veth peer name eth0 netns {host}")
+            for namespace, device, address in ((edge, "lan", "172.17.0.1"), (host, "eth0", PRIVATE)):
+                _ip(f"-n {namespace} address add {address}/24 dev {device}")
+                _ip(f"-n {namespace} link set {device} up")
+            _ip(f"-n {host} link set lo up")
+            _ip(f"-n {host} route add default via 172.17.0.1")
+            with inside(edge), open("/proc/sys/net/ipv4/ip_forward", "w") as setting:
+                setting.write("1")
+        yield Sites(edges, hosts, dict(zip(NAMES, wan.addresses, strict=True)))
+
+
+def _ip(arguments: str) -> None:
+    subprocess.run(["ip", *arguments.split()], check=True)

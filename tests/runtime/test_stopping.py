@@ -26,7 +26,10 @@ def test_notice_just_after_the_vote_of_an_outer_step(is_spare, urgency, can_trai
     fabric.should_stop.return_value = False
     fabric.should_leave.return_value = True
     progress = SimpleNamespace(step=5, merged_by={"ada": 15}, consumed_by={"ada": 15})
-    stops = StopControl(mock.Mock(fabric=fabric), progress, *(mock.Mock() for _ in range(4)))
+    topology = SimpleNamespace(clusters=[SimpleNamespace(grace_period_s=30.0)])
+    stops = StopControl(
+        mock.Mock(fabric=fabric, topology=topology), progress, *(mock.Mock() for _ in range(4))
+    )
     stops._sync = SimpleNamespace(lockstep=False, steps_before_stop=lambda _step: 5)
     stops._preemption = SimpleNamespace(read=lambda: urgency)
     stops._failover = SimpleNamespace(agreed=lambda _step: [])

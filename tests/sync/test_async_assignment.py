@@ -54,7 +54,10 @@ class Cluster:
             mode=SimpleNamespace(splits_batch=True),
             fabric=SimpleNamespace(load_timeout_s=0),
             train=SimpleNamespace(
-                steps=fleet.steps, global_batch_size=sum(fleet.shares.values()), is_diagnostic=True
+                steps=fleet.steps,
+                global_batch_size=sum(fleet.shares.values()),
+                is_diagnostic=True,
+                skip_batches=None,
             ),
         )
         rank = SimpleNamespace(cluster=name)
