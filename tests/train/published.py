@@ -112,7 +112,9 @@ def finetune(home: Path, base: Path | str, **model: Any) -> Any:
 
 
 @torch.no_grad()
-def checkpoint_with_noise(recipe: Recipe, layout: LoraLayout | None = None, noise: float = 0.05) -> Any:
+def checkpoint_with_noise(
+    recipe: Recipe, layout: LoraLayout | None = None, noise: float = 0.05, bias_noise: float = 0.0
+) -> Any:
     """Add noise to the trainable parameters, save them as the checkpoint of one cluster, and return the model."""
     recipe = recipe.model_copy(update={"model": with_adapter_settings(recipe, recipe.model)})
     tokenizer = run_tokenizer(recipe.data)
@@ -132,6 +134,9 @@ def checkpoint_with_noise(recipe: Recipe, layout: LoraLayout | None = None, nois
         for name, value in model.named_parameters()
         if value.requires_grad
     }
+    for name, buffer in model.named_buffers():
+        if bias_noise and "e_score" in name:
+            buffer.add_(bias_noise * torch.randn_like(buffer))
     manifest = Manifest(
         step=1,
         cluster="ada",

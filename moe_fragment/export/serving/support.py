@@ -16,7 +16,7 @@ NEVER_TIED = {
     "qwen3_moe": (SGLANG,),
 }
 """The servers that ignore `tie_word_embeddings`. They leave the head uninitialized if the weight files lack it."""
-_UNKNOWN_TOKENIZER = "its converter knows only published tokenizers"
+UNKNOWN_TOKENIZER = "its converter knows only published tokenizers"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,7 +60,7 @@ def server_support(
         for server in NEVER_TIED.get(model_type, ()):
             support[server] = Support(obstacle=f"its {architecture} would not tie the head to the embedding")
     if has_own_tokenizer:
-        support[LLAMA_CPP] = Support(obstacle=_UNKNOWN_TOKENIZER)
+        support[LLAMA_CPP] = Support(obstacle=UNKNOWN_TOKENIZER)
     return support
 
 

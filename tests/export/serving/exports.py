@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import pytest
 import torch
 from transformers import CONFIG_MAPPING, AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 
@@ -134,3 +135,9 @@ def commands(exported: Exported, server: str) -> list[list[str]]:
     (serving,) = (entry for entry in exported.serving if entry.server == server)
     assert serving.commands, serving.note
     return [shlex.split(command) for command in serving.commands]
+
+
+def treat_tokenizer_as_published(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let the byte tokenizer stand for that of a published model, for which llama.cpp's commands are printed."""
+    for module in ("commands", "adapters"):
+        monkeypatch.setattr(f"moe_fragment.export.serving.{module}.is_own_tokenizer", lambda _: False)

@@ -16,7 +16,13 @@ import torch
 from moe_fragment.export import Exported, export
 from moe_fragment.export.serving.layouts import LLAMA_CPP
 from tests import llama_cpp
-from tests.export.serving.exports import VOCABULARY_SIZE, cases, commands, export_both
+from tests.export.serving.exports import (
+    VOCABULARY_SIZE,
+    cases,
+    commands,
+    export_both,
+    treat_tokenizer_as_published,
+)
 from tests.train.published import TOKENS, load_plain, logits
 
 pytestmark = [
@@ -32,6 +38,7 @@ _FULL_PRECISION = ("--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-at
 @pytest.fixture(autouse=True)
 def _accept_byte_tokenizer(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Make the converters accept the tests' tokenizer; they recognize only those of published models."""
+    treat_tokenizer_as_published(monkeypatch)
     monkeypatch.syspath_prepend(llama_cpp.CONVERTERS)
     monkeypatch.syspath_prepend(llama_cpp.CONVERTERS / "gguf-py")
     text_model = importlib.import_module("conversion.base").TextModel

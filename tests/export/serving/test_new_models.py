@@ -63,7 +63,7 @@ def export_new_model(home: Path, config: dict[str, Any]) -> tuple[Exported, torc
     recipe = recipe_for(home)
     recipe["model"]["config"] = config
     del recipe["placement"]
-    model = checkpoint_with_noise(load(recipe)).eval()
+    model = checkpoint_with_noise(load(recipe), bias_noise=0.05)
     with torch.no_grad():
         return export(home / "run", home / "model"), model(torch.tensor([TOKENS])).logits[0]
 

@@ -18,9 +18,16 @@ from moe_fragment.cli import app
 from moe_fragment.export import export
 from moe_fragment.export.serving.layouts import FAMILIES, LLAMA_CPP, SGLANG, VLLM
 from moe_fragment.export.serving.quantized_bases import quantization_limit
-from tests.export.serving.exports import TARGETS, commands
+from tests.export.serving.exports import TARGETS, commands, treat_tokenizer_as_published
 from tests.fleet.quantized import save_twins
-from tests.train.published import checkpoint_with_noise, finetune, offline_hub, publish, tensors_of
+from tests.train.published import (
+    checkpoint_with_noise,
+    finetune,
+    load_plain,
+    offline_hub,
+    publish,
+    tensors_of,
+)
 from tests.train.runs import load, recipe_for
 
 HOME = Path()
@@ -32,6 +39,7 @@ WEIGHTS = "adapter_model.safetensors"
 @pytest.fixture(autouse=True)
 def _work_in_tmp_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
+    treat_tokenizer_as_published(monkeypatch)
 
 
 def printed(*options: str) -> list[str]:
@@ -81,7 +89,7 @@ def test_merged_export_prints_commands() -> None:
     ("model", "config", "servers"),
     [
         ("fragment", {}, {VLLM, SGLANG}),
-        ("fragment", {"mlp_only_layers": [1]}, set()),
+        ("fragment", {"mlp_only_layers": [1]}, {VLLM}),
         ("qwen3", {"decoder_sparse_step": 2}, {VLLM}),
     ],
 )
@@ -90,6 +98,32 @@ def test_no_command_for_a_server_that_expects_experts_in_a_dense_layer(
 ) -> None:
     checkpoint_with_noise(load(recipe_for(Path.cwd(), model=model, config=config)))
     assert {entry.server for entry in export("run", OUT).serving if entry.commands} - {LLAMA_CPP} == servers
+
+
+@pytest.mark.parametrize("model", ["fragment", "qwen3", "mixtral"])
+def test_tied_head_is_stored_for_servers_that_never_tie_it(model: str) -> None:
+    checkpoint_with_noise(load(recipe_for(Path.cwd(), model=model, config={"tie_word_embeddings": True})))
+    assert commands(export("run", BASE), SGLANG)
+    finetune(Path("tuned").resolve(), BASE.resolve())
+    for path in (BASE, export("tuned/run", OUT).path):
+        tensors = tensors_of(path)
+        assert torch.equal(tensors["lm_head.weight"], tensors["model.embed_tokens.weight"])
+        loaded = load_plain(path)
+        assert loaded.lm_head.weight is loaded.model.embed_tokens.weight
+    assert not torch.equal(tensors["lm_head.weight"], tensors_of(BASE)["lm_head.weight"])
+
+
+def test_no_command_that_would_leave_the_head_uninitialized() -> None:
+    finetune(HOME, publish(BASE, tie_word_embeddings=True))
+    serving = {entry.server: entry for entry in export("run", OUT).serving}
+    assert serving[VLLM].commands
+    assert not serving[SGLANG].commands
+    assert "would not tie the head" in serving[SGLANG].note
+
+
+def test_sglang_does_not_fuse_two_shared_experts() -> None:
+    checkpoint_with_noise(load(recipe_for(Path.cwd(), config={"num_shared_experts": 2})))
+    assert commands(export("run", OUT), SGLANG)[0][-1] == "--disable-shared-experts-fusion"
 
 
 def test_commands_name_revision_rank_and_stop_tokens(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
