@@ -15,7 +15,7 @@ from moe_fragment.export import export
 from moe_fragment.run_directory import CheckpointError
 from moe_fragment.schema import ConfigError
 from moe_fragment.train.model_builder import check_model
-from tests.export.serving.exports import TARGETS, publish_base
+from tests.export.serving.exports import TARGETS, publish_base, treat_tokenizer_as_published
 from tests.train.published import (
     checkpoint_with_noise,
     finetune,
@@ -120,7 +120,8 @@ def test_an_adapter_of_peft_is_exported_unchanged(tmp_path, case):
         ("qwen3_vl_moe", "all"),
     ],
 )
-def test_our_exports_are_continued_from_every_layout(tmp_path, family, targets):
+def test_our_exports_are_continued_from_every_layout(tmp_path, monkeypatch, family, targets):
+    treat_tokenizer_as_published(monkeypatch)
     base = tmp_path / "base"
     publish_base(base, family)
     finetune(tmp_path, base, lora={"r": 4, "lora_alpha": 12, **TARGETS[targets]})
