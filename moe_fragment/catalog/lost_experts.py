@@ -42,11 +42,11 @@ def describe_loss(clusters: Sequence[str]) -> str:
 
 
 def _has_saved(catalog: Catalog, state: State, cluster: str) -> bool:
-    saves = _count_saves(catalog, state, cluster)
-    if saves >= _CERTAIN_SAVES:
+    recorded = dict(state.trunk.first_saved_steps).get(cluster, ())
+    if len({*recorded, *_stored_steps(catalog, state, cluster)}) >= _CERTAIN_SAVES:
         return True
-    # After a rollback or another lost disk, one step may be all that is left of many saves.
-    return saves > 0 and not _is_first_save_unfinished(catalog, state, cluster)
+    # One stored step proves nothing, because the checkpoint from which a newcomer starts names it as a participant.
+    return bool(recorded) and not _is_first_save_unfinished(catalog, state, cluster)
 
 
 def _is_first_save_unfinished(catalog: Catalog, state: State, cluster: str) -> bool:
@@ -58,14 +58,13 @@ def _is_first_save_unfinished(catalog: Catalog, state: State, cluster: str) -> b
     return any(record and record.start in first_starts and not any(record.steps) for record in records)
 
 
-def _count_saves(catalog: Catalog, state: State, cluster: str) -> int:
-    """Count the steps in which a cluster took part, among those that are stored or that the trunk has recorded."""
+def _stored_steps(catalog: Catalog, state: State, cluster: str) -> set[int]:
+    """Return the stored steps in which a cluster took part. Retention keeps the last two while it is absent."""
     identity = state.trunk.identity
-    steps = {
+    return {
         piece.step
         for piece in catalog.pieces
         if 0 < piece.step <= state.step
         and cluster in piece.participants
         and identity.includes(piece.identity, piece.step)
     }
-    return len(steps.union(dict(state.trunk.first_saved_steps).get(cluster, ())))

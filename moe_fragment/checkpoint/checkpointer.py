@@ -7,7 +7,7 @@ import copy
 import logging
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
@@ -118,6 +118,7 @@ class Checkpointer:
         background: bool = False,
         alone: bool = False,
         as_best: bool = False,
+        newcomers: Collection[int] = (),
     ) -> None:
         """Write a checkpoint. Collective over the cluster.
 
@@ -125,6 +126,7 @@ class Checkpointer:
         deleted, because the fleet may need them to resume from a common step. Pass `alone=True` if this cluster stops
         while the others train on at their own pace. With `as_best`, an unscheduled save is no step to resume from, but
         only the best one. It then deletes what a scheduled save would, because it may recur any number of times.
+        `newcomers` are the clusters that will start from this checkpoint, and have not trained its step.
 
         With `background`, return as soon as the state is copied to host memory; `writer.collect` gives the outcome. If
         the copy does not fit, the checkpoint is written before this method returns.
@@ -139,10 +141,8 @@ class Checkpointer:
             delete_first_saves(self.directory)  # the fleet has committed a checkpoint
         if scheduled:  # All clusters then record the same steps.
             progress.milestones = add_milestone(progress.milestones, progress.step, self._milestones)
-            participants = [self.fabric.names[cluster] for cluster in self.fabric.contributing]
-            progress.first_saved_steps = add_saved_step(
-                progress.first_saved_steps, progress.step, participants
-            )
+        trained = [self.fabric.names[each] for each in self.fabric.contributing if each not in newcomers]
+        progress.first_saved_steps = add_saved_step(progress.first_saved_steps, progress.step, trained)
         manifest, tensors = self._collect(progress)
         manifest = replace(manifest, saved_alone=alone)
         write = partial(

@@ -101,7 +101,7 @@ class Rejoin(Restorer):
         with self._fabric.busy(self._config.fabric.load_timeout_s):
             self._checkpointer.wait()
             if is_donor and step not in saved_steps(self._directory):
-                self._checkpointer.save(progress, scheduled=False)
+                self._checkpointer.save(progress, scheduled=False, newcomers=newcomers)
         self._restore_newcomers(step, newcomers)
         self._confirm_start()
         self._finish_admission(step, newcomers)

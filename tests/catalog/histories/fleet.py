@@ -161,7 +161,7 @@ class SimulatedFleet:
         step = self.trunk.step
         if scheduled:
             protected.confirm_idle(step)
-            self._first_saved_steps = add_saved_step(self._first_saved_steps, step, self.running)
+        self._first_saved_steps = add_saved_step(self._first_saved_steps, step, self.running)
         if protected.common and protected.common < step and not self.absent:
             disk.first_saves = None
         disk.pieces.append(self._write(name, process.experts, self.absent, self._evaluation))

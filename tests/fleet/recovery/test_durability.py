@@ -152,7 +152,7 @@ def test_untrained_experts_are_reported(
     assert report(run)["warnings"] == []
     shutil.rmtree(run / "bob" / "checkpoints")
     last = checkpoint_path(run / "ada", 2)
-    write_manifest(last, read_manifest(last)[0] | {"absent": ["bob"]})
+    write_manifest(last, read_manifest(last)[0] | {"absent": ["bob"], "first_saved_steps": {}})
     fleets(1, 1).run(train, recipe)
     assert report(run)["warnings"] == stale_expert_warnings(run, 2)
     print_report(report(run))

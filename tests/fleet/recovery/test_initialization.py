@@ -79,7 +79,7 @@ def test_experts_without_a_usable_checkpoint_get_their_initial_weights(
     shutil.rmtree(tmp_path / "run" / "ada" / "checkpoints")
     shutil.rmtree(checkpoint_path(tmp_path / "run" / "bob", 0))
     path = checkpoint_path(tmp_path / "run" / "bob", 1)
-    write_manifest(path, {**read_manifest(path)[0], "absent": ["ada"]})
+    write_manifest(path, {**read_manifest(path)[0], "absent": ["ada"], "first_saved_steps": {}})
     fleet.run(count_drawn, recipe, 1, True)
     restored = Checkpoint(checkpoint_path(tmp_path / "run" / "ada", 1))
     experts = {name: size for name, size in restored.manifest.sizes.items() if "#" in name}

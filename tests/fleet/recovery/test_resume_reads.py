@@ -102,7 +102,7 @@ def test_after_an_outage(fleets: Fleets, tmp_path: Path) -> None:
     fleet.run(train, recipe)
     shutil.rmtree(checkpoint_path(run / "ada", 1))
     older = checkpoint_path(run / "bob", 1)
-    write_manifest(older, {**read_manifest(older)[0], "absent": ["ada"]})
+    write_manifest(older, {**read_manifest(older)[0], "absent": ["ada"], "first_saved_steps": {}})
     assert max(ratios_of(fleets, recipe)) <= 1.2
 
     # If step 2 turns out to be damaged, nothing that ada has loaded from it may remain.

@@ -113,7 +113,7 @@ def test_experts_that_were_never_saved_are_exported_as_a_resume_restores_them(fl
     run_recipe(fleets, recipe)
     shutil.rmtree(tmp_path / "run/bob/checkpoints")
     checkpoint = checkpoint_path(tmp_path / "run/ada", 4)
-    write_manifest(checkpoint, read_manifest(checkpoint)[0] | {"absent": ["bob"]})
+    write_manifest(checkpoint, read_manifest(checkpoint)[0] | {"absent": ["bob"], "first_saved_steps": {}})
     assert (
         "cluster bob have their initial weights" in export(tmp_path / "run", tmp_path / "before").warnings[-1]
     )
