@@ -35,7 +35,8 @@ def signal_machines(nodes, number):
 
 def test_frozen_nodes_exit_after_they_were_replaced(tmp_path, stack):
     starts = [{"skypilot": {"nodes": 2, "volume": "runs"}}, {"kubernetes": {"volume": "runs"}}]
-    outcome = write_jobs(write_recipe(starts, steps=100_000, checkpoint_every=5), image="moe:1")
+    sections = {"placement": {"reset_experts": ["ada"]}}  # The replacement has an empty volume and no backup.
+    outcome = write_jobs(write_recipe(starts, sections, steps=100_000, checkpoint_every=5), image="moe:1")
     old = SkyPilotJob(tmp_path / "old", stack, outcome, "ada")
     old.cold = True  # all its processes are frozen
     new = SkyPilotJob(tmp_path / "new", stack, outcome, "ada")

@@ -79,7 +79,11 @@ def test_survivors_wait_and_roll_back(home: Path) -> None:
     wait(lambda: newest(home, "cyd") > healed["step"])
     command.process.send_signal(signal.SIGTERM)
     assert command.wait(30.0) == 130
-    assert f"its own layers are from step {healed['step']} (backup on cluster ada)" in healed["message"]
+    # Ada passes the backup of the absent cluster on to bob, so either may supply it.
+    origins = [
+        f"its own layers are from step {healed['step']} (backup on cluster {name})" for name in ("ada", "bob")
+    ]
+    assert any(origin in healed["message"] for origin in origins)
     assert "cluster bob is gone" in command.output
     assert "cluster ada restarts" not in command.output
     paused = [item.clusters for item in diagnose(home / "run").findings if item.response == "waited"]
