@@ -58,6 +58,7 @@ class AgentConnection:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
         self._stdin = self._process.stdin.fileno()
+        self._is_open = True
         self._sending = threading.RLock()
         """Keeps heartbeats out of a long message."""
         self.stdout: IO[bytes] = self._process.stdout
@@ -83,7 +84,8 @@ class AgentConnection:
 
     def __exit__(self, *_: object) -> None:
         assert self._process.stdin is not None
-        with contextlib.suppress(OSError):
+        with self._sending, contextlib.suppress(OSError):
+            self._is_open = False  # Another file may get the descriptor's number before the last heartbeat.
             self._process.stdin.close()
         self._process.wait()
         self.stdout.close()
@@ -91,7 +93,7 @@ class AgentConnection:
     def send(self, data: bytes) -> None:
         """Write to the agent's stdin. Safe to call from a signal handler."""
         with self._sending, contextlib.suppress(OSError):  # the agent has exited
-            while data:
+            while data and self._is_open:
                 data = data[os.write(self._stdin, data) :]
 
     def wait(self) -> int:
