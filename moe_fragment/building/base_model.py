@@ -17,17 +17,15 @@ from transformers import PreTrainedTokenizerBase
 from moe_fragment.checkpoint.format import AdapterRecord, BaseRecord, Manifest
 from moe_fragment.checkpoint.vocabulary_record import OTHER_VOCABULARY
 from moe_fragment.data.tokenizer import vocabulary_size
-from moe_fragment.export.stages import STAGES_FILE
+from moe_fragment.export.stages import read_entries
 from moe_fragment.models.pretrained.adapter import StoredAdapter
 from moe_fragment.models.pretrained.loading import Pretrained
-from moe_fragment.models.pretrained.source import Source
 from moe_fragment.models.training_settings import is_training_only
 from moe_fragment.run_directory import (
     UPLOADED_MANIFEST,
     CheckpointError,
     latest_manifest,
 )
-from moe_fragment.schema import ConfigError, load_json
 from moe_fragment.settings.fleet import FleetConfig
 from moe_fragment.settings.model import ModelConfig
 
@@ -110,22 +108,16 @@ def record_base(base: Pretrained, config: ModelConfig) -> BaseRecord:
         lora_layout=base.lora_layout,
         expert_quantization=config.expert_quantization,
         initial_adapter=None if adapter is None else _record_adapter(adapter),
-        earlier_stages=_read_stages(base.source if adapter is None else adapter.source),
+        earlier_stages=[
+            entry
+            for entry in read_entries(base.source if adapter is None else adapter.source)
+            if isinstance(entry, dict)
+        ],
     )
 
 
 def _record_adapter(adapter: StoredAdapter) -> AdapterRecord:
     return AdapterRecord(adapter.source.name, adapter.source.revision, adapter.fingerprint)
-
-
-def _read_stages(source: Source) -> list[dict[str, Any]]:
-    """Return the stages that an export lists. They only describe the model, so an unreadable file counts as none."""
-    with suppress(OSError, ConfigError):
-        path = source.find(STAGES_FILE)
-        stages = None if path is None else load_json(path)
-        if isinstance(stages, list):
-            return [stage for stage in stages if isinstance(stage, dict)]
-    return []
 
 
 def has_checkpoint(config: FleetConfig) -> bool:

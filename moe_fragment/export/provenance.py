@@ -15,7 +15,7 @@ from moe_fragment.catalog.evaluation import LOSS
 from moe_fragment.checkpoint.format import Manifest
 from moe_fragment.data.lane_state import LaneState, load_data_state
 from moe_fragment.export.publishing import HUB_ID
-from moe_fragment.export.stages import STAGES_FILE, Stage, StageDataset, StageValidation, parse_stages
+from moe_fragment.export.stages import Stage, StageDataset, StageValidation, parse_stages, read_entries
 from moe_fragment.models.pretrained.loading import Pretrained
 from moe_fragment.observe.layout import LOSS_METRIC, RunLogError
 from moe_fragment.prose import join_names
@@ -60,7 +60,11 @@ def describe_stages(
 ) -> tuple[list[Stage], list[str]]:
     """Return the stages that led to a checkpoint, ending with its own, and warnings about unreadable ones."""
     record = manifest.base
-    stages, warnings = parse_stages(record.earlier_stages if record else _read_stages(base))
+    if record:
+        entries = record.earlier_stages
+    else:  # The checkpoints of a script do not record the stages of its base model.
+        entries = [] if base is None else read_entries(base.source)
+    stages, warnings = parse_stages(entries)
     if record is not None and record.initial_adapter is not None and not stages:
         stages.append(Stage(trainer="another tool", method="LoRA"))
     recipe: dict[str, Any] = {}
@@ -83,15 +87,6 @@ def describe_stages(
         ),
     )
     return [*stages, own], warnings
-
-
-def _read_stages(base: Pretrained | None) -> list[Any]:
-    """Read the stages of a script's base model, which its checkpoints do not record."""
-    with suppress(OSError, ValueError, RecursionError):
-        if base is not None and (path := base.source.find(STAGES_FILE)):
-            entries = json.loads(path.read_bytes())
-            return entries if isinstance(entries, list) else [entries]
-    return []
 
 
 def _identify_base(manifest: Manifest, base: Pretrained | None) -> tuple[str | None, str | None]:

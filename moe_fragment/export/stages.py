@@ -8,12 +8,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, JsonValue, ValidationError
 
 from moe_fragment.export.publishing import HUB_ID, redact
+from moe_fragment.schema import ConfigError, load_json
+
+if TYPE_CHECKING:
+    from moe_fragment.models.pretrained.source import Source
 
 STAGES_FILE = "training_stages.json"
 _MAX_TEXT = 200
@@ -88,6 +93,15 @@ class Stage(_Entry):
     datasets: list[StageDataset] = []
     validation: StageValidation | None = None
     settings: dict[Text, Annotated[Any, AfterValidator(_clean_setting)]] = {}
+
+
+def read_entries(source: Source) -> list[Any]:
+    """Return the entries of a model's file. They only describe the model, so an unreadable file counts as none."""
+    with suppress(OSError, ConfigError):
+        if path := source.find(STAGES_FILE):
+            entries = load_json(path)
+            return entries if isinstance(entries, list) else [entries]
+    return []
 
 
 def parse_stages(entries: Sequence[Any]) -> tuple[list[Stage], list[str]]:

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import dataclass
-from pathlib import Path
 
-from moe_fragment.export.stages import STAGES_FILE, parse_stages
+from moe_fragment.export.stages import parse_stages, read_entries
+from moe_fragment.models.pretrained.source import Source
 from moe_fragment.settings.objectives import SFT
 from moe_fragment.settings.recipe import Recipe
 
@@ -26,13 +25,13 @@ class OwnModel:
     """Whether its latest stage dispatched tokens to the experts of other clusters."""
 
     @staticmethod
-    def read(directory: str) -> OwnModel | None:
-        """Read the training stages of an export. Return None unless the first one trained it from scratch."""
+    def read(name: str) -> OwnModel | None:
+        """Read the stages of an export, local or on the hub. Return None unless it was trained from scratch."""
         try:
-            entries = json.loads(Path(directory, STAGES_FILE).read_bytes())
-        except (OSError, ValueError, RecursionError):
+            source = Source.locate(name)
+        except Exception:  # The hub client has no common base class. Planning reports the problem.
             return None
-        stages, _ = parse_stages(entries if isinstance(entries, list) else [])
+        stages, _ = parse_stages(read_entries(source))
         if not stages or stages[0].method != "from scratch":
             return None
         optimizer = stages[0].settings.get("train.optimizer")

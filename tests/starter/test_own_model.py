@@ -12,6 +12,7 @@ from moe_fragment.data.rows import Conversation
 from moe_fragment.export import export
 from moe_fragment.export.stages import STAGES_FILE, parse_stages, write_stages
 from moe_fragment.settings.recipe import Recipe
+from tests.hub import serve_hub
 from tests.starter.workspace import write_chats
 from tests.train.published import checkpoint_with_noise
 from tests.train.runs import story
@@ -71,12 +72,14 @@ def test_exported_tokenizer_renders_chats_as_training_does(run):
     assert "<|spare_0|>" in tokenizer.get_vocab()
 
 
-def test_all_weights_are_tuned_and_pinned_experts_stay_pinned(run):
+@pytest.mark.parametrize("name", ["model", "lab/model"], ids=["local", "on the hub"])
+def test_all_weights_are_tuned_and_pinned_experts_stay_pinned(run, name, tmp_path, monkeypatch):
     new, _ = pretrain(run, *LATENT)
     model = export("runs/new", "model").path
     (stage,), _ = parse_stages(json.loads((model / STAGES_FILE).read_text()))
     write_stages([stage.model_copy(update={"clusters": 4, "settings": stage.settings | PINNED})], model)
-    run(*CHAT, "--model=model", "--topology=four-local")
+    with serve_hub(Path.cwd(), tmp_path / "cache", monkeypatch):
+        run(*CHAT, f"--model={name}", "--topology=four-local")
     chat = Recipe.load("chat")
     assert chat.model.lora is None
     assert chat.train.optimizer == new.train.optimizer == "muon"
