@@ -23,6 +23,11 @@ def pretrained_base(fingerprint: str) -> str:
     return f"files:{fingerprint}"
 
 
+def is_asynchronous(sync: Mapping[str, Any]) -> bool:
+    """Return whether the `sync` field of a manifest was written by an asynchronous run."""
+    return sync.get("pushed") is not None
+
+
 def describe_manifest(fields: Mapping[str, Any], where: object) -> Contents:
     """Summarize the `fields` of a manifest. If they are invalid, raise a `DamagedError` that names `where`."""
     try:
@@ -48,9 +53,10 @@ def _describe(fields: Mapping[str, Any]) -> Contents:
         if held & experts and not parts & experts:  # checkpoints omit frozen parameters
             model &= ~experts
     is_synced = fields["sync"].get("ended", True)
-    is_asynchronous = fields["sync"].get("pushed") is not None
     # Releases without run IDs did not record that asynchronous clusters save on their own timers.
-    is_saved_alone = fields.get("saved_alone", is_asynchronous and not is_synced and not identity.run)
+    is_saved_alone = fields.get(
+        "saved_alone", is_asynchronous(fields["sync"]) and not is_synced and not identity.run
+    )
     health = fields.get("health", {})
     validation = fields.get("validation", {})
     summary = {
@@ -69,7 +75,7 @@ def _describe(fields: Mapping[str, Any]) -> Contents:
         "is_synced": is_synced,
         "is_saved_alone": is_saved_alone,
         "is_masked": fields.get("masked", False),
-        "is_asynchronous": is_asynchronous,
+        "is_asynchronous": is_asynchronous(fields["sync"]),
         "is_pipeline": bool(pipeline_layers),
         "has_user_state": bool(fields.get("user_state")),
         "corruption": health.get("corruption", ""),

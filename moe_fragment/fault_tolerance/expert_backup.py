@@ -25,7 +25,7 @@ import torch
 
 from moe_fragment.catalog.disk import BACKUPS, list_folder
 from moe_fragment.catalog.identity import Identity
-from moe_fragment.catalog.manifests import IDENTITY, describe_manifest
+from moe_fragment.catalog.manifests import IDENTITY, describe_manifest, is_asynchronous
 from moe_fragment.catalog.pieces import Kind
 from moe_fragment.catalog.retention import is_replaced_by
 from moe_fragment.catalog.run import publish_listing
@@ -85,7 +85,7 @@ def _version(manifest: Manifest) -> Version:
     return {
         "identity": _to_json(manifest.identity or Identity()),
         "step": manifest.step,
-        "is_asynchronous": manifest.sync.get("pushed") is not None,
+        "is_asynchronous": is_asynchronous(manifest.sync),
     }
 
 
