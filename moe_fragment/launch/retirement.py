@@ -8,12 +8,12 @@ from __future__ import annotations
 import contextlib
 import json
 import shutil
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from moe_fragment.catalog.pieces import Catalog
+from moe_fragment.catalog.pieces import Catalog, Listing
 from moe_fragment.catalog.restore import newest_state
 from moe_fragment.catalog.states import find_states
 from moe_fragment.launch import attach
@@ -74,9 +74,12 @@ def retire(request: Retirement, *, quiet: bool, report: Callable[[str], object])
     if not any(stored_clusters(config.run_directory / name) for name in config.fleet().names):
         raise ConfigError(f"{config.run_directory} holds no run; edit the topology instead")
     with _edited_copies(request, config) as (copies, changed):
-        _check_hosts(request, config, changed)
-        if request.from_backup:
-            _check_backup(request, changed)
+        if not request.from_backup:
+            _check_retiring_hosts(_cluster(config, request.cluster))
+        listings, unreachable = survey_sites(changed)
+        _check_remaining_hosts(request, unreachable)
+        if request.from_backup and not unreachable:  # An unreachable cluster might hold the backup.
+            _check_backup(request, changed, listings)
         if request.hosts:
             _stop_and_hand_over(request, config, quiet=quiet)
         for path, copy in copies.items():
@@ -211,33 +214,35 @@ def _endpoints(link: dict[str, Any]) -> list[Any]:
     return between if isinstance(between, list) else [link.get("from"), link.get("to")]
 
 
-def _check_hosts(request: Retirement, config: FleetConfig, changed: FleetConfig) -> None:
-    """Raise `LaunchError` unless the package starts on every host that the change needs."""
-    if not request.from_backup:
-        try:
-            _connect(_cluster(config, request.cluster))
-        except UnreachableError as error:
-            raise LaunchError(
-                f"{error}\nNothing has changed. If its machines are gone for good, add --from-backup to continue "
-                "with the latest copy of its experts"
-            ) from None
-    for cluster in changed.fleet().clusters:
-        if cluster.name == request.cluster or not (request.hosts and request.from_backup):
-            try:
-                _connect(cluster)
-            except LaunchError as error:
-                raise LaunchError(f"{error}\nNothing has changed. That cluster must take part") from None
+def _check_retiring_hosts(cluster: Cluster) -> None:
+    """Raise `LaunchError` unless the cluster can be started to hand its experts over."""
+    if cluster.is_local:
+        return
+    try:
+        with AgentConnection(cluster, {}):
+            pass
+    except UnreachableError as error:
+        raise LaunchError(
+            f"{error}\nNothing has changed. If its machines are gone for good, add --from-backup to continue "
+            "with the latest copy of its experts"
+        ) from None
 
 
-def _check_backup(request: Retirement, changed: FleetConfig) -> None:
-    """Raise `ConfigError` if the hosts of the changed fleet certainly lack some experts."""
+def _check_remaining_hosts(request: Retirement, unreachable: Mapping[str, LaunchError]) -> None:
+    """Raise `LaunchError` if the change needs an unreachable cluster."""
+    for name, error in unreachable.items():
+        if name == request.cluster or not (request.hosts and request.from_backup):
+            raise LaunchError(f"{error}\nNothing has changed. That cluster must take part")
+
+
+def _check_backup(request: Retirement, changed: FleetConfig, listings: Sequence[Listing]) -> None:
+    """Raise `ConfigError` if the hosts of the changed fleet lack some experts."""
     name = request.cluster
     if changed.remote_storage_path is not None or (request.hosts and name in changed.placement.reset_experts):
         return
-    listings, unreachable = survey_sites(changed)
     known = frozenset(listing.cluster for listing in listings if listing.pieces)
     state = newest_state(find_states(Catalog(tuple(listings), known)))
-    if unreachable or state is None or not state.missing:
+    if state is None or not state.missing:
         return
     collected = saved_steps(changed.run_directory / name)
     copy = f", such as {changed.run_directory / name} with step {max(collected):,}," if collected else ""
@@ -245,12 +250,6 @@ def _check_backup(request: Retirement, changed: FleetConfig) -> None:
         f"no other cluster has a backup of the experts of cluster {name}. Nothing has changed. Put a copy of its run "
         f"directory{copy} on another host, and name that host with --replace-with"
     )
-
-
-def _connect(cluster: Cluster) -> None:
-    if not cluster.is_local:
-        with AgentConnection(cluster, {}):
-            pass
 
 
 def _stop_and_hand_over(request: Retirement, config: FleetConfig, *, quiet: bool) -> None:

@@ -35,7 +35,7 @@ placement:
 @pytest.fixture
 def project(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(retirement, "_connect", lambda cluster: None)
+    monkeypatch.setattr(retirement, "_check_retiring_hosts", lambda cluster: None)
     monkeypatch.setattr(retirement, "survey_sites", lambda config: ([], {}))
     (tmp_path / "train.py").touch()
     (tmp_path / "fleet.yaml").write_text(f"topology: sites.yaml\n{SETTINGS}")
