@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
+from dataclasses import replace
 
 from moe_fragment.catalog.lost_experts import describe_loss, lost_clusters
-from moe_fragment.catalog.pieces import Catalog
-from moe_fragment.catalog.restore import Policy, plan_restore, restorable_states
+from moe_fragment.catalog.pieces import Catalog, Kind, Listing
+from moe_fragment.catalog.restore import Policy, newest_state, plan_restore, restorable_states
 from moe_fragment.catalog.run import list_run
+from moe_fragment.catalog.states import find_states
 from moe_fragment.launch.late_sites import max_unreachable, overrides_to_start_with
 from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.launch.remote.survey import survey_sites
@@ -46,15 +49,21 @@ def _current_catalog(config: FleetConfig) -> Catalog:
     if len(needed) > max_unreachable(config, failed_over):
         remaining = len(config.fleet().names) - len(failed_over) - len(needed)
         advice = "Repeat the command once it answers."
-        if remaining >= config.min_clusters and not config.mode.needs_all_clusters:
-            overrides = " ".join(overrides_to_start_with(remaining))
-            advice += (
-                f" Or add {overrides} to go on without it. Its backup is of a later step, so its experts then depend "
-                "on its own disk until it returns."
-            )
+        if remaining >= config.min_clusters and not config.mode.needs_all_clusters and _hold_model(listings):
+            advice += f" Or add {' '.join(overrides_to_start_with(remaining))} to go on without it."
         raise LaunchError(f"{unreachable[needed[0]]}\nNothing has changed. {advice}")
     listings += list_run([config.run_directory / name for name in unreachable], with_remote=True).listings
     return Catalog(tuple(listings), frozenset(listing.cluster for listing in listings))
+
+
+def _hold_model(listings: Sequence[Listing]) -> bool:
+    """Return whether these sites hold every expert without their backups, which a rollback invalidates."""
+    own = [
+        replace(listing, pieces=tuple(piece for piece in listing.pieces if piece.kind is Kind.DISK))
+        for listing in listings
+    ]
+    state = newest_state(find_states(Catalog(tuple(own), frozenset(listing.cluster for listing in own))))
+    return state is not None and not state.missing
 
 
 def _step_of_same_request(config: FleetConfig, skip: tuple[int, int]) -> int | None:

@@ -6,8 +6,9 @@ from moe_fragment.catalog.pieces import Kind
 from moe_fragment.catalog.restore import Policy, plan_restore
 from moe_fragment.catalog.warnings import stale_warnings
 from moe_fragment.launch import rollback
+from moe_fragment.launch.preflight import LaunchError
 from moe_fragment.schema import ConfigError
-from tests.catalog.builders import both, catalog_of, piece
+from tests.catalog.builders import PARTS, both, catalog_of, piece
 from tests.train.runs import load, recipe_for
 
 AFTER_LOST_DISK = [piece("ada", 20), *both(60, 80), piece("bob", 80, kind=Kind.BACKUP, host="ada")]
@@ -39,3 +40,16 @@ def test_experts_of_a_later_step_are_never_used_without_a_word(overrides):
         overrides(AFTER_LOST_DISK, step=20)
     (warning,) = stale_warnings(plan_restore(catalog_of(*AFTER_LOST_DISK), policy=Policy(step=20)).state)
     assert "from a backup of step 80, 60 steps newer" in warning
+
+
+@pytest.mark.parametrize("is_pinned", [True, False])
+def test_going_on_without_a_site_is_advised_only_if_the_others_hold_its_experts(
+    tmp_path, monkeypatch, is_pinned
+):
+    parts = PARTS["ada"] if is_pinned else PARTS["ada"] | PARTS["bob"]
+    pieces = [piece("ada", 40, parts=parts), piece("bob", 40, kind=Kind.BACKUP, host="ada")]
+    unreachable = {"bob": LaunchError("cluster bob cannot be started")}
+    monkeypatch.setattr(rollback, "survey_sites", lambda _: ([catalog_of(*pieces).listings[0]], unreachable))
+    with pytest.raises(LaunchError, match="Nothing has changed") as refusal:
+        rollback.rollback_overrides(load(recipe_for(tmp_path)), 20, None)
+    assert ("fabric.min_clusters_to_start=1" in str(refusal.value)) != is_pinned

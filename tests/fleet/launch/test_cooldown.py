@@ -5,6 +5,7 @@ import re
 import shlex
 import shutil
 import signal
+from pathlib import Path
 
 import pytest
 import torch
@@ -15,11 +16,11 @@ from moe_fragment.catalog.restore import restorable_states
 from moe_fragment.observe import RunLog
 from moe_fragment.remote_storage.bucket import Bucket
 from moe_fragment.remote_storage.listing import BucketLister
-from moe_fragment.run_directory import saved_steps
+from moe_fragment.run_directory import lock_holder, saved_steps
 from tests.data.corpora.layouts import lines
 from tests.data.corpora.layouts import write as write_file
 from tests.data.corpora.reading import documents
-from tests.fleet.commands import Command
+from tests.fleet.commands import Command, until
 from tests.fleet.launch.test_launch import losses
 from tests.fleet.recovery.test_cluster_loss import home, wait_for  # noqa: F401 (fixture)
 from tests.fleet.train.test_corpora import corpus_recipe
@@ -77,8 +78,12 @@ def test_cooldown_from_now_stops_the_run_which_can_still_go_on(home):  # noqa: F
     wait_for(original, lambda: len(losses(home, "run").get("bob", [])) > 80)
     assert "train.typo" in run(home, "cooldown", "recipe.yaml", "train.typo=1", exit_code=2).output
     assert original.process.poll() is None
-    run(home, "cooldown", "recipe.yaml", "--steps", 4, "data.domains.code.weight=4")
+    detached = run(
+        home, "cooldown", "recipe.yaml", "--steps=4", "--detach", "--json", "data.domains.code.weight=4"
+    )
     assert original.wait() != 0
+    log = Path(detached.json["log"])
+    until(lambda: lock_holder(log.parent) is None, 120.0, log.read_text)
     last, rate = [*rates(home / "run").items()][-1]
     cooled = rates(home / f"run-cooldown-{last}")
     assert cooled == pytest.approx({last + step: rate * (1 - step / 4) for step in range(1, 5)})

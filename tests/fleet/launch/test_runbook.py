@@ -1,9 +1,12 @@
 """The commands of the guide to long runs work as written, on `init`'s recipe and on sites with separate disks."""
 
+import re
 import shlex
+import shutil
 
 import pytest
 
+from moe_fragment.catalog.disk import BACKUPS
 from moe_fragment.export.checkpoints import whole_state
 from moe_fragment.observe import RunLog
 from tests.fleet.pinned_run import BATCH, NAME, SPARE, pinned_run
@@ -106,3 +109,27 @@ def test_sites_are_replaced_and_retired(tmp_path):
         run.check_export()
         steps = RunLog(run.directory).steps
         assert steps.query("cluster == 'ssh-2'")["step"].min() == 1, "the log has moved with the cluster"
+
+
+def test_site_without_a_backup_is_replaced_by_a_copy_as_advised(tmp_path):
+    with pinned_run(tmp_path, 3, 400, OFTEN) as run:
+        run.start()
+        run.wait_for_steps()
+        run.stop()
+        stopped_at = run.commits()[-1]["step"]
+        run.sites.run("collect", f"runs/{NAME}")
+        run.sites["south"].switch_off()
+        assert run.sites.run("rollback", NAME, "--skip", "2", exit_code=1).output.endswith(
+            "once it answers.\n"
+        )
+        for holder in ("ssh-1", "ssh-2"):
+            shutil.rmtree(run.on_site(holder) / BACKUPS, ignore_errors=True)
+        retire = ("retire", NAME, "ssh-3", "--from-backup", "--replace-with", SPARE)
+        refusal = run.sites.run(*retire, exit_code=2).output
+        copy = re.search(rf"such as (\S+) with step {stopped_at},", refusal)[1]
+        run.hosts["ssh-3"] = SPARE
+        shutil.copytree(tmp_path / copy, run.on_site("ssh-3"))
+        run.start(*retire)
+        assert run.wait_for_steps()[0]["step"] == stopped_at + 1
+        run.stop()
+        run.check_export()
