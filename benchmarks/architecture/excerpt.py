@@ -19,18 +19,18 @@ _TABLES = ("metrics.jsonl", "evaluations.jsonl")
 _ARRAYS = ("load.bin", "traffic.bin", "wan.bin")
 
 
-def copy_steps(source: Path, target: Path, first_step: int) -> None:
-    """Copy one cluster's log from `first_step` on. Its events and its recipe are left out, since they name paths."""
+def copy_steps(source: Path, target: Path, steps: range) -> None:
+    """Copy some steps of one cluster's log. Its events and its recipe are left out, since they name paths."""
     target.mkdir(parents=True)
     for name in _UNCHANGED:
         shutil.copyfile(source / name, target / name)
     for name in _TABLES:
         lines = (source / name).read_text().splitlines(keepends=True)
-        (target / name).write_text("".join(line for line in lines if json.loads(line)["step"] >= first_step))
+        (target / name).write_text("".join(line for line in lines if json.loads(line).get("step") in steps))
     dtypes = Schema.read(source).records()
     for name in _ARRAYS:
         records = np.fromfile(source / name, dtypes[name])
-        records[records["step"] >= first_step].tofile(target / name)
+        records[np.isin(records["step"], steps)].tofile(target / name)
 
 
 def main(argv: list[str] | None = None) -> None:
@@ -41,8 +41,9 @@ def main(argv: list[str] | None = None) -> None:
     if options.out.exists():
         parser.error(f"{options.out} exists; remove it first")
     log = RunLog(options.run)
+    end = log.step_numbers[-1] + 1
     for directory in log.directories:
-        copy_steps(directory, options.out / directory.name, log.step_numbers[-1] - _STEPS + 1)
+        copy_steps(directory, options.out / directory.name, range(end - _STEPS, end))
 
 
 if __name__ == "__main__":

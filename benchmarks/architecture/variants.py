@@ -32,12 +32,15 @@ def planned_bytes(variant: str) -> float:
 
 def model_config(variant: str) -> dict[str, Any]:
     """Return the `model.config` of a variant."""
-    if variant != DENSE:
-        return DESIGNS[variant].config
+    return dense_config(_EVERY) if variant == DENSE else DESIGNS[variant].config
+
+
+def dense_config(design: Design) -> dict[str, Any]:
+    """Return the `model.config` of a dense model with the active parameters of a design with experts in every layer."""
     # A model needs an MoE layer. With one expert, whose routing weight is 1, that layer is an ordinary MLP.
-    width = 3 * _EVERY.hidden_size
-    return _EVERY.config | {
-        "first_k_dense": _EVERY.num_layers - 1,
+    width = 3 * design.hidden_size
+    return design.config | {
+        "first_k_dense": design.num_layers - 1,
         "intermediate_size": width,
         "moe_intermediate_size": width,
         "num_experts": 1,

@@ -14,13 +14,13 @@ model learns the form of an answer, but not the facts.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import gzip
 import json
 import os
 import random
 import re
 import shlex
-import subprocess
 import sys
 import sysconfig
 import time
@@ -29,6 +29,8 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+
+from moe_fragment.observe import RunLog, RunLogError
 
 DICTIONARY = Path("/usr/share/dictd/gcide.dict.dz")
 MANUAL = Path("/usr/share/doc/python3/html/_sources")
@@ -111,13 +113,18 @@ def run(*words: str) -> None:
 
 
 def wait_for_step(launcher: psutil.Popen, step: int) -> None:
-    """Wait until the pre-training run has reached a step."""
-    command = [sys.executable, "-m", "moe_fragment.cli", "status", "runs/new", "--json"]
+    """Wait until all clusters have taken a further step of pre-training, and have reached `step`."""
+    since = time.time()
+    log = None
     while launcher.poll() is None:
-        status = subprocess.run(command, capture_output=True, text=True, check=False)
-        if status.returncode == 0 and (json.loads(status.stdout)["step"] or 0) >= step:
-            return
-        time.sleep(5)
+        time.sleep(2)
+        with contextlib.suppress(RunLogError):  # The clusters have not started their logs yet.
+            log = log or RunLog("runs/new")
+            log.refresh()
+            steps = log.steps.reindex(columns=["step", "cluster", "time"])  # An empty log has no metrics.
+            reached = steps[(steps["time"] > since) & (steps["step"] >= step)]
+            if reached["cluster"].nunique() == len(log.clusters):
+                return
     sys.exit(f"the run has ended before step {step}")
 
 
@@ -129,24 +136,31 @@ def kill_cluster(launcher: psutil.Popen, name: str) -> None:
         process.kill()
 
 
-def pretrain(size: str, latent_size: int, steps: int) -> str:
+def pretrain(size: str, latent_size: int, steps: int, overrides: list[str]) -> str:
     """Plan a long run, and cool it down early so that it takes `steps` in all. Return the cool-down's run directory."""
     if not Path("new").exists():
         data = [word for source in SOURCES for word in ("--data", f"{source}.jsonl:1")]
         design = (*PINNED, f"model.config.moe_latent_size={latent_size}")
-        run("init", "new", *data, "--size", size, *FLEET, *design, f"train.steps={2 * steps}")
+        run("init", "new", *data, "--size", size, *FLEET, *design, f"train.steps={2 * steps}", *overrides)
     if recipes := sorted(Path("runs/new").glob("cooldown-*.yaml")):
         run("launch", str(recipes[0]))
     else:
         launcher = start("launch", "new")
         try:
             wait_for_step(launcher, steps * 2 // 5)
-            kill_cluster(launcher, LOST_CLUSTER)
+            if LOST_CLUSTER not in {*RunLog("runs/new").absent["cluster"]}:
+                kill_cluster(launcher, LOST_CLUSTER)
             wait_for_step(launcher, steps * 4 // 5)
             run("cooldown", "new")
-        finally:
-            if launcher.poll() is None:
+        except (
+            KeyboardInterrupt
+        ):  # The launcher has received it too, and a second signal would prevent its save.
+            raise SystemExit(130) from None
+        except BaseException:
+            with contextlib.suppress(psutil.NoSuchProcess):
                 launcher.terminate()
+            raise
+        finally:
             launcher.wait()
     return str(next(path for path in Path("runs").glob("new-cooldown-*") if path.is_dir()))
 
@@ -173,6 +187,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("directory", type=Path, help="where to keep the data, the runs and the model")
+    parser.add_argument("overrides", nargs="*", metavar="FIELD=VALUE", help="recipe fields for pre-training")
     parser.add_argument("--size", default="2M", help="parameters in all (default: %(default)s)")
     parser.add_argument(
         "--latent-size", type=int, default=32, help="width of the experts (default: %(default)s)"
@@ -181,7 +196,7 @@ def main() -> None:
     parser.add_argument(
         "--conversations", type=int, default=1200, help="for chat tuning (default: %(default)s)"
     )
-    options = parser.parse_args()
+    options = parser.parse_intermixed_args()
     if not DICTIONARY.exists() or not MANUAL.exists():
         parser.error("the text is missing; run `sudo apt-get install dict-gcide python3-doc`")
     options.directory.mkdir(parents=True, exist_ok=True)
@@ -189,7 +204,7 @@ def main() -> None:
     if not Path("questions.jsonl").exists():
         write_data(options.conversations)
     if not Path("chat").exists():
-        base = pretrain(options.size, options.latent_size, options.steps)
+        base = pretrain(options.size, options.latent_size, options.steps, options.overrides)
         run("init", "chat", "--model", base, "--data", "chats.jsonl", *FLEET)
     if not Path("model/config.json").exists():
         run("launch", "chat")
