@@ -22,7 +22,6 @@ from benchmarks.architecture.simulation import Method, simulate
 from benchmarks.architecture.variants import ONE_SITE, SITES, VARIANTS, model_config, planned_bytes
 from benchmarks.fleet import ROOT, answer, command_line, say, table
 from benchmarks.records import Record
-from benchmarks.seeds import format_seeds
 from moe_fragment.observe import RunLog
 from moe_fragment.observe.architecture_results import (
     DENSE,
@@ -33,6 +32,7 @@ from moe_fragment.observe.architecture_results import (
     architecture_results,
     compared_runs,
 )
+from moe_fragment.observe.task_results import Estimate
 from moe_fragment.settings.recipe import Recipe
 
 RECORDED = ROOT / "notebooks" / "recorded" / "architecture" / "study.csv"
@@ -135,7 +135,7 @@ def differences(rows: pd.DataFrame) -> str:
         row = {"model": name}
         for reference in references:
             paired = (losses[name] - losses[reference]).dropna()
-            row[reference] = format_seeds(paired.tolist(), "+.3f") if name != reference else ""
+            row[reference] = f"{Estimate.of(paired):+.3f}" if name != reference and len(paired) else ""
         cells.append(row)
     return table({"model": "{model}"} | {f"loss minus {name}": f"{{{name}}}" for name in references}, cells)
 

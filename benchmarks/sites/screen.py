@@ -20,10 +20,10 @@ import torch
 from filelock import FileLock
 
 from benchmarks.fleet import ROOT, answer, command_line, say, table
-from benchmarks.seeds import format_seeds
 from benchmarks.sites.intents import SCORED_EXAMPLES, IntentModel, IntentTask
 from benchmarks.sites.methods import EXACT, METHODS
 from benchmarks.sites.simulation import Simulation
+from moe_fragment.observe.task_results import Estimate
 from moe_fragment.settings.train import TrainConfig
 
 RECORDED = ROOT / "notebooks" / "recorded" / "sites" / "screening.csv"
@@ -124,7 +124,7 @@ def summarize(rows: pd.DataFrame) -> list[dict[str, Any]]:
 
 def _describe(changes: pd.Series) -> str:
     """Format the changes of the seeds that have a partner."""
-    return format_seeds(changes.dropna().tolist(), "+.1f")
+    return f"{Estimate.of(changes.dropna()):+.1f}" if changes.notna().any() else ""
 
 
 def main(argv: list[str] | None = None) -> None:

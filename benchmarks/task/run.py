@@ -15,7 +15,6 @@ import pandas as pd
 from filelock import FileLock
 
 from benchmarks.fleet import say
-from benchmarks.seeds import MIN_SEEDS_FOR_INTERVAL
 from benchmarks.task.baselines import BASELINES
 from moe_fragment.observe.task_results import HEADINGS, task_results
 from moe_fragment.sweep import Sweep, SweepJob, build_table, run_sweep
@@ -105,21 +104,9 @@ def measure_baseline(sweep: Sweep, job: SweepJob, directory: Path) -> None:
 
 
 def markdown_table(directory: Path) -> str:
-    """Return the recorded results of a study as the manual shows them.
-
-    A run with too few seeds for an interval gets one value per seed.
-    """
-    recorded = pd.read_csv(directory / TABLE_FILE)
-    by_seed = [task_results(recorded[recorded["seed"] == seed]) for seed in sorted(set(recorded["seed"]))]
-    rows = [HEADINGS, ("---",) * len(HEADINGS)]
-    first_score = HEADINGS.index("accuracy, %")
-    for name, result in task_results(recorded).items():
-        cells = result.cells()
-        if result.seeds < MIN_SEEDS_FOR_INTERVAL:
-            scores = [results[name].cells()[first_score:] for results in by_seed if name in results]
-            columns = zip(*scores, strict=True)
-            cells = (*cells[:first_score], *(", ".join(filter(None, column)) for column in columns))
-        rows.append(cells)
+    """Return the recorded results of a study as the manual shows them."""
+    results = task_results(pd.read_csv(directory / TABLE_FILE)).values()
+    rows = [HEADINGS, ("---",) * len(HEADINGS), *(result.cells() for result in results)]
     return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 

@@ -13,6 +13,10 @@ from dataclasses import dataclass
 
 import pandas as pd
 
+MIN_SEEDS_FOR_INTERVAL = 3
+"""With two seeds, a 95 % interval is 13 times as wide as their difference, and says less than the two values."""
+ERROR_BARS = "95 % intervals, or the range of two seeds"
+"""What `error_bar` returns, for captions."""
 _T = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365)
 """Two-sided 95 % critical values of Student's t distribution for 1, 2, ... degrees of freedom."""
 
@@ -22,6 +26,15 @@ def margin_of_error(sample: Collection[float]) -> float:
     dof = len(sample) - 1
     t = _T[dof - 1] if dof <= len(_T) else 1.96 + 2.372 / dof + 2.823 / dof**2 + 2.556 / dof**3
     return t * statistics.stdev(sample) / math.sqrt(len(sample))
+
+
+def error_bar(sample: Collection[float]) -> tuple[float, float]:
+    """Return the 95 % confidence interval of the mean, or the range of the values if they are too few for one."""
+    if len(sample) < MIN_SEEDS_FOR_INTERVAL:
+        return min(sample), max(sample)
+    mean = statistics.fmean(sample)
+    margin = margin_of_error(sample)
+    return mean - margin, mean + margin
 
 
 @dataclass(frozen=True)
@@ -43,6 +56,8 @@ class PairedLoss:
         return self.mean - half, self.mean + half
 
     def __str__(self) -> str:
+        if len(self.by_seed) < MIN_SEEDS_FOR_INTERVAL:
+            return ", ".join(f"{percent:+.2f}" for percent in self.by_seed.values()) + " %"
         return "{:+.2f} % ({:+.2f} to {:+.2f})".format(self.mean, *self.interval)
 
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import pandas as pd
 
-from moe_fragment.observe.paired_comparison import margin_of_error
+from moe_fragment.observe.paired_comparison import MIN_SEEDS_FOR_INTERVAL, margin_of_error
 from moe_fragment.units import format_size
 
 COLUMNS = ("seed", "wan_bytes", "accuracy", "test_loss")
@@ -18,21 +18,23 @@ HEADINGS = ("run", "seeds", "sent", "accuracy, %", "change, points", "test loss"
 
 @dataclass(frozen=True)
 class Estimate:
-    """A mean over seeds."""
+    """A mean over seeds. It is formatted with its interval, or as its values if they are too few for one."""
 
     mean: float
     margin: float | None
     """Half the width of the 95 % confidence interval, or None for a single seed."""
+    values: tuple[float, ...]
 
     @staticmethod
     def of(values: Iterable[float]) -> Estimate:
         """Estimate the mean from one value per seed."""
-        sample = list(values)
-        return Estimate(statistics.fmean(sample), margin_of_error(sample) if len(sample) > 1 else None)
+        sample = tuple(values)
+        margin = margin_of_error(sample) if len(sample) > 1 else None
+        return Estimate(statistics.fmean(sample), margin, sample)
 
     def __format__(self, spec: str) -> str:
-        if self.margin is None:
-            return format(self.mean, spec)
+        if len(self.values) < MIN_SEEDS_FOR_INTERVAL:
+            return ", ".join(format(value, spec) for value in self.values)
         return f"{self.mean:{spec}} ± {self.margin:{spec.removeprefix('+')}}"
 
 

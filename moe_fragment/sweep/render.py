@@ -60,7 +60,9 @@ def _test_results(rows: pd.DataFrame) -> list[RichTable]:
     """Return a list that holds the table of test results, or an empty list if no run has any."""
     rendered = RichTable(
         title="Test results of the exported models",
-        caption=Text(f"Changes from {rows['run'].iloc[0]} are paired by seed. ±: 95 % interval over seeds."),
+        caption=Text(
+            f"Changes from {rows['run'].iloc[0]} are paired by seed. ±: 95 % interval, from three seeds on."
+        ),
         box=SIMPLE_HEAD,
         padding=(0, 0, 0, 0),
     )
@@ -81,7 +83,7 @@ def _baseline_comparison(rows: pd.DataFrame) -> list[RichTable]:
     """
     title = Text(f"Loss above {rows['run'].iloc[0]}, paired by seed")
     rendered = RichTable(
-        "run", "pairs", "mean (95 % interval)", title=title, box=SIMPLE_HEAD, padding=(0, 1, 0, 0)
+        "run", "pairs", "values, or mean (95 % interval)", title=title, box=SIMPLE_HEAD, padding=(0, 1, 0, 0)
     )
     for name, result in paired(rows).items():
         rendered.add_row(Text(name), str(len(result.by_seed)), str(result))

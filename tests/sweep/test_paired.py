@@ -11,7 +11,6 @@ import pandas as pd
 import pytest
 from rich.console import Console
 
-from benchmarks.seeds import MIN_SEEDS_FOR_INTERVAL, format_seeds
 from moe_fragment.observe.paired_comparison import PairedLoss, paired
 from moe_fragment.sweep import build_table, print_table
 from moe_fragment.sweep.render import as_json
@@ -51,7 +50,7 @@ def test_sweep_output_includes_the_paired_comparison(tmp_path: Path) -> None:
     table, shown = build_table(sweep), io.StringIO()
     print_table(sweep, table, Console(file=shown))
     assert "Loss above free" in shown.getvalue()
-    assert "+1.00 % (+1.00 to +1.00)" in shown.getvalue()
+    assert "+1.00, +1.00 %" in shown.getvalue()
     assert as_json(sweep, table)["paired"]["half"]["percent"] == pytest.approx(1.0)
     assert set(table.rows["bytes_per_token"]) == {2 * 7 / (5 * 16)}
 
@@ -62,9 +61,7 @@ def test_documented_100x_compression_matches_the_data(name: str) -> None:
     sent = table.groupby("run")["trunk_bytes"].mean()
     assert sent["exact"] >= 100 * sent["pursuit"]
     for found in paired(table).values():
-        values = found.by_seed.values()
-        expected = str(found) if len(values) >= MIN_SEEDS_FOR_INTERVAL else format_seeds(values, "+.2f")
-        assert expected in (DOCS / "benchmarks" / "sync.md").read_text()
+        assert str(found) in (DOCS / "benchmarks" / "sync.md").read_text()
 
 
 def test_documented_dispatch_losses_match_the_data() -> None:

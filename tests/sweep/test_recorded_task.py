@@ -2,9 +2,9 @@
 
 import pytest
 
-from benchmarks.seeds import format_seeds
 from benchmarks.sites.screen import RECORDED as SCREENING
 from benchmarks.task.run import RECORDED, markdown_table
+from moe_fragment.observe.task_results import Estimate
 from moe_fragment.viz.data.sites import read_site_results
 from moe_fragment.viz.figures.sites import summary
 
@@ -18,10 +18,10 @@ def test_manual_shows_every_recorded_study(study):
 
 @pytest.mark.parametrize(
     ("values", "expected"),
-    [([], ""), ([1.0], "+1.0"), ([1.0, -2.0], "+1.0, -2.0"), ([1.0, 2.0, 3.0], "+2.0 ± 2.5")],
+    [([1.0], "+1.0"), ([1.0, -2.0], "+1.0, -2.0"), ([1.0, 2.0, 3.0], "+2.0 ± 2.5")],
 )
 def test_an_interval_needs_three_seeds(values, expected):
-    assert format_seeds(values, "+.1f") == expected
+    assert format(Estimate.of(values), "+.1f") == expected
 
 
 def test_readme_shows_the_main_study():

@@ -35,7 +35,7 @@ def test_shares_of_the_gain_are_paired_by_seed(tmp_path):
     assert [(name, seeds, traffic, share) for name, seeds, _, _, traffic, _, share in rows] == [
         ("dense", "2", "0", "0"),
         ("few, on four-sites", "1", "0.1", "50"),
-        ("few", "2", "0.1", "75 ± 0"),
+        ("few", "2", "0.1", "75, 75"),
         ("every-layer", "2", "1", "100"),
     ]
 
@@ -44,7 +44,7 @@ def test_losses_count_on_seeds_that_only_the_dense_reference_has(tmp_path):
     runs = [run for run in RUNS if run[:4] != ("every-layer", "one-process", 1, 1)]
     rows = DesignView(write(tmp_path, runs)).panels["quality"].rows
     _, seeds, _, _, _, loss, share = next(row for row in rows if row[0] == "few")
-    assert (seeds, loss.split()[0], share) == ("2", "3.025", "75")
+    assert (seeds, loss, share) == ("2", "2.850, 3.200", "75")
 
 
 def test_loss_differences_are_paired_by_seed(tmp_path):

@@ -28,11 +28,11 @@ def test_budget_selects_a_run(tmp_path: Path) -> None:
         ("half", "quantization"),
         ("tight", "budget"),
     ]
-    assert (
-        view.panels["pairs"].caption == "100 bytes per token, 10% of free; loss +2.00 % (-10.71 to +14.71)."
-    )
+    assert view.panels["pairs"].caption == "100 bytes per token, 10% of free; loss +1.00, +3.00 %."
     assert view.panels["trade"].caption.endswith("below 0.5 %: half.")
-    assert spec(view.panels["trade"], 300)["data"][2]["error_y"]["array"] == pytest.approx([12.706])
+    assert spec(view.panels["trade"], 300)["data"][2]["error_y"]["array"] == pytest.approx([1.0]), (
+        "two seeds give their range"
+    )
     view.clicked("trade", "half")
     assert view.state == {"budget": "half"}
     assert view.panels["trade"].marks[0].x == 500

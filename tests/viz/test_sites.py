@@ -28,8 +28,8 @@ def write(directory, runs):
 
 def test_changes_are_paired_within_the_largest_study(tmp_path):
     assert SitesView(write(tmp_path, RUNS)).panels["summary"].rows == (
-        ("overlapped", "4", "2", "0.006", "+10.0 ± 0.0", "-2.0 ± 0.0"),
-        ("signs every 10 steps", "4", "2", "0.008", "+50.0 ± 0.0", "-10.0 ± 0.0"),
+        ("overlapped", "4", "2", "0.006", "+10.0, +10.0", "-2.0, -2.0"),
+        ("signs every 10 steps", "4", "2", "0.008", "+50.0, +50.0", "-10.0, -10.0"),
     )
 
 

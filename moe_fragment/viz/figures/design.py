@@ -115,7 +115,7 @@ def quality(results: Sequence[ArchitectureResult]) -> TableChart:
     """Tabulate the measured losses of small models."""
     return TableChart(
         title="Measured on small models",
-        caption="Equal tokens. Traffic is computed for four sites. ± gives a 95 % interval over the seeds.",
+        caption="Equal tokens. Traffic is computed for four sites. ± gives a 95 % interval, from three seeds on.",
         headings=HEADINGS,
         rows=tuple(result.cells() for result in results),
         widths=(2.5, 0.7, 1, 1, 1, 1.6, 1.6),

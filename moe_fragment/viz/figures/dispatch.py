@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from moe_fragment.observe.paired_comparison import ERROR_BARS, error_bar
 from moe_fragment.viz.charts import Axis, Line, Lines, Mark, floats
 from moe_fragment.viz.data.dispatch import Saving, Savings
 from moe_fragment.viz.render import palette
@@ -18,7 +19,7 @@ def trade_off(sweep: Savings, chosen: Saving | None = None) -> Lines:
     lines = []
     for method, colour in _colours(sweep).items():
         runs = [run for run in sweep.runs if run.means == method]
-        low, high = zip(*(run.loss.interval for run in runs), strict=True)
+        low, high = zip(*(error_bar(run.loss.by_seed.values()) for run in runs), strict=True)
         lines.append(
             Line(
                 label=method,
@@ -37,7 +38,7 @@ def trade_off(sweep: Savings, chosen: Saving | None = None) -> Lines:
     harmless = [run.name for run in sweep.runs if run.loss.interval[1] < MAX_LOSS_PERCENT]
     return Lines(
         title="Loss against bytes per token",
-        caption=f"Means with 95 % intervals. Entirely below {MAX_LOSS_PERCENT:g} %: {', '.join(harmless) or 'none'}.",
+        caption=f"Means with {ERROR_BARS}. Surely below {MAX_LOSS_PERCENT:g} %: {', '.join(harmless) or 'none'}.",
         x=Axis(label="dispatch and combine traffic (bytes per token)"),
         y=_loss(sweep),
         lines=(first, *lines),
@@ -78,5 +79,6 @@ def _colours(sweep: Savings) -> dict[str, str]:
 
 def _loss(sweep: Savings) -> Axis:
     """Return a loss axis that covers all runs, so that it stays fixed when the selection changes."""
-    ends = [0.0, *(end for run in sweep.runs for end in (*run.loss.interval, *run.loss.by_seed.values()))]
+    samples = [run.loss.by_seed.values() for run in sweep.runs]
+    ends = [0.0, *(end for sample in samples for end in (*error_bar(sample), *sample))]
     return Axis(label=f"held-out loss above {sweep.first} (%)", span=(min(ends) - 0.2, max(ends) + 0.2))

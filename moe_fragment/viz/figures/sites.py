@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 
 import numpy as np
 
+from moe_fragment.observe.paired_comparison import ERROR_BARS, error_bar
 from moe_fragment.observe.task_results import Estimate
 from moe_fragment.viz.charts import Axis, Line, Lines, TableChart, floats
 from moe_fragment.viz.data.sites import METHODS, SiteResult, SyncMethod
@@ -46,20 +47,20 @@ def _against_sites(
     for method, by_sites in results.items():
         estimates = [select(result) for result in by_sites.values()]
         means = floats([estimate.mean for estimate in estimates])
-        margins = floats([estimate.margin or 0.0 for estimate in estimates])
+        low, high = zip(*(error_bar(estimate.values) for estimate in estimates), strict=True)
         lines.append(
             Line(
                 label=METHODS[method].label,
                 x=floats([counts.index(sites) for sites in by_sites]),
                 y=means,
                 colour=_colour(method),
-                band=(means - margins, means + margins),
+                band=(floats(low), floats(high)),
                 points=len(by_sites) == 1,
             )
         )
     return Lines(
         title=title,
-        caption="Relative to exact training with the same seed. Bands are 95 % intervals.",
+        caption=f"Relative to exact training with the same seed. Bands are {ERROR_BARS}.",
         x=Axis(label="sites", ticks=tuple(map(str, counts))),
         y=axis,
         lines=tuple(lines),

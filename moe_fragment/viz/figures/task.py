@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 import pandas as pd
 
+from moe_fragment.observe.paired_comparison import ERROR_BARS, error_bar
 from moe_fragment.observe.task_results import HEADINGS, Estimate
 from moe_fragment.units import format_duration, parse_size
 from moe_fragment.viz.charts import Axis, Bars, Line, Lines, TableChart, ceiling, floats
@@ -38,21 +39,20 @@ def _against_bytes(sweep: TaskSweep, estimates: Mapping[str, Estimate], *, title
     for name, estimate in estimates.items():
         x = floats([sent[name]] if name in sent else ends)
         y = floats([estimate.mean] * len(x))
+        low, high = (floats([end] * len(x)) for end in error_bar(estimate.values))
         lines.append(
             Line(
                 label=name,
                 x=x,
                 y=y,
                 colour=_colour(sweep, name),
-                band=None if estimate.margin is None else (y - estimate.margin, y + estimate.margin),
+                band=None if estimate.margin is None else (low, high),
                 points=name in sent,
                 texts=(f"{name}: {estimate:.3g}",) * len(x),
             )
         )
     has_intervals = any(line.band is not None for line in lines)
-    caption = (
-        "Means with 95 % intervals over seeds." if has_intervals else "One seed, so there are no intervals."
-    )
+    caption = f"Means with {ERROR_BARS}." if has_intervals else "One seed, so there are no intervals."
     if estimates.keys() - sent.keys():
         caption += " Lines are runs that send nothing."
     return Lines(
