@@ -49,11 +49,10 @@ nav:
       - tutorials/own-loop.md
       - tutorials/pretraining.md
   - How-to guides:
-      - how-to/models.md
-      - how-to/qlora.md
       - how-to/init.md
       - how-to/new-model.md
       - how-to/data.md
+      - how-to/qlora.md
       - how-to/dpo.md
       - how-to/best-checkpoint.md
       - how-to/stages.md
@@ -76,7 +75,6 @@ nav:
       - how-to/reduce-traffic.md
       - how-to/parallelism.md
       - how-to/speed.md
-      - how-to/kernels.md
       - how-to/monitor.md
       - how-to/diagnose.md
   - Concepts:
@@ -85,6 +83,7 @@ nav:
       - concepts/replicas.md
       - concepts/sync.md
       - concepts/fault-tolerance.md
+      - concepts/security.md
       - Planner:
           - concepts/planner/search.md
           - concepts/planner/simulator.md
@@ -95,6 +94,10 @@ nav:
       - reference/public-api.md
       - reference/generated/api.md
       - reference/training-loop.md
+      - reference/trainer.md
+      - reference/init.md
+      - reference/models.md
+      - reference/kernels.md
       - reference/recovery.md
       - reference/diagnosis.md
       - reference/planner.md

@@ -11,7 +11,6 @@ import torch
 from huggingface_hub import constants as hub_constants
 
 from benchmarks.task.data import Example, read_chats, write_chats
-from benchmarks.task.shared_factors import shared_factors
 from benchmarks.train.finetune import rows_in_training_order, sft_trainer
 from moe_fragment import Recipe
 from moe_fragment.data.tokenizer import run_tokenizer
@@ -76,5 +75,4 @@ def trl(recipe: Recipe, test_file: Path, at_most: int) -> Scores:
 BASELINES: dict[str, Callable[[Recipe, Path, int], Scores]] = {
     "untuned": untuned,
     "trl": trl,
-    "shared-rank-4": shared_factors,
 }

@@ -39,7 +39,7 @@ class Study(NamedTuple):
 STUDIES = {
     "four-sites": Study(HERE / "four-sites.yaml"),
     "screening": Study(HERE / "screening.yaml"),
-    "adapters": Study(HERE / "adapters.yaml", baselines=("shared-rank-4",)),
+    "adapters": Study(HERE / "adapters.yaml"),
     "snips": Study(HERE / "snips.yaml", baselines=("trl", "untuned")),
 }
 

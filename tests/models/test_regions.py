@@ -26,7 +26,7 @@ MAIN = {
     "granitemoe": "Granite",
 }
 FAMILIES = {*PACKABLE, *PACKABLE_WITH_MASK, *LEAKS}
-MANUAL = Path(__file__).parents[2] / "docs" / "how-to" / "speed.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "reference" / "kernels.md"
 
 
 def trainable(family, **options):
