@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from moe_fragment.viz.views.live import LiveView
     from moe_fragment.viz.views.placement import PlaceView
     from moe_fragment.viz.views.planning import PlanView
+    from moe_fragment.viz.views.pretraining import PretrainingView, SpecializationView
     from moe_fragment.viz.views.sentence import SentenceView
     from moe_fragment.viz.views.sites import SitesView
     from moe_fragment.viz.views.task import TaskView
@@ -38,9 +39,11 @@ __all__ = [
     "LiveView",
     "PlaceView",
     "PlanView",
+    "PretrainingView",
     "Run",
     "SentenceView",
     "SitesView",
+    "SpecializationView",
     "TaskView",
     "TrafficView",
     "Training",
@@ -59,9 +62,11 @@ _MODULES = {
     "LiveView": "moe_fragment.viz.views.live",
     "PlaceView": "moe_fragment.viz.views.placement",
     "PlanView": "moe_fragment.viz.views.planning",
+    "PretrainingView": "moe_fragment.viz.views.pretraining",
     "Run": "moe_fragment.viz.run",
     "SentenceView": "moe_fragment.viz.views.sentence",
     "SitesView": "moe_fragment.viz.views.sites",
+    "SpecializationView": "moe_fragment.viz.views.pretraining",
     "TaskView": "moe_fragment.viz.views.task",
     "TrafficView": "moe_fragment.viz.views.traffic",
     "Training": "moe_fragment.viz.views.training",
